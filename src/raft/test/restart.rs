@@ -194,7 +194,12 @@ async fn the_only_replica_goes_on_up_to_a_damage_that_is_given_up() {
     let dir = tempfile::tempdir().unwrap();
     let rule = small(dir.path());
     let (group, machine) = start(rule.clone()).await;
-    let known = acknowledged(&group, 0..1000).await;
+    // How many entries a segment takes depends on how they were grouped, and on when a spare was ready.
+    let mut known = Vec::new();
+    while group.log().segments().len() < 5 {
+        let next = known.len() as u64;
+        known.extend(acknowledged(&group, next..next + 200).await);
+    }
     kill(group).await;
     let all = machine.lock().payloads;
     let files = std::fs::read_dir(dir.path()).unwrap();
@@ -206,9 +211,8 @@ async fn the_only_replica_goes_on_up_to_a_damage_that_is_given_up() {
     assert!(segments.len() > 4);
     let damaged = &segments[segments.len() / 2];
     let mut bytes = std::fs::read(damaged).unwrap();
-    // However short it is, this is in its last record.
-    let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
-    bytes[end] ^= 1;
+    let last = bytes.windows(7).rposition(|word| word == b"payload");
+    bytes[last.unwrap()] ^= 1;
     std::fs::write(damaged, bytes).unwrap();
     let refused = Group::start(rule.clone(), ToyHandle::default()).await;
     let reason = refused.err().unwrap().to_string();
