@@ -1,5 +1,6 @@
 //! The house rules a compiler does not check: who may import whom, who may name what, how long a file may be.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -78,6 +79,14 @@ const WORDS: &[(&str, &[&str])] = &[
     ("tokio::spawn(", &["rt.rs", "raft/group.rs"]),
 ];
 
+/// The floors that a publish, a delivery or a call over HTTP passes.
+const MESSAGE_PATH: &[&str] = &[
+    "base/", "amqp/", "session/", "model/", "log/", "raft/", "cluster/", "broker/", "http/",
+];
+
+/// They never meet SQS, and use its names for what they have like it.
+const DIALECTS: &[&str] = &["http/queues/cmq/", "http/queues/sns/"];
+
 const LINES_MAX: usize = 600;
 const LINE_WIDTH_MAX: usize = 140;
 
@@ -108,11 +117,53 @@ fn sources() -> Vec<(String, String)> {
     files.into_iter().map(read).collect()
 }
 
-/// The code of a file without its test module and comments.
+/// The code of a file without comments and without the items that only tests have. Goes by how rustfmt indents.
 fn code(text: &str) -> impl Iterator<Item = &str> {
-    let code = text.split("#[cfg(test)]").next().unwrap_or_default();
-    code.lines()
-        .filter(|line| !line.trim_start().starts_with("//"))
+    let mut test_item = None;
+    text.lines().filter(move |line| {
+        let words = line.trim_start();
+        let indent = line.len() - words.len();
+        if words.starts_with("//") {
+            return false;
+        }
+        match test_item {
+            None if words == "#[cfg(test)]" => test_item = Some(indent),
+            None => return true,
+            Some(at) if at == indent && words.ends_with(['}', ';', ',']) => test_item = None,
+            Some(_) => {}
+        }
+        false
+    })
+}
+
+#[test]
+fn what_follows_an_item_of_tests_is_read_too() {
+    let text = "#[cfg(test)]\nmod test;\nuse a;\nimpl B {\n    #[cfg(test)]\n    fn c() {\n        d;\n    }\n    // e\n    fn f() {}\n}";
+    let read: Vec<_> = code(text).collect();
+    assert_eq!(read, ["use a;", "impl B {", "    fn f() {}", "}"]);
+}
+
+#[test]
+fn a_type_that_other_files_see_has_its_name_to_itself_on_the_path_of_a_message() {
+    let mut homes = BTreeMap::<&str, Vec<&str>>::new();
+    let sources = sources();
+    for (name, text) in &sources {
+        let among = |places: &[&str]| places.iter().any(|place| name.starts_with(place));
+        if is_test(name) || !among(MESSAGE_PATH) || among(DIALECTS) {
+            continue;
+        }
+        for line in code(text).filter(|line| line.starts_with("pub")) {
+            let words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
+            let mut words =
+                words.skip_while(|word| !["struct", "enum", "trait", "type"].contains(word));
+            if let Some(word) = words.nth(1) {
+                homes.entry(word).or_default().push(name);
+            }
+        }
+    }
+    assert!(homes.contains_key("Outbox"));
+    homes.retain(|_, files| files.len() > 1);
+    assert!(homes.is_empty(), "one name for several things: {homes:?}");
 }
 
 fn is_test(name: &str) -> bool {

@@ -15,7 +15,7 @@ use nom::multi::length_data;
 use nom::number::complete::{be_u8, be_u16, be_u32, be_u64};
 
 use super::frame::{ContentHeader, Frame};
-use super::layout::{self, Fault};
+use super::layout::{self, LayoutFault};
 use super::method::{Method, Publish};
 use super::properties::{self, RawProperties};
 use super::{ProtocolError, ReplyCode};
@@ -234,8 +234,8 @@ fn method(payload: &[u8]) -> Result<Parts, Undecodable> {
     };
     match layout::check(layout, arguments) {
         Ok(()) => {}
-        Err(Fault::Utf8) => return Err((malformed_utf8(), (0, 0))),
-        Err(Fault::Shape) => return Err(undecodable()),
+        Err(LayoutFault::Utf8) => return Err((malformed_utf8(), (0, 0))),
+        Err(LayoutFault::Shape) => return Err(undecodable()),
     }
     match amq_protocol::protocol::parse_class(payload) {
         Ok((_, class)) => Ok(Parts::Done(Method::Other(Box::new(class)))),

@@ -2,11 +2,11 @@
 //!
 //! Letters: `1 2 4 8` octets of a number, `b` one octet of bits, `s` shortstr, `S` longstr, `T` table.
 
-use super::table::{Names, check_table, longstr, shortstr, take};
+use super::table::{NameCheck, check_table, longstr, shortstr, take};
 
 /// Why arguments are refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum LayoutFault {
     /// They do not fit the layout, a table in them is malformed, or something is left over.
     Shape,
     /// A shortstr is not UTF-8.
@@ -61,32 +61,32 @@ pub(super) fn of(class_id: u16, method_id: u16) -> Option<&'static [u8]> {
 }
 
 /// Whether `arguments` are exactly what `layout` says. Linear, no allocation.
-pub(super) fn check(layout: &[u8], mut arguments: &[u8]) -> Result<(), Fault> {
+pub(super) fn check(layout: &[u8], mut arguments: &[u8]) -> Result<(), LayoutFault> {
     for letter in layout {
         arguments = match letter {
             b's' => {
-                let (text, rest) = shortstr(arguments).ok_or(Fault::Shape)?;
-                std::str::from_utf8(text).map_err(|_| Fault::Utf8)?;
+                let (text, rest) = shortstr(arguments).ok_or(LayoutFault::Shape)?;
+                std::str::from_utf8(text).map_err(|_| LayoutFault::Utf8)?;
                 rest
             }
-            b'S' => longstr(arguments).ok_or(Fault::Shape)?.1,
+            b'S' => longstr(arguments).ok_or(LayoutFault::Shape)?.1,
             b'T' => {
-                let (body, rest) = longstr(arguments).ok_or(Fault::Shape)?;
-                if !check_table(body, Names::Utf8, 1) {
-                    return Err(Fault::Shape);
+                let (body, rest) = longstr(arguments).ok_or(LayoutFault::Shape)?;
+                if !check_table(body, NameCheck::Utf8, 1) {
+                    return Err(LayoutFault::Shape);
                 }
                 rest
             }
-            b'b' => take(arguments, 1).ok_or(Fault::Shape)?.1,
+            b'b' => take(arguments, 1).ok_or(LayoutFault::Shape)?.1,
             digit => {
                 let n = usize::from(digit - b'0');
-                take(arguments, n).ok_or(Fault::Shape)?.1
+                take(arguments, n).ok_or(LayoutFault::Shape)?.1
             }
         };
     }
     if arguments.is_empty() {
         Ok(())
     } else {
-        Err(Fault::Shape)
+        Err(LayoutFault::Shape)
     }
 }

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 
 use super::table::{
-    Names, RawValue, check_table, decode_table, longstr, put_shortstr, put_table, put_value,
+    NameCheck, RawValue, check_table, decode_table, longstr, put_shortstr, put_table, put_value,
     shortstr, split_value, take,
 };
 use super::{AMQPValue, FieldTable};
@@ -87,7 +87,7 @@ pub(super) fn check(bytes: &[u8]) -> bool {
             let Some((value, rest)) = split_property(*kind, list) else {
                 return false;
             };
-            if index == HEADERS && !check_table(value, Names::Any, 1) {
+            if index == HEADERS && !check_table(value, NameCheck::Any, 1) {
                 return false;
             }
             list = rest;

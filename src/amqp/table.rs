@@ -30,13 +30,13 @@ pub(super) fn longstr(input: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Whether names must be UTF-8: they must where they become `ShortString`s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Names {
+pub(super) enum NameCheck {
     Utf8,
     Any,
 }
 
 /// Whether `body` (without its length) is a well-formed table at `depth` (the outermost is 1).
-pub(super) fn check_table(mut body: &[u8], names: Names, depth: usize) -> bool {
+pub(super) fn check_table(mut body: &[u8], names: NameCheck, depth: usize) -> bool {
     if depth > TABLE_DEPTH_MAX {
         return false;
     }
@@ -44,7 +44,7 @@ pub(super) fn check_table(mut body: &[u8], names: Names, depth: usize) -> bool {
         let Some((name, rest)) = shortstr(body) else {
             return false;
         };
-        if names == Names::Utf8 && std::str::from_utf8(name).is_err() {
+        if names == NameCheck::Utf8 && std::str::from_utf8(name).is_err() {
             return false;
         }
         let Some(rest) = check_value(rest, names, depth) else {
@@ -55,7 +55,7 @@ pub(super) fn check_table(mut body: &[u8], names: Names, depth: usize) -> bool {
     true
 }
 
-fn check_array(mut body: &[u8], names: Names, depth: usize) -> bool {
+fn check_array(mut body: &[u8], names: NameCheck, depth: usize) -> bool {
     if depth > TABLE_DEPTH_MAX {
         return false;
     }
@@ -69,7 +69,7 @@ fn check_array(mut body: &[u8], names: Names, depth: usize) -> bool {
 }
 
 /// What follows a well-formed tagged value.
-fn check_value(input: &[u8], names: Names, depth: usize) -> Option<&[u8]> {
+fn check_value(input: &[u8], names: NameCheck, depth: usize) -> Option<&[u8]> {
     let (raw, rest) = split_value(input)?;
     let nested = match raw.tag {
         b'F' => check_table(raw.bytes, names, depth + 1),

@@ -4,7 +4,7 @@
 //! What does not survive `table_from_bytes ∘ table_to_bytes`: nothing the types can hold, except that a
 //! `ShortString` value (which the wire cannot carry) comes back as a `LongString`.
 
-use super::table::{Names, check_table, decode_table, longstr, put_table};
+use super::table::{NameCheck, check_table, decode_table, longstr, put_table};
 use super::{AMQPValue, FieldTable, ProtocolError, ReplyCode};
 
 /// The type's name in RabbitMQ's reply texts.
@@ -88,7 +88,7 @@ pub fn table_from_bytes(bytes: &[u8]) -> Result<FieldTable, ProtocolError> {
 /// # Errors
 /// As [`table_from_bytes`].
 pub fn table_from_body(body: &[u8]) -> Result<FieldTable, ProtocolError> {
-    if !check_table(body, Names::Utf8, 1) {
+    if !check_table(body, NameCheck::Utf8, 1) {
         return Err(malformed());
     }
     decode_table(body, 1).ok_or_else(malformed)
@@ -120,7 +120,7 @@ mod test {
         let mut deeper = b"\x01tF".to_vec();
         deeper.extend_from_slice(&bytes);
         assert!(table_from_body(&deeper).is_err());
-        assert!(!check_table(&deeper, Names::Any, 1));
+        assert!(!check_table(&deeper, NameCheck::Any, 1));
     }
 
     #[test]

@@ -20,7 +20,7 @@ use crate::base::{ChannelId, ClusterLevel, ConsumerId, SetId};
 use crate::model::set::{Command, Credit, Delivery};
 
 use super::connection::{Connection, Work};
-use super::consumer::{Consumer, Kind};
+use super::consumer::{HolderKind, LocalConsumer};
 
 /// So much of a client's work may wait for it at most: another consumer may come meanwhile.
 const WORK_MAX: Duration = Duration::from_millis(20);
@@ -104,11 +104,11 @@ impl Ahead {
     }
 }
 
-impl Consumer {
+impl LocalConsumer {
     /// The prefetch of one that may be given messages ahead. What outlives its connection would stay leased where it is not sent.
     fn prefetch_ahead(&self) -> Option<u32> {
         let config = self.config.filter(|config| !config.outlived)?;
-        let able = self.kind == Kind::Open && !self.no_ack && !self.stream && !self.reads;
+        let able = self.kind == HolderKind::Open && !self.no_ack && !self.stream && !self.reads;
         match config.credit {
             Credit::Prefetch(prefetch) if able && !self.set.is_local() => Some(prefetch),
             _ => None,
@@ -230,7 +230,8 @@ impl Connection {
         if !self.consumers.quick {
             return;
         }
-        let of_channel = |entry: &Consumer| channel.is_none_or(|channel| entry.channel == channel);
+        let of_channel =
+            |entry: &LocalConsumer| channel.is_none_or(|channel| entry.channel == channel);
         let quick = self
             .consumers
             .all

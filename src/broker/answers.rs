@@ -4,7 +4,7 @@ use crate::model::batch::{Message, MessageFlags};
 use crate::session::ChannelAnswer;
 
 use super::connection::{Connection, Posted, Work};
-use super::consumer::Kind;
+use super::consumer::HolderKind;
 
 impl Connection {
     pub(super) fn posted(&mut self, posted: Posted) {
@@ -92,7 +92,7 @@ impl Connection {
             }
             Posted::Committed(channel) => self.committed(channel),
             Posted::ChannelClosed(channel) => self.channel_closed(channel),
-            Posted::AllClosed => self.session.answer(crate::session::Answer::Done),
+            Posted::AllClosed => self.session.answer(crate::session::ConnectionAnswer::Done),
             Posted::Connection(answer) => self.connection_answer(answer),
             Posted::Reply(reply) => self.reply(&reply),
         }
@@ -102,7 +102,7 @@ impl Connection {
         let Some(entry) = self.consumers.all.get_mut(&consumer) else {
             return;
         };
-        entry.kind = Kind::Open;
+        entry.kind = HolderKind::Open;
         let set = entry.set;
         let more = entry.config.is_some();
         for (delivery, body) in std::mem::take(&mut entry.early).into_iter().rev() {

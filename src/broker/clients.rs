@@ -19,7 +19,7 @@ use crate::model::topology::{OPERATOR, Topology, user_shown};
 use crate::session::ChannelState;
 
 use super::connection::Connection;
-use super::consumer::Kind;
+use super::consumer::HolderKind;
 use super::meters::ChannelMeter;
 use super::node::Node;
 use super::wire::TlsView;
@@ -450,7 +450,7 @@ impl Connection {
             let Some(entry) = self.consumers.all.get(id) else {
                 continue;
             };
-            if entry.kind != Kind::Open || entry.channel != number {
+            if entry.kind != HolderKind::Open || entry.channel != number {
                 continue;
             }
             views.push(ConsumerView {

@@ -11,7 +11,7 @@ use crate::model::topology::TopologyCommand;
 
 use super::clients::Client;
 use super::connection::{Connection, Posted, Work};
-use super::consumer::Kind;
+use super::consumer::HolderKind;
 use super::queues::Asker;
 
 /// The queues that went with what was ended.
@@ -30,7 +30,7 @@ impl Connection {
             .consumers
             .all
             .values()
-            .filter(|entry| entry.kind != Kind::Replies)
+            .filter(|entry| entry.kind != HolderKind::Replies)
             .filter(|entry| channel.is_none_or(|channel| entry.channel == channel))
             .map(|entry| entry.set)
             .collect();

@@ -21,7 +21,7 @@ pub(super) struct Verdict {
 }
 
 #[derive(Debug)]
-struct Item {
+struct PendingRun {
     /// `None` once the channel is closed.
     channel: Option<ChannelId>,
     first_seq: u64,
@@ -34,22 +34,22 @@ struct Item {
 
 /// What waits for the pipe to one set.
 #[derive(Debug)]
-struct Waiting {
+struct PendingInSet {
     set: SetId,
-    items: VecDeque<Item>,
+    items: VecDeque<PendingRun>,
     /// Numbers in the pipe, up to which it is not applied yet.
     refused: BTreeSet<u64>,
 }
 
 /// See the module's head.
 #[derive(Debug, Default)]
-pub(super) struct Confirms {
-    sets: Vec<Waiting>,
+pub(super) struct PendingConfirms {
+    sets: Vec<PendingInSet>,
     /// Publishes that went to several sets: parts still out, and whether all were accepted so far.
     shared: HashMap<(ChannelId, u64), (usize, bool)>,
 }
 
-impl Confirms {
+impl PendingConfirms {
     /// A publish went to `sets` places.
     pub fn share(&mut self, channel: ChannelId, number: u64, sets: usize) {
         self.shared.insert((channel, number), (sets, true));
@@ -68,7 +68,7 @@ impl Confirms {
         let index = match self.sets.iter().position(|known| known.set == set) {
             Some(index) => index,
             None => {
-                self.sets.push(Waiting {
+                self.sets.push(PendingInSet {
                     set,
                     items: VecDeque::new(),
                     refused: BTreeSet::new(),
@@ -76,7 +76,7 @@ impl Confirms {
                 self.sets.len() - 1
             }
         };
-        let Some(Waiting { items, .. }) = self.sets.get_mut(index) else {
+        let Some(PendingInSet { items, .. }) = self.sets.get_mut(index) else {
             return;
         };
         if let Some(last) = items.back_mut() {
@@ -93,7 +93,7 @@ impl Confirms {
                 return;
             }
         }
-        items.push_back(Item {
+        items.push_back(PendingRun {
             channel: Some(channel),
             first_seq: pushed.seq,
             last_seq: pushed.seq,
@@ -111,13 +111,13 @@ impl Confirms {
         }
     }
 
-    fn to(&mut self, set: SetId) -> Option<&mut Waiting> {
+    fn to(&mut self, set: SetId) -> Option<&mut PendingInSet> {
         self.sets.iter_mut().find(|known| known.set == set)
     }
 
     /// Nothing will be heard of what went to `set` up to `seq`: it counts as refused.
     pub fn given_up(&mut self, set: SetId, seq: u64) {
-        let Some(Waiting { items, refused, .. }) = self.to(set) else {
+        let Some(PendingInSet { items, refused, .. }) = self.to(set) else {
             return;
         };
         let gone = items.iter().take_while(|item| item.last_seq <= seq);
@@ -127,7 +127,7 @@ impl Confirms {
     /// The pipe to `set` is applied up to `seq`: the verdicts this settles, in order.
     pub fn applied(&mut self, set: SetId, seq: u64, mut verdict: impl FnMut(Verdict)) {
         let waiting = self.sets.iter_mut().find(|known| known.set == set);
-        let Some(Waiting { items, refused, .. }) = waiting else {
+        let Some(PendingInSet { items, refused, .. }) = waiting else {
             return;
         };
         while items.front().is_some_and(|item| item.last_seq <= seq) {
@@ -187,7 +187,7 @@ mod test {
         Pushed { seq, batch }
     }
 
-    fn settle(confirms: &mut Confirms, set: SetId, seq: u64) -> Vec<(u64, bool)> {
+    fn settle(confirms: &mut PendingConfirms, set: SetId, seq: u64) -> Vec<(u64, bool)> {
         let mut out = Vec::new();
         confirms.applied(set, seq, |v| out.push((v.number, v.accepted)));
         out
@@ -195,7 +195,7 @@ mod test {
 
     #[test]
     fn a_batch_confirms_what_it_carried_and_nothing_later() {
-        let mut confirms = Confirms::default();
+        let mut confirms = PendingConfirms::default();
         for number in 1..=3 {
             confirms.wait(SET, pushed(10 + number, 1), ONE, number, false, false);
         }
@@ -210,7 +210,7 @@ mod test {
 
     #[test]
     fn a_refused_publish_is_the_only_one_refused() {
-        let mut confirms = Confirms::default();
+        let mut confirms = PendingConfirms::default();
         for number in 1..=3 {
             confirms.wait(SET, pushed(number, 1), ONE, number, false, false);
         }
@@ -224,7 +224,7 @@ mod test {
 
     #[test]
     fn a_publish_to_two_sets_waits_for_both_and_one_refusal_refuses_it() {
-        let mut confirms = Confirms::default();
+        let mut confirms = PendingConfirms::default();
         confirms.share(ONE, 1, 2);
         confirms.wait(SET, pushed(1, 1), ONE, 1, true, false);
         confirms.wait(OTHER, pushed(9, 4), ONE, 1, true, false);
@@ -235,7 +235,7 @@ mod test {
 
     #[test]
     fn a_closed_channel_gets_no_verdict_even_when_its_number_is_used_again() {
-        let mut confirms = Confirms::default();
+        let mut confirms = PendingConfirms::default();
         confirms.wait(SET, pushed(1, 1), ONE, 1, false, false);
         confirms.forget(ONE);
         confirms.wait(SET, pushed(2, 1), ONE, 1, false, false);

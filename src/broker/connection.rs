@@ -1,5 +1,5 @@
 //! The loop around one session: bytes and answers in, bytes and requests out. Everything that can happen to a
-//! connection is in the one `select!` of [`Connection::wait`].
+//! connection is in the one `select!` of [`Session::wait`].
 //!
 //! Bounds: the read buffer, the output (deliveries stop at [`OUTPUT_HIGH`], reading too), one mailbox bounded by
 //! credit, one request in flight per channel. When an outbox this connection feeds is full its socket is not read.
@@ -21,14 +21,14 @@ use crate::base::{ChannelId, Clock, ConsumerId, HashSet, QueueId, SessionId, Set
 use crate::cluster::{Event, Mailbox, ReadError};
 use crate::model::set::Delivery;
 use crate::model::topology::user_shown;
-use crate::session::{self, Answer, ChannelAnswer};
+use crate::session::{self, ChannelAnswer, ConnectionAnswer};
 
 use super::clients::{Client, Order};
 use super::consumer::Consumers;
 use super::firehose::Traced;
 use super::node::Node;
 use super::publish::Publisher;
-use super::pushed::Pushed;
+use super::pushed::TouchedSets;
 use super::replies::DirectReply;
 use super::socket::READ_BYTES_MIN;
 use super::story::Story;
@@ -69,7 +69,7 @@ pub(super) enum Posted {
     /// The connection's leftovers are gone.
     AllClosed,
     /// The login is decided, or the vhost opened.
-    Connection(Answer),
+    Connection(ConnectionAnswer),
     /// A direct reply.
     Reply(Box<DirectReply>),
 }
@@ -97,7 +97,7 @@ pub(super) struct Ends {
 /// One client connection.
 pub(super) struct Connection {
     pub node: Arc<Node>,
-    pub session: session::Connection,
+    pub session: session::Session,
     pub id: SessionId,
     pub peer: SocketAddr,
     /// Its address here.
@@ -118,7 +118,7 @@ pub(super) struct Connection {
     events: Vec<Event>,
     pub consumers: Consumers,
     pub publisher: Publisher,
-    pub pushed: Pushed,
+    pub pushed: TouchedSets,
     pub traced: Traced,
     pub story: Story,
     pub exclusive: HashSet<QueueId>,
@@ -161,7 +161,7 @@ pub(super) async fn run(node: Arc<Node>, mut wire: Wire, ends: Ends) {
     drop(access);
     let mut connection = Connection {
         id: node.cluster.registry.session(),
-        session: session::Connection::new(config, now),
+        session: session::Session::new(config, now),
         peer: ends.peer,
         local: ends.local,
         trusted: ends.trusted,
@@ -181,7 +181,7 @@ pub(super) async fn run(node: Arc<Node>, mut wire: Wire, ends: Ends) {
             ..Consumers::default()
         },
         publisher: Publisher::default(),
-        pushed: Pushed::default(),
+        pushed: TouchedSets::default(),
         traced: Traced::default(),
         story: Story::default(),
         exclusive: HashSet::default(),

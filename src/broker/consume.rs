@@ -12,7 +12,7 @@ use crate::model::topology::{
 use crate::session::{ChannelAnswer, ConsumeRequest};
 
 use super::connection::{Connection, Posted};
-use super::consumer::{Consumer, Kind};
+use super::consumer::{HolderKind, LocalConsumer};
 use super::look::not_known_yet;
 use super::node::random_name;
 use super::parts::share;
@@ -27,18 +27,18 @@ impl Connection {
         channel: ChannelId,
         record: &QueueRecord,
         set: SetId,
-        kind: Kind,
+        kind: HolderKind,
     ) -> ConsumerId {
         let consumer = self.node.cluster.registry.consumer(&self.mailbox);
         let parts = match kind {
-            Kind::Opening => vec![(set, consumer)],
+            HolderKind::Opening => vec![(set, consumer)],
             _ => Vec::new(),
         };
-        let entry = Consumer {
+        let entry = LocalConsumer {
             parts,
             counts: record.kind == QueueKind::Quorum,
             stream: record.kind == QueueKind::Stream,
-            ..Consumer::new(channel, set, kind, record.id, consumer)
+            ..LocalConsumer::new(channel, set, kind, record.id, consumer)
         };
         self.consumers.all.insert(consumer, entry);
         consumer
@@ -62,7 +62,7 @@ impl Connection {
                     .answer_channel(channel, ChannelAnswer::Failed(error));
             }
         };
-        let consumer = self.add_consumer(channel, &record, record.set(), Kind::Opening);
+        let consumer = self.add_consumer(channel, &record, record.set(), HolderKind::Opening);
         self.node.stats.consumers.inc();
         let window = request.no_ack || request.prefetch == 0;
         let reads = arguments.reads_past(&record);
@@ -139,9 +139,9 @@ impl Connection {
     pub(super) fn consume_replies(&mut self, channel: ChannelId, tag: String) {
         let consumer = self.node.cluster.registry.consumer(&self.mailbox);
         let (set, queue) = (self.node.cluster.local(), QueueId(0));
-        let entry = Consumer {
+        let entry = LocalConsumer {
             no_ack: true,
-            ..Consumer::new(channel, set, Kind::Replies, queue, consumer)
+            ..LocalConsumer::new(channel, set, HolderKind::Replies, queue, consumer)
         };
         self.consumers.all.insert(consumer, entry);
         self.node.stats.consumers.inc();
@@ -176,7 +176,7 @@ impl Connection {
             .consumers
             .all
             .get(&consumer)
-            .filter(|entry| entry.kind != Kind::Replies);
+            .filter(|entry| entry.kind != HolderKind::Replies);
         let parts = known.map(|entry| entry.parts.clone());
         let Some(parts) = parts.filter(|parts| !parts.is_empty()) else {
             self.forget_consumer(consumer);

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::amqp::{FieldTable, ProtocolError, ReplyCode};
 use crate::base::limits::WINDOW_MESSAGES;
 use crate::base::{ChannelId, ConsumerId, HashMap, QueueId, SetId};
-use crate::cluster::{Asked, Skipped};
+use crate::cluster::{PendingReply, Skipped};
 use crate::model::set::{Command, ConsumerConfig, Credit, Delivery, Held, Outcome, TimedOut};
 use crate::model::topology::StreamFilter;
 use crate::session::ChannelAnswer;
@@ -28,7 +28,7 @@ const SAY_WITHIN: Duration = Duration::from_secs(1);
 
 /// What kind of holder of leases it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum HolderKind {
     /// basic.consume, not answered yet: deliveries wait for consume-ok.
     Opening,
     /// basic.consume.
@@ -45,10 +45,10 @@ pub(super) enum Kind {
 
 /// See the module's head.
 #[derive(Debug)]
-pub(super) struct Consumer {
+pub(super) struct LocalConsumer {
     pub channel: ChannelId,
     pub set: SetId,
-    pub kind: Kind,
+    pub kind: HolderKind,
     pub queue: QueueId,
     /// Whose tag its deliveries have: itself, or for a part the consumer.
     pub main: ConsumerId,
@@ -99,12 +99,12 @@ pub(super) struct Consumer {
     pub owed: u64,
 }
 
-impl Consumer {
+impl LocalConsumer {
     /// One that was not told anything yet.
     pub(super) fn new(
         channel: ChannelId,
         set: SetId,
-        kind: Kind,
+        kind: HolderKind,
         queue: QueueId,
         main: ConsumerId,
     ) -> Self {
@@ -174,7 +174,7 @@ impl Consumer {
 #[derive(Default)]
 pub(super) struct Consumers {
     /// Also those that have ended and hold something.
-    pub all: BTreeMap<ConsumerId, Consumer>,
+    pub all: BTreeMap<ConsumerId, LocalConsumer>,
     /// Who holds what basic.get took of a queue's part.
     pub holders: HashMap<(ChannelId, QueueId, SetId), ConsumerId>,
     /// What the direct replies of each are sent to.
@@ -222,7 +222,10 @@ impl Connection {
 
     /// Ends the consumers without acks to which something was sent that their set does not know of yet, and tells it: the
     /// rest is not consumed. They end first, so that they are given no more.
-    pub(super) fn end_automatic(&mut self, of: impl Fn(&Consumer) -> bool) -> Vec<Asked> {
+    pub(super) fn end_automatic(
+        &mut self,
+        of: impl Fn(&LocalConsumer) -> bool,
+    ) -> Vec<PendingReply> {
         let ending = self
             .consumers
             .all
@@ -241,7 +244,7 @@ impl Connection {
     }
 
     /// Says how much really went to consumers without acks: the rest is not consumed.
-    pub(super) fn say_sent(&mut self, of: impl Fn(ConsumerId, &Consumer) -> bool) {
+    pub(super) fn say_sent(&mut self, of: impl Fn(ConsumerId, &LocalConsumer) -> bool) {
         let mut said = Vec::new();
         for (consumer, entry) in &mut self.consumers.all {
             if entry.keeps_unsent() && entry.sent > 0 && of(*consumer, entry) {
@@ -257,7 +260,7 @@ impl Connection {
     /// A set elsewhere has forgotten this node's consumers: they end, and what they held is visible again.
     pub(super) fn lost(&mut self, set: SetId) {
         let here = self.consumers.all.iter().filter(|(_, entry)| {
-            entry.set == set && !matches!(entry.kind, Kind::Replies | Kind::Opening)
+            entry.set == set && !matches!(entry.kind, HolderKind::Replies | HolderKind::Opening)
         });
         let gone: Vec<ConsumerId> = here.map(|(consumer, _)| *consumer).collect();
         if gone.is_empty() {
@@ -294,7 +297,10 @@ impl Connection {
                 continue;
             };
             let applied = entry.since <= skipped.applied;
-            let live = matches!(kind, Kind::Opening | Kind::Open | Kind::Part);
+            let live = matches!(
+                kind,
+                HolderKind::Opening | HolderKind::Open | HolderKind::Part
+            );
             match skipped.held(self.id, consumer) {
                 Some(held) if live && held.attached && !stream => {
                     let unseen = self.unseen(consumer, held);
@@ -314,7 +320,7 @@ impl Connection {
                     }
                 }
                 // A part, or one that is being opened, may not have come there yet.
-                None if kind == Kind::Open || (kind == Kind::Part && applied) => {
+                None if kind == HolderKind::Open || (kind == HolderKind::Part && applied) => {
                     self.cancelled(consumer);
                 }
                 None => {}
@@ -344,7 +350,7 @@ impl Connection {
         let Some(entry) = self.consumers.all.get_mut(&consumer) else {
             return;
         };
-        if entry.kind == Kind::Opening
+        if entry.kind == HolderKind::Opening
             && let Some(config) = entry.config
         {
             entry.early.clear();
@@ -401,7 +407,7 @@ impl Connection {
             return;
         };
         let (channel, main) = (entry.channel, entry.main);
-        if entry.kind == Kind::Holder {
+        if entry.kind == HolderKind::Holder {
             self.consumers
                 .holders
                 .retain(|_, holder| *holder != consumer);
@@ -463,7 +469,10 @@ impl Connection {
         self.note_released(consumer);
         self.node.cluster.registry.forget(consumer);
         if let Some(entry) = self.consumers.all.remove(&consumer)
-            && matches!(entry.kind, Kind::Open | Kind::Opening | Kind::Replies)
+            && matches!(
+                entry.kind,
+                HolderKind::Open | HolderKind::Opening | HolderKind::Replies
+            )
         {
             self.node.stats.consumers.dec();
         }
@@ -496,9 +505,9 @@ mod test {
             overdue: None,
         };
         let (channel, set, queue) = (ChannelId(1), SetId(1), QueueId(1));
-        let mut consumer = Consumer {
+        let mut consumer = LocalConsumer {
             config: Some(config),
-            ..Consumer::new(channel, set, Kind::Open, queue, ConsumerId(1))
+            ..LocalConsumer::new(channel, set, HolderKind::Open, queue, ConsumerId(1))
         };
         // Of ten that a quick client settles one by one, each half makes room by itself.
         let waits: Vec<bool> = (0..10).map(|_| consumer.waits(1)).collect();

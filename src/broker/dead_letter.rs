@@ -26,8 +26,8 @@ use crate::rt::Supervisor;
 use super::death::{Death, Obituary, routing_keys};
 use super::node::Node;
 use super::parts::drop_parts;
-use super::replies::{ADDRESS_PREFIX, Reply};
-use super::retained::{Key, Retained};
+use super::replies::{ADDRESS_PREFIX, ReplyMessage};
+use super::retained::{LetterKey, Retained};
 use super::routes::by_set;
 use super::story;
 use super::wishes::group;
@@ -60,7 +60,7 @@ pub async fn run(node: Arc<Node>, effects: mpsc::Receiver<SetEffect>, supervisor
 #[derive(Debug)]
 struct Sent {
     seq: u64,
-    key: Key,
+    key: LetterKey,
     to: Vec<QueueId>,
     refused: bool,
     given_up: bool,
@@ -68,7 +68,7 @@ struct Sent {
 
 /// A dead letter under way.
 #[derive(Debug)]
-struct Flight {
+struct LetterUnderWay {
     letter: DeadLetter,
     retains: bool,
     left: usize,
@@ -79,7 +79,7 @@ struct Flight {
 struct Worker {
     node: Arc<Node>,
     mailbox: Arc<Mailbox>,
-    flights: HashMap<Key, Flight>,
+    flights: HashMap<LetterKey, LetterUnderWay>,
     /// Per target set, in the order of the pipe.
     waiting: BTreeMap<SetId, VecDeque<Sent>>,
     retained: Retained,
@@ -102,7 +102,7 @@ struct Letter {
     /// The key of its message group, if a queue there needs it.
     group: u32,
     /// For the trace, if it is traced.
-    story: Option<story::Death>,
+    story: Option<story::TracedDeath>,
 }
 
 /// What is to become of a dead letter.
@@ -210,7 +210,7 @@ impl Worker {
             Some(record) => self.prepare(set, record, &letter).await,
             None => Prepared::Over,
         };
-        let mut flight = Flight {
+        let mut flight = LetterUnderWay {
             letter,
             retains: record.is_some_and(|record| record.retains_dead_letters()),
             left: 0,
@@ -248,7 +248,7 @@ impl Worker {
     }
 
     /// Every publish of it is through.
-    fn landed(&mut self, key: Key, flight: &Flight) {
+    fn landed(&mut self, key: LetterKey, flight: &LetterUnderWay) {
         let (set, queue, id) = key;
         if flight.retains && (flight.refused || flight.given_up) {
             return self.retained.again(key, Instant::now() + RETRY_AFTER);
@@ -357,7 +357,7 @@ impl Worker {
     }
 
     /// One publish per set; per queue where each queue's word counts. How many.
-    fn publish(&mut self, key: Key, letter: &Letter, retains: bool) -> usize {
+    fn publish(&mut self, key: LetterKey, letter: &Letter, retains: bool) -> usize {
         let parts = MessageParts {
             flags: MessageFlags {
                 died: true,
@@ -451,7 +451,7 @@ impl Worker {
         let routing_key = keys.into_iter().next().unwrap_or_default();
         let exchange = Bytes::from(exchange);
         if exchange.is_empty() && routing_key.starts_with(ADDRESS_PREFIX) {
-            let reply = Reply {
+            let reply = ReplyMessage {
                 address: &routing_key,
                 routing_key: &routing_key,
                 properties: &obituary.properties.0,
@@ -464,7 +464,7 @@ impl Worker {
             }
             return Prepared::Over;
         }
-        let story = story::Death::new(
+        let story = story::TracedDeath::new(
             &self.node,
             record,
             (&mut message.flags, &mut obituary.properties),

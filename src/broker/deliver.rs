@@ -14,7 +14,7 @@ use crate::model::set::Delivery;
 use crate::session::Lease;
 
 use super::connection::{Connection, Loading, Work};
-use super::consumer::Kind;
+use super::consumer::HolderKind;
 use super::held::Delivered;
 use super::receipt::Receipt;
 use super::replies::DirectReply;
@@ -76,7 +76,7 @@ impl Connection {
             self.hand_back(set, &delivery);
             return None;
         };
-        if entry.kind == Kind::Opening {
+        if entry.kind == HolderKind::Opening {
             entry.early.push((delivery, body.cloned()));
             return None;
         }

@@ -75,7 +75,7 @@ impl From<ProtocolError> for Refused {
 }
 
 /// Leases taken so far: whose, and the last number.
-type Held = HashMap<ConsumerId, (SetId, u64)>;
+type TakenLeases = HashMap<ConsumerId, (SetId, u64)>;
 
 impl Direct {
     /// `user` in `vhost`.
@@ -106,7 +106,7 @@ impl Direct {
         auto_delete: bool,
         arguments: FieldTable,
     ) -> Result<(), ProtocolError> {
-        let request = session::DeclareQueue {
+        let request = session::QueueDeclaration {
             queue,
             passive: false,
             durable,
@@ -156,7 +156,7 @@ impl Direct {
         arguments: FieldTable,
     ) -> Result<(), ProtocolError> {
         let [durable, auto_delete, internal] = flags;
-        let request = session::DeclareExchange {
+        let request = session::ExchangeDeclaration {
             exchange,
             kind,
             passive: false,
@@ -325,7 +325,7 @@ impl Direct {
     ) -> Result<Vec<Got>, ProtocolError> {
         let record = self.0.find(queue, Permission::Read)?;
         no_stream(&record, "basic.get")?;
-        let mut held = Held::default();
+        let mut held = TakenLeases::default();
         let mut messages = Vec::new();
         let mailbox: Arc<Mailbox> = Arc::default();
         let taken = self.take(&record, (count, bytes_max), settled, &mailbox, &mut held);
@@ -343,7 +343,7 @@ impl Direct {
         record: &QueueRecord,
         count: usize,
     ) -> Result<Vec<Got>, ProtocolError> {
-        let mut held = Held::default();
+        let mut held = TakenLeases::default();
         let mailbox: Arc<Mailbox> = Arc::default();
         let how = Settled::Requeued;
         let taken = self.take(record, (count, usize::MAX), how, &mailbox, &mut held);
@@ -358,7 +358,7 @@ impl Direct {
         (count, bytes_max): (usize, usize),
         settled: Settled,
         mailbox: &Arc<Mailbox>,
-        held: &mut Held,
+        held: &mut TakenLeases,
     ) -> Result<Vec<Got>, ProtocolError> {
         let no_ack = settled == Settled::Consumed;
         let (mut messages, mut bytes) = (Vec::new(), 0);
@@ -414,7 +414,7 @@ impl Direct {
     }
 
     /// Whatever happened on the way, nothing stays leased.
-    async fn settle(&self, held: Held, settled: Settled) {
+    async fn settle(&self, held: TakenLeases, settled: Settled) {
         let outcome = match settled {
             Settled::Rejected => Outcome::Reject,
             Settled::Requeued | Settled::Consumed => Outcome::Requeue { failed: false },

@@ -9,7 +9,7 @@ use crate::model::topology::{Permission, QueueKind, QueueRecord};
 use crate::session::{ChannelAnswer, Lease};
 
 use super::connection::{Connection, Posted};
-use super::consumer::Kind;
+use super::consumer::HolderKind;
 use super::deliver::with_counts;
 use super::queues::{Asker, count, no_queue, soft};
 use super::requests::{answer, stopping};
@@ -99,7 +99,7 @@ impl Connection {
         if let Some(holder) = self.consumers.holders.get(&key) {
             return *holder;
         }
-        let holder = self.add_consumer(channel, record, set, Kind::Holder);
+        let holder = self.add_consumer(channel, record, set, HolderKind::Holder);
         let receipts = record.gives_receipts() && self.level() >= ClusterLevel::THIRD;
         if let Some(entry) = self.consumers.all.get_mut(&holder) {
             entry.receipts = receipts;

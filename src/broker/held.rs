@@ -17,7 +17,7 @@ use super::story::{about, traceparent, uid_of};
 
 /// Traced messages in a row, of one consumer.
 #[derive(Debug)]
-struct Held {
+struct TracedRun {
     row: Row,
     /// Begun when it was delivered; then the row is one message.
     span: Option<Box<Span>>,
@@ -26,7 +26,7 @@ struct Held {
 /// What goes to a consumer.
 #[derive(Debug)]
 pub(super) struct Delivered {
-    held: Held,
+    held: TracedRun,
     /// Where in its properties the uid of the first stood.
     uid_at: usize,
 }
@@ -46,11 +46,11 @@ impl Delivered {
 
 /// What a consumer has and did not settle.
 #[derive(Debug, Default)]
-struct AllHeld(BTreeMap<u64, Held>);
+struct AllHeld(BTreeMap<u64, TracedRun>);
 
 impl AllHeld {
     /// These went out; numbers only rise.
-    fn push(&mut self, first: u64, held: Held) {
+    fn push(&mut self, first: u64, held: TracedRun) {
         self.0.insert(first + held.row.times - 1, held);
     }
 
@@ -81,7 +81,7 @@ impl AllHeld {
             }
             if from > start {
                 let (row, span) = (row.part(0, from - start), None);
-                self.0.insert(from - 1, Held { row, span });
+                self.0.insert(from - 1, TracedRun { row, span });
             }
             taken(row.part(from - start, to + 1 - from), span);
         }
@@ -166,7 +166,7 @@ impl Connection {
         let text = uid.as_bytes();
         let uid_at = properties.0.windows(text.len()).position(|at| at == text);
         all.push(Delivered {
-            held: Held {
+            held: TracedRun {
                 row: Row::new(uid, number),
                 span: span.map(Box::new),
             },
@@ -200,7 +200,7 @@ impl Connection {
             match (held.row.number, held.span, &trace.spans) {
                 (Some(number), span, _) => {
                     let row = held.row;
-                    holder.held.push(number, Held { row, span });
+                    holder.held.push(number, TracedRun { row, span });
                 }
                 (None, Some(span), Some(spans)) => spans.tell(*span),
                 _ => {}
@@ -299,7 +299,7 @@ mod test {
             for next in number + 1..number + 100 {
                 assert!(row.take(&uid(next), Some(next)));
             }
-            all.push(number, Held { row, span: None });
+            all.push(number, TracedRun { row, span: None });
         }
         for number in 0..10_000 {
             if number % 3 != 0 {
@@ -334,7 +334,7 @@ mod test {
             assert!(row.take(&uid.plus(nth), Some(10 + nth)));
         }
         let mut all = AllHeld::default();
-        all.push(10, Held { row, span: None });
+        all.push(10, TracedRun { row, span: None });
         let mut taken = Vec::new();
         for range in [(0, 11), (18, 30), (14, 15), (0, 100)] {
             all.take(range, |row, _| taken.push((row.number.unwrap(), row.times)));

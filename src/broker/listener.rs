@@ -54,7 +54,7 @@ impl Default for SocketOptions {
 
 /// How clients come in at one listener.
 #[derive(Clone, Debug, Default)]
-pub struct Entry {
+pub struct Entrance {
     /// Under TLS.
     pub tls: Option<Arc<TlsServer>>,
     /// Behind a balancer that says whom each is from.
@@ -115,7 +115,7 @@ pub fn canonical(address: SocketAddr) -> SocketAddr {
 }
 
 /// Accepts until the node stops. While it takes no clients, nothing listens there: they are refused, and go elsewhere.
-pub async fn accept(node: Arc<Node>, mut listener: TcpListener, entry: Entry) {
+pub async fn accept(node: Arc<Node>, mut listener: TcpListener, entry: Entrance) {
     let Ok(address) = listener.local_addr() else {
         return;
     };
@@ -171,7 +171,7 @@ async fn resumed(node: &Node, address: SocketAddr, options: &SocketOptions) -> O
     }
 }
 
-async fn serve(node: Arc<Node>, stream: TcpStream, peer: SocketAddr, entry: Arc<Entry>) {
+async fn serve(node: Arc<Node>, stream: TcpStream, peer: SocketAddr, entry: Arc<Entrance>) {
     let local = stream.local_addr().unwrap_or(peer);
     let mut ends = Ends {
         peer: canonical(peer),
@@ -203,7 +203,7 @@ async fn serve(node: Arc<Node>, stream: TcpStream, peer: SocketAddr, entry: Arc<
 }
 
 /// What comes before AMQP.
-async fn enter(mut stream: TcpStream, entry: &Entry, ends: &mut Ends) -> io::Result<Wire> {
+async fn enter(mut stream: TcpStream, entry: &Entrance, ends: &mut Ends) -> io::Result<Wire> {
     if entry.proxy {
         let said = proxy::read(&mut stream);
         let said = timeout(entry.proxy_timeout, said).await;

@@ -11,10 +11,10 @@ use std::time::Duration;
 use crate::amqp::{ProtocolError, ReplyCode};
 use crate::base::{Clock, SystemClock};
 use crate::model::topology::{OPERATOR, Permission, Resource, user_shown};
-use crate::session::{Answer, Credentials};
+use crate::session::{ConnectionAnswer, Credentials};
 
 use super::connection::{Connection, Posted};
-use super::consumer::Kind;
+use super::consumer::HolderKind;
 use super::node::{Access, Node};
 use super::wire::TlsView;
 
@@ -23,12 +23,12 @@ pub const FAILURES_FREE: u32 = 10;
 const FAILURE_PAUSE: Duration = Duration::from_secs(3);
 
 /// A login that is good, or why it is not: for the log, never for the client.
-type Verdict = Result<Answer, &'static str>;
+type LoginVerdict = Result<ConnectionAnswer, &'static str>;
 
 impl Connection {
     pub(super) fn login(&mut self, mechanism: String, credentials: Credentials) {
         if self.trusted {
-            return self.session.answer(Answer::LoggedIn {
+            return self.session.answer(ConnectionAnswer::LoggedIn {
                 user: OPERATOR.to_owned(),
                 impersonator: true,
             });
@@ -60,7 +60,7 @@ impl Connection {
                             () = node.supervisor.stopping() => {}
                         }
                     }
-                    Answer::LoginRefused
+                    ConnectionAnswer::LoginRefused
                 }
             };
             Some(Posted::Connection(answer))
@@ -70,7 +70,9 @@ impl Connection {
     /// The checks of spec/amqp-behaviour.md §3.5, in their order.
     pub(super) fn open(&mut self, vhost: String) {
         let user = self.session.user().unwrap_or_default().to_owned();
-        let refuse = |text: String| Answer::Failed(ProtocolError::new(ReplyCode::NotAllowed, text));
+        let refuse = |text: String| {
+            ConnectionAnswer::Failed(ProtocolError::new(ReplyCode::NotAllowed, text))
+        };
         let limit = self.node.access.load().connections_max;
         let answer = if limit.is_some_and(|limit| self.node.connection_count() > limit) {
             let limit = limit.unwrap_or_default();
@@ -79,11 +81,11 @@ impl Connection {
             ))
         } else {
             match self.register(&user, &vhost) {
-                Ok(()) => Answer::Opened,
+                Ok(()) => ConnectionAnswer::Opened,
                 Err(text) => refuse(text),
             }
         };
-        if matches!(answer, Answer::Opened) {
+        if matches!(answer, ConnectionAnswer::Opened) {
             let user_shown = user_shown(&user);
             let (peer, local) = (self.peer, self.local);
             if let Some(name) = self.session.name() {
@@ -110,7 +112,7 @@ impl Connection {
                 .consumers
                 .all
                 .iter()
-                .filter(|(_, c)| c.kind == Kind::Open);
+                .filter(|(_, c)| c.kind == HolderKind::Open);
             let lost = open.filter(|(_, consumer)| {
                 topology.queue_by_id(consumer.queue).is_some_and(|record| {
                     let queue = Resource::Queue(&record.name);
@@ -125,15 +127,15 @@ impl Connection {
             let (vhost, user) = (&self.vhost, &self.user);
             let text = format!("access to vhost '{vhost}' refused for user '{user}'");
             let error = ProtocolError::new(ReplyCode::NotAllowed, text);
-            return self.session.answer(Answer::Failed(error));
+            return self.session.answer(ConnectionAnswer::Failed(error));
         };
         for consumer in lost {
             self.stop_consumer(consumer);
         }
-        self.session.answer(Answer::Done);
+        self.session.answer(ConnectionAnswer::Done);
     }
 
-    pub(super) fn connection_answer(&mut self, answer: Answer) {
+    pub(super) fn connection_answer(&mut self, answer: ConnectionAnswer) {
         self.session.answer(answer);
     }
 }
@@ -172,7 +174,7 @@ fn claimed(
     }
 }
 
-fn check(node: &Node, claim: &Claim, only_local: bool, peer: IpAddr) -> Verdict {
+fn check(node: &Node, claim: &Claim, only_local: bool, peer: IpAddr) -> LoginVerdict {
     let found = node.cluster.topology.read(|topology| {
         let user = match &claim.password {
             Some(password) => topology.authenticate(&claim.user, password),
@@ -184,7 +186,7 @@ fn check(node: &Node, claim: &Claim, only_local: bool, peer: IpAddr) -> Verdict 
     if only_local && !peer.to_canonical().is_loopback() {
         return Err("user can only connect via localhost");
     }
-    Ok(Answer::LoggedIn {
+    Ok(ConnectionAnswer::LoggedIn {
         user: claim.user.clone(),
         impersonator,
     })

@@ -87,7 +87,7 @@ pub use look::{Found, Page, Wanted, look_here};
 pub use meters::{COUNTS, ChannelMeter, Count, Counts, Meters, VhostMeter};
 pub use moved::watch_moves;
 pub use node::{Access, Node, NodeOptions, ObjectLimits};
-pub use pick::{Deed, MOVED_COUNT, Picked, Place};
+pub use pick::{MOVED_COUNT, PickAction, Picked, Place};
 pub use receipt::outcome;
 pub use receive::{Receive, Received, Redeemed};
 pub use relay::run as run_relay;

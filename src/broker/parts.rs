@@ -14,7 +14,7 @@ use crate::model::set::{Command, Reply};
 use crate::model::topology::{Part, PartState, QueueRecord};
 
 use super::connection::Connection;
-use super::consumer::Kind;
+use super::consumer::HolderKind;
 use super::queues::Asker;
 
 /// Time the records have to say what became of a part that is not there.
@@ -118,7 +118,7 @@ impl Connection {
             .consumers
             .all
             .iter()
-            .filter(|(_, entry)| entry.kind == Kind::Open);
+            .filter(|(_, entry)| entry.kind == HolderKind::Open);
         let open: Vec<ConsumerId> = open.map(|(consumer, _)| *consumer).collect();
         for consumer in open {
             self.follow_queue(consumer);
@@ -147,7 +147,7 @@ impl Connection {
         let (channel, no_ack, window) = (entry.channel, entry.no_ack, entry.window);
         let (reads, receipts) = (entry.reads, entry.receipts);
         for set in missing {
-            let part = self.add_consumer(channel, &record, set, Kind::Part);
+            let part = self.add_consumer(channel, &record, set, HolderKind::Part);
             if let Some(entry) = self.consumers.all.get_mut(&part) {
                 entry.main = consumer;
                 entry.no_ack = no_ack;
@@ -217,8 +217,8 @@ impl Connection {
         if entry.unsettled == 0 {
             return self.forget_consumer(consumer);
         }
-        let counted = entry.kind != Kind::Part;
-        entry.kind = Kind::Cancelled;
+        let counted = entry.kind != HolderKind::Part;
+        entry.kind = HolderKind::Cancelled;
         if counted {
             self.node.stats.consumers.dec();
         }
@@ -232,7 +232,7 @@ impl Connection {
         };
         let at = entry.parts.iter().position(|(_, known)| *known == part);
         let left = at.map(|at| entry.parts.swap_remove(at));
-        let (queue, open) = (entry.queue, entry.kind == Kind::Open);
+        let (queue, open) = (entry.queue, entry.kind == HolderKind::Open);
         if let Some((set, _)) = left.filter(|_| open) {
             let record = self.record_of(queue);
             // Of a queue that lived there alone nothing is left.

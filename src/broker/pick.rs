@@ -31,7 +31,7 @@ pub type Place = (SetId, Position);
 
 /// What is to be done to them.
 #[derive(Clone, Debug)]
-pub enum Deed {
+pub enum PickAction {
     /// They are gone.
     Delete,
     /// As rejected, where the queue has a dead-letter exchange.
@@ -69,7 +69,7 @@ impl Direct {
         &self,
         queue: &str,
         places: &[Place],
-        deed: &Deed,
+        deed: &PickAction,
     ) -> Result<Vec<Picked>, ProtocolError> {
         let record = self.0.find(queue, Permission::Read)?;
         no_stream(&record, "choosing messages")?;
@@ -78,7 +78,7 @@ impl Direct {
             let text = "messages are chosen once every node runs a release that knows how";
             return Err(soft(ReplyCode::PreconditionFailed, text.to_owned()));
         }
-        if matches!(deed, Deed::DeadLetter) && !node.cluster.config_of(&record).dead_letters {
+        if matches!(deed, PickAction::DeadLetter) && !node.cluster.config_of(&record).dead_letters {
             let text = format!("{} has no dead-letter exchange", record.title());
             return Err(soft(ReplyCode::PreconditionFailed, text));
         }
@@ -97,7 +97,7 @@ impl Direct {
         &self,
         record: &QueueRecord,
         places: &[Place],
-        deed: &Deed,
+        deed: &PickAction,
     ) -> Result<Vec<Picked>, ProtocolError> {
         let mut all = vec![Picked::Missing; places.len()];
         for set in record.sets() {
@@ -122,13 +122,13 @@ impl Direct {
         record: &QueueRecord,
         set: SetId,
         places: Vec<Position>,
-        deed: &Deed,
+        deed: &PickAction,
     ) -> Result<Vec<(Position, Picked)>, ProtocolError> {
         let handle = self.0.set(set)?.clone();
         let mailbox: Arc<Mailbox> = Arc::default();
         let registry = &self.0.node.cluster.registry;
         let holder = registry.consumer(&mailbox);
-        let take = !matches!(deed, Deed::Publish { stays: true, .. });
+        let take = !matches!(deed, PickAction::Publish { stays: true, .. });
         let pick = Command::Pick {
             queue: record.id,
             holder,
@@ -173,11 +173,11 @@ impl Direct {
         &self,
         handle: &SetHandle,
         picked: &[Delivery],
-        deed: &Deed,
+        deed: &PickAction,
     ) -> Result<Vec<(Position, Picked)>, ProtocolError> {
         let (mut done, mut error) = (Vec::with_capacity(picked.len()), None);
         let published = match deed {
-            Deed::Publish {
+            PickAction::Publish {
                 exchange,
                 routing_key,
                 counted,
@@ -186,7 +186,7 @@ impl Direct {
                 let to = (exchange, routing_key);
                 self.publish_picked(handle, picked, to, *counted).await
             }
-            Deed::Delete | Deed::DeadLetter => {
+            PickAction::Delete | PickAction::DeadLetter => {
                 picked.iter().for_each(|one| handle.forget_got(one.first));
                 picked.iter().map(|_| Ok(Picked::Done)).collect()
             }
@@ -197,7 +197,7 @@ impl Direct {
                 Picked::Kept("refused")
             });
             let outcome = match (&became, deed) {
-                (Picked::Done, Deed::DeadLetter) => Outcome::Reject,
+                (Picked::Done, PickAction::DeadLetter) => Outcome::Reject,
                 (Picked::Done, _) => Outcome::Ack,
                 _ => Outcome::Requeue { failed: false },
             };

@@ -30,7 +30,7 @@ struct Way {
 
 /// One end of a connection.
 #[derive(Debug)]
-pub struct End {
+pub struct PipeEnd {
     from: Arc<Way>,
     to: Arc<Way>,
     /// Bytes that may wait to be read.
@@ -40,15 +40,15 @@ pub struct End {
 
 /// A client's end, and the one to [`serve`]. The broker may write `room` bytes ahead; `dead` is set when its node dies.
 #[must_use]
-pub fn pair(room: usize, dead: Arc<AtomicBool>) -> (End, End) {
+pub fn pair(room: usize, dead: Arc<AtomicBool>) -> (PipeEnd, PipeEnd) {
     let (up, down) = (Arc::<Way>::default(), Arc::<Way>::default());
-    let client = End {
+    let client = PipeEnd {
         from: Arc::clone(&down),
         to: Arc::clone(&up),
         room: usize::MAX,
         dead: Arc::default(),
     };
-    let server = End {
+    let server = PipeEnd {
         from: up,
         to: down,
         room,
@@ -58,7 +58,7 @@ pub fn pair(room: usize, dead: Arc<AtomicBool>) -> (End, End) {
 }
 
 /// Serves a client that may do everything. `number` tells it from others of the node.
-pub fn serve(node: &Arc<Node>, end: End, number: u16) {
+pub fn serve(node: &Arc<Node>, end: PipeEnd, number: u16) {
     let ends = Ends {
         peer: SocketAddr::from((Ipv4Addr::LOCALHOST, number)),
         local: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
@@ -69,7 +69,7 @@ pub fn serve(node: &Arc<Node>, end: End, number: u16) {
     node.supervisor.spawn("simulated connection", served);
 }
 
-impl End {
+impl PipeEnd {
     fn alive(&self) -> io::Result<()> {
         match self.dead.load(Ordering::Acquire) {
             true => Err(io::ErrorKind::ConnectionReset.into()),
@@ -149,7 +149,7 @@ impl End {
     }
 }
 
-impl Drop for End {
+impl Drop for PipeEnd {
     fn drop(&mut self) {
         for way in [&self.from, &self.to] {
             way.closed.store(true, Ordering::Release);
@@ -161,24 +161,24 @@ impl Drop for End {
 
 /// What a [`Wire`] is over.
 #[derive(Debug)]
-pub(super) enum Stream {
+pub(super) enum WireStream {
     Tcp(TcpStream),
-    Memory(End),
+    Memory(PipeEnd),
 }
 
-impl From<TcpStream> for Stream {
+impl From<TcpStream> for WireStream {
     fn from(stream: TcpStream) -> Self {
         Self::Tcp(stream)
     }
 }
 
-impl From<End> for Stream {
-    fn from(end: End) -> Self {
+impl From<PipeEnd> for WireStream {
+    fn from(end: PipeEnd) -> Self {
         Self::Memory(end)
     }
 }
 
-impl Stream {
+impl WireStream {
     pub fn try_read(&self, into: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Tcp(stream) => stream.try_read(into),

@@ -11,11 +11,11 @@ use crate::model::batch::{MessageFlags, MessageParts, PublishOptions};
 use crate::model::set::Command;
 use crate::session::{ChannelAnswer, PublishRequest, Settlement};
 
-use super::confirms::Confirms;
+use super::confirms::PendingConfirms;
 use super::connection::{Connection, Posted};
 use super::meters::Count;
 use super::receipt::EXCHANGE;
-use super::replies::{ADDRESS_PREFIX, Reply};
+use super::replies::{ADDRESS_PREFIX, ReplyMessage};
 use super::routes::{Route, Routed, Routes, with_parts};
 
 use super::wishes::wishes;
@@ -25,7 +25,7 @@ pub(super) const PUBLISH_METHOD: (u16, u16) = (60, 40);
 /// What a connection keeps of its publishes.
 #[derive(Default)]
 pub(super) struct Publisher {
-    pub confirms: Confirms,
+    pub confirms: PendingConfirms,
     pub routes: Routes,
     /// Channels whose transaction has a publish that was refused.
     pub tx_refused: HashSet<ChannelId>,
@@ -220,7 +220,7 @@ impl Connection {
         }
         let mut replied = false;
         for address in addresses {
-            let reply = Reply {
+            let reply = ReplyMessage {
                 address,
                 routing_key: &publish.routing_key,
                 properties: &publish.properties.0,

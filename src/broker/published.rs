@@ -23,7 +23,7 @@ const TAILS_BYTES_MAX: usize = 8 << 10;
 
 /// What a publish has in common with its neighbours.
 #[derive(Debug, Default)]
-pub(super) struct Place {
+pub(super) struct PublishOrigin {
     exchange: Bytes,
     channel: Option<ChannelId>,
     /// The names of the queues, as the route has them.
@@ -32,7 +32,7 @@ pub(super) struct Place {
     pub whole: Arc<[u8]>,
 }
 
-impl Place {
+impl PublishOrigin {
     pub fn new(
         who: &[u8],
         channel: Option<ChannelId>,
@@ -78,7 +78,7 @@ pub(super) struct Published {
 }
 
 impl Published {
-    /// Takes one more publish to the same [`Place`] if it is like these.
+    /// Takes one more publish to the same [`PublishOrigin`] if it is like these.
     pub fn take(
         &mut self,
         publish: &PublishRequest,

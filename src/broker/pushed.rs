@@ -14,7 +14,7 @@ const SETTLE_WITHIN: Duration = Duration::from_millis(5);
 
 /// Sets with something that was not sent on its way yet.
 #[derive(Default)]
-pub(super) struct Pushed {
+pub(super) struct TouchedSets {
     /// At the end of this step.
     now: Vec<SetId>,
     /// There is only what nobody waits for.
@@ -23,7 +23,7 @@ pub(super) struct Pushed {
     pub later_at: Option<Instant>,
 }
 
-impl Pushed {
+impl TouchedSets {
     /// All of them.
     pub(super) fn sets(&self) -> impl Iterator<Item = SetId> {
         let later = self.later.iter().filter(|set| !self.now.contains(set));

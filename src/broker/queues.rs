@@ -72,7 +72,7 @@ impl Asker {
     /// queue.declare; the record if it is this connection's own.
     async fn declare(
         &self,
-        request: session::DeclareQueue,
+        request: session::QueueDeclaration,
     ) -> Result<(ChannelAnswer, Option<crate::base::QueueId>), ProtocolError> {
         if request.queue.starts_with(REPLY_TO) {
             return Ok((self.declare_reply_to(request.queue)?, None));
@@ -156,7 +156,7 @@ impl Asker {
 
     pub(super) async fn declare_record(
         &self,
-        request: session::DeclareQueue,
+        request: session::QueueDeclaration,
     ) -> Result<(QueueRecord, bool), ProtocolError> {
         let server_named = request.queue.is_empty();
         let name = if server_named {
@@ -323,7 +323,7 @@ impl Asker {
 }
 
 impl Connection {
-    pub(super) fn declare_queue(&mut self, channel: ChannelId, request: session::DeclareQueue) {
+    pub(super) fn declare_queue(&mut self, channel: ChannelId, request: session::QueueDeclaration) {
         let asker = self.asker();
         self.task(async move {
             let (answer, exclusive) = match asker.declare(request).await {

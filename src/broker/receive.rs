@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::amqp::{ProtocolError, RawProperties, ReplyCode};
 use crate::base::uuid::uuid_of;
 use crate::base::{ClusterLevel, Millis, Position, QueueId, SetId};
-use crate::cluster::{Asked, Refusal, SetHandle};
+use crate::cluster::{PendingReply, Refusal, SetHandle};
 use crate::model::batch;
 use crate::model::set::{Claim, Command, Delivery, Ended, Outcome, ReceivedRun, Reply, Wish};
 use crate::model::topology::{Permission, QueueKind, QueueRecord};
@@ -105,7 +105,7 @@ impl Redeemed {
 struct Asking {
     node: Arc<Node>,
     handle: SetHandle,
-    asked: Option<Asked>,
+    asked: Option<PendingReply>,
 }
 
 impl Asking {
@@ -140,7 +140,7 @@ impl Drop for Asking {
         self.node.supervisor.spawn("received in vain", async move {
             tokio::select! {
                 reply = asked.answered() => if let Ok(Reply::Received { runs, .. }) = reply {
-                    drop(Held::new(&handle, &runs));
+                    drop(UnclaimedLeases::new(&handle, &runs));
                 },
                 () = supervisor.stopping() => {}
             }
@@ -149,12 +149,12 @@ impl Drop for Asking {
 }
 
 /// Leases that nobody has been given yet; given back when they are dropped.
-struct Held {
+struct UnclaimedLeases {
     handle: SetHandle,
     runs: Vec<Delivery>,
 }
 
-impl Held {
+impl UnclaimedLeases {
     fn new(handle: &SetHandle, runs: &[ReceivedRun]) -> Self {
         Self {
             handle: handle.clone(),
@@ -168,7 +168,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for UnclaimedLeases {
     fn drop(&mut self) {
         for run in &self.runs {
             self.handle.forget_got(run.first);
@@ -190,7 +190,7 @@ impl Drop for Held {
 struct Round {
     received: Vec<Received>,
     gift: Gift,
-    held: Vec<Held>,
+    held: Vec<UnclaimedLeases>,
     /// Messages that others may have.
     left: u64,
     /// A part was not there: the queue moves, is being made, or goes.
@@ -243,7 +243,7 @@ impl Direct {
                 missing,
                 ..
             } = round?;
-            held.into_iter().for_each(Held::hand_over);
+            held.into_iter().for_each(UnclaimedLeases::hand_over);
             let Some(poll) = poll.as_ref().filter(|_| received.is_empty()) else {
                 return Ok((received, gift));
             };
@@ -321,7 +321,7 @@ impl Direct {
                 Err(_) if had > 0 => continue,
                 Err(refusal) => return Err(refusal.into()),
             };
-            round.held.push(Held::new(&handle, &runs));
+            round.held.push(UnclaimedLeases::new(&handle, &runs));
             round.left += ready;
             for run in runs {
                 let place = (set, &handle);
@@ -442,7 +442,8 @@ impl Direct {
             let asking = |(set, command)| Ok(asker.set(set)?.asking(&command));
             command.map(asking).transpose()
         };
-        let asked: Vec<Result<Option<Asked>, ProtocolError>> = receipts.iter().map(ask).collect();
+        let asked: Vec<Result<Option<PendingReply>, ProtocolError>> =
+            receipts.iter().map(ask).collect();
         let mut redeemed = Vec::with_capacity(asked.len());
         for asked in asked {
             redeemed.push(match asked {

@@ -20,7 +20,7 @@ use crate::model::set::{Command, ConsumerConfig, Credit, Delivery, QueueConfig, 
 use crate::rt::Supervisor;
 
 use super::node::Node;
-use super::replies::{Reply, Sent};
+use super::replies::{ReplyMessage, Sent};
 
 /// No queue of the topology has this id.
 const QUEUE: QueueId = QueueId(u64::MAX);
@@ -82,7 +82,7 @@ impl Node {
         &self,
         mailbox: &Arc<Mailbox>,
         vhost: &str,
-        reply: &Reply<'_>,
+        reply: &ReplyMessage<'_>,
     ) -> (bool, Option<SetId>) {
         let node = match self.replies.send(vhost, reply) {
             Sent::NoAddress => return (false, None),
@@ -158,7 +158,7 @@ fn hand_on(node: &Node, entry: &Bytes, delivery: &Delivery) {
         match batch::message(entry, position.slot()) {
             Ok(message) => {
                 let vhost = String::from_utf8_lossy(&message.exchange);
-                let reply = Reply {
+                let reply = ReplyMessage {
                     address: message.blind_keys.first().unwrap_or(&message.routing_key),
                     routing_key: &message.routing_key,
                     properties: &message.properties,

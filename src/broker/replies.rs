@@ -50,7 +50,7 @@ fn node_of(token: &[u8]) -> Option<NodeId> {
 
 /// A message for a requester.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Reply<'a> {
+pub(super) struct ReplyMessage<'a> {
     /// Whose: the routing key, or one of CC or BCC.
     pub address: &'a Bytes,
     /// As it was published.
@@ -130,7 +130,7 @@ impl Replies {
     }
 
     /// Sends a reply to its address, if its requester is here.
-    pub(super) fn send(&self, vhost: &str, reply: &Reply<'_>) -> Sent {
+    pub(super) fn send(&self, vhost: &str, reply: &ReplyMessage<'_>) -> Sent {
         let Some(token) = reply.address.strip_prefix(ADDRESS_PREFIX) else {
             return Sent::NoAddress;
         };

@@ -175,7 +175,7 @@ impl Connection {
 impl Asker {
     pub(super) async fn declare_exchange(
         &self,
-        request: session::DeclareExchange,
+        request: session::ExchangeDeclaration,
     ) -> Result<ChannelAnswer, ProtocolError> {
         let topology = &self.node.cluster.topology;
         if request.passive {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::base::{QueueId, SetId};
 
 /// Names a dead letter: the set and queue it died in, and its id there.
-pub(super) type Key = (SetId, QueueId, u64);
+pub(super) type LetterKey = (SetId, QueueId, u64);
 
 #[derive(Debug, Default)]
 struct OfQueue {
@@ -41,12 +41,12 @@ pub(super) struct Retained {
     /// Queues that had nothing left when this command was sent.
     resting: VecDeque<(SetId, QueueId, u64)>,
     /// When to try which again.
-    later: BTreeMap<Instant, Vec<Key>>,
+    later: BTreeMap<Instant, Vec<LetterKey>>,
 }
 
 impl Retained {
     /// The machine has, or had, this letter.
-    pub fn hear(&mut self, (set, queue, id): Key) {
+    pub fn hear(&mut self, (set, queue, id): LetterKey) {
         let of = self.queues.entry((set, queue)).or_default();
         of.more |= id > of.last;
     }
@@ -72,7 +72,7 @@ impl Retained {
     }
 
     /// A queue has taken the letter.
-    pub fn taken(&mut self, (set, queue, id): Key, by: QueueId) {
+    pub fn taken(&mut self, (set, queue, id): LetterKey, by: QueueId) {
         let of = self.queues.get_mut(&(set, queue));
         if let Some(taken) = of.and_then(|of| of.tried.get_mut(&id)) {
             taken.push(by);
@@ -80,14 +80,14 @@ impl Retained {
     }
 
     /// Whether a queue has taken the letter.
-    pub fn has_taken(&self, (set, queue, id): Key, by: QueueId) -> bool {
+    pub fn has_taken(&self, (set, queue, id): LetterKey, by: QueueId) -> bool {
         let of = self.queues.get(&(set, queue));
         of.and_then(|of| of.tried.get(&id))
             .is_some_and(|taken| taken.contains(&by))
     }
 
     /// The letter is through; the machine forgets it with the command `told`.
-    pub fn end(&mut self, (set, queue, id): Key, told: u64) {
+    pub fn end(&mut self, (set, queue, id): LetterKey, told: u64) {
         let Some(of) = self.queues.get_mut(&(set, queue)) else {
             return;
         };
@@ -113,7 +113,7 @@ impl Retained {
     }
 
     /// The letter is to be tried again at this time.
-    pub fn again(&mut self, key: Key, at: Instant) {
+    pub fn again(&mut self, key: LetterKey, at: Instant) {
         self.later.entry(at).or_default().push(key);
     }
 
@@ -123,7 +123,7 @@ impl Retained {
     }
 
     /// Those that are due first, if it is time.
-    pub fn due(&mut self, now: Instant) -> Vec<Key> {
+    pub fn due(&mut self, now: Instant) -> Vec<LetterKey> {
         let first = self.later.first_entry().filter(|first| *first.key() <= now);
         first.map_or_else(Vec::new, |first| first.remove())
     }

@@ -5,7 +5,7 @@ use crate::model::set::{Command, Delivery, Outcome};
 use crate::session::{SettleOutcome, Settlement};
 
 use super::connection::Connection;
-use super::consumer::Kind;
+use super::consumer::HolderKind;
 
 impl Connection {
     /// Settles what the client settled.
@@ -34,7 +34,7 @@ impl Connection {
             let waits = self.consumers.limited || returns || entry.waits(count);
             let (channel, kind) = (entry.channel, entry.queue_type());
             self.tally.touch(channel);
-            let done = entry.kind == Kind::Cancelled && entry.unsettled == 0;
+            let done = entry.kind == HolderKind::Cancelled && entry.unsettled == 0;
             let outcome = match outcome {
                 SettleOutcome::Ack => {
                     self.tally.acked(channel, kind, count);

@@ -24,7 +24,7 @@ use super::death::death_reason;
 use super::direct::{Direct, Settled};
 use super::held::{Delivered, Holder};
 use super::node::Node;
-use super::published::{Named, Place, Published, kept, named};
+use super::published::{Named, PublishOrigin, Published, kept, named};
 use super::routes::Route;
 
 /// What a connection remembers for the trace.
@@ -39,7 +39,7 @@ pub(super) struct Story {
     /// Properties that got their name.
     pub named: Named,
     /// Who publishes what to where, as the last publish had it.
-    place: Place,
+    place: PublishOrigin,
     pub holders: HashMap<ConsumerId, Holder>,
     /// What went out and is to be noted; empty between runs.
     pub delivered: Vec<Delivered>,
@@ -206,7 +206,7 @@ impl Direct {
             size,
             nowhere: route.nowhere.then_some(false),
         };
-        let place = Place::new(&self.who(), None, exchange, node.told(route));
+        let place = PublishOrigin::new(&self.who(), None, exchange, node.told(route));
         let mut run = Run::default();
         published.add_to(&mut run);
         node.trace
@@ -243,12 +243,12 @@ impl Direct {
 }
 
 /// A traced message that died, where it went.
-pub(super) struct Death {
+pub(super) struct TracedDeath {
     uid: Uid,
     fields: Box<[u8]>,
 }
 
-impl Death {
+impl TracedDeath {
     /// Of a dead letter of `record`; `None` if it is not traced. One that was not gets a name where it comes to be.
     pub fn new(
         node: &Node,
@@ -322,7 +322,7 @@ impl Connection {
         if !self.story.place.is(Some(channel), &publish.exchange, to) {
             self.note_published();
             let who = self.who();
-            self.story.place = Place::new(&who, Some(channel), &publish.exchange, to);
+            self.story.place = PublishOrigin::new(&who, Some(channel), &publish.exchange, to);
         } else if let Some(last) = &mut self.story.published
             && last.take(publish, nowhere, self.story.now, &uid)
         {

@@ -15,10 +15,10 @@ use futures_util::FutureExt;
 use rustls::ServerConnection;
 use tokio::io::{Interest, ReadBuf, Ready};
 #[cfg(not(feature = "sim"))]
-use tokio::net::TcpStream as Stream;
+use tokio::net::TcpStream as WireStream;
 
 #[cfg(feature = "sim")]
-use super::pipe::Stream;
+use super::pipe::WireStream;
 use super::tls::{NameFrom, PeerCertificate};
 
 /// How often a socket that is not read is asked whether its client has left.
@@ -32,7 +32,7 @@ pub(super) const UNREAD_COUNTED: usize = 1024;
 
 /// See the module's head.
 pub(super) struct Wire {
-    stream: Stream,
+    stream: WireStream,
     tls: Option<Box<Tls>>,
 }
 
@@ -54,7 +54,7 @@ pub struct TlsView {
 }
 
 /// The socket as rustls sees it.
-struct Socket<'a>(&'a Stream);
+struct Socket<'a>(&'a WireStream);
 
 impl Read for Socket<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
@@ -72,13 +72,13 @@ impl Write for Socket<'_> {
 }
 
 impl Wire {
-    pub(super) fn plain(stream: impl Into<Stream>) -> Self {
+    pub(super) fn plain(stream: impl Into<WireStream>) -> Self {
         let stream = stream.into();
         Self { stream, tls: None }
     }
 
     /// After the handshake.
-    pub(super) fn tls(stream: impl Into<Stream>, machine: ServerConnection) -> Self {
+    pub(super) fn tls(stream: impl Into<WireStream>, machine: ServerConnection) -> Self {
         let held = true;
         Self {
             stream: stream.into(),
@@ -202,7 +202,7 @@ impl Wire {
 }
 
 impl Tls {
-    fn read(&mut self, stream: &Stream, into: &mut BytesMut, want: usize) -> io::Result<usize> {
+    fn read(&mut self, stream: &WireStream, into: &mut BytesMut, want: usize) -> io::Result<usize> {
         let before = into.len();
         loop {
             let end = self.drain(into, before + want)?;
@@ -222,7 +222,7 @@ impl Tls {
         }
     }
 
-    fn process(&mut self, stream: &Stream) -> io::Result<()> {
+    fn process(&mut self, stream: &WireStream) -> io::Result<()> {
         self.held = true;
         if let Err(error) = self.machine.process_new_packets() {
             // The alert; whether it arrives matters to nobody here.
@@ -251,7 +251,7 @@ impl Tls {
         Ok(false)
     }
 
-    fn write(&mut self, stream: &Stream, from: &[u8]) -> io::Result<usize> {
+    fn write(&mut self, stream: &WireStream, from: &[u8]) -> io::Result<usize> {
         self.flush(stream)?;
         match self.machine.writer().write(from)? {
             0 => Err(io::ErrorKind::WouldBlock.into()),
@@ -262,7 +262,7 @@ impl Tls {
         }
     }
 
-    fn flush(&mut self, stream: &Stream) -> io::Result<()> {
+    fn flush(&mut self, stream: &WireStream) -> io::Result<()> {
         while self.machine.wants_write() {
             match self.machine.write_tls(&mut Socket(stream)) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),

@@ -20,7 +20,7 @@ use std::time::Duration;
 use leveret::cluster::{Leaving, Standing};
 use leveret::config::{Loaded, value};
 use leveret::http::Tail;
-use leveret::http::control::{Control, Phase, Verb, Wish};
+use leveret::http::control::{Control, HostOrder, Phase, Verb};
 use leveret::node::identity::Folder;
 use leveret::node::systemd::Systemd;
 use leveret::node::{self, Running, telemetry};
@@ -45,21 +45,21 @@ struct Ears {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
-    wishes: mpsc::Receiver<Wish>,
+    wishes: mpsc::Receiver<HostOrder>,
 }
 
 /// What it is to do.
 enum Told {
     End,
     Reload,
-    Wish(Wish),
+    Wish(HostOrder),
 }
 
 /// As with RabbitMQ neither a key press nor a window that changes its size stops a broker.
 const PASSED_OVER: [i32; 2] = [libc::SIGTSTP, libc::SIGWINCH];
 
 impl Ears {
-    fn new(wishes: mpsc::Receiver<Wish>) -> std::io::Result<Self> {
+    fn new(wishes: mpsc::Receiver<HostOrder>) -> std::io::Result<Self> {
         for number in PASSED_OVER {
             // Once asked for, a signal does nothing by itself as long as the process runs.
             drop(signal(SignalKind::from_raw(number))?);
@@ -89,7 +89,7 @@ impl Ears {
 }
 
 /// Whoever wished may have given up.
-fn tell(wish: Wish, result: Result<(), String>) {
+fn tell(wish: HostOrder, result: Result<(), String>) {
     drop(wish.told.send(result));
 }
 
@@ -104,7 +104,7 @@ enum Ended {
 
 /// A `reset` that waits for the others.
 struct Reset {
-    wish: Wish,
+    wish: HostOrder,
     left: Pin<Box<dyn Future<Output = Result<(), String>>>>,
 }
 
@@ -173,7 +173,7 @@ impl Process<'_> {
     }
 
     /// Serves until told otherwise. `starter` is whoever asked for the start.
-    async fn serve_once(&mut self, starter: Option<Wish>) -> Ended {
+    async fn serve_once(&mut self, starter: Option<HostOrder>) -> Ended {
         self.control.enter(Phase::Booting);
         self.loaded.in_force.renew();
         self.control.describe(node::about(&self.loaded));
@@ -254,7 +254,7 @@ impl Process<'_> {
     }
 
     /// Waits for the end of serving: whether and why the node leaves its cluster, and who wished for the end.
-    async fn serving(&mut self, running: &Running) -> (Option<Leaving>, Option<Wish>) {
+    async fn serving(&mut self, running: &Running) -> (Option<Leaving>, Option<HostOrder>) {
         loop {
             let told = tokio::select! {
                 told = self.ears.hear() => told,
@@ -288,7 +288,7 @@ impl Process<'_> {
     }
 
     /// A wish that is the same in every phase, or is refused.
-    fn other(&mut self, wish: Wish, why: &str) {
+    fn other(&mut self, wish: HostOrder, why: &str) {
         let result = match &wish.verb {
             Verb::LogLevel(level) => self.log_level(level),
             Verb::RotateLogs => telemetry::rotate(false).map_err(|error| error.to_string()),
@@ -329,7 +329,7 @@ impl Process<'_> {
     }
 
     /// Waits to be told to serve again, and by whom; `None`: to end.
-    async fn stopped(&mut self) -> Option<Wish> {
+    async fn stopped(&mut self) -> Option<HostOrder> {
         self.control.enter(Phase::Stopped);
         let mut reset: Option<Reset> = None;
         loop {
@@ -376,7 +376,7 @@ impl Process<'_> {
         }
     }
 
-    fn reset(&self, wish: Wish) -> Reset {
+    fn reset(&self, wish: HostOrder) -> Reset {
         let (config, standing) = (self.loaded.config.clone(), self.standing.clone());
         let left = async move {
             match standing.others.is_empty() {

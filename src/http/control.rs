@@ -3,7 +3,7 @@
 //! Need: the command line under RabbitMQ's names works before the node has formed a cluster, without a password, and from
 //! nobody else's account. Shape: a Unix socket in the data folder that only its owner (and root) may open; HTTP/1, so
 //! `/api/…` is the management API with an operator's rights, and `/control/…` what that API does not have. What the node
-//! must do to itself (stop, start again, be reset) is a [`Wish`] to whoever runs it. Invariants: the socket is made only by
+//! must do to itself (stop, start again, be reset) is a [`HostOrder`] to whoever runs it. Invariants: the socket is made only by
 //! the holder of the data folder's lock; nothing that is told here reaches the log with a secret.
 //! Limits: bodies as the API's.
 //! Not here: what commands are called and how their results look.
@@ -28,7 +28,7 @@ use tokio::time::Instant;
 
 use super::api::{self, Api};
 use super::aside::aside;
-pub use super::host::{About, Verb, Wish};
+pub use super::host::{About, HostOrder, Verb};
 use super::host::{Busy, Host};
 use super::tail::{LINES_MAX, Tail};
 use crate::audit::{self, Name};
@@ -80,7 +80,7 @@ pub struct Control(Arc<Shared>);
 impl Control {
     /// The control of a node, and the wishes that come over it.
     #[must_use]
-    pub fn new(about: About, tail: Arc<Tail>) -> (Self, mpsc::Receiver<Wish>) {
+    pub fn new(about: About, tail: Arc<Tail>) -> (Self, mpsc::Receiver<HostOrder>) {
         let (host, received) = Host::new(about, tail);
         let shared = Shared {
             host,

@@ -43,7 +43,7 @@ pub enum Verb {
 
 /// A [`Verb`], and where its result goes.
 #[derive(Debug)]
-pub struct Wish {
+pub struct HostOrder {
     /// What.
     pub verb: Verb,
     /// Done, or why not.
@@ -82,7 +82,7 @@ pub struct Busy(pub &'static str);
 /// See the module's head.
 pub struct Host {
     about: Mutex<About>,
-    wishes: mpsc::Sender<Wish>,
+    wishes: mpsc::Sender<HostOrder>,
     /// Its log.
     pub tail: Arc<Tail>,
 }
@@ -90,7 +90,7 @@ pub struct Host {
 impl Host {
     /// Of a process, and what is wished of it.
     #[must_use]
-    pub fn new(about: About, tail: Arc<Tail>) -> (Arc<Self>, mpsc::Receiver<Wish>) {
+    pub fn new(about: About, tail: Arc<Tail>) -> (Arc<Self>, mpsc::Receiver<HostOrder>) {
         let (wishes, received) = mpsc::channel(WISHES_MAX);
         let about = Mutex::new(about);
         let host = Self {
@@ -117,7 +117,7 @@ impl Host {
     /// Nobody answers in time.
     pub async fn wish(&self, verb: Verb) -> Result<Result<(), String>, Busy> {
         let (told, result) = oneshot::channel();
-        if self.wishes.try_send(Wish { verb, told }).is_err() {
+        if self.wishes.try_send(HostOrder { verb, told }).is_err() {
             return Err(Busy("the node is busy with what it was told before"));
         }
         match tokio::time::timeout(ANSWER_LIMIT, result).await {

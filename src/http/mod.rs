@@ -19,4 +19,4 @@ pub use api::{
 pub use metrics::{MetricsOptions, MetricsState, Names, serve};
 pub use queues::{Queues, QueuesOptions};
 pub use tail::Tail;
-pub use web::{Peer, WebListener};
+pub use web::{ClientAddress, WebListener};

@@ -27,7 +27,7 @@ const HANDSHAKES_MAX: usize = 256;
 /// After an accept that failed for want of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-type Handshake = BoxFuture<'static, Option<(Stream, Peer)>>;
+type Handshake = BoxFuture<'static, Option<(WebStream, ClientAddress)>>;
 
 /// See the module's head.
 pub struct WebListener {
@@ -38,16 +38,16 @@ pub struct WebListener {
 
 /// A client's address, IPv4 as IPv4.
 #[derive(Clone, Copy, Debug)]
-pub struct Peer(pub SocketAddr);
+pub struct ClientAddress(pub SocketAddr);
 
-impl Connected<IncomingStream<'_, WebListener>> for Peer {
+impl Connected<IncomingStream<'_, WebListener>> for ClientAddress {
     fn connect_info(stream: IncomingStream<'_, WebListener>) -> Self {
         *stream.remote_addr()
     }
 }
 
 /// A client's socket.
-pub enum Stream {
+pub enum WebStream {
     /// Without TLS.
     Plain(TcpStream),
     /// After the handshake.
@@ -78,11 +78,11 @@ impl WebListener {
 async fn secured(
     acceptor: TlsAcceptor,
     stream: TcpStream,
-    peer: Peer,
+    peer: ClientAddress,
     limit: Duration,
-) -> Option<(Stream, Peer)> {
+) -> Option<(WebStream, ClientAddress)> {
     match tokio::time::timeout(limit, acceptor.accept(stream)).await {
-        Ok(Ok(stream)) => Some((Stream::Tls(Box::new(stream)), peer)),
+        Ok(Ok(stream)) => Some((WebStream::Tls(Box::new(stream)), peer)),
         Ok(Err(error)) => {
             tracing::debug!(peer = %peer.0, %error, "TLS handshake of an HTTP client failed");
             None
@@ -92,10 +92,10 @@ async fn secured(
 }
 
 impl Listener for WebListener {
-    type Io = Stream;
-    type Addr = Peer;
+    type Io = WebStream;
+    type Addr = ClientAddress;
 
-    async fn accept(&mut self) -> (Stream, Peer) {
+    async fn accept(&mut self) -> (WebStream, ClientAddress) {
         loop {
             let may_accept = self.handshakes.len() < HANDSHAKES_MAX;
             let accepted = tokio::select! {
@@ -107,11 +107,11 @@ impl Listener for WebListener {
             };
             match (accepted, &self.tls) {
                 (Ok((stream, peer)), None) => {
-                    return (Stream::Plain(stream), Peer(canonical(peer)));
+                    return (WebStream::Plain(stream), ClientAddress(canonical(peer)));
                 }
                 (Ok((stream, peer)), Some((tls, limit))) => {
                     let acceptor = TlsAcceptor::from(tls.current());
-                    let peer = Peer(canonical(peer));
+                    let peer = ClientAddress(canonical(peer));
                     let handshake = secured(acceptor, stream, peer, *limit);
                     self.handshakes.push(Box::pin(handshake));
                 }
@@ -123,12 +123,12 @@ impl Listener for WebListener {
         }
     }
 
-    fn local_addr(&self) -> io::Result<Peer> {
-        self.socket.local_addr().map(Peer)
+    fn local_addr(&self) -> io::Result<ClientAddress> {
+        self.socket.local_addr().map(ClientAddress)
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for WebStream {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -141,7 +141,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for WebStream {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 
 use super::disk::DiskFile;
-use super::record::Frame;
+use super::record::WriteFrame;
 use super::segment_file::{START, SegmentHead};
 
 const BLOCK: usize = 4096;
@@ -53,7 +53,7 @@ impl Appender {
         let mut out = Self::new(file);
         out.put(&head.encode())?;
         let durable = START;
-        out.put(&Frame { nonce, durable }.encode(head.salt, START))?;
+        out.put(&WriteFrame { nonce, durable }.encode(head.salt, START))?;
         Ok(out)
     }
 

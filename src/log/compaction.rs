@@ -17,13 +17,13 @@ use super::disk::{Disk, OpenMode, aside, or_poison, read_exact};
 use super::options::LogOptions;
 use super::read_buffers::ReadBuffers;
 use super::reading::READ_AHEAD;
-use super::record::{Header, Kind};
-use super::recovery::{Found, Recovered};
+use super::record::{Header, RecordKind};
+use super::recovery::{Recovered, Survey};
 use super::segment::{Segment, Segments, segment_path};
 use super::segment_file::{GONE, START, SegmentHead};
 use super::spare::Spares;
 use super::stats::Counters;
-use super::wal::{Log, Shared, Tail};
+use super::wal::{Log, LogShared, TailCache};
 use super::writer::begin;
 
 /// What becomes of a record when its segment is compacted.
@@ -52,12 +52,12 @@ pub struct CompactOutcome {
 
 /// Puts together what recovery found.
 pub(super) fn open(
-    found: Found,
+    found: Survey,
     spare: Spares,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     options: LogOptions,
-) -> Result<(Arc<Shared>, Recovered), LogError> {
+) -> Result<(Arc<LogShared>, Recovered), LogError> {
     let mut all = found.segments;
     let (active, active_offsets, began) = match all.pop() {
         Some((segment, offsets)) => (segment, offsets.unwrap_or_default(), None),
@@ -101,8 +101,8 @@ pub(super) fn open(
             segments.remove_files(number)?;
         }
     }
-    let tail = Tail::recovered(options.cache_bytes, &found.recovered);
-    let shared = Arc::new(Shared {
+    let tail = TailCache::recovered(options.cache_bytes, &found.recovered);
+    let shared = Arc::new(LogShared {
         cache: Mutex::new(ReadCache::new(options.read_cache_bytes)),
         disk,
         dir,
@@ -248,7 +248,8 @@ impl Log {
                 continue;
             };
             let at = u32::try_from(out.end()).map_err(|_| LogError::TooLarge { index })?;
-            let header = Header::encode(Kind::Entry, index, &meta, &payload, nonce, head.salt);
+            let header =
+                Header::encode(RecordKind::Entry, index, &meta, &payload, nonce, head.salt);
             for part in [&header[..], &meta, &payload] {
                 out.put(part).map_err(failed)?;
             }

@@ -29,12 +29,12 @@ use super::LogError;
 use super::appender::Appender;
 use super::disk::{Disk, DiskFile, OpenMode, or_poison, read_full, write_aside};
 use super::reading::parse;
-use super::record::{HEADER_SIZE, Header, Kind, META_SIZE_MAX, Record};
+use super::record::{HEADER_SIZE, Header, META_SIZE_MAX, Record, RecordKind};
 use super::segment::{Segment, index_path, segment_path};
 use super::segment_file::{DAMAGED, GONE, IndexHead, START, SegmentHead};
 use super::snapshot_file::{self, seal, unseal};
-use super::wal::{Done, Log, Shared};
-use super::writer::{Job, Writer, hurry_from};
+use super::wal::{Done, Log, LogShared};
+use super::writer::{Job, LogWriter, hurry_from};
 
 const MAGIC: &[u8; 8] = b"LVRTINS\x01";
 const SUFFIX: &str = ".staged";
@@ -179,7 +179,7 @@ impl Open {
         let at = u32::try_from(self.out.end()).map_err(std::io::Error::other)?;
         let (index, salt) = (record.index, self.head.salt);
         let (meta, payload) = (&record.meta, &record.payload);
-        let header = Header::encode(Kind::Entry, index, meta, payload, self.nonce, salt);
+        let header = Header::encode(RecordKind::Entry, index, meta, payload, self.nonce, salt);
         for part in [&header[..], meta, payload] {
             self.out.put(part)?;
         }
@@ -378,7 +378,7 @@ impl Log {
     }
 }
 
-impl Writer {
+impl LogWriter {
     /// Puts the staged log in the place of the present one.
     pub(super) fn install(&mut self, plan: &Plan) -> Result<(), LogError> {
         self.commit()?;
@@ -418,11 +418,25 @@ impl Writer {
             let mut out = Appender::begin(file, &head, self.nonce)?;
             let (nonce, salt) = (self.nonce, head.salt);
             if let Some(state) = &self.hard_state {
-                out.put(&Header::encode(Kind::HardState, 0, &[], state, nonce, salt))?;
+                out.put(&Header::encode(
+                    RecordKind::HardState,
+                    0,
+                    &[],
+                    state,
+                    nonce,
+                    salt,
+                ))?;
                 out.put(state)?;
             }
             let (upto, meta) = (plan.upto, &plan.meta);
-            out.put(&Header::encode(Kind::Purge, upto, meta, &[], nonce, salt))?;
+            out.put(&Header::encode(
+                RecordKind::Purge,
+                upto,
+                meta,
+                &[],
+                nonce,
+                salt,
+            ))?;
             out.put(meta)?;
             or_poison(out.commit(), &shared.poisoned)?;
             Ok(out.end())
@@ -437,7 +451,7 @@ impl Writer {
         plan: &Plan,
         head: &SegmentHead,
         end: u64,
-        shared: &Arc<Shared>,
+        shared: &Arc<LogShared>,
     ) -> Result<(), LogError> {
         let open = |number, mode| {
             let path = segment_path(&shared.dir, number);

@@ -12,8 +12,8 @@ use bytes::Bytes;
 
 use super::LogError;
 use super::disk::read_full;
-use super::record::{HEADER_SIZE, Header, Kind, Record};
-use super::segment::{Place, segment_path};
+use super::record::{HEADER_SIZE, Header, Record, RecordKind};
+use super::segment::{RecordPlace, segment_path};
 use super::wal::Log;
 
 /// A read of one record begins with so many bytes.
@@ -106,7 +106,7 @@ impl Log {
         self.shared().cache.lock().get(index)
     }
 
-    fn place(&self, index: u64, count: usize) -> Result<Place, LogError> {
+    fn place(&self, index: u64, count: usize) -> Result<RecordPlace, LogError> {
         // What is on disk from here on is cut, though the writer may not have come to it yet.
         let written = self.shared().tail.read().written;
         let room = written.checked_sub(index).filter(|room| *room > 0);
@@ -202,7 +202,7 @@ impl Log {
 pub(super) fn parse(buffer: &Bytes, from: usize, index: u64, salt: u32) -> Result<Record, ()> {
     let bytes = buffer.get(from..).ok_or(())?;
     let header = Header::decode(bytes).ok_or(())?;
-    if header.kind != Kind::Entry || header.index != index || !header.sound(bytes, salt) {
+    if header.kind != RecordKind::Entry || header.index != index || !header.sound(bytes, salt) {
         return Err(());
     }
     let meta = from + HEADER_SIZE;

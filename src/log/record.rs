@@ -58,14 +58,14 @@ impl Record {
 /// What a record is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum Kind {
+pub(super) enum RecordKind {
     Entry = 1,
     HardState = 2,
     Truncate = 3,
     Purge = 4,
 }
 
-impl Kind {
+impl RecordKind {
     fn from_byte(byte: u8) -> Option<Self> {
         [Self::Entry, Self::HardState, Self::Truncate, Self::Purge]
             .into_iter()
@@ -75,7 +75,7 @@ impl Kind {
 
 /// A frame's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Frame {
+pub(super) struct WriteFrame {
     pub(super) nonce: u32,
     pub(super) durable: u64,
 }
@@ -83,7 +83,7 @@ pub(super) struct Frame {
 /// A record's head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
-    pub(super) kind: Kind,
+    pub(super) kind: RecordKind,
     pub(super) meta_len: usize,
     pub(super) payload_len: usize,
     pub(super) index: u64,
@@ -106,7 +106,7 @@ fn frame_crc(salt: u32, offset: u64, head: &[u8]) -> u32 {
     crc.finalize()
 }
 
-impl Frame {
+impl WriteFrame {
     /// Its bytes, at `offset` of a segment salted with `salt`.
     pub(super) fn encode(self, salt: u32, offset: u64) -> [u8; FRAME_SIZE] {
         let mut out = [0; FRAME_SIZE];
@@ -133,7 +133,7 @@ impl Frame {
 impl Header {
     /// The bytes of a record's head; meta and payload follow it. Both lengths were checked by the caller.
     pub(super) fn encode(
-        kind: Kind,
+        kind: RecordKind,
         index: u64,
         meta: &[u8],
         payload: &[u8],
@@ -154,7 +154,7 @@ impl Header {
 
     /// Reads a head; nothing is checked yet but its kind.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let kind = Kind::from_byte(*bytes.first()?)?;
+        let kind = RecordKind::from_byte(*bytes.first()?)?;
         if bytes.get(2..4)? != [0, 0] {
             return None;
         }
@@ -197,16 +197,16 @@ mod test {
 
     #[test]
     fn the_bytes_of_a_frame_and_a_record_are_fixed() {
-        let frame = Frame {
+        let frame = WriteFrame {
             nonce: 7,
             durable: 4096,
         };
         let bytes = frame.encode(9, 4096);
         assert_eq!(bytes[..16], *b"\xb5LVF\x07\0\0\0\0\x10\0\0\0\0\0\0");
-        assert_eq!(Frame::decode(&bytes, 9, 4096), Some(frame));
-        assert_eq!(Frame::decode(&bytes, 8, 4096), None, "another life");
-        assert_eq!(Frame::decode(&bytes, 9, 4097), None, "another place");
-        let mut record = Header::encode(Kind::Entry, 3, b"m", b"pay", 7, 9).to_vec();
+        assert_eq!(WriteFrame::decode(&bytes, 9, 4096), Some(frame));
+        assert_eq!(WriteFrame::decode(&bytes, 8, 4096), None, "another life");
+        assert_eq!(WriteFrame::decode(&bytes, 9, 4097), None, "another place");
+        let mut record = Header::encode(RecordKind::Entry, 3, b"m", b"pay", 7, 9).to_vec();
         assert_eq!(
             record[..20],
             *b"\x01\x01\0\0\x03\0\0\0\x03\0\0\0\0\0\0\0\x07\0\0\0"

@@ -35,7 +35,7 @@ use bytes::Bytes;
 
 use super::LogError;
 use super::disk::{Disk, DiskFile, OpenMode, read_exact, read_full};
-use super::record::{FRAME_MAGIC, FRAME_SIZE, Frame, HEADER_SIZE, Header, Kind};
+use super::record::{FRAME_MAGIC, FRAME_SIZE, HEADER_SIZE, Header, RecordKind, WriteFrame};
 use super::segment::{Segment, index_path, segment_path};
 use super::segment_file::{DAMAGED, GONE, INDEX_HEAD, IndexHead, START, SegmentHead};
 
@@ -101,7 +101,7 @@ pub(super) fn scan(bytes: &[u8], head: &SegmentHead, known_end: Option<u64>) -> 
     let mut nonce = None;
     loop {
         let rest = bytes.get(at..).unwrap_or_default();
-        if let Some(frame) = Frame::decode(rest, head.salt, at as u64) {
+        if let Some(frame) = WriteFrame::decode(rest, head.salt, at as u64) {
             nonce = Some(frame.nonce);
             at += FRAME_SIZE;
             continue;
@@ -138,7 +138,7 @@ fn next_frame(bytes: &[u8], salt: u32, at: usize) -> Option<usize> {
     let mut from = at + 1;
     while let Some(rest) = bytes.get(from..) {
         let found = from + rest.iter().position(|byte| *byte == FRAME_MAGIC[0])?;
-        let frame = Frame::decode(&bytes[found..], salt, found as u64);
+        let frame = WriteFrame::decode(&bytes[found..], salt, found as u64);
         if frame.is_some_and(|frame| frame.durable > at as u64) {
             return Some(found);
         }
@@ -169,13 +169,13 @@ impl Scan {
         let body = &bytes[HEADER_SIZE..header.record_size()];
         let (meta, payload) = body.split_at(header.meta_len);
         match header.kind {
-            Kind::Entry if head.compacted => self.survivor(header.index, at, head.count),
-            Kind::Entry => self.entry(header.index, at, (at + bytes.len()) as u64),
-            Kind::HardState => self.hard_state = Some(Bytes::copy_from_slice(payload)),
-            Kind::Purge => self.purged = Some((header.index, Bytes::copy_from_slice(meta))),
+            RecordKind::Entry if head.compacted => self.survivor(header.index, at, head.count),
+            RecordKind::Entry => self.entry(header.index, at, (at + bytes.len()) as u64),
+            RecordKind::HardState => self.hard_state = Some(Bytes::copy_from_slice(payload)),
+            RecordKind::Purge => self.purged = Some((header.index, Bytes::copy_from_slice(meta))),
             // All of a compacted segment is purged, and so never cut.
-            Kind::Truncate if head.compacted => {}
-            Kind::Truncate => self.truncate(header.index),
+            RecordKind::Truncate if head.compacted => {}
+            RecordKind::Truncate => self.truncate(header.index),
         }
     }
 
@@ -262,17 +262,17 @@ fn whole(file: &dyn DiskFile) -> std::io::Result<Vec<u8>> {
 
 /// All that was found.
 #[derive(Default)]
-pub(super) struct Found {
+pub(super) struct Survey {
     /// In order; the last was the active one.
     pub(super) segments: Vec<(Segment, Option<Vec<u32>>)>,
     pub(super) recovered: Recovered,
 }
 
 /// Reads the log in `dir`.
-pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Found, LogError> {
+pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Survey, LogError> {
     let mut heads = heads(disk, dir)?;
     drop_unborn(disk, dir, &mut heads)?;
-    let mut found = Found::default();
+    let mut found = Survey::default();
     let mut damages = Vec::new();
     // All before a later segment's truncation or first record is cut from there on.
     let mut floor = u64::MAX;
@@ -355,7 +355,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Found, LogError> {
 /// Refuses damage that may hide what Raft needs: each with the index before which that is, if it matters.
 fn judge(
     dir: &Path,
-    found: &Found,
+    found: &Survey,
     damages: Vec<(Damage, Option<u64>)>,
 ) -> Result<Vec<Damage>, LogError> {
     let purged = found.recovered.purged.as_ref().map(|(index, _)| *index);

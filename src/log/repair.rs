@@ -31,7 +31,7 @@ use super::LogError;
 use super::appender::Appender;
 use super::disk::{Disk, OpenMode, aside, or_poison, read_exact};
 use super::reading::parse;
-use super::record::{Header, Kind, Record};
+use super::record::{Header, Record, RecordKind};
 use super::recovery::{Scan, scan};
 use super::segment::{Segment, index_path, segment_path};
 use super::segment_file::{DAMAGED, GONE, IndexHead, SegmentHead};
@@ -295,7 +295,7 @@ impl Repair {
             };
             let at = u32::try_from(out.end()).map_err(|_| LogError::TooLarge { index })?;
             let (meta, payload) = (&record.meta, &record.payload);
-            let header = Header::encode(Kind::Entry, index, meta, payload, nonce, head.salt);
+            let header = Header::encode(RecordKind::Entry, index, meta, payload, nonce, head.salt);
             for part in [&header[..], meta, payload] {
                 out.put(part).map_err(failed)?;
             }

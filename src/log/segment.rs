@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 
 use super::LogError;
 use super::disk::{Disk, DiskFile, OpenMode, or_poison, read_exact, write_aside};
-use super::record::{Frame, Header, Kind};
+use super::record::{Header, RecordKind, WriteFrame};
 use super::segment_file::{DAMAGED, GONE, IndexHead};
 
 /// Sealed segments whose offsets are kept.
@@ -69,7 +69,7 @@ impl Segment {
 }
 
 /// Where a record is.
-pub(super) struct Place {
+pub(super) struct RecordPlace {
     pub(super) number: u64,
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) salt: u32,
@@ -123,11 +123,11 @@ impl Segments {
     }
 
     /// Where `index` and up to `count - 1` following records are.
-    pub(super) fn place(&mut self, index: u64, count: usize) -> Result<Place, LogError> {
+    pub(super) fn place(&mut self, index: u64, count: usize) -> Result<RecordPlace, LogError> {
         let active = &self.active;
         if active.count > 0 && index >= active.first && index - active.first < active.count {
             let skip = (index - active.first) as usize;
-            return Ok(Place {
+            return Ok(RecordPlace {
                 number: active.number,
                 file: Arc::clone(&active.file),
                 salt: active.salt,
@@ -154,7 +154,7 @@ impl Segments {
                 first: index,
                 last: index,
             }),
-            Some(_) => Ok(Place {
+            Some(_) => Ok(RecordPlace {
                 number: one.number,
                 file: Arc::clone(&one.file),
                 salt: one.salt,
@@ -268,12 +268,19 @@ impl Segments {
         let path = segment_path(&self.dir, number);
         let failed = |error| LogError::io(&path, error);
         let nonce = rand::random();
-        let frame = Frame {
+        let frame = WriteFrame {
             nonce,
             durable: end,
         };
         let mut bytes = frame.encode(salt, end).to_vec();
-        bytes.extend_from_slice(&Header::encode(Kind::Truncate, next, &[], &[], nonce, salt));
+        bytes.extend_from_slice(&Header::encode(
+            RecordKind::Truncate,
+            next,
+            &[],
+            &[],
+            nonce,
+            salt,
+        ));
         let file = self.disk.open(&path, OpenMode::Write).map_err(failed)?;
         file.write_at(&bytes, end).map_err(failed)?;
         or_poison(file.sync(), &self.poisoned).map_err(failed)

@@ -11,7 +11,7 @@ use std::sync::mpsc::Receiver;
 
 use parking_lot::Mutex;
 
-use super::writer::{Job, Writer};
+use super::writer::{Job, LogWriter};
 
 /// Told that something waits for the writer. Must not block, nor give a turn: locks are held.
 pub type Wake = Arc<dyn Fn() + Send + Sync>;
@@ -23,10 +23,10 @@ pub trait WriterHost: Send + Sync + Debug {
 }
 
 /// A writer that waits for its turns.
-pub struct Turns(Mutex<Option<(Writer, Receiver<Job>)>>);
+pub struct Turns(Mutex<Option<(LogWriter, Receiver<Job>)>>);
 
 impl Turns {
-    pub(super) fn new(mut writer: Writer, queue: Receiver<Job>) -> Self {
+    pub(super) fn new(mut writer: LogWriter, queue: Receiver<Job>) -> Self {
         writer.begin();
         Self(Mutex::new(Some((writer, queue))))
     }

@@ -28,7 +28,7 @@ use super::segment_file::START;
 use super::spare::{Filler, Spares};
 use super::stats::{Counters, LogStats};
 use super::turns::{Turns, Wake};
-use super::writer::{Job, Writer};
+use super::writer::{Job, LogWriter};
 use super::{LogError, snapshot_file};
 
 /// Called by the writer thread when a wish is durable, or failed. Must not block.
@@ -39,7 +39,7 @@ const PAYLOAD_SIZE_MAX: usize = 1 << 30;
 
 /// The records in memory, and the bounds of Raft's log.
 #[derive(Default)]
-pub(super) struct Tail {
+pub(super) struct TailCache {
     records: VecDeque<Record>,
     bytes: usize,
     bytes_max: usize,
@@ -55,7 +55,7 @@ pub(super) struct Tail {
     pub(super) written: u64,
 }
 
-impl Tail {
+impl TailCache {
     pub(super) fn get(&self, index: u64) -> Option<&Record> {
         let skip = index.checked_sub(self.records.front()?.index)?;
         self.records.get(usize::try_from(skip).ok()?)
@@ -129,11 +129,11 @@ impl Tail {
     }
 }
 
-pub(super) struct Shared {
+pub(super) struct LogShared {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) dir: PathBuf,
     pub(super) options: LogOptions,
-    pub(super) tail: RwLock<Tail>,
+    pub(super) tail: RwLock<TailCache>,
     pub(super) segments: Mutex<Segments>,
     pub(super) cache: Mutex<ReadCache>,
     pub(super) buffers: ReadBuffers,
@@ -145,7 +145,7 @@ pub(super) struct Shared {
 }
 
 struct Handle {
-    shared: Arc<Shared>,
+    shared: Arc<LogShared>,
     jobs: Mutex<Option<Sender<Job>>>,
     writer: Mutex<Option<JoinHandle<()>>>,
     /// The writer, if it has no thread.
@@ -202,7 +202,7 @@ impl Log {
     }
 
     pub(super) fn start(
-        (shared, mut recovered): (Arc<Shared>, Recovered),
+        (shared, mut recovered): (Arc<LogShared>, Recovered),
     ) -> Result<(Self, Recovered), LogError> {
         let (number, end) = {
             let segments = shared.segments.lock();
@@ -221,7 +221,7 @@ impl Log {
         appender
             .resume(file, &*reader, end.max(START))
             .map_err(failed)?;
-        let mut writer = Writer::new(Arc::clone(&shared), appender);
+        let mut writer = LogWriter::new(Arc::clone(&shared), appender);
         {
             let active = &shared.segments.lock().active;
             writer.next = (active.count > 0).then(|| active.first + active.count);
@@ -280,7 +280,7 @@ impl Log {
         Ok(())
     }
 
-    pub(super) fn shared(&self) -> &Shared {
+    pub(super) fn shared(&self) -> &LogShared {
         &self.0.shared
     }
 
@@ -574,7 +574,7 @@ impl Log {
     }
 }
 
-impl Tail {
+impl TailCache {
     pub(super) fn recovered(bytes_max: usize, recovered: &Recovered) -> Self {
         Self {
             bytes_max,

@@ -15,11 +15,11 @@ use super::LogError;
 use super::appender::Appender;
 use super::disk::{Disk, OpenMode};
 use super::install::Plan;
-use super::record::{FRAME_SIZE, Frame, HEADER_SIZE, Header, Kind, Record};
+use super::record::{FRAME_SIZE, HEADER_SIZE, Header, Record, RecordKind, WriteFrame};
 use super::segment::{Segment, segment_path};
 use super::segment_file::{START, SegmentHead};
 use super::spare::Spares;
-use super::wal::{Done, Shared};
+use super::wal::{Done, LogShared};
 
 /// Bytes one group takes before it is committed.
 const GROUP_BYTES: usize = 4 * 1024 * 1024;
@@ -60,8 +60,8 @@ enum Step {
     Cut(u64),
 }
 
-pub(super) struct Writer {
-    pub(super) shared: Arc<Shared>,
+pub(super) struct LogWriter {
+    pub(super) shared: Arc<LogShared>,
     pub(super) appender: Appender,
     pub(super) nonce: u32,
     pub(super) durable: u64,
@@ -81,8 +81,8 @@ pub(super) struct Writer {
     pub(super) hurry: u64,
 }
 
-impl Writer {
-    pub(super) fn new(shared: Arc<Shared>, appender: Appender) -> Self {
+impl LogWriter {
+    pub(super) fn new(shared: Arc<LogShared>, appender: Appender) -> Self {
         let durable = appender.end();
         let hurry = hurry_from(&shared);
         let (number, salt) = {
@@ -224,18 +224,18 @@ impl Writer {
             Job::HardState(state, done) => {
                 answers.push(done);
                 if sound {
-                    self.put(Kind::HardState, 0, &[], &state)?;
+                    self.put(RecordKind::HardState, 0, &[], &state)?;
                     self.hard_state = Some(state);
                 }
             }
             Job::Truncate(next, epoch) if sound => {
                 self.written = Some((epoch, next));
-                self.put(Kind::Truncate, next, &[], &[])?;
+                self.put(RecordKind::Truncate, next, &[], &[])?;
                 self.steps.push(Step::Cut(next));
                 self.next = Some(next);
             }
             Job::Purge(upto, meta) if sound => {
-                self.put(Kind::Purge, upto, &meta, &[])?;
+                self.put(RecordKind::Purge, upto, &meta, &[])?;
                 self.purged = Some((upto, meta));
             }
             Job::Install(plan, done) => {
@@ -269,7 +269,12 @@ impl Writer {
                 self.roll()?;
             }
         }
-        let at = self.put(Kind::Entry, record.index, &record.meta, &record.payload)?;
+        let at = self.put(
+            RecordKind::Entry,
+            record.index,
+            &record.meta,
+            &record.payload,
+        )?;
         self.steps.push(Step::Entry(record.index, at));
         self.next = Some(record.index + 1);
         Ok(())
@@ -277,7 +282,7 @@ impl Writer {
 
     fn put(
         &mut self,
-        kind: Kind,
+        kind: RecordKind,
         index: u64,
         meta: &[u8],
         payload: &[u8],
@@ -285,7 +290,7 @@ impl Writer {
         let (number, salt) = (self.number, self.salt);
         let failed = |error| LogError::io(&segment_path(&self.shared.dir, number), error);
         if !self.framed {
-            let frame = Frame {
+            let frame = WriteFrame {
                 nonce: self.nonce,
                 durable: self.durable,
             };
@@ -305,7 +310,7 @@ impl Writer {
     /// A frame with nothing behind it, for a log that is closed in order or left alone: it says that all before it was
     /// durable, so that no damage can pass for a torn write.
     fn vouch(&mut self) -> Result<(), LogError> {
-        let frame = Frame {
+        let frame = WriteFrame {
             nonce: self.nonce,
             durable: self.durable,
         };
@@ -394,17 +399,17 @@ impl Writer {
     /// Repeats hard state and purge mark in the active segment, so that older ones are not needed for them.
     pub(super) fn marks(&mut self) -> Result<(), LogError> {
         if let Some(state) = self.hard_state.clone() {
-            self.put(Kind::HardState, 0, &[], &state)?;
+            self.put(RecordKind::HardState, 0, &[], &state)?;
         }
         if let Some((upto, meta)) = self.purged.clone() {
-            self.put(Kind::Purge, upto, &meta, &[])?;
+            self.put(RecordKind::Purge, upto, &meta, &[])?;
         }
         Ok(())
     }
 }
 
 /// A log that is hardly written, as most are, needs no spare.
-pub(super) fn hurry_from(shared: &Shared) -> u64 {
+pub(super) fn hurry_from(shared: &LogShared) -> u64 {
     HURRY_BYTES.min(shared.options.segment_size_bytes / 4)
 }
 

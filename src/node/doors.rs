@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::net::TcpListener;
 
-use crate::broker::listener::{self, Entry, SocketOptions};
+use crate::broker::listener::{self, Entrance, SocketOptions};
 use crate::broker::tls::{TlsError, TlsOptions, TlsServer};
 use crate::broker::{Node, listener::accept};
 use crate::config::Config;
@@ -101,7 +101,7 @@ pub struct Doors {
     metrics: [Option<Bound>; 2],
     http: [Option<Bound>; 2],
     /// How AMQP clients come in.
-    entry: Entry,
+    entry: Entrance,
     /// The TLS of all of them.
     pub tls: Arc<TlsServers>,
 }
@@ -167,7 +167,7 @@ impl Doors {
             management: web(config.management)?,
             metrics: web(config.prometheus)?,
             http: queues(config)?,
-            entry: Entry {
+            entry: Entrance {
                 tls: None,
                 proxy: config.proxy_protocol,
                 tls_timeout: Duration::from_millis(config.tls_handshake_timeout_ms),
@@ -247,7 +247,7 @@ impl Doors {
         for (address, socket) in self.secured {
             tracing::info!("started TLS (SSL) listener on {address}");
             let tls = self.tls.amqp.clone();
-            let entry = Entry {
+            let entry = Entrance {
                 tls,
                 ..self.entry.clone()
             };

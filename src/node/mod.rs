@@ -22,8 +22,8 @@ use crate::broker::tls::TlsError;
 use crate::broker::{self, Node, NodeOptions, Stats, alarm};
 use crate::cluster::peer::{self, Hub, Links, Own, PeerSecurity, PeerTls};
 use crate::cluster::{
-    self, Candidate, Cluster, ClusterOptions, FormationError, Leaving, Rejoin, Seen, Standing,
-    StartError, Upgrades, alone, find,
+    self, Candidate, Cluster, ClusterOptions, FormationError, KnownToPeers, Leaving, Rejoin,
+    Standing, StartError, Upgrades, alone, find,
 };
 use crate::config::{self, Config};
 use crate::http::api::{self, Api};
@@ -487,7 +487,7 @@ async fn enter(
         }
         None => find(candidate.clone(), &links, &hub, core).await?,
     };
-    let mut known = Seen::default();
+    let mut known = KnownToPeers::default();
     if identity.membership.is_some() {
         known = cluster::seen(&links, &membership).await;
         if identity.overtake(known.incarnation)? {

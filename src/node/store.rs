@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::base::{NodeId, SetId};
-use crate::cluster::Seen;
+use crate::cluster::KnownToPeers;
 use crate::config::Config;
 use crate::log::{LogOptions, OsDisk};
 use crate::model::topology::{Hashing, Seed, hash_password};
@@ -36,7 +36,7 @@ pub fn seed(config: &Config) -> Option<Seed> {
 pub type SetOptions = Box<dyn Fn(SetId, PathBuf) -> GroupOptions + Send + Sync>;
 
 /// How this node keeps its sets; `known` is what it has of them at the start.
-pub fn group_options(config: &Config, node: NodeId, known: Seen) -> SetOptions {
+pub fn group_options(config: &Config, node: NodeId, known: KnownToPeers) -> SetOptions {
     let (segment, snapshot) = (config.segment_bytes, config.snapshot_every_bytes);
     let heartbeat = Duration::from_millis(config.cluster.heartbeat_ms);
     // It is about the replicas that are here at the start.

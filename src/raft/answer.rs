@@ -13,7 +13,7 @@ use futures_util::StreamExt;
 use openraft::raft::StreamAppendError;
 
 use super::codec;
-use super::wire::{self, Request};
+use super::wire::{self, RaftRequest};
 use super::{BoxStream, Group};
 
 impl Group {
@@ -28,24 +28,24 @@ impl Group {
     async fn answered(&self, frame: Bytes) -> Result<Bytes, String> {
         let raft = self.raft();
         let request = wire::request(&frame).map_err(text)?;
-        let says = !matches!(request, Request::Records(..));
+        let says = !matches!(request, RaftRequest::Records(..));
         if says && self.shared().growing.load(Ordering::Acquire) {
             return Err("this replica is being had anew and has no vote yet".into());
         }
         match request {
-            Request::Vote(request) => {
+            RaftRequest::Vote(request) => {
                 let answer = raft.vote(request).await.map_err(text)?;
                 Ok(wire::put_vote_answer(&answer))
             }
-            Request::PreVote(request) => {
+            RaftRequest::PreVote(request) => {
                 let answer = raft.pre_vote(request).await.map_err(text)?;
                 Ok(wire::put_vote_answer(&answer))
             }
-            Request::Transfer(request) => {
+            RaftRequest::Transfer(request) => {
                 let answer = raft.handle_transfer_leader(request).await.map_err(text)?;
                 Ok(wire::put_transfer_answer(&answer))
             }
-            Request::Records(first, end) => {
+            RaftRequest::Records(first, end) => {
                 let given = self.give(first, end).await?;
                 Ok(wire::put_records_answer(&given))
             }
@@ -74,7 +74,7 @@ impl Group {
     }
 }
 
-fn readable<T>(request: &Result<T, codec::CodecError>) -> std::future::Ready<bool> {
+fn readable<T>(request: &Result<T, codec::RaftCodecError>) -> std::future::Ready<bool> {
     if let Err(error) = request {
         tracing::warn!(%error, "a peer's append cannot be read");
     }

@@ -18,22 +18,24 @@ use super::codec;
 use super::machine::SnapshotPages;
 use super::mend::mend;
 use super::receiving::Arrived;
-use super::shared::Shared;
-use super::snapshot::{Held, SnapshotHandle, Source, blocking, decode, encode};
-use super::types::{Blob, LogId, Payload, Snapshot, SnapshotMeta, StoredMembers, Types};
+use super::shared::GroupShared;
+use super::snapshot::{DurableSnapshot, SnapshotHandle, SnapshotSource, blocking, decode, encode};
+use super::types::{
+    EntryContent, LogId, ProposedPayload, Snapshot, SnapshotMeta, StoredMembers, Types,
+};
 use super::upkeep::Liveness;
 use crate::log::LogError;
 
 /// Feeds the machine.
 pub struct Applier {
-    shared: Arc<Shared>,
+    shared: Arc<GroupShared>,
     applied: Option<LogId>,
     members: StoredMembers,
 }
 
 impl Applier {
     /// An applier whose machine stands where the newest snapshot, if any, left it.
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
+    pub(super) fn new(shared: Arc<GroupShared>) -> Self {
         let meta = shared
             .snapshot
             .lock()
@@ -47,17 +49,17 @@ impl Applier {
         }
     }
 
-    fn apply_one(&mut self, id: LogId, payload: &Payload) {
+    fn apply_one(&mut self, id: LogId, payload: &EntryContent) {
         let (index, term) = (id.index, id.leader_id.term);
         let mut machine = self.shared.machine.lock();
         match payload {
-            Payload::Normal(Blob(bytes)) => {
+            EntryContent::Normal(ProposedPayload(bytes)) => {
                 machine.apply(index, term, bytes);
                 drop(machine);
                 self.count(bytes.len() as u64);
             }
-            Payload::Blank => machine.applied_blank(index, term),
-            Payload::Members(members) => {
+            EntryContent::Blank => machine.applied_blank(index, term),
+            EntryContent::Members(members) => {
                 machine.applied_blank(index, term);
                 self.members = StoredMembers::new(Some(id), members.clone());
             }
@@ -65,7 +67,7 @@ impl Applier {
     }
 
     /// Makes what came with a snapshot this replica's own: pages, then log and snapshot at once.
-    async fn put_in_place(&self, held: &Held, arrived: Arrived) -> io::Result<()> {
+    async fn put_in_place(&self, held: &DurableSnapshot, arrived: Arrived) -> io::Result<()> {
         let last = held.meta.last_log_id;
         let last = last.ok_or_else(|| io::Error::other("a snapshot of nothing"))?;
         let there = holds(&self.shared, last).await?;
@@ -163,8 +165,8 @@ impl RaftStateMachine<Types> for Applier {
         snapshot: SnapshotHandle,
     ) -> Result<(), io::Error> {
         let (bytes, arrived) = match snapshot.0 {
-            Source::Received(arrived) => (arrived.bytes.clone(), Some(arrived)),
-            Source::File { log, held } => {
+            SnapshotSource::Received(arrived) => (arrived.bytes.clone(), Some(arrived)),
+            SnapshotSource::File { log, held } => {
                 let read = move || log.read_snapshot(held.name()).map_err(io::Error::other);
                 (blocking(read).await?, None)
             }
@@ -173,7 +175,7 @@ impl RaftStateMachine<Types> for Applier {
         if found != *meta {
             return Err(io::Error::other("the snapshot is not the one announced"));
         }
-        let mut held = Held::new(found);
+        let mut held = DurableSnapshot::new(found);
         let shared = Arc::clone(&self.shared);
         let _alone = shared.publishing.lock().await;
         match arrived {
@@ -206,7 +208,7 @@ impl RaftStateMachine<Types> for Applier {
 
 /// Whether the log has exactly this entry. One that cannot be read is had from a peer: the entries behind it, which this
 /// replica may have acknowledged, would go with a wrong "no".
-pub(super) async fn holds(shared: &Shared, last: LogId) -> io::Result<bool> {
+pub(super) async fn holds(shared: &GroupShared, last: LogId) -> io::Result<bool> {
     let purged = shared.log.purged();
     if purged.is_some_and(|(purged, _)| purged >= last.index) {
         return Ok(false);
@@ -237,7 +239,7 @@ pub(super) async fn holds(shared: &Shared, last: LogId) -> io::Result<bool> {
 
 /// A snapshot that is cut and not written yet.
 pub struct SnapshotWriter {
-    shared: Arc<Shared>,
+    shared: Arc<GroupShared>,
     meta: SnapshotMeta,
     state: Vec<u8>,
     pages: Option<Box<dyn SnapshotPages>>,
@@ -269,7 +271,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotWriter {
         blocking(move || log.sync_barrier().map_err(io::Error::other)).await?;
         let bytes = encode(&self.meta, &self.state);
         self.state = Vec::new();
-        let mut held = Held::new(self.meta.clone());
+        let mut held = DurableSnapshot::new(self.meta.clone());
         held.pages = std::mem::take(&mut self.page_ids).into();
         held.live = Arc::new(self.live.scarcity());
         held.write(&self.shared.log, bytes).await?;

@@ -16,11 +16,11 @@ use openraft::async_runtime::watch::WatchReceiver;
 use super::codec;
 use super::receiving::stage;
 use super::rescue::alone;
-use super::shipping::{Progress, frames};
-use super::snapshot::{Held, decode, encode};
+use super::shipping::{ShippingProgress, frames};
+use super::snapshot::{DurableSnapshot, decode, encode};
 use super::store::encode_vote;
 use super::types::{SnapshotMeta, StoredMembers, Vote};
-use super::{BoxStream, Frame, Group, GroupOptions, MachineError, PageStore, RaftError};
+use super::{BoxStream, Group, GroupOptions, MachineError, PageStore, PeerFrame, RaftError};
 use crate::base::NodeId;
 use crate::log::Log;
 
@@ -29,7 +29,7 @@ impl Group {
     ///
     /// # Errors
     /// [`RaftError::NotLeader`]: another replica may know of more; [`RaftError::Stopped`]; no snapshot can be taken.
-    pub async fn backup(&self) -> Result<BoxStream<Result<Frame, String>>, RaftError> {
+    pub async fn backup(&self) -> Result<BoxStream<Result<PeerFrame, String>>, RaftError> {
         if !self.is_leader() {
             let leader = self.leader();
             return Err(RaftError::NotLeader { leader });
@@ -50,7 +50,7 @@ impl Group {
         let (Some(held), Some(vote)) = (held, vote) else {
             return Err(RaftError::Snapshot("nothing was ever applied".into()));
         };
-        let progress = Arc::<Progress>::default();
+        let progress = Arc::<ShippingProgress>::default();
         let frames = frames(shared, held, vote, &progress);
         let failure = stream::once(async move { progress.failure() });
         let failure = failure.filter_map(|failure| std::future::ready(failure.map(Err)));
@@ -80,7 +80,7 @@ pub fn restore(
     let read = decode(&arrived.bytes).map_err(|error| RaftError::Snapshot(error.to_string()));
     let (_, state) = read?;
     let (state, node) = found(&state)?;
-    let held = Held::new(SnapshotMeta {
+    let held = DurableSnapshot::new(SnapshotMeta {
         last_log_id: Some(last),
         last_membership: StoredMembers::new(Some(last), alone(node, address)?),
     });

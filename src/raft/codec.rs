@@ -12,7 +12,7 @@ use bytes::{BufMut, Bytes};
 use openraft::BasicNode;
 use openraft::vote::leader_id_std::CommittedLeaderId;
 
-use super::types::{Blob, Entry, LogId, Members, Payload, StoredMembers, Vote};
+use super::types::{Entry, EntryContent, LogId, ProposedPayload, RaftMembers, StoredMembers, Vote};
 use crate::base::coding::{Reader, Truncated, Writer};
 
 const VERSION: u8 = 1;
@@ -26,7 +26,7 @@ const KIND_MEMBERS: u8 = 2;
 
 /// Bytes that are not what they should be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CodecError {
+pub enum RaftCodecError {
     /// The input ends inside a value.
     #[error(transparent)]
     Truncated(#[from] Truncated),
@@ -44,9 +44,9 @@ pub enum CodecError {
 /// The head of an entry's record, and the part that is its payload.
 pub(super) fn entry_record(entry: Entry) -> (Bytes, Bytes) {
     let (kind, payload) = match entry.payload {
-        Payload::Blank => (KIND_BLANK, Bytes::new()),
-        Payload::Normal(Blob(bytes)) => (KIND_NORMAL, bytes),
-        Payload::Members(members) => {
+        EntryContent::Blank => (KIND_BLANK, Bytes::new()),
+        EntryContent::Normal(ProposedPayload(bytes)) => (KIND_NORMAL, bytes),
+        EntryContent::Members(members) => {
             let mut out = Vec::new();
             put_members(&mut out, &members);
             (KIND_MEMBERS, Bytes::from(out))
@@ -68,20 +68,24 @@ fn head(kind: u8, term: u64) -> Bytes {
 }
 
 /// The kind and the term in a record's head.
-pub(super) fn record_term(head: &[u8]) -> Result<(u8, u64), CodecError> {
+pub(super) fn record_term(head: &[u8]) -> Result<(u8, u64), RaftCodecError> {
     let mut reader = Reader::new(head);
     version(&mut reader)?;
     Ok((reader.u8()?, reader.u64()?))
 }
 
 /// The entry a record holds. The payload is not copied.
-pub(super) fn record_entry(index: u64, head: &[u8], payload: Bytes) -> Result<Entry, CodecError> {
+pub(super) fn record_entry(
+    index: u64,
+    head: &[u8],
+    payload: Bytes,
+) -> Result<Entry, RaftCodecError> {
     let (kind, term) = record_term(head)?;
     let payload = match kind {
-        KIND_BLANK => Payload::Blank,
-        KIND_NORMAL => Payload::Normal(Blob(payload)),
-        KIND_MEMBERS => Payload::Members(members(&mut Reader::new(&payload))?),
-        other => return Err(CodecError::Kind(other)),
+        KIND_BLANK => EntryContent::Blank,
+        KIND_NORMAL => EntryContent::Normal(ProposedPayload(payload)),
+        KIND_MEMBERS => EntryContent::Members(members(&mut Reader::new(&payload))?),
+        other => return Err(RaftCodecError::Kind(other)),
     };
     Ok(Entry {
         log_id: log_id(term, index),
@@ -95,10 +99,10 @@ pub(super) fn log_id(term: u64, index: u64) -> LogId {
 }
 
 /// Reads and checks a version byte.
-pub(super) fn version(reader: &mut Reader<'_>) -> Result<(), CodecError> {
+pub(super) fn version(reader: &mut Reader<'_>) -> Result<(), RaftCodecError> {
     match reader.u8()? {
         VERSION => Ok(()),
-        other => Err(CodecError::Version(other)),
+        other => Err(RaftCodecError::Version(other)),
     }
 }
 
@@ -115,7 +119,7 @@ pub(super) fn put_vote(out: &mut Vec<u8>, vote: &Vote) {
 }
 
 /// Reads a vote.
-pub(super) fn vote(reader: &mut Reader<'_>) -> Result<Vote, CodecError> {
+pub(super) fn vote(reader: &mut Reader<'_>) -> Result<Vote, RaftCodecError> {
     let (term, node) = (reader.u64()?, reader.u64()?);
     Ok(if reader.flag()? {
         Vote::new_committed(term, node)
@@ -134,7 +138,7 @@ pub(super) fn put_log_id(out: &mut Vec<u8>, id: Option<&LogId>) {
 }
 
 /// Reads a log id that may be missing.
-pub(super) fn opt_log_id(reader: &mut Reader<'_>) -> Result<Option<LogId>, CodecError> {
+pub(super) fn opt_log_id(reader: &mut Reader<'_>) -> Result<Option<LogId>, RaftCodecError> {
     if !reader.flag()? {
         return Ok(None);
     }
@@ -143,7 +147,7 @@ pub(super) fn opt_log_id(reader: &mut Reader<'_>) -> Result<Option<LogId>, Codec
 }
 
 /// Writes a list of members.
-pub(super) fn put_members(out: &mut Vec<u8>, members: &Members) {
+pub(super) fn put_members(out: &mut Vec<u8>, members: &RaftMembers) {
     put_version(out);
     let configs = members.get_joint_config();
     out.put_varint(configs.len() as u64);
@@ -162,7 +166,7 @@ pub(super) fn put_members(out: &mut Vec<u8>, members: &Members) {
 }
 
 /// Reads a list of members.
-pub(super) fn members(reader: &mut Reader<'_>) -> Result<Members, CodecError> {
+pub(super) fn members(reader: &mut Reader<'_>) -> Result<RaftMembers, RaftCodecError> {
     version(reader)?;
     let mut configs = Vec::new();
     for _ in 0..reader.varint()? {
@@ -178,9 +182,9 @@ pub(super) fn members(reader: &mut Reader<'_>) -> Result<Members, CodecError> {
         nodes.insert(id, BasicNode::new(reader.text()?));
     }
     if configs.is_empty() && nodes.is_empty() {
-        return Ok(Members::default());
+        return Ok(RaftMembers::default());
     }
-    Members::new(configs, nodes).map_err(|_| CodecError::Members)
+    RaftMembers::new(configs, nodes).map_err(|_| RaftCodecError::Members)
 }
 
 /// Writes members with the id of the entry that made them so.
@@ -190,7 +194,7 @@ pub(super) fn put_stored_members(out: &mut Vec<u8>, members: &StoredMembers) {
 }
 
 /// Reads members with the id of the entry that made them so.
-pub(super) fn stored_members(reader: &mut Reader<'_>) -> Result<StoredMembers, CodecError> {
+pub(super) fn stored_members(reader: &mut Reader<'_>) -> Result<StoredMembers, RaftCodecError> {
     let id = opt_log_id(reader)?;
     Ok(StoredMembers::new(id, members(reader)?))
 }

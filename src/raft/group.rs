@@ -24,10 +24,10 @@ use tokio::time::Instant;
 use super::applier::Applier;
 use super::lead::{Lead, heir};
 use super::proposal::{InFlight, Proposal, ProposalReceipt};
-use super::shared::Shared;
+use super::shared::GroupShared;
 use super::snapshot::blocking;
-use super::types::{Blob, LeaderTerm, Types};
-use super::upkeep::{Rule, Upkeep, Wish};
+use super::types::{LeaderTerm, ProposedPayload, Types};
+use super::upkeep::{SnapshotWish, Upkeep, UpkeepRule};
 use super::{GroupOptions, Machine, ProposeError, RaftError, start};
 use crate::base::NodeId;
 use crate::log::{Log, LogStats};
@@ -105,10 +105,10 @@ pub struct Group {
 }
 
 struct Inner {
-    shared: Arc<Shared>,
+    shared: Arc<GroupShared>,
     raft: Raft<Types, Applier>,
     in_flight_max: usize,
-    wishes: mpsc::Sender<Wish>,
+    wishes: mpsc::Sender<SnapshotWish>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -137,10 +137,10 @@ impl Group {
     }
 
     pub(super) fn assemble(
-        shared: Arc<Shared>,
+        shared: Arc<GroupShared>,
         raft: Raft<Types, Applier>,
         in_flight_max: usize,
-        rule: Rule,
+        rule: UpkeepRule,
         lead: Lead,
     ) -> Self {
         let (wishes, heard) = mpsc::channel(WISHES_MAX);
@@ -175,7 +175,7 @@ impl Group {
         &self.inner.raft
     }
 
-    pub(super) fn shared(&self) -> &Arc<Shared> {
+    pub(super) fn shared(&self) -> &Arc<GroupShared> {
         &self.inner.shared
     }
 
@@ -230,7 +230,7 @@ impl Group {
         let write = self
             .inner
             .raft
-            .write(Blob(payload))
+            .write(ProposedPayload(payload))
             .responder(proposal)
             .with_leader(LeaderTerm::new(state.term));
         // The channel to the core is longer than the bound of proposals in flight, so this never waits; the budget
@@ -296,7 +296,7 @@ impl Group {
     async fn wish(&self, thrifty: bool) -> Result<(), RaftError> {
         let gone = || RaftError::Stopped("before the snapshot was taken".into());
         let (done, answer) = oneshot::channel();
-        let wish = Wish { done, thrifty };
+        let wish = SnapshotWish { done, thrifty };
         self.inner.wishes.send(wish).await.map_err(|_| gone())?;
         answer.await.map_err(|_| gone())?
     }
@@ -379,8 +379,8 @@ impl Group {
     }
 }
 
-/// Carries the core's view of who leads to [`Shared`], and its end.
-async fn watch_core(shared: Arc<Shared>, raft: Raft<Types, Applier>) {
+/// Carries the core's view of who leads to [`GroupShared`], and its end.
+async fn watch_core(shared: Arc<GroupShared>, raft: Raft<Types, Applier>) {
     let mut servers = raft.server_metrics();
     loop {
         let (vote, leader, leads) = {

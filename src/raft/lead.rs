@@ -32,7 +32,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::GroupOptions;
 use super::applier::Applier;
-use super::shared::Shared;
+use super::shared::GroupShared;
 use super::types::Types;
 use crate::base::NodeId;
 
@@ -47,7 +47,7 @@ const SELDOM: Duration = Duration::from_secs(10);
 
 /// Watches over the lead of one replica.
 pub(super) struct Lead {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<GroupShared>,
     pub(super) raft: Raft<Types, Applier>,
     /// Silence of the majority after which the lead is not believed.
     pub(super) silence_max: Duration,
@@ -81,7 +81,7 @@ impl Led {
         }
     }
 
-    fn look(&mut self, shared: &Shared, cut_off: bool) {
+    fn look(&mut self, shared: &GroupShared, cut_off: bool) {
         let now = Instant::now();
         // Of the time in which this node stood still, nothing is known.
         if now - self.looked > AWAKE_MAX {
@@ -136,7 +136,7 @@ fn is_news(why: &'static str) -> bool {
 
 impl Lead {
     pub(super) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<GroupShared>,
         raft: Raft<Types, Applier>,
         options: &GroupOptions,
     ) -> Self {

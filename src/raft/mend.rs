@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::shared::Shared;
+use super::shared::GroupShared;
 use super::snapshot::blocking;
 use super::start::Unread;
 use super::transport::{Lane, Peer, Transport};
@@ -42,7 +42,7 @@ pub(super) struct Mender {
 }
 
 /// Records of a peer, and how far they are complete.
-pub(super) struct Given {
+pub(super) struct PeerRecords {
     /// The last entry the peer has applied.
     pub(super) applied: u64,
     /// What it has of the entries before this one is all in `records`.
@@ -255,7 +255,7 @@ fn segment(error: &LogError) -> Option<u64> {
 }
 
 /// Repairs the sealed segment that holds `index`, if that cannot be read.
-pub(super) async fn mend(shared: &Shared, index: u64) -> Result<(), RaftError> {
+pub(super) async fn mend(shared: &GroupShared, index: u64) -> Result<(), RaftError> {
     let mender = &shared.mender;
     let _alone = mender.alone.lock().await;
     let log = shared.log.clone();
@@ -296,7 +296,7 @@ impl Group {
     }
 
     /// The applied entries from `first` to before `end` that this replica still has.
-    pub(super) async fn give(&self, first: u64, end: u64) -> Result<Given, String> {
+    pub(super) async fn give(&self, first: u64, end: u64) -> Result<PeerRecords, String> {
         let applied = self.shared().applied_index().unwrap_or(0);
         let end = end.min(applied + 1);
         let log = self.shared().log.clone();
@@ -306,7 +306,7 @@ impl Group {
         };
         let records = blocking(read).await.map_err(|error| error.to_string())?;
         let next = records.last().map_or(end, |last| last.index + 1);
-        Ok(Given {
+        Ok(PeerRecords {
             applied,
             next,
             records,

@@ -43,7 +43,9 @@ pub use group::{Group, GroupMetrics, Leadership, Tenure};
 pub use machine::{CompactPayload, LiveEntry, Machine, MachineError, PageStore, SnapshotPages};
 pub use members::{Heard, Members};
 pub use options::{GroupOptions, HAD_MORE, OnFatal};
-pub use proposal::{Applied, ProposalReceipt};
+pub use proposal::{Committed, ProposalReceipt};
 pub use regrow::give_up;
 pub use rescue::{accept_damage, rescue};
-pub use transport::{Alone, BoxFuture, BoxStream, Frame, Lane, Peer, Transport, TransportError};
+pub use transport::{
+    Alone, BoxFuture, BoxStream, Lane, Peer, PeerFrame, Transport, TransportError,
+};

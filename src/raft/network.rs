@@ -1,6 +1,6 @@
 //! openraft's calls to other members, as frames over the [`Transport`].
 //!
-//! Shape: a [`Network`] makes one [`Line`] per member and lane. Appends are a pipelined stream; the rest is request
+//! Shape: a [`RaftNetwork`] makes one [`MemberLine`] per member and lane. Appends are a pipelined stream; the rest is request
 //! and answer, each with the time openraft allows. A line looks its member's address up each time, as members move.
 //! Invariants: an answer that cannot be read counts as no answer. No call waits for ever: whatever holds an answer up, the
 //! core hears of a failure and tries again.
@@ -24,12 +24,12 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
-use super::shared::Shared;
-use super::shipping::{self, Progress};
-use super::snapshot::{SnapshotHandle, Source};
+use super::shared::GroupShared;
+use super::shipping::{self, ShippingProgress};
+use super::snapshot::{SnapshotHandle, SnapshotSource};
 use super::types::{Snapshot, Types, Vote};
 use super::wire::{self, AnswerError};
-use super::{Frame, Lane, Peer, Transport, TransportError};
+use super::{Lane, Peer, PeerFrame, Transport, TransportError};
 use crate::base::NodeId;
 
 /// Longest time without a frame moving, or from the last frame to the answer: the far side syncs and restores then.
@@ -39,16 +39,16 @@ const SNAPSHOT_STUCK_MAX: Duration = Duration::from_secs(60);
 const AWAY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Makes lines to members.
-pub(super) struct Network {
-    pub(super) shared: Arc<Shared>,
+pub(super) struct RaftNetwork {
+    pub(super) shared: Arc<GroupShared>,
     pub(super) transport: Arc<dyn Transport>,
     /// Longest time that sent entries stay unanswered.
     pub(super) append_limit: Duration,
 }
 
-impl Network {
-    fn line(&self, target: u64, node: &openraft::BasicNode, lane: Lane) -> Line {
-        Line {
+impl RaftNetwork {
+    fn line(&self, target: u64, node: &openraft::BasicNode, lane: Lane) -> MemberLine {
+        MemberLine {
             shared: Arc::clone(&self.shared),
             transport: Arc::clone(&self.transport),
             node: NodeId(target),
@@ -59,25 +59,29 @@ impl Network {
     }
 }
 
-impl RaftNetworkFactory<Types> for Network {
-    type Network = Line;
+impl RaftNetworkFactory<Types> for RaftNetwork {
+    type Network = MemberLine;
 
-    async fn new_client(&mut self, target: u64, node: &openraft::BasicNode) -> Line {
+    async fn new_client(&mut self, target: u64, node: &openraft::BasicNode) -> MemberLine {
         self.line(target, node, Lane::Appends)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &openraft::BasicNode) -> Line {
+    async fn new_heartbeat_client(
+        &mut self,
+        target: u64,
+        node: &openraft::BasicNode,
+    ) -> MemberLine {
         self.line(target, node, Lane::Urgent)
     }
 
-    async fn new_snapshot_client(&mut self, target: u64, node: &openraft::BasicNode) -> Line {
+    async fn new_snapshot_client(&mut self, target: u64, node: &openraft::BasicNode) -> MemberLine {
         self.line(target, node, Lane::Snapshot)
     }
 }
 
 /// A way to one member.
-pub(super) struct Line {
-    shared: Arc<Shared>,
+pub(super) struct MemberLine {
+    shared: Arc<GroupShared>,
     transport: Arc<dyn Transport>,
     node: NodeId,
     /// Where it was when the line was made.
@@ -96,7 +100,7 @@ fn unread(error: &AnswerError) -> RPCError<Types> {
     RPCError::Network(NetworkError::from_string(error))
 }
 
-impl Line {
+impl MemberLine {
     fn peer(&self) -> Peer {
         let moved = self.shared.addresses.lock().get(&self.node).cloned();
         Peer {
@@ -106,7 +110,7 @@ impl Line {
         }
     }
 
-    async fn ask(&self, lane: Lane, frame: Frame, option: &RPCOption) -> Rpc<Bytes> {
+    async fn ask(&self, lane: Lane, frame: PeerFrame, option: &RPCOption) -> Rpc<Bytes> {
         let answer = self.transport.request(&self.peer(), lane, frame);
         match tokio::time::timeout(option.hard_ttl(), answer).await {
             Ok(Ok(bytes)) => Ok(bytes),
@@ -116,13 +120,13 @@ impl Line {
     }
 }
 
-impl NetBackoff<Types> for Line {
+impl NetBackoff<Types> for MemberLine {
     fn backoff(&self) -> Option<Backoff> {
         None
     }
 }
 
-impl NetVote<Types> for Line {
+impl NetVote<Types> for MemberLine {
     async fn vote(
         &mut self,
         rpc: VoteRequest<Types>,
@@ -144,7 +148,7 @@ impl NetVote<Types> for Line {
     }
 }
 
-impl NetTransferLeader<Types> for Line {
+impl NetTransferLeader<Types> for MemberLine {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<Types>,
@@ -157,7 +161,7 @@ impl NetTransferLeader<Types> for Line {
     }
 }
 
-impl NetSnapshot<Types> for Line {
+impl NetSnapshot<Types> for MemberLine {
     type SnapshotData = SnapshotHandle;
 
     async fn full_snapshot(
@@ -167,11 +171,11 @@ impl NetSnapshot<Types> for Line {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let Source::File { held, .. } = snapshot.snapshot.0 else {
+        let SnapshotSource::File { held, .. } = snapshot.snapshot.0 else {
             let error = NetworkError::from_string("a received snapshot is not passed on");
             return Err(StreamingError::Network(error));
         };
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(ShippingProgress::default());
         let frames = shipping::frames(&self.shared, held, vote, &progress);
         let sent = self.transport.snapshot(&self.peer(), frames);
         let answer = tokio::select! {
@@ -190,7 +194,7 @@ impl NetSnapshot<Types> for Line {
 }
 
 /// Completes when the transport has taken no frame for [`SNAPSHOT_STUCK_MAX`].
-async fn stuck(progress: &Progress) {
+async fn stuck(progress: &ShippingProgress) {
     let mut before = progress.taken();
     loop {
         tokio::time::sleep(SNAPSHOT_STUCK_MAX).await;
@@ -235,7 +239,7 @@ impl Open {
 
 type Answers<'s> = BoxStream<'s, Rpc<StreamAppendResult<Types>>>;
 
-impl NetStreamAppend<Types> for Line {
+impl NetStreamAppend<Types> for MemberLine {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,

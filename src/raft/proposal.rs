@@ -2,7 +2,7 @@
 //!
 //! Shape: a [`Proposal`] travels with the payload through the core and answers the [`ProposalReceipt`]; it also holds
 //! the proposal's place in the count of those in flight, and gives it back on every way out.
-//! Invariant: a proposal that was taken and is refused after all interrupts the lead ([`Shared::refused`]) before its
+//! Invariant: a proposal that was taken and is refused after all interrupts the lead ([`GroupShared::refused`]) before its
 //! receipt tells, as mostly nobody waits for that.
 //! Not here: the proposing itself ([`super::Group::propose`]).
 
@@ -18,13 +18,13 @@ use openraft::raft::responder::Responder;
 use tokio::sync::oneshot;
 
 use super::ProposeError;
-use super::shared::Shared;
+use super::shared::GroupShared;
 use super::types::Types;
 use crate::base::NodeId;
 
 /// Where a proposal's entry came to be: it is committed, and applied here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Applied {
+pub struct Committed {
     /// Raft index of the entry.
     pub index: u64,
     /// Term of the entry.
@@ -33,10 +33,10 @@ pub struct Applied {
 
 /// Tells the fate of one proposal. Dropping it changes nothing.
 #[derive(Debug)]
-pub struct ProposalReceipt(oneshot::Receiver<Result<Applied, ProposeError>>);
+pub struct ProposalReceipt(oneshot::Receiver<Result<Committed, ProposeError>>);
 
 impl Future for ProposalReceipt {
-    type Output = Result<Applied, ProposeError>;
+    type Output = Result<Committed, ProposeError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Pin::new(&mut self.0)
@@ -65,15 +65,15 @@ impl Drop for InFlight {
 }
 
 /// What a result of the core says about the proposal.
-pub trait Outcome {
+pub trait ProposalResult {
     /// See [`ProposalReceipt`].
-    fn outcome(self) -> Result<Applied, ProposeError>;
+    fn outcome(self) -> Result<Committed, ProposeError>;
 }
 
-impl Outcome for ClientWriteResult<Types> {
-    fn outcome(self) -> Result<Applied, ProposeError> {
+impl ProposalResult for ClientWriteResult<Types> {
+    fn outcome(self) -> Result<Committed, ProposeError> {
         match self {
-            Ok(done) => Ok(Applied {
+            Ok(done) => Ok(Committed {
                 index: done.log_id.index,
                 term: done.log_id.leader_id.term,
             }),
@@ -87,16 +87,20 @@ impl Outcome for ClientWriteResult<Types> {
 
 /// The end of a proposal that the core holds.
 pub struct Proposal<T> {
-    convert: fn(T) -> Result<Applied, ProposeError>,
-    answer: oneshot::Sender<Result<Applied, ProposeError>>,
+    convert: fn(T) -> Result<Committed, ProposeError>,
+    answer: oneshot::Sender<Result<Committed, ProposeError>>,
     place: InFlight,
-    shared: Arc<Shared>,
+    shared: Arc<GroupShared>,
     term: u64,
 }
 
-impl<T: Outcome> Proposal<T> {
+impl<T: ProposalResult> Proposal<T> {
     /// A proposal in `term` that holds `place`, and its receipt.
-    pub(super) fn new(place: InFlight, shared: Arc<Shared>, term: u64) -> (Self, ProposalReceipt) {
+    pub(super) fn new(
+        place: InFlight,
+        shared: Arc<GroupShared>,
+        term: u64,
+    ) -> (Self, ProposalReceipt) {
         let (answer, receipt) = oneshot::channel();
         let proposal = Self {
             convert: T::outcome,

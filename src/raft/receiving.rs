@@ -16,9 +16,9 @@ use futures_util::StreamExt;
 use tokio::sync::mpsc;
 
 use super::machine::PageStore;
-use super::shared::Shared;
+use super::shared::GroupShared;
 use super::snapshot::{SnapshotHandle, decode};
-use super::transfer::{Item, TransferError, Unpacker};
+use super::transfer::{SnapshotPart, TransferError, Unpacker};
 use super::types::{LogId, Snapshot, SnapshotMeta, Vote};
 use super::wire;
 use super::{BoxFuture, BoxStream, Group};
@@ -71,7 +71,7 @@ enum IntakeError {
     #[error("the machine keeps no pages, but some were sent")]
     NoPages,
     #[error("snapshot: {0}")]
-    Snapshot(#[from] super::snapshot::SnapshotError),
+    Snapshot(#[from] super::snapshot::SnapshotFileError),
     #[error("the snapshot is not the one announced, or one no leader can send")]
     Meta,
 }
@@ -135,7 +135,10 @@ fn possible(vote: &Vote, last: Option<LogId>, committed: Option<LogId>) -> Resul
 }
 
 /// Moves frames to the thread that takes them in, until that has an outcome.
-async fn collect(shared: &Arc<Shared>, mut frames: BoxStream<Bytes>) -> Result<Outcome, String> {
+async fn collect(
+    shared: &Arc<GroupShared>,
+    mut frames: BoxStream<Bytes>,
+) -> Result<Outcome, String> {
     if cfg!(feature = "sim") {
         return collect_first(shared, frames).await;
     }
@@ -164,7 +167,7 @@ async fn collect(shared: &Arc<Shared>, mut frames: BoxStream<Bytes>) -> Result<O
 
 /// As [`collect`], without a thread: what arrives is kept until all of it is there.
 async fn collect_first(
-    shared: &Arc<Shared>,
+    shared: &Arc<GroupShared>,
     mut frames: BoxStream<Bytes>,
 ) -> Result<Outcome, String> {
     let (tx, rx) = mpsc::unbounded_channel();
@@ -176,7 +179,10 @@ async fn collect_first(
     take_in(shared, || rx.try_recv().ok()).map_err(text)
 }
 
-fn take_in(shared: &Shared, frame: impl FnMut() -> Option<Bytes>) -> Result<Outcome, IntakeError> {
+fn take_in(
+    shared: &GroupShared,
+    frame: impl FnMut() -> Option<Bytes>,
+) -> Result<Outcome, IntakeError> {
     let store = || shared.machine.lock().page_store();
     Intake::run(&shared.log, store, || *shared.vote.lock(), frame)
 }
@@ -230,17 +236,19 @@ impl Intake {
         intake.finish()
     }
 
-    fn take(&mut self, item: Item) -> Result<(), IntakeError> {
+    fn take(&mut self, item: SnapshotPart) -> Result<(), IntakeError> {
         match item {
-            Item::Head { vote, meta } if self.head.is_none() => self.head = Some((vote, meta)),
-            Item::State(bytes) if self.head.is_some() && self.state.is_none() => {
+            SnapshotPart::Head { vote, meta } if self.head.is_none() => {
+                self.head = Some((vote, meta))
+            }
+            SnapshotPart::State(bytes) if self.head.is_some() && self.state.is_none() => {
                 self.state = Some(bytes);
             }
-            Item::Page(id, bytes) if self.state.is_some() => {
+            SnapshotPart::Page(id, bytes) if self.state.is_some() => {
                 let pages = self.pages.as_ref().ok_or(IntakeError::NoPages)?;
                 pages.0.stage(id, &bytes)?;
             }
-            Item::Record(record) if self.state.is_some() => self.records.push(&record)?,
+            SnapshotPart::Record(record) if self.state.is_some() => self.records.push(&record)?,
             _ => return Err(TransferError::Place.into()),
         }
         Ok(())

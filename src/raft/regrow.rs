@@ -31,8 +31,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::applier::Applier;
-use super::codec::{self, CodecError};
-use super::shared::Shared;
+use super::codec::{self, RaftCodecError};
+use super::shared::GroupShared;
 use super::snapshot::blocking;
 use super::store::encode_vote;
 use super::transport::{Lane, Peer};
@@ -73,7 +73,7 @@ impl Regrowth {
         out
     }
 
-    fn decode(bytes: &[u8]) -> Result<(Self, Phase), CodecError> {
+    fn decode(bytes: &[u8]) -> Result<(Self, Phase), RaftCodecError> {
         let mut reader = Reader::new(bytes);
         codec::version(&mut reader)?;
         let phase = match reader.flag()? {
@@ -81,7 +81,7 @@ impl Regrowth {
             false => Phase::Clearing,
         };
         let vote = codec::vote(&mut reader)?;
-        let until = codec::opt_log_id(&mut reader)?.ok_or(CodecError::Kind(0))?;
+        let until = codec::opt_log_id(&mut reader)?.ok_or(RaftCodecError::Kind(0))?;
         Ok((Self { vote, until }, phase))
     }
 
@@ -223,7 +223,7 @@ async fn ask(options: &GroupOptions, peer: &Peer) -> Result<VoteResponse<Types>,
 }
 
 /// Completes when the replica has all it may ever have acknowledged; from then on it votes again.
-pub(super) async fn grow(regrowth: Regrowth, shared: Arc<Shared>, raft: Raft<Types, Applier>) {
+pub(super) async fn grow(regrowth: Regrowth, shared: Arc<GroupShared>, raft: Raft<Types, Applier>) {
     let mut metrics = raft.metrics();
     while metrics.borrow_watched().last_applied < Some(regrowth.until) {
         if metrics.changed().await.is_err() {

@@ -16,9 +16,9 @@ use std::sync::mpsc::channel;
 use openraft::BasicNode;
 
 use super::codec::{self, entry_record, log_id};
-use super::snapshot::Held;
+use super::snapshot::DurableSnapshot;
 use super::store::{decode_vote, encode_vote};
-use super::types::{Entry, Members, Payload, Vote};
+use super::types::{Entry, EntryContent, RaftMembers, Vote};
 use super::{GroupOptions, RaftError, mend};
 use crate::base::NodeId;
 use crate::log::{self, Log, LogError, Record};
@@ -35,7 +35,7 @@ pub fn rescue(options: &GroupOptions, address: &str) -> Result<u64, RaftError> {
         options.log.clone(),
     );
     let (log, _) = opened.map_err(|error| failed(&error))?;
-    let snapshot = Held::newest(&log)?;
+    let snapshot = DurableSnapshot::newest(&log)?;
     let snapshot = snapshot.and_then(|(held, _)| held.meta.last_log_id);
     let last = log.last().or_else(|| log.purged());
     let (last, meta) = last.ok_or_else(|| RaftError::Log("it is empty".into()))?;
@@ -50,7 +50,7 @@ pub fn rescue(options: &GroupOptions, address: &str) -> Result<u64, RaftError> {
     let members = alone(options.node, address)?;
     let (meta, payload) = entry_record(Entry {
         log_id: log_id(term, last + 1),
-        payload: Payload::Members(members),
+        payload: EntryContent::Members(members),
     });
     let record = Record {
         index: last + 1,
@@ -70,9 +70,9 @@ pub fn rescue(options: &GroupOptions, address: &str) -> Result<u64, RaftError> {
 }
 
 /// The members of a set that has only this one.
-pub(super) fn alone(node: NodeId, address: &str) -> Result<Members, RaftError> {
+pub(super) fn alone(node: NodeId, address: &str) -> Result<RaftMembers, RaftError> {
     let nodes = BTreeMap::from([(node.0, BasicNode::new(address))]);
-    let members = Members::new(vec![BTreeSet::from([node.0])], nodes);
+    let members = RaftMembers::new(vec![BTreeSet::from([node.0])], nodes);
     members.map_err(|error| RaftError::Configuration(error.to_string()))
 }
 
@@ -95,7 +95,7 @@ pub fn accept_damage(options: &GroupOptions) -> Result<Vec<String>, RaftError> {
                         "segment {segment} is missing, with all records from {first} on"
                     ));
                 }
-                let snapshot = Held::newest(&log)?;
+                let snapshot = DurableSnapshot::newest(&log)?;
                 let snapshot = snapshot.and_then(|(held, _)| held.meta.last_log_id);
                 let end = log.last().or_else(|| log.purged()).map(|(index, _)| index);
                 log.close()

@@ -1,6 +1,6 @@
 //! What the parts of one replica share: the log, the machine, the vote, and who leads.
 //!
-//! Shape: one [`Shared`] behind an `Arc`, held by the store, the applier, the upkeep task and the handle.
+//! Shape: one [`GroupShared`] behind an `Arc`, held by the store, the applier, the upkeep task and the handle.
 //! Invariants: locks are taken in the order roles, machine, and never the other way; the machine hears `leadership`
 //! exactly when the published [`Leadership::leading`] changes, and before it is published.
 //! Not here: any decision of Raft.
@@ -17,7 +17,7 @@ use super::Leadership;
 use super::machine::{CompactPayload, Machine};
 use super::mend::Mender;
 use super::options::OnFatal;
-use super::snapshot::Held;
+use super::snapshot::DurableSnapshot;
 use super::types::{LogId, Vote};
 use super::upkeep::Liveness;
 use crate::base::{NodeId, SetId};
@@ -45,7 +45,7 @@ struct Roles {
 }
 
 /// What the parts of one replica share.
-pub(super) struct Shared {
+pub(super) struct GroupShared {
     pub(super) set: SetId,
     pub(super) node: NodeId,
     pub(super) log: Log,
@@ -56,7 +56,7 @@ pub(super) struct Shared {
     /// The committed log id as last reported; memory only.
     pub(super) committed: Mutex<Option<LogId>>,
     /// The newest durable snapshot, and what was live in it.
-    pub(super) snapshot: Mutex<Option<Held>>,
+    pub(super) snapshot: Mutex<Option<DurableSnapshot>>,
     pub(super) live: Mutex<Option<Liveness>>,
     /// Held while a snapshot is made durable and published, so that none replaces a newer one.
     pub(super) publishing: tokio::sync::Mutex<()>,
@@ -90,7 +90,7 @@ pub(super) struct Shared {
     failed: AtomicBool,
 }
 
-/// What a [`Shared`] is made of.
+/// What a [`GroupShared`] is made of.
 pub(super) struct Parts {
     pub(super) set: SetId,
     pub(super) node: NodeId,
@@ -98,7 +98,7 @@ pub(super) struct Parts {
     pub(super) machine: Arc<Mutex<dyn Machine>>,
     pub(super) compact: CompactPayload,
     pub(super) vote: Option<Vote>,
-    pub(super) snapshot: Option<Held>,
+    pub(super) snapshot: Option<DurableSnapshot>,
     pub(super) snapshot_every_bytes: u64,
     pub(super) tail_at_start: Option<LogId>,
     pub(super) mender: Mender,
@@ -107,7 +107,7 @@ pub(super) struct Parts {
     pub(super) on_fatal: OnFatal,
 }
 
-impl Shared {
+impl GroupShared {
     /// The entry at `index` cannot be read here: it is had from a peer soon.
     pub(super) fn note_damage(&self, index: u64) {
         let mut damaged = self.damaged.lock();

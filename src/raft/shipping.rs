@@ -19,22 +19,22 @@ use futures_util::stream;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use super::shared::Shared;
-use super::snapshot::Held;
-use super::transfer::{Item, PART_BYTES, Packer};
+use super::shared::GroupShared;
+use super::snapshot::DurableSnapshot;
+use super::transfer::{PART_BYTES, Packer, SnapshotPart};
 use super::types::Vote;
-use super::{BoxStream, Frame};
+use super::{BoxStream, PeerFrame};
 use crate::log::{LogError, Record};
 
 /// Frames that wait for the transport.
 const FRAMES_AHEAD: usize = if cfg!(feature = "sim") { 1 << 16 } else { 2 };
 
 /// Keeps old segments and pages from going, and what follows the snapshot from being purged.
-pub(super) struct Pin(Arc<Shared>, u64);
+pub(super) struct Pin(Arc<GroupShared>, u64);
 
 impl Pin {
     /// For a snapshot that ends with entry `last`. Waits for the deletion or compaction that is under way. Blocks.
-    pub(super) fn new(shared: &Arc<Shared>, last: u64) -> Self {
+    pub(super) fn new(shared: &Arc<GroupShared>, last: u64) -> Self {
         shared.pins.lock().push(last);
         Self(Arc::clone(shared), last)
     }
@@ -49,7 +49,7 @@ impl Drop for Pin {
     }
 }
 
-impl Shared {
+impl GroupShared {
     /// Does `work`, which takes something away, unless a snapshot is being sent.
     pub(super) fn unpinned<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         let pins = self.pins.lock();
@@ -59,14 +59,14 @@ impl Shared {
 
 /// How a snapshot's sending goes.
 #[derive(Default)]
-pub(super) struct Progress {
+pub(super) struct ShippingProgress {
     taken: AtomicU64,
     failure: Mutex<Option<String>>,
     /// Held to the answer, so that the far side finds the log going on where its snapshot ends.
     pin: Mutex<Option<Pin>>,
 }
 
-impl Progress {
+impl ShippingProgress {
     /// Frames the transport took so far.
     pub(super) fn taken(&self) -> u64 {
         self.taken.load(Ordering::Relaxed)
@@ -81,11 +81,11 @@ impl Progress {
 /// The frames of `held`. They end early if something cannot be read; `progress` then says what. Nothing is read or
 /// pinned before the first frame is asked for, as most peers that are away are never asked to take it.
 pub(super) fn frames(
-    shared: &Arc<Shared>,
-    held: Held,
+    shared: &Arc<GroupShared>,
+    held: DurableSnapshot,
     vote: Vote,
-    progress: &Arc<Progress>,
-) -> BoxStream<Frame> {
+    progress: &Arc<ShippingProgress>,
+) -> BoxStream<PeerFrame> {
     let (shared, progress) = (Arc::clone(shared), Arc::clone(progress));
     let start = move || {
         let (tx, rx) = mpsc::channel(FRAMES_AHEAD);
@@ -112,15 +112,15 @@ pub(super) fn frames(
 /// Frames to come.
 enum Source<F> {
     Waiting(F),
-    Running(mpsc::Receiver<Frame>, Arc<Progress>),
+    Running(mpsc::Receiver<PeerFrame>, Arc<ShippingProgress>),
 }
 
 fn produce(
-    shared: &Arc<Shared>,
-    held: &Held,
+    shared: &Arc<GroupShared>,
+    held: &DurableSnapshot,
     vote: Vote,
-    out: mpsc::Sender<Frame>,
-    progress: &Progress,
+    out: mpsc::Sender<PeerFrame>,
+    progress: &ShippingProgress,
 ) {
     let last = held.meta.last_log_id.map_or(0, |id| id.index);
     *progress.pin.lock() = Some(Pin::new(shared, last));
@@ -154,15 +154,20 @@ enum ShipError {
 }
 
 struct Shipment<'a> {
-    shared: &'a Arc<Shared>,
-    held: &'a Held,
+    shared: &'a Arc<GroupShared>,
+    held: &'a DurableSnapshot,
     packer: Packer,
-    out: mpsc::Sender<Frame>,
+    out: mpsc::Sender<PeerFrame>,
 }
 
 impl Shipment<'_> {
     fn run(mut self, vote: Vote) -> Result<(), ShipError> {
-        let current = self.shared.snapshot.lock().as_ref().map(Held::name);
+        let current = self
+            .shared
+            .snapshot
+            .lock()
+            .as_ref()
+            .map(DurableSnapshot::name);
         if current != Some(self.held.name()) {
             return Err(ShipError::Superseded);
         }
@@ -170,14 +175,14 @@ impl Shipment<'_> {
         // What is applied was committed by a majority, which need not have included this disk.
         log.sync_barrier()?;
         let meta = self.held.meta.clone();
-        self.put(&Item::Head { vote, meta })?;
+        self.put(&SnapshotPart::Head { vote, meta })?;
         let state = log.read_snapshot(self.held.name())?;
-        self.put(&Item::State(state))?;
+        self.put(&SnapshotPart::State(state))?;
         let store = self.shared.machine.lock().page_store();
         if let Some(store) = store {
             for id in self.held.pages.iter() {
                 let page = store.read(*id)?;
-                self.put(&Item::Page(*id, page))?;
+                self.put(&SnapshotPart::Page(*id, page))?;
             }
         }
         self.records()?;
@@ -187,7 +192,7 @@ impl Shipment<'_> {
         Ok(())
     }
 
-    fn put(&mut self, item: &Item) -> Result<(), ShipError> {
+    fn put(&mut self, item: &SnapshotPart) -> Result<(), ShipError> {
         let out = self.out.clone();
         self.packer.put(item, &mut |frame| send(&out, frame))
     }
@@ -213,7 +218,7 @@ impl Shipment<'_> {
             from = some.last().map_or(until, |last| last.index + 1);
             for record in some {
                 if let Some(record) = self.survivor(&live, record) {
-                    self.put(&Item::Record(record))?;
+                    self.put(&SnapshotPart::Record(record))?;
                 }
             }
         }
@@ -239,7 +244,7 @@ impl Shipment<'_> {
     }
 }
 
-fn send(out: &mpsc::Sender<Frame>, frame: Frame) -> Result<(), ShipError> {
+fn send(out: &mpsc::Sender<PeerFrame>, frame: PeerFrame) -> Result<(), ShipError> {
     if cfg!(feature = "sim") {
         return out.try_send(frame).map_err(|_| ShipError::NobodyListens);
     }

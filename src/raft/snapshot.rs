@@ -11,7 +11,7 @@ use std::{fmt, io};
 use bytes::{BufMut, Bytes};
 
 use super::RaftError;
-use super::codec::{self, CodecError};
+use super::codec::{self, RaftCodecError};
 use super::receiving::Arrived;
 use super::shipping::Scarcity;
 use super::start::Unread;
@@ -21,16 +21,16 @@ use crate::log::{Log, LogError};
 
 /// Why a snapshot's bytes cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum SnapshotError {
+pub(super) enum SnapshotFileError {
     /// The checksum does not match.
     #[error("wrong checksum")]
     Checksum,
     /// The content is not what it should be.
     #[error(transparent)]
-    Codec(#[from] CodecError),
+    Codec(#[from] RaftCodecError),
 }
 
-impl From<Truncated> for SnapshotError {
+impl From<Truncated> for SnapshotFileError {
     fn from(error: Truncated) -> Self {
         Self::Codec(error.into())
     }
@@ -50,10 +50,10 @@ pub(super) fn encode(meta: &SnapshotMeta, state: &[u8]) -> Bytes {
 }
 
 /// What a snapshot says, and where in `bytes` the machine's own bytes are.
-pub(super) fn decode(bytes: &Bytes) -> Result<(SnapshotMeta, Bytes), SnapshotError> {
+pub(super) fn decode(bytes: &Bytes) -> Result<(SnapshotMeta, Bytes), SnapshotFileError> {
     let (body, crc) = bytes.split_last_chunk::<4>().ok_or(Truncated)?;
     if crc32fast::hash(body) != u32::from_le_bytes(*crc) {
-        return Err(SnapshotError::Checksum);
+        return Err(SnapshotFileError::Checksum);
     }
     let mut reader = Reader::new(body);
     codec::version(&mut reader)?;
@@ -69,19 +69,19 @@ pub(super) fn decode(bytes: &Bytes) -> Result<(SnapshotMeta, Bytes), SnapshotErr
 }
 
 /// A snapshot on its way: either the newest file of this replica, or one that came from a peer with all it leans on.
-pub struct SnapshotHandle(pub(super) Source);
+pub struct SnapshotHandle(pub(super) SnapshotSource);
 
 /// Where a snapshot comes from.
-pub(super) enum Source {
-    File { log: Log, held: Held },
+pub(super) enum SnapshotSource {
+    File { log: Log, held: DurableSnapshot },
     Received(Box<Arrived>),
 }
 
 impl fmt::Debug for SnapshotHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Source::File { held, .. } => write!(f, "file {}", held.name),
-            Source::Received(arrived) => write!(f, "{} bytes", arrived.bytes.len()),
+            SnapshotSource::File { held, .. } => write!(f, "file {}", held.name),
+            SnapshotSource::Received(arrived) => write!(f, "{} bytes", arrived.bytes.len()),
         }
     }
 }
@@ -89,13 +89,13 @@ impl fmt::Debug for SnapshotHandle {
 impl SnapshotHandle {
     /// A snapshot that came from a peer.
     pub(super) fn received(arrived: Box<Arrived>) -> Self {
-        Self(Source::Received(arrived))
+        Self(SnapshotSource::Received(arrived))
     }
 }
 
 /// The newest durable snapshot of this replica.
 #[derive(Clone, Debug)]
-pub(super) struct Held {
+pub(super) struct DurableSnapshot {
     pub(super) meta: SnapshotMeta,
     name: u64,
     /// The pages it names.
@@ -104,7 +104,7 @@ pub(super) struct Held {
     pub(super) live: Arc<Scarcity>,
 }
 
-impl Held {
+impl DurableSnapshot {
     /// The newest snapshot on disk and the machine's bytes in it.
     pub(super) fn newest(log: &Log) -> Result<Option<(Self, Bytes)>, Unread> {
         let newest = log.newest_snapshot().map_err(|error| {
@@ -147,7 +147,7 @@ impl Held {
     pub(super) fn snapshot(&self, log: &Log) -> Snapshot {
         Snapshot {
             meta: self.meta.clone(),
-            snapshot: SnapshotHandle(Source::File {
+            snapshot: SnapshotHandle(SnapshotSource::File {
                 log: log.clone(),
                 held: self.clone(),
             }),

@@ -18,13 +18,13 @@ use super::codec;
 use super::lead::Lead;
 use super::machine::{CompactPayload, Machine};
 use super::mend::{self, Mender};
-use super::network::Network;
+use super::network::RaftNetwork;
 use super::regrow::{self, Regrowth};
-use super::shared::{Parts, Shared};
-use super::snapshot::{Held, blocking};
-use super::store::{Store, decode_vote};
+use super::shared::{GroupShared, Parts};
+use super::snapshot::{DurableSnapshot, blocking};
+use super::store::{LogStore, decode_vote};
 use super::types::{Types, Vote};
-use super::upkeep::Rule;
+use super::upkeep::UpkeepRule;
 use super::{Group, GroupOptions, HAD_MORE, RaftError};
 use crate::log::{Log, Recovered};
 
@@ -43,18 +43,18 @@ pub(super) async fn start<M: Machine>(
         enable_elect: regrowth.is_none(),
         ..config
     });
-    let network = Network {
+    let network = RaftNetwork {
         append_limit: options.append_limit,
         shared: Arc::clone(&shared),
         transport: Arc::clone(&options.transport),
     };
-    let store = Store::new(Arc::clone(&shared));
+    let store = LogStore::new(Arc::clone(&shared));
     let applier = Applier::new(Arc::clone(&shared));
     let raft = Raft::new(options.node.0, config, network, store, applier)
         .await
         .map_err(stopped)?;
     let empty = shared.log.last().is_none() && shared.log.purged().is_none();
-    let rule = Rule {
+    let rule = UpkeepRule {
         every: options.snapshot_every,
         keep_log_bytes: options.keep_log_bytes,
     };
@@ -103,7 +103,7 @@ struct OnDisk {
     log: Log,
     recovered: Recovered,
     vote: Option<Vote>,
-    snapshot: Option<(Held, Bytes)>,
+    snapshot: Option<(DurableSnapshot, Bytes)>,
 }
 
 /// Reads all that is on disk; what is too damaged is had anew from peers, if there are any.
@@ -111,7 +111,7 @@ pub(super) async fn open<M: Machine>(
     options: &GroupOptions,
     machine: Arc<Mutex<M>>,
     compact: CompactPayload,
-) -> Result<(Arc<Shared>, Option<Regrowth>), RaftError> {
+) -> Result<(Arc<GroupShared>, Option<Regrowth>), RaftError> {
     let mender = Mender::new(options);
     let mut regrowth = regrow::resume(options).await?;
     let found = match read(options, &mender).await {
@@ -152,7 +152,7 @@ pub(super) async fn open<M: Machine>(
         }
         None => None,
     };
-    let shared = Arc::new(Shared::new(Parts {
+    let shared = Arc::new(GroupShared::new(Parts {
         set: options.set,
         node: options.node,
         log,
@@ -177,7 +177,7 @@ async fn read(options: &GroupOptions, mender: &Mender) -> Result<OnDisk, Unread>
     let vote = vote
         .transpose()
         .map_err(|error| RaftError::Log(format!("hard state: {error}")))?;
-    let snapshot = Held::newest(&log)?;
+    let snapshot = DurableSnapshot::newest(&log)?;
     let ends = snapshot
         .as_ref()
         .and_then(|(held, _)| held.meta.last_log_id)

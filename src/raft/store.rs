@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 use super::codec;
 use super::mend::mend;
-use super::shared::Shared;
+use super::shared::GroupShared;
 use super::snapshot::blocking;
 use super::types::{Entry, LogId, Types, Vote};
 use crate::base::coding::Reader;
@@ -31,11 +31,11 @@ const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// openraft's log, and its readers: both are handles of one log.
 #[derive(Clone)]
-pub struct Store(Arc<Shared>);
+pub struct LogStore(Arc<GroupShared>);
 
-impl Store {
+impl LogStore {
     /// The log of a replica.
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
+    pub(super) fn new(shared: Arc<GroupShared>) -> Self {
         Self(shared)
     }
 
@@ -88,7 +88,7 @@ impl Store {
 }
 
 /// The records from `from` on that the tail cache holds, if it holds the first.
-fn cached(shared: &Shared, from: u64, end: u64) -> Option<Vec<Record>> {
+fn cached(shared: &GroupShared, from: u64, end: u64) -> Option<Vec<Record>> {
     let mut records = Vec::new();
     let mut bytes = 0;
     for index in from..end {
@@ -136,7 +136,7 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
 }
 
 /// The part of `range` that the log holds, as (first, end).
-fn held(shared: &Shared, range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn held(shared: &GroupShared, range: &impl RangeBounds<u64>) -> (u64, u64) {
     let (start, end) = bounds(range);
     let purged = shared.log.purged().map(|(index, _)| index + 1);
     let first = purged.or_else(|| shared.log.first_index()).unwrap_or(0);
@@ -145,7 +145,7 @@ fn held(shared: &Shared, range: &impl RangeBounds<u64>) -> (u64, u64) {
 }
 
 struct Walk {
-    store: Store,
+    store: LogStore,
     next: u64,
     end: u64,
     ready: std::vec::IntoIter<Entry>,
@@ -177,7 +177,7 @@ async fn step(mut walk: Walk) -> Option<(io::Result<Entry>, Walk)> {
     }
 }
 
-impl RaftLogReader<Types> for Store {
+impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<R>(&mut self, range: R) -> Result<Vec<Entry>, io::Error>
     where
         R: RangeBounds<u64> + Clone + Debug + Send,
@@ -232,7 +232,7 @@ impl RaftLogReader<Types> for Store {
     }
 }
 
-impl RaftLogStorage<Types> for Store {
+impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
@@ -332,7 +332,7 @@ pub(super) fn encode_vote(vote: &Vote) -> Bytes {
 }
 
 /// The vote in a hard state.
-pub(super) fn decode_vote(bytes: &[u8]) -> Result<Vote, codec::CodecError> {
+pub(super) fn decode_vote(bytes: &[u8]) -> Result<Vote, codec::RaftCodecError> {
     let mut reader = Reader::new(bytes);
     codec::version(&mut reader)?;
     codec::vote(&mut reader)

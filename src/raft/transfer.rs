@@ -14,8 +14,8 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::Frame;
-use super::codec::{self, CodecError};
+use super::PeerFrame;
+use super::codec::{self, RaftCodecError};
 use super::types::{SnapshotMeta, Vote};
 use crate::base::coding::{Reader, Truncated, Writer};
 use crate::log::Record;
@@ -50,7 +50,7 @@ const fn longest(kind: u8) -> u64 {
 
 /// A part of a snapshot.
 #[derive(Debug)]
-pub(super) enum Item {
+pub(super) enum SnapshotPart {
     Head { vote: Vote, meta: SnapshotMeta },
     State(Bytes),
     Page(u64, Bytes),
@@ -87,7 +87,7 @@ pub(super) enum TransferError {
     Checksum,
     /// The content is not what it should be.
     #[error(transparent)]
-    Codec(#[from] CodecError),
+    Codec(#[from] RaftCodecError),
 }
 
 impl From<Truncated> for TransferError {
@@ -110,23 +110,23 @@ impl Packer {
     /// Adds an item; the frames it fills go to `full`.
     pub(super) fn put<E>(
         &mut self,
-        item: &Item,
-        full: &mut dyn FnMut(Frame) -> Result<(), E>,
+        item: &SnapshotPart,
+        full: &mut dyn FnMut(PeerFrame) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut head = Vec::with_capacity(64);
         let (kind, content) = match item {
-            Item::Head { vote, meta } => {
+            SnapshotPart::Head { vote, meta } => {
                 codec::put_vote(&mut head, vote);
                 codec::put_log_id(&mut head, meta.last_log_id.as_ref());
                 codec::put_stored_members(&mut head, &meta.last_membership);
                 (HEAD, Bytes::new())
             }
-            Item::State(bytes) => (STATE, bytes.clone()),
-            Item::Page(id, bytes) => {
+            SnapshotPart::State(bytes) => (STATE, bytes.clone()),
+            SnapshotPart::Page(id, bytes) => {
                 head.put_u64_le(*id);
                 (PAGE, bytes.clone())
             }
-            Item::Record(record) => {
+            SnapshotPart::Record(record) => {
                 head.put_u64_le(record.index);
                 head.put_blob(&record.meta);
                 (RECORD, record.payload.clone())
@@ -143,7 +143,7 @@ impl Packer {
     fn bytes<E>(
         &mut self,
         mut bytes: Bytes,
-        full: &mut dyn FnMut(Frame) -> Result<(), E>,
+        full: &mut dyn FnMut(PeerFrame) -> Result<(), E>,
     ) -> Result<(), E> {
         while !bytes.is_empty() {
             let piece = bytes.split_to(bytes.len().min(PART_BYTES - self.size));
@@ -168,7 +168,7 @@ impl Packer {
         }
     }
 
-    fn frame(&mut self, kind: u8, tail: &[u8]) -> Frame {
+    fn frame(&mut self, kind: u8, tail: &[u8]) -> PeerFrame {
         self.close();
         let mut head = Vec::with_capacity(FRAME_HEAD + tail.len());
         codec::put_version(&mut head);
@@ -183,7 +183,7 @@ impl Packer {
     }
 
     /// The last frames: what is left, and the one that says that all is there.
-    pub(super) fn end(mut self) -> Vec<Frame> {
+    pub(super) fn end(mut self) -> Vec<PeerFrame> {
         let mut last = Vec::new();
         if self.size > 0 {
             last.push(self.frame(PART, &[]));
@@ -229,7 +229,7 @@ impl Unpacker {
                 self.whole = true;
                 Ok(())
             }
-            other => Err(CodecError::Kind(other).into()),
+            other => Err(RaftCodecError::Kind(other).into()),
         }
     }
 
@@ -239,7 +239,7 @@ impl Unpacker {
     }
 
     /// The next item that is all there.
-    pub(super) fn next(&mut self) -> Result<Option<Item>, TransferError> {
+    pub(super) fn next(&mut self) -> Result<Option<SnapshotPart>, TransferError> {
         let mut reader = Reader::new(&self.buffer);
         let (Ok(kind), Ok(len)) = (reader.u8(), reader.u64()) else {
             return Ok(None);
@@ -257,29 +257,32 @@ impl Unpacker {
     }
 }
 
-fn item(kind: u8, content: &Bytes) -> Result<Item, TransferError> {
+fn item(kind: u8, content: &Bytes) -> Result<SnapshotPart, TransferError> {
     let mut reader = Reader::new(content);
     match kind {
-        HEAD => Ok(Item::Head {
+        HEAD => Ok(SnapshotPart::Head {
             vote: codec::vote(&mut reader)?,
             meta: SnapshotMeta {
                 last_log_id: codec::opt_log_id(&mut reader)?,
                 last_membership: codec::stored_members(&mut reader)?,
             },
         }),
-        STATE => Ok(Item::State(content.clone())),
-        PAGE => Ok(Item::Page(reader.u64()?, content.slice(reader.offset()..))),
+        STATE => Ok(SnapshotPart::State(content.clone())),
+        PAGE => Ok(SnapshotPart::Page(
+            reader.u64()?,
+            content.slice(reader.offset()..),
+        )),
         RECORD => {
             let index = reader.u64()?;
             let meta = content.slice_ref(reader.blob()?);
             let payload = content.slice(reader.offset()..);
-            Ok(Item::Record(Record {
+            Ok(SnapshotPart::Record(Record {
                 index,
                 meta,
                 payload,
             }))
         }
-        other => Err(CodecError::Kind(other).into()),
+        other => Err(RaftCodecError::Kind(other).into()),
     }
 }
 
@@ -299,12 +302,12 @@ mod test {
         let mut packer = Packer::default();
         let mut frames = Vec::new();
         for record in records {
-            let mut full = |frame: Frame| {
+            let mut full = |frame: PeerFrame| {
                 frames.push(frame);
                 Ok::<(), ()>(())
             };
             packer
-                .put(&Item::Record(record.clone()), &mut full)
+                .put(&SnapshotPart::Record(record.clone()), &mut full)
                 .unwrap();
         }
         frames.extend(packer.end());
@@ -321,7 +324,7 @@ mod test {
             unpacker.take(frame)?;
             while let Some(item) = unpacker.next()? {
                 match item {
-                    Item::Record(record) => records.push(record),
+                    SnapshotPart::Record(record) => records.push(record),
                     other => panic!("{other:?}"),
                 }
             }

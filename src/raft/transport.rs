@@ -1,6 +1,6 @@
 //! How members of a set reach each other: frames of bytes, moved by whoever owns the connections.
 //!
-//! Shape: a transport moves [`Frame`]s and knows nothing of Raft; the raft floor encodes and decodes them
+//! Shape: a transport moves [`PeerFrame`]s and knows nothing of Raft; the raft floor encodes and decodes them
 //! ([`super::wire`]) and answers on the far side through [`super::Group::answer`], [`super::Group::answer_appends`] and
 //! [`super::Group::answer_snapshot`].
 //! Invariants: frames of one stream arrive in order, and so do their answers; a lost connection ends the stream with
@@ -17,7 +17,7 @@ use crate::base::{NodeId, SetId};
 
 /// One message between members: parts that are written one after the other. Entry payloads are parts of their own,
 /// so they are never copied to be sent.
-pub type Frame = Vec<Bytes>;
+pub type PeerFrame = Vec<Bytes>;
 
 /// A boxed future, as `Transport` must be usable behind a pointer.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -60,7 +60,7 @@ pub trait Transport: Send + Sync + 'static {
         &self,
         to: &Peer,
         lane: Lane,
-        frame: Frame,
+        frame: PeerFrame,
     ) -> BoxFuture<Result<Bytes, TransportError>>;
 
     /// Sends a stream of frames, and returns the answers of the peer's [`super::Group::answer_appends`] in order.
@@ -68,7 +68,7 @@ pub trait Transport: Send + Sync + 'static {
         &self,
         to: &Peer,
         lane: Lane,
-        frames: BoxStream<Frame>,
+        frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<BoxStream<Result<Bytes, TransportError>>, TransportError>>;
 
     /// Sends a snapshot as a stream of frames, and returns the one answer of the peer's
@@ -77,7 +77,7 @@ pub trait Transport: Send + Sync + 'static {
     fn snapshot(
         &self,
         to: &Peer,
-        frames: BoxStream<Frame>,
+        frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<Bytes, TransportError>>;
 }
 
@@ -90,7 +90,7 @@ impl Transport for Alone {
         &self,
         to: &Peer,
         _lane: Lane,
-        _frame: Frame,
+        _frame: PeerFrame,
     ) -> BoxFuture<Result<Bytes, TransportError>> {
         let error = TransportError(format!("no way to node {}", to.node));
         Box::pin(async move { Err(error) })
@@ -100,7 +100,7 @@ impl Transport for Alone {
         &self,
         to: &Peer,
         _lane: Lane,
-        _frames: BoxStream<Frame>,
+        _frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<BoxStream<Result<Bytes, TransportError>>, TransportError>> {
         let error = TransportError(format!("no way to node {}", to.node));
         Box::pin(async move { Err(error) })
@@ -109,7 +109,7 @@ impl Transport for Alone {
     fn snapshot(
         &self,
         to: &Peer,
-        _frames: BoxStream<Frame>,
+        _frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<Bytes, TransportError>> {
         let error = TransportError(format!("no way to node {}", to.node));
         Box::pin(async move { Err(error) })

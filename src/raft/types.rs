@@ -20,15 +20,15 @@ pub struct Types;
 type Runtime = openraft::impls::TokioRuntime;
 
 impl openraft::RaftTypeConfig for Types {
-    type D = Blob;
+    type D = ProposedPayload;
     type R = ();
     type NodeId = u64;
     type Node = openraft::BasicNode;
     type Term = u64;
     type LeaderId = leader_id_std::LeaderId<u64, u64>;
     type Vote = openraft::Vote<Self::LeaderId>;
-    type Payload = Payload;
-    type Entry = openraft::Entry<leader_id_std::CommittedLeaderId<u64>, Payload>;
+    type Payload = EntryContent;
+    type Entry = openraft::Entry<leader_id_std::CommittedLeaderId<u64>, EntryContent>;
     type AsyncRuntime = Runtime;
     type Responder<T>
         = Proposal<T>
@@ -45,22 +45,22 @@ pub(super) type Entry = alias::EntryOf<Types>;
 pub(super) type LogId = alias::LogIdOf<Types>;
 pub(super) type Vote = alias::VoteOf<Types>;
 pub(super) type LeaderTerm = alias::CommittedLeaderIdOf<Types>;
-pub(super) type Members = openraft::Membership<u64, openraft::BasicNode>;
+pub(super) type RaftMembers = openraft::Membership<u64, openraft::BasicNode>;
 pub(super) type StoredMembers = alias::StoredMembershipOf<Types>;
 pub(super) type Snapshot = alias::SnapshotOf<Types, super::snapshot::SnapshotHandle>;
 pub(super) type SnapshotMeta = alias::SnapshotMetaOf<Types>;
 
 /// The bytes of a proposal.
 #[derive(Clone)]
-pub struct Blob(pub Bytes);
+pub struct ProposedPayload(pub Bytes);
 
-impl fmt::Debug for Blob {
+impl fmt::Debug for ProposedPayload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())
     }
 }
 
-impl fmt::Display for Blob {
+impl fmt::Display for ProposedPayload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
@@ -68,27 +68,27 @@ impl fmt::Display for Blob {
 
 /// What an entry carries.
 #[derive(Clone, Debug)]
-pub enum Payload {
+pub enum EntryContent {
     /// Nothing: a new leader's first entry.
     Blank,
     /// A proposal.
-    Normal(Blob),
+    Normal(ProposedPayload),
     /// The members from this entry on.
-    Members(Members),
+    Members(RaftMembers),
 }
 
-impl fmt::Display for Payload {
+impl fmt::Display for EntryContent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Blank => f.write_str("blank"),
-            Self::Normal(blob) => fmt::Display::fmt(blob, f),
+            Self::Normal(payload) => fmt::Display::fmt(payload, f),
             Self::Members(members) => fmt::Display::fmt(members, f),
         }
     }
 }
 
-impl RaftPayload for Payload {
-    type D = Blob;
+impl RaftPayload for EntryContent {
+    type D = ProposedPayload;
     type NodeId = u64;
     type Node = openraft::BasicNode;
 
@@ -96,15 +96,15 @@ impl RaftPayload for Payload {
         Self::Blank
     }
 
-    fn with_normal(self, data: Blob) -> Self {
+    fn with_normal(self, data: ProposedPayload) -> Self {
         Self::Normal(data)
     }
 
-    fn with_membership(self, members: Members) -> Self {
+    fn with_membership(self, members: RaftMembers) -> Self {
         Self::Members(members)
     }
 
-    fn get_membership(&self) -> Option<Members> {
+    fn get_membership(&self) -> Option<RaftMembers> {
         match self {
             Self::Members(members) => Some(members.clone()),
             Self::Blank | Self::Normal(_) => None,

@@ -26,7 +26,7 @@ use super::RaftError;
 use super::applier::Applier;
 use super::machine::{LiveEntry, Machine};
 use super::mend::mend;
-use super::shared::Shared;
+use super::shared::GroupShared;
 use super::shipping::Scarcity;
 use super::snapshot::blocking;
 use super::types::Types;
@@ -90,7 +90,7 @@ impl Liveness {
 }
 
 /// A wish for a snapshot now.
-pub(super) struct Wish {
+pub(super) struct SnapshotWish {
     /// Told when it is durable and the log behind it tidied.
     pub(super) done: oneshot::Sender<Result<(), RaftError>>,
     /// The disk is short: nothing is kept for members that are away.
@@ -98,21 +98,21 @@ pub(super) struct Wish {
 }
 
 /// When the upkeep acts.
-pub(super) struct Rule {
+pub(super) struct UpkeepRule {
     pub(super) every: Duration,
     pub(super) keep_log_bytes: u64,
 }
 
 /// The upkeep of one replica.
 pub(super) struct Upkeep {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<GroupShared>,
     pub(super) raft: Raft<Types, Applier>,
-    pub(super) rule: Rule,
+    pub(super) rule: UpkeepRule,
 }
 
 impl Upkeep {
     /// Runs until `wishes` closes or the core stops.
-    pub(super) async fn run(self, mut wishes: mpsc::Receiver<Wish>) {
+    pub(super) async fn run(self, mut wishes: mpsc::Receiver<SnapshotWish>) {
         let mut clock = interval(TICK);
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last = Instant::now();
@@ -135,7 +135,9 @@ impl Upkeep {
                     }
                 }
             }
-            let thrifty = wish.as_ref().is_some_and(|wish: &Wish| wish.thrifty);
+            let thrifty = wish
+                .as_ref()
+                .is_some_and(|wish: &SnapshotWish| wish.thrifty);
             let result = self.round(thrifty).await;
             last = Instant::now();
             if let Err(error) = &result {
@@ -308,7 +310,7 @@ fn stopped(reason: impl std::fmt::Display) -> RaftError {
 
 /// Deletes dead segments and compacts nearly dead ones. While a snapshot that may need them is sent, what is left to do
 /// is kept for later.
-fn tidy(shared: &Shared) -> io::Result<()> {
+fn tidy(shared: &GroupShared) -> io::Result<()> {
     let Some(mut live) = shared.live.lock().take() else {
         return Ok(());
     };
@@ -348,7 +350,7 @@ fn tidy(shared: &Shared) -> io::Result<()> {
 
 /// Compacts one segment to what lived then or lives now; `None` if a snapshot is being sent.
 fn compact(
-    shared: &Shared,
+    shared: &GroupShared,
     range: &Range<u64>,
     then: &[LiveEntry],
 ) -> Result<Option<CompactOutcome>, LogError> {

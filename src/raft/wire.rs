@@ -11,9 +11,9 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
-use super::Frame;
-use super::codec::{self, CodecError};
-use super::mend::Given;
+use super::PeerFrame;
+use super::codec::{self, RaftCodecError};
+use super::mend::PeerRecords;
 use super::types::{Types, Vote};
 use crate::base::coding::{Reader, Writer};
 use crate::log::Record;
@@ -33,7 +33,7 @@ const ENTRY_FIELDS_MIN: usize = 11;
 
 /// A request as it arrives.
 #[derive(Debug)]
-pub(super) enum Request {
+pub(super) enum RaftRequest {
     Vote(VoteRequest<Types>),
     PreVote(VoteRequest<Types>),
     Transfer(TransferLeaderRequest<Types>),
@@ -49,7 +49,7 @@ fn head(kind: u8) -> Vec<u8> {
 }
 
 /// A request for a vote, or for the promise of one.
-pub(super) fn put_vote_request(request: &VoteRequest<Types>, pre: bool) -> Frame {
+pub(super) fn put_vote_request(request: &VoteRequest<Types>, pre: bool) -> PeerFrame {
     let mut out = head(if pre { PRE_VOTE } else { VOTE });
     codec::put_vote(&mut out, &request.vote);
     codec::put_log_id(&mut out, request.last_log_id.as_ref());
@@ -58,7 +58,7 @@ pub(super) fn put_vote_request(request: &VoteRequest<Types>, pre: bool) -> Frame
 }
 
 /// The wish that a member takes over.
-pub(super) fn put_transfer(request: &TransferLeaderRequest<Types>) -> Frame {
+pub(super) fn put_transfer(request: &TransferLeaderRequest<Types>) -> PeerFrame {
     let mut out = head(TRANSFER);
     codec::put_vote(&mut out, request.from_leader());
     out.put_u64_le(*request.to_node_id());
@@ -67,7 +67,7 @@ pub(super) fn put_transfer(request: &TransferLeaderRequest<Types>) -> Frame {
 }
 
 /// Reads any request but an append.
-pub(super) fn request(frame: &Bytes) -> Result<Request, CodecError> {
+pub(super) fn request(frame: &Bytes) -> Result<RaftRequest, RaftCodecError> {
     let mut reader = Reader::new(frame);
     codec::version(&mut reader)?;
     match reader.u8()? {
@@ -76,26 +76,26 @@ pub(super) fn request(frame: &Bytes) -> Result<Request, CodecError> {
             let mut request = VoteRequest::new(vote, codec::opt_log_id(&mut reader)?);
             request.leadership_transfer = reader.flag()?;
             Ok(if kind == VOTE {
-                Request::Vote(request)
+                RaftRequest::Vote(request)
             } else {
-                Request::PreVote(request)
+                RaftRequest::PreVote(request)
             })
         }
         TRANSFER => {
             let from = codec::vote(&mut reader)?;
             let to = reader.u64()?;
             let last = codec::opt_log_id(&mut reader)?;
-            Ok(Request::Transfer(TransferLeaderRequest::new(
+            Ok(RaftRequest::Transfer(TransferLeaderRequest::new(
                 from, to, last,
             )))
         }
-        RECORDS => Ok(Request::Records(reader.u64()?, reader.u64()?)),
-        other => Err(CodecError::Kind(other)),
+        RECORDS => Ok(RaftRequest::Records(reader.u64()?, reader.u64()?)),
+        other => Err(RaftCodecError::Kind(other)),
     }
 }
 
 /// The wish for applied entries from `first` to before `end`.
-pub(super) fn put_records_request(first: u64, end: u64) -> Frame {
+pub(super) fn put_records_request(first: u64, end: u64) -> PeerFrame {
     let mut out = head(RECORDS);
     out.put_u64_le(first);
     out.put_u64_le(end);
@@ -103,7 +103,7 @@ pub(super) fn put_records_request(first: u64, end: u64) -> Frame {
 }
 
 /// The answer to it.
-pub(super) fn put_records_answer(given: &Given) -> Bytes {
+pub(super) fn put_records_answer(given: &PeerRecords) -> Bytes {
     let mut out = head(OK);
     out.put_u64_le(given.applied);
     out.put_u64_le(given.next);
@@ -117,7 +117,7 @@ pub(super) fn put_records_answer(given: &Given) -> Bytes {
 }
 
 /// Reads it; payloads are parts of `bytes`.
-pub(super) fn records_answer(bytes: &Bytes) -> Result<Given, AnswerError> {
+pub(super) fn records_answer(bytes: &Bytes) -> Result<PeerRecords, AnswerError> {
     let (_, mut reader) = answer(bytes)?;
     let (applied, next) = (reader.u64()?, reader.u64()?);
     let mut records = Vec::new();
@@ -131,7 +131,7 @@ pub(super) fn records_answer(bytes: &Bytes) -> Result<Given, AnswerError> {
             payload,
         });
     }
-    Ok(Given {
+    Ok(PeerRecords {
         applied,
         next,
         records,
@@ -139,7 +139,7 @@ pub(super) fn records_answer(bytes: &Bytes) -> Result<Given, AnswerError> {
 }
 
 /// Entries for a follower.
-pub(super) fn put_append(request: AppendEntriesRequest<Types>) -> Frame {
+pub(super) fn put_append(request: AppendEntriesRequest<Types>) -> PeerFrame {
     let mut out = Vec::with_capacity(64 + request.entries.len() * 16);
     codec::put_version(&mut out);
     codec::put_vote(&mut out, &request.vote);
@@ -165,7 +165,7 @@ pub(super) fn put_append(request: AppendEntriesRequest<Types>) -> Frame {
 }
 
 /// Reads entries; their payloads are parts of `frame`.
-pub(super) fn append(frame: &Bytes) -> Result<AppendEntriesRequest<Types>, CodecError> {
+pub(super) fn append(frame: &Bytes) -> Result<AppendEntriesRequest<Types>, RaftCodecError> {
     let mut reader = Reader::new(frame);
     codec::version(&mut reader)?;
     let vote = codec::vote(&mut reader)?;
@@ -224,13 +224,13 @@ pub(super) fn append_answer(bytes: &[u8]) -> Result<StreamAppendResult<Types>, A
     match status {
         OK => Ok(Ok(codec::opt_log_id(&mut reader)?)),
         REFUSED => {
-            let id = codec::opt_log_id(&mut reader)?.ok_or(CodecError::Kind(REFUSED))?;
+            let id = codec::opt_log_id(&mut reader)?.ok_or(RaftCodecError::Kind(REFUSED))?;
             Ok(Err(StreamAppendError::Conflict(id)))
         }
         OUTVOTED => Ok(Err(StreamAppendError::HigherVote(codec::vote(
             &mut reader,
         )?))),
-        other => Err(CodecError::Kind(other).into()),
+        other => Err(RaftCodecError::Kind(other).into()),
     }
 }
 
@@ -239,7 +239,7 @@ pub(super) fn append_answer(bytes: &[u8]) -> Result<StreamAppendResult<Types>, A
 pub(super) enum AnswerError {
     /// The bytes are not what they should be.
     #[error(transparent)]
-    Codec(#[from] CodecError),
+    Codec(#[from] RaftCodecError),
     /// The peer could not do it, and says why.
     #[error("the peer says: {0}")]
     Peer(String),
@@ -330,6 +330,6 @@ pub(super) fn transfer_answer(bytes: &[u8]) -> Result<TransferLeaderResponse<Typ
             expected: codec::opt_log_id(&mut reader)?,
             actual: codec::opt_log_id(&mut reader)?,
         })),
-        other => Err(CodecError::Kind(other).into()),
+        other => Err(RaftCodecError::Kind(other).into()),
     }
 }

@@ -6,7 +6,7 @@ use amq_protocol::protocol::queue::{AMQPMethod as Queue, DeclareOk, DeleteOk, Pu
 use bytes::Bytes;
 
 use super::ChannelAnswer;
-use super::channel::{Channel, Consumer, Mode, ReplyConsumer, Stage, Then};
+use super::channel::{Channel, ChannelConsumer, Mode, ReplyConsumer, Stage, Then};
 use super::core::{Core, Failure, IntoClass, error, short};
 use crate::amqp::{ProtocolError, ReplyCode, encode};
 
@@ -146,7 +146,7 @@ impl Channel {
         }
         self.consumers.insert(
             consumer,
-            Consumer {
+            ChannelConsumer {
                 tag: on_wire,
                 no_ack,
             },

@@ -9,9 +9,9 @@ use amq_protocol::protocol::channel::{AMQPMethod as Class, CloseOk, Flow, FlowOk
 use bytes::Bytes;
 
 use super::confirms::{Confirmation, Confirms};
-use super::content::{Command, Content, Incoming};
+use super::content::{Assembled, Content, Incoming};
 use super::core::{Core, Failure, IntoClass, error, ids};
-use super::publish::{self, Fault};
+use super::publish::{self, PublishFault};
 use super::tx::Transaction;
 use super::unacked::Unacked;
 use super::{ChannelRequest, PublishRequest};
@@ -67,13 +67,13 @@ pub(super) enum Then {
 }
 
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct AwaitedByChannel {
     pub then: Then,
     pub ids: (u16, u16),
 }
 
 #[derive(Debug)]
-pub(super) struct Consumer {
+pub(super) struct ChannelConsumer {
     pub tag: Bytes,
     pub no_ack: bool,
 }
@@ -97,12 +97,12 @@ pub(super) struct Channel {
     pub id: ChannelId,
     pub stage: Stage,
     pub content: Content,
-    pub asked: Option<Asked>,
+    pub asked: Option<AwaitedByChannel>,
     /// Answers still to come to requests nobody waits for any more.
     pub stale_answers: u32,
-    backlog: VecDeque<(Command, usize)>,
+    backlog: VecDeque<(Assembled, usize)>,
     pub unacked: Unacked,
-    pub consumers: HashMap<ConsumerId, Consumer>,
+    pub consumers: HashMap<ConsumerId, ChannelConsumer>,
     pub tags: HashMap<String, ConsumerId>,
     pub reply: Option<ReplyConsumer>,
     pub last_queue: Option<String>,
@@ -123,7 +123,7 @@ impl Channel {
             id,
             stage: Stage::Open,
             content: Content::default(),
-            asked: Some(Asked {
+            asked: Some(AwaitedByChannel {
                 then: Then::Open,
                 ids: (20, 10),
             }),
@@ -153,13 +153,13 @@ impl Channel {
     pub fn accept(
         &mut self,
         core: &mut Core,
-        command: Command,
+        command: Assembled,
         bytes: usize,
     ) -> Result<(), Failure> {
         if self.asked.is_some() {
             let body = match &command {
-                Command::Publish(incoming) => incoming.body.size,
-                Command::Method(_) => 0,
+                Assembled::Publish(incoming) => incoming.body.size,
+                Assembled::Method(_) => 0,
             };
             let charge = bytes + body + COMMAND_BYTES;
             core.backlog_bytes += charge;
@@ -182,7 +182,7 @@ impl Channel {
     }
 
     /// Gives up what waited, and its charge.
-    pub fn take_backlog(&mut self, core: &mut Core) -> VecDeque<(Command, usize)> {
+    pub fn take_backlog(&mut self, core: &mut Core) -> VecDeque<(Assembled, usize)> {
         core.backlog_bytes -= self.backlog.iter().map(|(_, charge)| charge).sum::<usize>();
         std::mem::take(&mut self.backlog)
     }
@@ -190,23 +190,23 @@ impl Channel {
     /// Asks the broker, and waits for its answer.
     pub fn ask(&mut self, core: &mut Core, request: ChannelRequest, then: Then, ids: (u16, u16)) {
         debug_assert!(self.asked.is_none());
-        self.asked = Some(Asked { then, ids });
+        self.asked = Some(AwaitedByChannel { then, ids });
         core.ask_channel(self.id, request);
     }
 
-    fn run(&mut self, core: &mut Core, command: Command) -> Result<(), Failure> {
+    fn run(&mut self, core: &mut Core, command: Assembled) -> Result<(), Failure> {
         match command {
-            Command::Publish(incoming) => self
+            Assembled::Publish(incoming) => self
                 .publish(core, incoming)
                 .map_err(|error| (error, (60, 40))),
             // The answer to a later method would say that the publishes before it were let in.
-            Command::Method(method) if core.has_publishes() && !settles(&method) => {
+            Assembled::Method(method) if core.has_publishes() && !settles(&method) => {
                 let ids = ids(&method);
                 let then = Then::Run(Box::new(method));
                 self.ask(core, ChannelRequest::Pass, then, ids);
                 Ok(())
             }
-            Command::Method(method) => self.run_method(core, method),
+            Assembled::Method(method) => self.run_method(core, method),
         }
     }
 
@@ -219,8 +219,8 @@ impl Channel {
         let token = self.reply.as_ref().map(|reply| reply.token.as_str());
         let mut request = match publish::check(incoming, token, core) {
             Ok(request) => request,
-            Err(Fault::First(error)) => return Err(error),
-            Err(Fault::AfterRights(request, error)) => {
+            Err(PublishFault::First(error)) => return Err(error),
+            Err(PublishFault::AfterRights(request, error)) => {
                 let then = Then::FailPublish(error);
                 self.ask(core, ChannelRequest::CheckPublish(request), then, (60, 40));
                 return Ok(());
@@ -332,7 +332,7 @@ impl Channel {
         self.flush_confirms(core);
         let dropped = self.take_backlog(core);
         self.closes |= (dropped.iter())
-            .any(|(command, _)| matches!(command, Command::Method(method) if closes(method)));
+            .any(|(command, _)| matches!(command, Assembled::Method(method) if closes(method)));
         self.stage = Stage::Failing;
         // Bodies under way are counted to their end all the same, but nothing else of the channel matters any more.
         self.unacked = Unacked::default();
@@ -344,8 +344,8 @@ impl Channel {
     }
 
     /// A command that came after the channel failed. Whether the channel is now gone.
-    pub fn discard(&mut self, core: &mut Core, command: &Command) -> bool {
-        let Command::Method(Method::Other(class)) = command else {
+    pub fn discard(&mut self, core: &mut Core, command: &Assembled) -> bool {
+        let Assembled::Method(Method::Other(class)) = command else {
             return false;
         };
         match (&**class, self.stage) {

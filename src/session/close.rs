@@ -3,7 +3,7 @@
 use amq_protocol::protocol::connection::{AMQPMethod as Class, Close, CloseOk};
 
 use super::Request;
-use super::connection::{Asked, Connection, State};
+use super::connection::{AwaitedByConnection, Session, SessionState};
 use super::core::{Failure, IntoClass, error, short};
 use super::timers::Due;
 use crate::amqp::{ProtocolError, ReplyCode, encode};
@@ -18,7 +18,7 @@ const BRAKE: Millis = Millis(3_000);
 /// Longest wait for close-ok.
 const CLOSE_WAIT_MAX: Millis = Millis(30_000);
 
-impl Connection {
+impl Session {
     /// Closes the connection with an error not tied to a method.
     pub fn fail_connection(&mut self, error: ProtocolError) {
         self.fail_at_once((error, (0, 0)));
@@ -27,7 +27,7 @@ impl Connection {
     /// Closes the connection with 320 CONNECTION_FORCED and this explanation; at once if it is not open yet.
     pub fn shutdown(&mut self, text: &str) {
         self.fail_at_once((error(ReplyCode::ConnectionForced, text), (0, 0)));
-        if matches!(self.state, State::Braking) {
+        if matches!(self.state, SessionState::Braking) {
             self.closed(None);
         }
         self.timers.hurry(BRAKE);
@@ -43,7 +43,7 @@ impl Connection {
     /// An error of the connection, by the fault of its client. The first one counts. What other channels were told before
     /// is done all the same, as when the client closes.
     pub(super) fn fail(&mut self, failure: Failure) {
-        if matches!(self.state, State::Running) {
+        if matches!(self.state, SessionState::Running) {
             self.close_reason = Some(failure.0.to_string());
             self.begin_finish(Some(failure));
         } else {
@@ -53,25 +53,31 @@ impl Connection {
 
     fn fail_at_once(&mut self, failure: Failure) {
         match &mut self.state {
-            State::Header | State::Starting | State::LoggingIn | State::Tuning => {
+            SessionState::Header
+            | SessionState::Starting
+            | SessionState::LoggingIn
+            | SessionState::Tuning => {
                 self.close_reason = Some(failure.0.to_string());
-                self.state = State::Braking;
+                self.state = SessionState::Braking;
                 self.timers.close(Some(self.core.now.plus(BRAKE)));
             }
-            State::Tuned | State::Opening | State::Running => {
+            SessionState::Tuned | SessionState::Opening | SessionState::Running => {
                 self.close_reason = Some(failure.0.to_string());
                 self.begin_close(Some(failure));
             }
             // The client waits for its close-ok and would not know what to do with a close.
-            State::Finishing(None) => {
+            SessionState::Finishing(None) => {
                 self.close_reason = Some(failure.0.to_string());
                 self.begin_close(None);
             }
-            State::Finishing(first) => {
+            SessionState::Finishing(first) => {
                 let first = first.take();
                 self.begin_close(first);
             }
-            State::Closing(_) | State::AwaitingCloseOk | State::Braking | State::Closed => {}
+            SessionState::Closing(_)
+            | SessionState::AwaitingCloseOk
+            | SessionState::Braking
+            | SessionState::Closed => {}
         }
     }
 
@@ -79,13 +85,13 @@ impl Connection {
     /// long as close-ok would be awaited.
     pub(super) fn begin_finish(&mut self, failure: Option<Failure>) {
         self.timers.close(Some(self.core.now.plus(CLOSE_WAIT_MAX)));
-        self.state = State::Finishing(failure);
+        self.state = SessionState::Finishing(failure);
         self.finish_channels();
     }
 
     /// Goes on to close once no channel waits for anything.
     pub(super) fn finish_channels(&mut self) {
-        if let State::Finishing(failure) = &mut self.state
+        if let SessionState::Finishing(failure) = &mut self.state
             && !self.channels.any_busy()
         {
             let failure = failure.take();
@@ -99,19 +105,19 @@ impl Connection {
         self.channels.clear();
         self.core.backlog_bytes = 0;
         self.timers.close(None);
-        self.state = State::Closing(failure);
-        self.ask(Asked::Close, Request::CloseConnection);
+        self.state = SessionState::Closing(failure);
+        self.ask(AwaitedByConnection::Close, Request::CloseConnection);
     }
 
     /// The broker has tidied up.
     pub(super) fn finish_close(&mut self) {
-        match std::mem::replace(&mut self.state, State::Closed) {
-            State::Closing(None) => {
+        match std::mem::replace(&mut self.state, SessionState::Closed) {
+            SessionState::Closing(None) => {
                 self.core.send(ZERO, &Class::CloseOk(CloseOk {}).class());
                 self.closed(None);
                 self.linger = Some(self.close_wait());
             }
-            State::Closing(Some((error, ids))) => {
+            SessionState::Closing(Some((error, ids))) => {
                 self.send_close(&error, ids);
                 let wait = if self.deaf || self.stopping {
                     BRAKE
@@ -174,13 +180,13 @@ impl Connection {
     }
 
     fn await_close_ok(&mut self, wait: Millis) {
-        self.state = State::AwaitingCloseOk;
+        self.state = SessionState::AwaitingCloseOk;
         self.timers.close(Some(self.core.now.plus(wait)));
     }
 
     /// The end.
     pub(super) fn closed(&mut self, reason: Option<String>) {
-        self.state = State::Closed;
+        self.state = SessionState::Closed;
         self.timers.close(None);
         if self.close_reason.is_none() {
             self.close_reason = reason;
@@ -193,7 +199,7 @@ impl Connection {
     }
 
     fn give_up_waiting(&mut self) {
-        if let State::Finishing(failure) = &mut self.state {
+        if let SessionState::Finishing(failure) = &mut self.state {
             let failure = failure.take();
             self.begin_close(failure);
         }
@@ -236,7 +242,9 @@ impl Connection {
             match due {
                 Due::SendHeartbeat => encode::heartbeat(&mut self.core.output),
                 Due::HandshakeOver => self.closed(Some("handshake timeout".to_owned())),
-                Due::Close if matches!(self.state, State::Finishing(_)) => self.give_up_waiting(),
+                Due::Close if matches!(self.state, SessionState::Finishing(_)) => {
+                    self.give_up_waiting()
+                }
                 Due::Close => self.closed(None),
                 Due::ClientDead => {
                     let seconds = self.heartbeat.0 / 1000;

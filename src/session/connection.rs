@@ -9,7 +9,7 @@ use bytes::BytesMut;
 
 use super::channel::{Channel, Stage};
 use super::channels::Channels;
-use super::content::{Command, Content, Piece};
+use super::content::{Assembled, ChannelFrame, Content};
 use super::core::{Core, Failure, IntoClass, error, ids, short};
 use super::timers::Timers;
 use super::{Request, SessionConfig};
@@ -22,7 +22,7 @@ const METHOD_DUE: &str = "expected method frame, got non method frame instead";
 
 /// Where the connection is in its life (§3.8).
 #[derive(Debug)]
-pub(super) enum State {
+pub(super) enum SessionState {
     /// Nothing but bytes of the protocol header yet.
     Header,
     /// connection.start is out.
@@ -51,7 +51,7 @@ pub(super) enum State {
 
 /// A connection-level request whose answer is to come. Answers come in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Asked {
+pub(super) enum AwaitedByConnection {
     Login,
     Open,
     UpdateSecret,
@@ -60,7 +60,7 @@ pub(super) enum Asked {
 
 /// What the client said of itself.
 #[derive(Debug, Default)]
-pub(super) struct Client {
+pub(super) struct ClientInfo {
     pub properties: FieldTable,
     pub name: Option<String>,
     pub blocked_notify: bool,
@@ -69,14 +69,14 @@ pub(super) struct Client {
 
 /// One client connection's protocol machine.
 #[derive(Debug)]
-pub struct Connection {
+pub struct Session {
     pub(super) core: Core,
     pub(super) channels: Channels,
     pub(super) decoder: FrameDecoder,
-    pub(super) state: State,
-    pub(super) asked: VecDeque<Asked>,
+    pub(super) state: SessionState,
+    pub(super) asked: VecDeque<AwaitedByConnection>,
     pub(super) timers: Timers,
-    pub(super) client: Client,
+    pub(super) client: ClientInfo,
     pub(super) vhost: Option<String>,
     /// By which SASL mechanism the client logs in.
     pub(super) mechanism: String,
@@ -97,7 +97,7 @@ pub struct Connection {
     pub(super) blocked: bool,
 }
 
-impl Connection {
+impl Session {
     /// A connection just accepted, waiting for the protocol header.
     #[must_use]
     pub fn new(config: Arc<SessionConfig>, now: Millis) -> Self {
@@ -106,9 +106,9 @@ impl Connection {
             decoder: FrameDecoder::new(config.frame_max_initial),
             core: Core::new(config, now),
             channels: Channels::default(),
-            state: State::Header,
+            state: SessionState::Header,
             asked: VecDeque::new(),
-            client: Client::default(),
+            client: ClientInfo::default(),
             vhost: None,
             mechanism: String::new(),
             channel_max: 0,
@@ -129,11 +129,11 @@ impl Connection {
     pub fn handle_input(&mut self, input: &mut BytesMut, now: Millis) {
         self.core.now = now;
         while self.wants_input() && !input.is_empty() {
-            if self.deaf || matches!(self.state, State::Braking) {
+            if self.deaf || matches!(self.state, SessionState::Braking) {
                 input.clear();
                 return;
             }
-            if matches!(self.state, State::Header) {
+            if matches!(self.state, SessionState::Header) {
                 if !self.protocol_header(input) {
                     return;
                 }
@@ -163,18 +163,18 @@ impl Connection {
     #[must_use]
     pub fn wants_input(&self) -> bool {
         match self.state {
-            State::Header
-            | State::Starting
-            | State::Tuning
-            | State::Tuned
-            | State::AwaitingCloseOk
-            | State::Braking => true,
-            State::Running => !self.blocked && self.asked.is_empty() && self.core.has_room(),
-            State::LoggingIn
-            | State::Opening
-            | State::Finishing(_)
-            | State::Closing(_)
-            | State::Closed => false,
+            SessionState::Header
+            | SessionState::Starting
+            | SessionState::Tuning
+            | SessionState::Tuned
+            | SessionState::AwaitingCloseOk
+            | SessionState::Braking => true,
+            SessionState::Running => !self.blocked && self.asked.is_empty() && self.core.has_room(),
+            SessionState::LoggingIn
+            | SessionState::Opening
+            | SessionState::Finishing(_)
+            | SessionState::Closing(_)
+            | SessionState::Closed => false,
         }
     }
 
@@ -186,7 +186,7 @@ impl Connection {
             return;
         }
         self.timers.received();
-        if self.client.blocked_notify && matches!(self.state, State::Running) {
+        if self.client.blocked_notify && matches!(self.state, SessionState::Running) {
             let unblocked = Class::Unblocked(Unblocked {});
             self.core.send(ZERO, &unblocked.class());
         }
@@ -209,21 +209,21 @@ impl Connection {
                 channel: ZERO,
                 method,
             } => return self.connection_method(method),
-            Frame::Method { channel, method } => (channel, Piece::Method(method)),
-            Frame::Header { channel, header } => (channel, Piece::Header(header)),
-            Frame::Body { channel, body } => (channel, Piece::Body(body)),
+            Frame::Method { channel, method } => (channel, ChannelFrame::Method(method)),
+            Frame::Header { channel, header } => (channel, ChannelFrame::Header(header)),
+            Frame::Body { channel, body } => (channel, ChannelFrame::Body(body)),
         };
         if channel == ZERO {
             let kind = match piece {
-                Piece::Header(_) => 2,
+                ChannelFrame::Header(_) => 2,
                 _ => 3,
             };
             return self.unexpected(&format!("type {kind}, content frame on channel 0"));
         }
-        if !matches!(self.state, State::Running) {
+        if !matches!(self.state, SessionState::Running) {
             return self.unexpected("channel frame before connection.open-ok");
         }
-        let content = !matches!(piece, Piece::Method(_));
+        let content = !matches!(piece, ChannelFrame::Method(_));
         self.channel_frame(channel, piece, bytes)?;
         if content {
             self.obey_alarm();
@@ -243,7 +243,7 @@ impl Connection {
 
     /// 505; but once close is out any frame may come.
     fn unexpected(&self, text: &str) -> Result<(), Failure> {
-        if matches!(self.state, State::AwaitingCloseOk) {
+        if matches!(self.state, SessionState::AwaitingCloseOk) {
             return Ok(());
         }
         Err((error(ReplyCode::UnexpectedFrame, text), (0, 0)))
@@ -252,7 +252,7 @@ impl Connection {
     fn obey_alarm(&mut self) {
         let Some(reason) = &self.alarm else { return };
         self.blocked = true;
-        if self.client.blocked_notify && matches!(self.state, State::Running) {
+        if self.client.blocked_notify && matches!(self.state, SessionState::Running) {
             let blocked = Class::Blocked(Blocked {
                 reason: short(reason),
             });
@@ -260,10 +260,15 @@ impl Connection {
         }
     }
 
-    fn channel_frame(&mut self, id: ChannelId, piece: Piece, bytes: usize) -> Result<(), Failure> {
+    fn channel_frame(
+        &mut self,
+        id: ChannelId,
+        piece: ChannelFrame,
+        bytes: usize,
+    ) -> Result<(), Failure> {
         let Some(channel) = self.channels.get(id) else {
             return match piece {
-                Piece::Method(method) => self.unopened(id, &method),
+                ChannelFrame::Method(method) => self.unopened(id, &method),
                 _ => self.unexpected(METHOD_DUE),
             };
         };
@@ -286,13 +291,13 @@ impl Connection {
     pub(super) fn command(
         &mut self,
         id: ChannelId,
-        command: Command,
+        command: Assembled,
         bytes: usize,
     ) -> Result<(), Failure> {
         let Some(channel) = self.channels.get(id) else {
             return match command {
-                Command::Method(method) => self.unopened(id, &method),
-                Command::Publish(_) => Err((expected_open(), (60, 40))),
+                Assembled::Method(method) => self.unopened(id, &method),
+                Assembled::Publish(_) => Err((expected_open(), (60, 40))),
             };
         };
         if channel.stage != Stage::Open {
@@ -354,7 +359,7 @@ impl Connection {
     /// Whether the shell closes the socket once the output is flushed.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        matches!(self.state, State::Closed)
+        matches!(self.state, SessionState::Closed)
     }
 
     /// Why the connection failed, for the log; `None` if the client closed it.

@@ -17,7 +17,7 @@ const BASIC: u16 = 60;
 
 /// A complete method with its content.
 #[derive(Debug)]
-pub(super) enum Command {
+pub(super) enum Assembled {
     Method(Method),
     Publish(Incoming),
 }
@@ -33,7 +33,7 @@ pub(super) struct Incoming {
 
 /// A frame of a channel.
 #[derive(Debug)]
-pub(super) enum Piece {
+pub(super) enum ChannelFrame {
     Method(Method),
     Header(ContentHeader),
     Body(Bytes),
@@ -65,21 +65,27 @@ impl Content {
     ///
     /// # Errors
     /// The 505 and 501 of §1, which close the connection.
-    pub fn take(&mut self, piece: Piece, keep_max: u64) -> Result<Option<Command>, ProtocolError> {
+    pub fn take(
+        &mut self,
+        piece: ChannelFrame,
+        keep_max: u64,
+    ) -> Result<Option<Assembled>, ProtocolError> {
         match (std::mem::take(self), piece) {
-            (Self::Method, Piece::Method(Method::Publish(publish))) => {
+            (Self::Method, ChannelFrame::Method(Method::Publish(publish))) => {
                 *self = Self::Header(publish);
                 Ok(None)
             }
-            (Self::Method, Piece::Method(method)) => Ok(Some(Command::Method(method))),
+            (Self::Method, ChannelFrame::Method(method)) => Ok(Some(Assembled::Method(method))),
             (Self::Method, _) => Err(unexpected(
                 "expected method frame, got non method frame instead",
             )),
-            (Self::Header(publish), Piece::Header(header)) => self.begin(publish, header, keep_max),
+            (Self::Header(publish), ChannelFrame::Header(header)) => {
+                self.begin(publish, header, keep_max)
+            }
             (Self::Header(_), _) => Err(unexpected(
                 "expected content header for class 60, got non content header frame instead",
             )),
-            (Self::Body(partial), Piece::Body(bytes)) => self.go_on(partial, bytes),
+            (Self::Body(partial), ChannelFrame::Body(bytes)) => self.go_on(partial, bytes),
             (Self::Body(_), _) => Err(unexpected(
                 "expected content body, got non content body frame instead",
             )),
@@ -91,7 +97,7 @@ impl Content {
         publish: Publish,
         header: ContentHeader,
         keep_max: u64,
-    ) -> Result<Option<Command>, ProtocolError> {
+    ) -> Result<Option<Assembled>, ProtocolError> {
         if header.class_id != BASIC {
             return Err(unexpected(format!(
                 "expected content header for class 60, got one for class {} instead",
@@ -119,7 +125,7 @@ impl Content {
             size,
         };
         if size == 0 {
-            return Ok(Some(Command::Publish(incoming)));
+            return Ok(Some(Assembled::Publish(incoming)));
         }
         *self = Self::Body(Partial {
             incoming,
@@ -134,7 +140,7 @@ impl Content {
         &mut self,
         mut partial: Partial,
         bytes: Bytes,
-    ) -> Result<Option<Command>, ProtocolError> {
+    ) -> Result<Option<Assembled>, ProtocolError> {
         let Some(owed) = partial.owed.checked_sub(bytes.len() as u64) else {
             return Err(ProtocolError::new(
                 ReplyCode::FrameError,
@@ -150,7 +156,7 @@ impl Content {
             return Ok(None);
         }
         partial.end_small();
-        Ok(Some(Command::Publish(partial.incoming)))
+        Ok(Some(Assembled::Publish(partial.incoming)))
     }
 }
 
@@ -180,8 +186,8 @@ impl Partial {
 mod test {
     use super::*;
 
-    fn publish() -> Piece {
-        Piece::Method(Method::Publish(Publish {
+    fn publish() -> ChannelFrame {
+        ChannelFrame::Method(Method::Publish(Publish {
             exchange: Bytes::new(),
             routing_key: Bytes::from_static(b"q"),
             mandatory: false,
@@ -198,7 +204,7 @@ mod test {
         }
     }
 
-    fn run(pieces: Vec<Piece>) -> Result<Option<Command>, String> {
+    fn run(pieces: Vec<ChannelFrame>) -> Result<Option<Assembled>, String> {
         let mut content = Content::default();
         let mut last = Ok(None);
         for piece in pieces {
@@ -210,9 +216,9 @@ mod test {
         last
     }
 
-    fn body_of(pieces: Vec<Piece>) -> Vec<usize> {
+    fn body_of(pieces: Vec<ChannelFrame>) -> Vec<usize> {
         match run(pieces) {
-            Ok(Some(Command::Publish(incoming))) => {
+            Ok(Some(Assembled::Publish(incoming))) => {
                 assert_eq!(incoming.body.size as u64, incoming.size);
                 incoming.body.parts.iter().map(Bytes::len).collect()
             }
@@ -222,27 +228,27 @@ mod test {
 
     #[test]
     fn an_empty_body_has_no_body_frame() {
-        assert!(body_of(vec![publish(), Piece::Header(header(0))]).is_empty());
+        assert!(body_of(vec![publish(), ChannelFrame::Header(header(0))]).is_empty());
     }
 
     #[test]
     fn body_frames_stay_slices_but_small_ones_are_joined() {
-        let mut pieces = vec![publish(), Piece::Header(header(6_000))];
+        let mut pieces = vec![publish(), ChannelFrame::Header(header(6_000))];
         for size in [2000, 500, 400, 0, 100, 3000] {
-            pieces.push(Piece::Body(Bytes::from(vec![7; size])));
+            pieces.push(ChannelFrame::Body(Bytes::from(vec![7; size])));
         }
         assert_eq!(body_of(pieces), [2000, 1000, 3000]);
     }
 
     #[test]
     fn framing_errors_have_their_texts() {
-        let table: Vec<(Vec<Piece>, &str)> = vec![
+        let table: Vec<(Vec<ChannelFrame>, &str)> = vec![
             (
-                vec![Piece::Header(header(1))],
+                vec![ChannelFrame::Header(header(1))],
                 "505 UNEXPECTED_FRAME - expected method frame, got non method frame instead",
             ),
             (
-                vec![Piece::Body(Bytes::new())],
+                vec![ChannelFrame::Body(Bytes::new())],
                 "505 UNEXPECTED_FRAME - expected method frame, got non method frame instead",
             ),
             (
@@ -252,7 +258,7 @@ mod test {
             (
                 vec![
                     publish(),
-                    Piece::Header(ContentHeader {
+                    ChannelFrame::Header(ContentHeader {
                         weight: 1,
                         ..header(0)
                     }),
@@ -262,7 +268,7 @@ mod test {
             (
                 vec![
                     publish(),
-                    Piece::Header(ContentHeader {
+                    ChannelFrame::Header(ContentHeader {
                         class_id: 50,
                         ..header(0)
                     }),
@@ -270,19 +276,19 @@ mod test {
                 "505 UNEXPECTED_FRAME - expected content header for class 60, got one for class 50 instead",
             ),
             (
-                vec![publish(), Piece::Header(header(5)), publish()],
+                vec![publish(), ChannelFrame::Header(header(5)), publish()],
                 "505 UNEXPECTED_FRAME - expected content body, got non content body frame instead",
             ),
             (
                 vec![
                     publish(),
-                    Piece::Header(header(2)),
-                    Piece::Body(Bytes::from_static(b"abc")),
+                    ChannelFrame::Header(header(2)),
+                    ChannelFrame::Body(Bytes::from_static(b"abc")),
                 ],
                 "501 FRAME_ERROR - content body frame exceeds remaining content size",
             ),
             (
-                vec![publish(), Piece::Header(header(536_870_913))],
+                vec![publish(), ChannelFrame::Header(header(536_870_913))],
                 "501 FRAME_ERROR - content body size 536870913 exceeds maximum allowed size 536870912",
             ),
         ];
@@ -295,12 +301,12 @@ mod test {
     fn a_body_too_large_is_read_to_its_end_but_not_kept() {
         let mut content = Content::default();
         content.take(publish(), 10).unwrap();
-        content.take(Piece::Header(header(11)), 10).unwrap();
+        content.take(ChannelFrame::Header(header(11)), 10).unwrap();
         content
-            .take(Piece::Body(Bytes::from_static(b"0123456789")), 10)
+            .take(ChannelFrame::Body(Bytes::from_static(b"0123456789")), 10)
             .unwrap();
-        match content.take(Piece::Body(Bytes::from_static(b"a")), 10) {
-            Ok(Some(Command::Publish(incoming))) => {
+        match content.take(ChannelFrame::Body(Bytes::from_static(b"a")), 10) {
+            Ok(Some(Assembled::Publish(incoming))) => {
                 assert_eq!((incoming.size, incoming.body.size), (11, 0));
             }
             other => panic!("no publish: {other:?}"),

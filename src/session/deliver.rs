@@ -5,13 +5,13 @@ use amq_protocol::protocol::basic::{AMQPMethod as Basic, Cancel};
 use super::answer::Life;
 use super::channel::{Mode, Then};
 use super::confirms::Confirms;
-use super::connection::Connection;
+use super::connection::Session;
 use super::core::{Failure, IntoClass};
 use super::{ChannelAnswer, Lease};
 use crate::amqp::{ProtocolError, ShortString, encode};
 use crate::base::{ChannelId, ConsumerId};
 
-impl Connection {
+impl Session {
     /// Answers a channel's request; requests of one channel are answered in their order. An answer for a channel
     /// that is gone is dropped.
     pub fn answer_channel(&mut self, id: ChannelId, answer: ChannelAnswer) {

@@ -1,7 +1,7 @@
 //! What a session tells of itself to listings; costs nothing until it is asked.
 
 use super::channel::Mode;
-use super::connection::Connection;
+use super::connection::Session;
 use crate::base::{ChannelId, ConsumerId, Millis};
 
 /// One channel as it is.
@@ -34,7 +34,7 @@ fn unconfirmed(mode: &Mode) -> u64 {
     }
 }
 
-impl Connection {
+impl Session {
     /// Every channel, by number.
     #[must_use]
     pub fn channel_states(&self) -> Vec<ChannelState> {

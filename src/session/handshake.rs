@@ -5,9 +5,9 @@ use amq_protocol::protocol::connection::{
 };
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::connection::{Asked, Client, Connection, State};
+use super::connection::{AwaitedByConnection, ClientInfo, Session, SessionState};
 use super::core::{Failure, IntoClass, error, ids};
-use super::{Answer, Request, sasl};
+use super::{ConnectionAnswer, Request, sasl};
 use crate::amqp::{AMQPClass, AMQPValue, FieldTable, Method, ReplyCode};
 use crate::base::{ChannelId, Millis};
 
@@ -26,7 +26,7 @@ fn refused(code: ReplyCode, text: impl Into<String>, method: u16) -> Failure {
     (error(code, text), (10, method))
 }
 
-impl Connection {
+impl Session {
     /// Takes the protocol header; false while it is not complete.
     pub(super) fn protocol_header(&mut self, input: &mut BytesMut) -> bool {
         let Some(header) = input.first_chunk::<8>() else {
@@ -47,7 +47,7 @@ impl Connection {
             locales: "en_US".into(),
         });
         self.core.send(ZERO, &start.class());
-        self.state = State::Starting;
+        self.state = SessionState::Starting;
         true
     }
 
@@ -56,7 +56,7 @@ impl Connection {
         let method_ids = ids(&method);
         let class = match method {
             Method::Other(class) => *class,
-            Method::Unknown { .. } if matches!(self.state, State::Running) => {
+            Method::Unknown { .. } if matches!(self.state, SessionState::Running) => {
                 return Err((
                     error(ReplyCode::CommandInvalid, "unknown method"),
                     method_ids,
@@ -68,11 +68,11 @@ impl Connection {
             return self.unexpected_method(method_ids);
         };
         match (&self.state, method) {
-            (State::AwaitingCloseOk, Class::CloseOk(_)) => {
+            (SessionState::AwaitingCloseOk, Class::CloseOk(_)) => {
                 self.closed(None);
                 Ok(())
             }
-            (State::AwaitingCloseOk, Class::Close(_)) => {
+            (SessionState::AwaitingCloseOk, Class::Close(_)) => {
                 self.core.send(ZERO, &Class::CloseOk(CloseOk {}).class());
                 Ok(())
             }
@@ -80,18 +80,21 @@ impl Connection {
                 self.begin_finish(None);
                 Ok(())
             }
-            (State::Starting, Class::StartOk(start_ok)) => self.start_ok(start_ok),
-            (State::Tuning, Class::TuneOk(tune_ok)) => self.tune_ok(&tune_ok),
-            (State::Tuned, Class::Open(open)) => {
+            (SessionState::Starting, Class::StartOk(start_ok)) => self.start_ok(start_ok),
+            (SessionState::Tuning, Class::TuneOk(tune_ok)) => self.tune_ok(&tune_ok),
+            (SessionState::Tuned, Class::Open(open)) => {
                 let vhost = String::from(open.virtual_host);
                 self.vhost = Some(vhost.clone());
-                self.state = State::Opening;
-                self.ask(Asked::Open, Request::Open { vhost });
+                self.state = SessionState::Opening;
+                self.ask(AwaitedByConnection::Open, Request::Open { vhost });
                 Ok(())
             }
-            (State::Running, Class::UpdateSecret(update)) => {
+            (SessionState::Running, Class::UpdateSecret(update)) => {
                 let secret = Bytes::copy_from_slice(update.new_secret.as_bytes());
-                self.ask(Asked::UpdateSecret, Request::UpdateSecret { secret });
+                self.ask(
+                    AwaitedByConnection::UpdateSecret,
+                    Request::UpdateSecret { secret },
+                );
                 Ok(())
             }
             _ => self.unexpected_method(method_ids),
@@ -100,17 +103,17 @@ impl Connection {
 
     fn unexpected_method(&self, ids: (u16, u16)) -> Result<(), Failure> {
         let state = match self.state {
-            State::AwaitingCloseOk => return Ok(()),
-            State::Starting => "starting",
-            State::Tuning => "tuning",
-            State::Tuned => "opening",
+            SessionState::AwaitingCloseOk => return Ok(()),
+            SessionState::Starting => "starting",
+            SessionState::Tuning => "tuning",
+            SessionState::Tuned => "opening",
             _ => "running",
         };
         let text = format!("unexpected method in connection state {state}");
         Err((error(ReplyCode::ChannelError, text), ids))
     }
 
-    pub(super) fn ask(&mut self, asked: Asked, request: Request) {
+    pub(super) fn ask(&mut self, asked: AwaitedByConnection, request: Request) {
         self.asked.push_back(asked);
         self.core.ask(request);
     }
@@ -128,13 +131,13 @@ impl Connection {
             let text = format!("response of mechanism {mechanism} is malformed");
             return Err(refused(ReplyCode::SyntaxError, text, 11));
         };
-        self.state = State::LoggingIn;
+        self.state = SessionState::LoggingIn;
         self.mechanism.clone_from(&mechanism);
         let login = Request::Login {
             mechanism,
             credentials,
         };
-        self.ask(Asked::Login, login);
+        self.ask(AwaitedByConnection::Login, login);
         Ok(())
     }
 
@@ -157,23 +160,29 @@ impl Connection {
         self.decoder.set_frame_max(tune_ok.frame_max);
         self.heartbeat = Millis(u64::from(tune_ok.heartbeat) * 1000);
         self.timers.begin_heartbeats(self.heartbeat, self.core.now);
-        self.state = State::Tuned;
+        self.state = SessionState::Tuned;
         Ok(())
     }
 
     /// Answers a connection-level request. One to a connection that closes meanwhile is dropped.
-    pub fn answer(&mut self, answer: Answer) {
+    pub fn answer(&mut self, answer: ConnectionAnswer) {
         let Some(asked) = self.asked.pop_front() else {
             return;
         };
         match (asked, &self.state, answer) {
-            (Asked::Close, _, _) => self.finish_close(),
-            (_, State::Closing(_) | State::AwaitingCloseOk | State::Braking | State::Closed, _) => {
-            }
-            (Asked::Login, _, Answer::LoggedIn { user, impersonator }) => {
+            (AwaitedByConnection::Close, _, _) => self.finish_close(),
+            (
+                _,
+                SessionState::Closing(_)
+                | SessionState::AwaitingCloseOk
+                | SessionState::Braking
+                | SessionState::Closed,
+                _,
+            ) => {}
+            (AwaitedByConnection::Login, _, ConnectionAnswer::LoggedIn { user, impersonator }) => {
                 self.core.user = user;
                 self.core.impersonator = impersonator;
-                self.state = State::Tuning;
+                self.state = SessionState::Tuning;
                 let tune = Class::Tune(Tune {
                     channel_max: self.core.config.channel_max,
                     frame_max: self.core.config.frame_max,
@@ -181,24 +190,28 @@ impl Connection {
                 });
                 self.core.send(ZERO, &tune.class());
             }
-            (Asked::Login, State::LoggingIn, Answer::LoginRefused) => self.refuse_login(),
-            (Asked::Open, _, Answer::Opened) => {
-                self.state = State::Running;
+            (
+                AwaitedByConnection::Login,
+                SessionState::LoggingIn,
+                ConnectionAnswer::LoginRefused,
+            ) => self.refuse_login(),
+            (AwaitedByConnection::Open, _, ConnectionAnswer::Opened) => {
+                self.state = SessionState::Running;
                 self.timers.handshake_done();
                 self.core.send(ZERO, &Class::OpenOk(OpenOk {}).class());
             }
-            (Asked::UpdateSecret, _, Answer::Done) => {
+            (AwaitedByConnection::UpdateSecret, _, ConnectionAnswer::Done) => {
                 let ok = Class::UpdateSecretOk(UpdateSecretOk {});
                 self.core.send(ZERO, &ok.class());
             }
             (asked, _, answer) => {
                 let ids = match asked {
-                    Asked::Login => (10, 11),
-                    Asked::Open => (10, 40),
-                    Asked::UpdateSecret | Asked::Close => (10, 70),
+                    AwaitedByConnection::Login => (10, 11),
+                    AwaitedByConnection::Open => (10, 40),
+                    AwaitedByConnection::UpdateSecret | AwaitedByConnection::Close => (10, 70),
                 };
                 let error = match answer {
-                    Answer::Failed(error) => error,
+                    ConnectionAnswer::Failed(error) => error,
                     _ => error(ReplyCode::InternalError, ""),
                 };
                 self.fail((error, ids));
@@ -229,12 +242,12 @@ fn within(name: &str, chosen: u32, min: u32, offered: u32) -> Result<(), Failure
     Err(refused(ReplyCode::NotAllowed, text, 31))
 }
 
-fn client(properties: FieldTable) -> Client {
+fn client(properties: FieldTable) -> ClientInfo {
     let name = match properties.inner().get("connection_name") {
         Some(AMQPValue::LongString(name)) => Some(name.to_string()),
         _ => None,
     };
-    Client {
+    ClientInfo {
         name,
         blocked_notify: capability(&properties, "connection.blocked"),
         authentication_failure_close: capability(&properties, "authentication_failure_close"),

@@ -1,9 +1,9 @@
 //! F2, the sans-IO protocol machine of one client connection: bytes and answers in, bytes and requests out.
 //!
-//! The shell gives input to [`Connection::handle_input`], polls [`Request`]s until there are none, and offers what is
-//! left of the input again whenever [`Connection::wants_input`]. The broker answers each request that has an answer,
+//! The shell gives input to [`Session::handle_input`], polls [`Request`]s until there are none, and offers what is
+//! left of the input again whenever [`Session::wants_input`]. The broker answers each request that has an answer,
 //! those of one channel in their order, and delivers, confirms, returns and cancels when it likes; then
-//! [`Connection::flush_confirms`], and the output goes to the socket.
+//! [`Session::flush_confirms`], and the output goes to the socket.
 //!
 //! Invariants: a channel's commands run in order, one awaiting its answer at a time; every frame of a message is
 //! written without another between; delivery tags and confirm numbers count from 1 without gaps; after close-ok or
@@ -41,12 +41,13 @@ mod tx;
 mod unacked;
 
 pub use config::SessionConfig;
-pub use connection::Connection;
+pub use connection::Session;
 pub use describe::ChannelState;
 pub use publish::copy_keys;
 pub use request::{
-    Answer, BindingRequest, Body, ChannelAnswer, ChannelRequest, ConsumeRequest, Credentials,
-    DeclareExchange, DeclareQueue, Lease, PublishRequest, Request, SettleOutcome, Settlement,
+    BindingRequest, Body, ChannelAnswer, ChannelRequest, ConnectionAnswer, ConsumeRequest,
+    Credentials, ExchangeDeclaration, Lease, PublishRequest, QueueDeclaration, Request,
+    SettleOutcome, Settlement,
 };
 pub use stamp::Stamps;
 

@@ -22,7 +22,7 @@ fn precondition(text: impl Into<String>) -> ProtocolError {
 }
 
 /// Why a publish goes nowhere.
-pub(super) enum Fault {
+pub(super) enum PublishFault {
     /// Whatever else may be wrong with it.
     First(ProtocolError),
     /// If the broker finds nothing wrong with its exchange and the right to publish there.
@@ -37,10 +37,10 @@ pub(super) fn check(
     incoming: Incoming,
     reply_token: Option<&str>,
     core: &Core,
-) -> Result<PublishRequest, Fault> {
+) -> Result<PublishRequest, PublishFault> {
     if incoming.publish.immediate {
         let error = ProtocolError::new(ReplyCode::NotImplemented, "immediate=true");
-        return Err(Fault::First(error));
+        return Err(PublishFault::First(error));
     }
     let max = core.config.max_message_size;
     if incoming.size > max {
@@ -49,7 +49,7 @@ pub(super) fn check(
         } else {
             "configured "
         };
-        return Err(Fault::First(precondition(format!(
+        return Err(PublishFault::First(precondition(format!(
             "message size {} is larger than {word}max size {max}",
             incoming.size
         ))));
@@ -69,7 +69,7 @@ pub(super) fn check(
         && u16::from_be_bytes([high, low]) & LOOKED_AT != 0
         && let Err(error) = check_properties(&mut request, reply_token, core)
     {
-        return Err(Fault::AfterRights(Box::new(request), error));
+        return Err(PublishFault::AfterRights(Box::new(request), error));
     }
     let config = &core.config;
     request.properties =

@@ -12,17 +12,17 @@ use crate::base::{ChannelId, ConsumerId};
 /// What the connection, or one of its channels, wants done.
 #[derive(Clone, Debug)]
 pub enum Request {
-    /// Check a login. Answer: [`Answer::LoggedIn`] or [`Answer::LoginRefused`].
+    /// Check a login. Answer: [`ConnectionAnswer::LoggedIn`] or [`ConnectionAnswer::LoginRefused`].
     Login {
         mechanism: String,
         credentials: Credentials,
     },
-    /// connection.open. Answer: [`Answer::Opened`] or [`Answer::Failed`].
+    /// connection.open. Answer: [`ConnectionAnswer::Opened`] or [`ConnectionAnswer::Failed`].
     Open { vhost: String },
-    /// connection.update-secret. Answer: [`Answer::Done`] or [`Answer::Failed`].
+    /// connection.update-secret. Answer: [`ConnectionAnswer::Done`] or [`ConnectionAnswer::Failed`].
     UpdateSecret { secret: Bytes },
     /// The connection closes (by either side): drop every channel, consumer and exclusive queue.
-    /// Answer: [`Answer::Done`], upon which close or close-ok goes out.
+    /// Answer: [`ConnectionAnswer::Done`], upon which close or close-ok goes out.
     CloseConnection,
     /// Something on a channel.
     Channel(ChannelId, ChannelRequest),
@@ -59,7 +59,7 @@ impl std::fmt::Debug for Credentials {
 
 /// Answer to a connection-level request.
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum ConnectionAnswer {
     /// The login is good: connection.tune goes out.
     LoggedIn { user: String, impersonator: bool },
     /// 403 to clients that can take it, silence and a closed socket after the brake for the others.
@@ -91,7 +91,7 @@ pub enum ChannelRequest {
     /// No answer. The leases are no longer in the channel's ring.
     Settle(Vec<Settlement>),
     /// Answer: `Done` or `Failed`. `no_wait` is the session's business everywhere: the answer is always given.
-    DeclareExchange(DeclareExchange),
+    DeclareExchange(ExchangeDeclaration),
     /// Answer: `Done` or `Failed`. CR and LF are already stripped from names here and below.
     DeleteExchange { exchange: String, if_unused: bool },
     /// exchange.bind. Answer: `Done` or `Failed`.
@@ -99,7 +99,7 @@ pub enum ChannelRequest {
     /// exchange.unbind. Answer: `Done` or `Failed`.
     UnbindExchange(BindingRequest),
     /// Answer: `QueueDeclared` (its name becomes the channel's last queue) or `Failed`.
-    DeclareQueue(DeclareQueue),
+    DeclareQueue(QueueDeclaration),
     /// queue.bind. Answer: `Done` or `Failed`. The empty-name shortcut is already resolved here and below.
     BindQueue(BindingRequest),
     /// queue.unbind. Answer: `Done` or `Failed`.
@@ -204,7 +204,7 @@ pub struct Body {
 /// exchange.declare.
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "AMQP's own names")]
-pub struct DeclareExchange {
+pub struct ExchangeDeclaration {
     pub exchange: String,
     pub kind: String,
     pub passive: bool,
@@ -217,7 +217,7 @@ pub struct DeclareExchange {
 /// queue.declare. An empty name asks for a generated one.
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "AMQP's own names")]
-pub struct DeclareQueue {
+pub struct QueueDeclaration {
     pub queue: String,
     pub passive: bool,
     pub durable: bool,

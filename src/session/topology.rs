@@ -5,7 +5,7 @@ use amq_protocol::protocol::queue::{self, AMQPMethod as Queue};
 
 use super::channel::{Channel, Then, unimplemented};
 use super::core::{Core, IntoClass, error};
-use super::{BindingRequest, ChannelRequest, DeclareExchange, DeclareQueue};
+use super::{BindingRequest, ChannelRequest, ExchangeDeclaration, QueueDeclaration};
 use crate::amqp::{AMQPClass, ProtocolError, ReplyCode, ShortString};
 
 /// CR and LF vanish from names without a word (§7).
@@ -38,7 +38,7 @@ impl Channel {
     ) -> Result<(), ProtocolError> {
         let (request, then) = match method {
             Exchange::Declare(m) => (
-                ChannelRequest::DeclareExchange(DeclareExchange {
+                ChannelRequest::DeclareExchange(ExchangeDeclaration {
                     exchange: clean(m.exchange),
                     kind: m.kind.into(),
                     passive: m.passive,
@@ -91,7 +91,7 @@ impl Channel {
     ) -> Result<(), ProtocolError> {
         let (request, then) = match method {
             Queue::Declare(m) => (
-                ChannelRequest::DeclareQueue(DeclareQueue {
+                ChannelRequest::DeclareQueue(QueueDeclaration {
                     queue: clean(m.queue),
                     passive: m.passive,
                     durable: m.durable,

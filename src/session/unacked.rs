@@ -14,7 +14,7 @@ use super::Lease;
 const SWEEP_MIN: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Entry {
+struct Outstanding {
     tag: u64,
     lease: Lease,
     settled: bool,
@@ -30,7 +30,7 @@ pub(super) struct Taken {
 /// Outstanding deliveries by tag. The first and the last entry, if any, are never marked settled.
 #[derive(Debug, Default)]
 pub(super) struct Unacked {
-    ring: VecDeque<Entry>,
+    ring: VecDeque<Outstanding>,
     settled: usize,
     /// The delivery tag given last.
     tag: u64,
@@ -58,7 +58,7 @@ impl Unacked {
 
     fn push(&mut self, tag: u64, lease: Lease) {
         debug_assert!(self.ring.back().is_none_or(|entry| entry.tag < tag));
-        self.ring.push_back(Entry {
+        self.ring.push_back(Outstanding {
             tag,
             lease,
             settled: false,
@@ -121,11 +121,12 @@ impl Unacked {
     pub fn put_back(&mut self, taken: impl Iterator<Item = Taken>) {
         self.ring.retain(|entry| !entry.settled);
         self.settled = 0;
-        self.ring.extend(taken.map(|Taken { tag, lease }| Entry {
-            tag,
-            lease,
-            settled: false,
-        }));
+        self.ring
+            .extend(taken.map(|Taken { tag, lease }| Outstanding {
+                tag,
+                lease,
+                settled: false,
+            }));
         self.ring
             .make_contiguous()
             .sort_unstable_by_key(|entry| entry.tag);

@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 use leveret::base::{ChannelId, ConsumerId, Millis};
-use leveret::session::{Answer, ChannelAnswer, ChannelRequest, Connection, Request, SessionConfig};
+use leveret::session::{
+    ChannelAnswer, ChannelRequest, ConnectionAnswer, Request, Session, SessionConfig,
+};
 use libfuzzer_sys::fuzz_target;
 
 /// Methods a client sends, (class, method), so that the fuzzer need not guess their numbers.
@@ -58,12 +60,12 @@ fn method(input: &mut BytesMut, channel: u16, (class, number): (u16, u16), argum
     frame(input, 1, channel, &payload);
 }
 
-fn opened() -> Connection {
+fn opened() -> Session {
     let config = SessionConfig::default();
     let mut tune = config.channel_max.to_be_bytes().to_vec();
     tune.put_u32(config.frame_max);
     tune.put_u16(0);
-    let mut session = Connection::new(Arc::new(config), Millis(0));
+    let mut session = Session::new(Arc::new(config), Millis(0));
     let mut input = BytesMut::from(&b"AMQP\x00\x00\x09\x01"[..]);
     let start = b"\0\0\0\0\x05PLAIN\0\0\0\x0c\0guest\0guest\x05en_US";
     method(&mut input, 0, (10, 11), start);
@@ -72,7 +74,7 @@ fn opened() -> Connection {
         session.poll_request(),
         Some(Request::Login { .. })
     ));
-    session.answer(Answer::LoggedIn {
+    session.answer(ConnectionAnswer::LoggedIn {
         user: "guest".into(),
         impersonator: false,
     });
@@ -80,7 +82,7 @@ fn opened() -> Connection {
     method(&mut input, 0, (10, 40), b"\x01/\0\0");
     session.handle_input(&mut input, Millis(0));
     assert!(matches!(session.poll_request(), Some(Request::Open { .. })));
-    session.answer(Answer::Opened);
+    session.answer(ConnectionAnswer::Opened);
     for channel in 1..4 {
         method(&mut input, channel, (20, 10), &[0]);
     }
@@ -89,7 +91,7 @@ fn opened() -> Connection {
 }
 
 /// What a willing broker answers.
-fn answer(session: &mut Connection, id: ChannelId, request: ChannelRequest, consumers: &mut u64) {
+fn answer(session: &mut Session, id: ChannelId, request: ChannelRequest, consumers: &mut u64) {
     let answer = match request {
         ChannelRequest::Publish(publish) => {
             if let Some(number) = publish.confirm {
@@ -141,11 +143,11 @@ fn answer(session: &mut Connection, id: ChannelId, request: ChannelRequest, cons
     session.answer_channel(id, answer);
 }
 
-fn serve(session: &mut Connection, input: &mut BytesMut, consumers: &mut u64) {
+fn serve(session: &mut Session, input: &mut BytesMut, consumers: &mut u64) {
     loop {
         match session.poll_request() {
             Some(Request::Channel(id, request)) => answer(session, id, request, consumers),
-            Some(_) => session.answer(Answer::Done),
+            Some(_) => session.answer(ConnectionAnswer::Done),
             None => {
                 let before = input.len();
                 session.handle_input(input, Millis(1));

@@ -3,7 +3,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use leveret::amqp::encode;
 use leveret::base::ChannelId;
-use leveret::broker::pipe::End;
+use leveret::broker::pipe::PipeEnd;
 use tokio::io::Interest;
 
 const CHANNEL: ChannelId = ChannelId(1);
@@ -44,7 +44,7 @@ struct Coming {
 
 /// A connection.
 pub struct Client {
-    end: End,
+    end: PipeEnd,
     input: BytesMut,
     coming: Option<Coming>,
 }
@@ -80,7 +80,7 @@ fn capabilities() -> BytesMut {
 
 impl Client {
     /// Logs in and opens a channel; nothing if the node ends meanwhile.
-    pub async fn open(end: End) -> Option<Self> {
+    pub async fn open(end: PipeEnd) -> Option<Self> {
         let mut client = Self {
             end,
             input: BytesMut::new(),

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use futures_util::{Stream, stream};
-use leveret::cluster::peer::wire::{Dialled, Wire};
+use leveret::cluster::peer::wire::{Dialled, PeerWire};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use turmoil::net::{TcpListener, TcpStream};
 
@@ -93,18 +93,18 @@ pub fn dial(address: String) -> Dialled {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
         let stream = stream?;
-        Ok(Wire(Box::new(Gate { stream, dead })))
+        Ok(PeerWire(Box::new(Gate { stream, dead })))
     })
 }
 
 /// Connections from peers.
-pub async fn listen(dead: Arc<AtomicBool>) -> io::Result<impl Stream<Item = io::Result<Wire>>> {
+pub async fn listen(dead: Arc<AtomicBool>) -> io::Result<impl Stream<Item = io::Result<PeerWire>>> {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
     Ok(stream::unfold(listener, move |listener| {
         let dead = Arc::clone(&dead);
         async move {
             let accepted = listener.accept().await;
-            let wire = accepted.map(|(stream, _)| Wire(Box::new(Gate { stream, dead })));
+            let wire = accepted.map(|(stream, _)| PeerWire(Box::new(Gate { stream, dead })));
             Some((wire, listener))
         }
     }))

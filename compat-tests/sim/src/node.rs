@@ -36,7 +36,7 @@ const KEPT_MS: u32 = 3_000;
 /// What is asked of a node from outside.
 pub enum Order {
     /// A client comes.
-    Serve(pipe::End),
+    Serve(pipe::PipeEnd),
     /// An operator's wish.
     Ask(Ask),
     /// A queue is taken back by so many ms, or its last rewind is.

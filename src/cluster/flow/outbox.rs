@@ -5,7 +5,7 @@
 //! been applied, and the connections that put something into the batch are woken, once each.
 //!
 //! Invariants
-//!   applied < first of `flights` ≤ … < first of `builder` ≤ next
+//!   applied < first of `sent` ≤ … < first of `builder` ≤ next
 //!   the machine ignores a repeat, so a batch may be proposed again whenever its fate is unknown
 
 use std::collections::{BTreeMap, VecDeque};
@@ -74,9 +74,9 @@ struct Inner<R> {
     batch: u64,
     contributors: Vec<Arc<Mailbox>>,
     /// Batches closed by their size, before `builder`.
-    closed: VecDeque<Closed>,
+    closed: VecDeque<ClosedBatch>,
     closed_bytes: usize,
-    flights: VecDeque<Flight>,
+    sent: VecDeque<SentBatch>,
     replies: BTreeMap<u64, oneshot::Sender<R>>,
     latency: Latency,
 }
@@ -93,12 +93,12 @@ impl<R> Inner<R> {
     }
 
     /// Seals what the builder holds.
-    fn seal(&mut self, pipe: PipeId, stamp: Millis) -> Flight {
+    fn seal(&mut self, pipe: PipeId, stamp: Millis) -> SentBatch {
         let payload = self.builder.seal(pipe, self.first_seq, stamp);
         let (last_seq, contributors) = self.sealed();
-        Flight {
+        SentBatch {
             last_seq,
-            sent: None,
+            since: None,
             payload,
             contributors,
         }
@@ -109,7 +109,7 @@ impl<R> Inner<R> {
         let payload = self.builder.close(pipe, self.first_seq);
         let (last_seq, contributors) = self.sealed();
         self.closed_bytes += payload.as_ref().len();
-        self.closed.push_back(Closed {
+        self.closed.push_back(ClosedBatch {
             last_seq,
             payload,
             contributors,
@@ -125,19 +125,19 @@ impl<R> Inner<R> {
 
 /// A batch that has no time yet: how long it waits is not known, and time to live counts from when it goes.
 #[derive(Debug)]
-struct Closed {
+struct ClosedBatch {
     last_seq: u64,
     payload: PooledBuffer,
     contributors: Vec<Arc<Mailbox>>,
 }
 
-impl Closed {
-    fn go(mut self, stamp: Millis) -> Flight {
+impl ClosedBatch {
+    fn go(mut self, stamp: Millis) -> SentBatch {
         let whole = restamp(self.payload.filled(), stamp);
         debug_assert!(whole, "a batch was closed");
-        Flight {
+        SentBatch {
             last_seq: self.last_seq,
-            sent: None,
+            since: None,
             payload: self.payload.freeze(),
             contributors: self.contributors,
         }
@@ -145,10 +145,10 @@ impl Closed {
 }
 
 #[derive(Debug)]
-struct Flight {
+struct SentBatch {
     last_seq: u64,
     /// When it went on its way.
-    sent: Option<Instant>,
+    since: Option<Instant>,
     payload: Bytes,
     contributors: Vec<Arc<Mailbox>>,
 }
@@ -169,7 +169,7 @@ impl<R> Outbox<R> {
                 contributors: Vec::new(),
                 closed: VecDeque::new(),
                 closed_bytes: 0,
-                flights: VecDeque::new(),
+                sent: VecDeque::new(),
                 replies: BTreeMap::new(),
                 latency: Latency::default(),
             }),
@@ -345,7 +345,7 @@ impl<R> Outbox<R> {
     /// Seals what waits into a payload, which counts as in flight from here on. `None` if nothing waits.
     pub fn seal(&self, stamp: Millis) -> Option<Bytes> {
         let mut inner = self.inner.lock();
-        let mut flight = match inner.closed.pop_front() {
+        let mut batch = match inner.closed.pop_front() {
             Some(closed) => {
                 inner.closed_bytes -= closed.payload.as_ref().len();
                 closed.go(stamp)
@@ -353,9 +353,9 @@ impl<R> Outbox<R> {
             None if inner.builder.commands() == 0 => return None,
             None => inner.seal(self.pipe, stamp),
         };
-        let payload = flight.payload.clone();
-        flight.sent = Some(Instant::now());
-        inner.flights.push_back(flight);
+        let payload = batch.payload.clone();
+        batch.since = Some(Instant::now());
+        inner.sent.push_back(batch);
         self.in_flight.fetch_add(1, Ordering::AcqRel);
         self.waiting_bytes.store(inner.waiting(), Ordering::Relaxed);
         drop(inner);
@@ -378,9 +378,9 @@ impl<R> Outbox<R> {
     pub fn unapplied(&self) -> Vec<Bytes> {
         self.inner
             .lock()
-            .flights
+            .sent
             .iter()
-            .map(|flight| flight.payload.clone())
+            .map(|batch| batch.payload.clone())
             .collect()
     }
 
@@ -415,8 +415,8 @@ impl<R> Outbox<R> {
 
     fn tell(&self, seq: u64, event: impl Fn() -> Event) {
         let inner = self.inner.lock();
-        if let Some(flight) = inner.flights.iter().find(|flight| seq <= flight.last_seq) {
-            for mailbox in &flight.contributors {
+        if let Some(batch) = inner.sent.iter().find(|batch| seq <= batch.last_seq) {
+            for mailbox in &batch.contributors {
                 mailbox.push(event());
             }
         }
@@ -428,16 +428,16 @@ impl<R> Outbox<R> {
         let mut done = 0;
         let mut inner = self.inner.lock();
         while inner
-            .flights
+            .sent
             .front()
-            .is_some_and(|flight| flight.last_seq <= seq)
+            .is_some_and(|batch| batch.last_seq <= seq)
         {
-            if let Some(flight) = inner.flights.pop_front() {
-                if let Some(sent) = flight.sent {
-                    inner.latency.took(sent.elapsed());
+            if let Some(batch) = inner.sent.pop_front() {
+                if let Some(since) = batch.since {
+                    inner.latency.took(since.elapsed());
                 }
-                for mailbox in flight.contributors {
-                    mailbox.post(Event::Applied(self.set, flight.last_seq));
+                for mailbox in batch.contributors {
+                    mailbox.post(Event::Applied(self.set, batch.last_seq));
                 }
                 done += 1;
             }
@@ -502,7 +502,7 @@ impl<R> Outbox<R> {
         let closed = std::mem::take(&mut inner.closed);
         self.in_flight.fetch_add(closed.len(), Ordering::AcqRel);
         let closed = closed.into_iter().map(|closed| closed.go(Millis(0)));
-        inner.flights.extend(closed);
+        inner.sent.extend(closed);
         inner.closed_bytes = 0;
         let last = inner.next_seq - 1;
         inner.builder.command(&Command::OpenPipe);
@@ -513,12 +513,12 @@ impl<R> Outbox<R> {
 
     fn give_up_in(&self, mut inner: MutexGuard<'_, Inner<R>>, seq: u64) {
         inner.replies.retain(|asked, _| *asked > seq);
-        let gone = |flight: &Flight| flight.last_seq <= seq;
-        let last = inner.flights.iter().rfind(|flight| gone(flight));
-        let last = last.map_or(0, |flight| flight.last_seq);
-        for flight in inner.flights.iter().filter(|flight| gone(flight)) {
-            for mailbox in &flight.contributors {
-                mailbox.push(Event::GivenUp(self.set, flight.last_seq));
+        let gone = |batch: &SentBatch| batch.last_seq <= seq;
+        let last = inner.sent.iter().rfind(|batch| gone(batch));
+        let last = last.map_or(0, |batch| batch.last_seq);
+        for batch in inner.sent.iter().filter(|batch| gone(batch)) {
+            for mailbox in &batch.contributors {
+                mailbox.push(Event::GivenUp(self.set, batch.last_seq));
             }
         }
         self.waiting_bytes.store(inner.waiting(), Ordering::Relaxed);

@@ -36,13 +36,13 @@ const PATIENCE: Duration = Duration::from_secs(3);
 const PATIENCE_MAX: Duration = Duration::from_secs(48);
 
 /// When to lose patience with a pipe.
-pub struct Patience {
+pub struct ResendTimer {
     applied: u64,
     limit: Duration,
     ends: Instant,
 }
 
-impl Patience {
+impl ResendTimer {
     /// From now on.
     #[must_use]
     pub fn new(now: Instant) -> Self {
@@ -102,7 +102,7 @@ impl<R: Send + 'static> Proposer<R> {
         supervisor: Supervisor,
     ) {
         let mut leadership = self.group.leadership();
-        let mut patience = Patience::new(Instant::now());
+        let mut patience = ResendTimer::new(Instant::now());
         loop {
             let state = *leadership.borrow_and_update();
             if state.stopped {
@@ -134,7 +134,7 @@ impl<R: Send + 'static> Proposer<R> {
     async fn lead(
         &self,
         leadership: &mut watch::Receiver<Leadership>,
-        patience: &mut Patience,
+        patience: &mut ResendTimer,
         supervisor: &Supervisor,
     ) -> bool {
         let outbox = &*self.outbox;
@@ -198,7 +198,7 @@ impl<R: Send + 'static> Proposer<R> {
         leader: NodeId,
         state: Leadership,
         leadership: &mut watch::Receiver<Leadership>,
-        patience: &mut Patience,
+        patience: &mut ResendTimer,
         supervisor: &Supervisor,
     ) -> bool {
         let changed = async {
@@ -245,7 +245,7 @@ pub async fn forward<R>(
     links: &Links,
     leader: NodeId,
     changed: impl Future<Output = ()>,
-    patience: &mut Patience,
+    patience: &mut ResendTimer,
 ) {
     // Holds no more than is in flight, which is bounded.
     let (batches, out) = mpsc::unbounded_channel();
@@ -317,7 +317,7 @@ mod test {
         };
         let outbox = Outbox::<()>::new(SetId(1), pipe, BufferPool::default());
         let begin = Instant::now();
-        let mut patience = Patience::new(begin);
+        let mut patience = ResendTimer::new(begin);
         let mut now = begin + PATIENCE * 9;
         let ends = patience.look(&outbox, now);
         assert_eq!(ends, now + PATIENCE, "nothing is in flight");

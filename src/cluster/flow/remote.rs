@@ -22,8 +22,8 @@ use crate::rt::Supervisor;
 
 use super::mailbox::Event;
 use super::outbox::Outbox;
-use super::peer::{Bodies, Events, Head, Links, Messages, WatchRequest};
-use super::proposer::{self, Patience};
+use super::peer::{Bodies, Head, Links, Messages, PipeEvents, WatchRequest};
+use super::proposer::{self, ResendTimer};
 use super::registry::Registry;
 use super::ring::PipeEvent;
 use super::set_handle::SetHandle;
@@ -220,7 +220,7 @@ impl Remote {
         self.begin(head, progress);
         self.watches.store(true, Ordering::Release);
         while let Some(message) = next(&mut messages).await {
-            let Ok(events) = Events::decode(&message) else {
+            let Ok(events) = PipeEvents::decode(&message) else {
                 tracing::warn!(set = %self.set(), %node, "what a peer says cannot be read");
                 break;
             };
@@ -355,7 +355,7 @@ impl Remote {
     /// Brings the outbox to whoever leads, until the node stops.
     pub async fn feed(self: Arc<Self>, supervisor: Supervisor) {
         let mut leader = self.leader.subscribe();
-        let mut patience = Patience::new(Instant::now());
+        let mut patience = ResendTimer::new(Instant::now());
         loop {
             let now = *leader.borrow_and_update();
             let fed = async {

@@ -70,13 +70,13 @@ pub enum SetHandle {
 }
 
 /// A command on its way to a set.
-pub struct Asked {
+pub struct PendingReply {
     handle: SetHandle,
     command: Command,
     answer: oneshot::Receiver<Reply>,
 }
 
-impl Asked {
+impl PendingReply {
     /// Its answer. A replica that skipped the entry with the command knows that it is done, and not what was answered: it
     /// is asked again, so the command must be one that may come twice.
     ///
@@ -193,10 +193,10 @@ impl SetHandle {
     }
 
     /// As [`Self::ask`], with the command appended before this returns.
-    pub fn asking(&self, command: &Command) -> Asked {
+    pub fn asking(&self, command: &Command) -> PendingReply {
         let answer = self.outbox().ask(command);
         self.kick();
-        Asked {
+        PendingReply {
             handle: self.clone(),
             command: command.clone(),
             answer,

@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 
 use super::start::Cluster;
 use crate::base::{NodeId, SetId};
-use crate::raft::{BoxStream, Frame};
+use crate::raft::{BoxStream, PeerFrame};
 
 pub(super) const MAGIC: &[u8; 8] = b"LVRTSAVE";
 pub(super) const VERSION: u32 = 1;
@@ -149,7 +149,7 @@ impl Cluster {
 
 async fn pass(
     set: SetId,
-    frames: impl Stream<Item = Result<Frame, String>> + Send,
+    frames: impl Stream<Item = Result<PeerFrame, String>> + Send,
     out: &Out,
 ) -> Result<(), Broken> {
     let mut frames = std::pin::pin!(frames);

@@ -20,14 +20,14 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 
 /// What others know of a node that starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct KnownToPeers {
     /// Its latest incarnation.
     pub incarnation: u64,
     /// The last entry of each set that it is known to have on disk.
     pub held: HashMap<SetId, u64>,
 }
 
-impl Seen {
+impl KnownToPeers {
     /// The data folder is an older copy: of a set that this node led, or whose leader is new, nobody knows what it had.
     pub fn of_all(&mut self, data_dir: &Path) {
         let replicas = std::fs::read_dir(data_dir.join("sets"))
@@ -41,7 +41,7 @@ impl Seen {
 }
 
 /// Asks all members but this one.
-pub async fn seen(links: &Links, membership: &Membership) -> Seen {
+pub async fn seen(links: &Links, membership: &Membership) -> KnownToPeers {
     let own = membership.node;
     let others = membership.formation.nodes.iter();
     let others = others.filter(|node| node.id != own && !node.address.is_empty());
@@ -57,7 +57,7 @@ pub async fn seen(links: &Links, membership: &Membership) -> Seen {
             _ => None,
         }
     });
-    let mut seen = Seen::default();
+    let mut seen = KnownToPeers::default();
     let answers = futures_util::future::join_all(asked).await;
     for (incarnation, held) in answers.into_iter().flatten() {
         seen.incarnation = seen.incarnation.max(incarnation);

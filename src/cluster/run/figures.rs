@@ -23,17 +23,17 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 /// A node that has answered nothing for so long is away; one answer may be late.
 const AWAY_AFTER: Duration = Duration::from_secs(5);
 
-type Answer = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
+type FiguresAnswerer = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
 
 /// Who answers for this node, and which others do not answer it.
 #[derive(Default)]
-pub struct Figures {
-    answer: OnceLock<Answer>,
+pub struct FiguresDesk {
+    answer: OnceLock<FiguresAnswerer>,
     /// Since when each has given no answer.
     silent: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
-impl Figures {
+impl FiguresDesk {
     /// This answers from now on; the first that was set stays.
     pub fn answer(&self, answer: impl Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync + 'static) {
         if self.answer.set(Arc::new(answer)).is_err() {
@@ -132,7 +132,7 @@ mod test {
 
     #[test]
     fn a_node_is_away_from_the_first_question_it_did_not_answer_until_it_answers() {
-        let (figures, node, begin) = (Figures::default(), NodeId(2), Instant::now());
+        let (figures, node, begin) = (FiguresDesk::default(), NodeId(2), Instant::now());
         let after = |seconds| begin + Duration::from_secs(seconds);
         figures.note(node, begin, false);
         figures.note(node, after(3), false);

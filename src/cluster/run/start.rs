@@ -27,7 +27,7 @@ use super::addresses;
 use super::controller::{self, Patience};
 use super::departed;
 use super::elections;
-use super::figures::Figures;
+use super::figures::FiguresDesk;
 use super::formation::{self, Membership};
 use super::keys;
 use super::level::{self, Upgrades};
@@ -121,7 +121,7 @@ pub struct Cluster {
     /// What the node's worker must do.
     pub effects: SetEffects,
     /// Who answers for what this node can show of itself.
-    pub figures: Figures,
+    pub figures: FiguresDesk,
     /// Which other members are there.
     pub neighbours: Arc<Neighbours>,
     pub(super) presence: Presence,
@@ -193,7 +193,7 @@ impl Cluster {
             registry,
             topology,
             effects,
-            figures: Figures::default(),
+            figures: FiguresDesk::default(),
             neighbours,
             presence: Presence::new(options.patience.leases),
             moves: Moves::default(),

@@ -7,8 +7,8 @@
 
 use serde_json::{Value, json};
 
-use super::request::Request;
-use super::{Answer, Context};
+use super::request::ApiRequest;
+use super::{Context, Handled};
 use crate::audit::{self, Name};
 
 /// Longest text of what was written.
@@ -18,8 +18,8 @@ const GIVEN_MAX: usize = 400;
 pub(super) async fn told(
     context: &Context,
     told: Option<(&str, &str)>,
-    doing: impl Future<Output = Answer>,
-) -> Answer {
+    doing: impl Future<Output = Handled>,
+) -> Handled {
     let answer = doing.await;
     let Some(told) = told else {
         return answer;
@@ -51,7 +51,7 @@ fn deed((verb, object): (&str, &str), path: &[&str]) -> String {
 }
 
 /// What was written, where it holds no secret: of a user the tags, and whether the password was among it.
-fn given(request: &Request) -> Option<String> {
+fn given(request: &ApiRequest) -> Option<String> {
     let kind = request.path.first()?;
     let body: Value = serde_json::from_slice(&request.body).ok()?;
     let shown = match kind.as_str() {
@@ -136,7 +136,7 @@ mod test {
     #[test]
     fn a_password_is_never_told_and_neither_is_an_address() {
         let given = |path: &str, body: &str| {
-            given(&Request {
+            given(&ApiRequest {
                 method: Method::PUT,
                 path: path.split('/').map(str::to_owned).collect(),
                 query: HashMap::new(),

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::exchanges::named;
 use super::request::quote;
-use super::{Answer, Context, Reply, json as values};
+use super::{ApiResponse, Context, Handled, json as values};
 use crate::amqp::FieldTable;
 use crate::model::topology::{BindingRef, Destination, Topology};
 
@@ -69,7 +69,7 @@ fn in_vhost(context: &Context, vhost: &str) -> Result<(), ApiError> {
 }
 
 /// Bindings that start or end at an exchange.
-pub async fn of_exchange(context: &Context, vhost: &str, exchange: &str, end: &str) -> Answer {
+pub async fn of_exchange(context: &Context, vhost: &str, exchange: &str, end: &str) -> Handled {
     let name = named(exchange);
     in_vhost(context, vhost)?;
     context.all(match end {
@@ -84,14 +84,14 @@ pub async fn of_exchange(context: &Context, vhost: &str, exchange: &str, end: &s
 }
 
 /// Bindings that end at a queue.
-pub async fn of_queue(context: &Context, vhost: &str, queue: &str) -> Answer {
+pub async fn of_queue(context: &Context, vhost: &str, queue: &str) -> Handled {
     in_vhost(context, vhost)?;
     context.all(rows(context, |binding| {
         binding.vhost == vhost && binding.to_queue && binding.destination == queue
     }))
 }
 
-pub async fn all(context: &Context) -> Answer {
+pub async fn all(context: &Context) -> Handled {
     let wanted = context.wanted_vhost();
     let mut rows = rows(context, |binding| {
         wanted.as_ref().is_none_or(|vhost| vhost == binding.vhost)
@@ -111,7 +111,7 @@ pub async fn between(
     source: &str,
     kind: &str,
     destination: &str,
-) -> Answer {
+) -> Handled {
     let ends = Ends::of(vhost, source, kind, destination)?;
     // What is not there has no bindings, as with RabbitMQ.
     context.all(rows(context, |binding| ends.are(binding)))
@@ -124,7 +124,7 @@ pub async fn bind(
     source: &str,
     kind: &str,
     destination: &str,
-) -> Answer {
+) -> Handled {
     let ends = Ends::of(vhost, source, kind, destination)?;
     let topology = &context.node().cluster.topology;
     match topology.read(|topology| ends.exist(topology)) {
@@ -141,7 +141,7 @@ pub async fn one(
     kind: &str,
     destination: &str,
     key: &str,
-) -> Answer {
+) -> Handled {
     let ends = Ends::of(vhost, source, kind, destination)?;
     let (_, _, row) = ends.find(context, key)?;
     context.one(row)
@@ -155,7 +155,7 @@ pub async fn unbind(
     kind: &str,
     destination: &str,
     key: &str,
-) -> Answer {
+) -> Handled {
     let ends = Ends::of(vhost, source, kind, destination)?;
     let (routing_key, arguments, _) = ends.find(context, key)?;
     let source = ends.source.to_owned();
@@ -163,7 +163,7 @@ pub async fn unbind(
     direct
         .bind(source, ends.target(), routing_key, arguments, false)
         .await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
 struct Ends<'a> {
@@ -232,7 +232,7 @@ impl<'a> Ends<'a> {
         found.ok_or_else(ApiError::not_found)
     }
 
-    async fn make(&self, context: &Context) -> Answer {
+    async fn make(&self, context: &Context) -> Handled {
         if context.request.body.len() > BODY_BYTES_MAX {
             return Err(ApiError::bad_request("Payload size limit exceeded"));
         }
@@ -255,6 +255,6 @@ impl<'a> Ends<'a> {
         direct
             .bind(source, self.target(), routing_key, arguments, true)
             .await?;
-        Ok(Reply::Created(Some(location)))
+        Ok(ApiResponse::Created(Some(location)))
     }
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::health::{failed, ok};
-use super::{Answer, Api, Context, Listener};
+use super::{Api, Context, Handled, Listener};
 use crate::base::{Clock, WallClock, date_and_time};
 use crate::broker::tls::CertificateFacts;
 
@@ -21,7 +21,7 @@ fn days(unit: &str) -> Option<u64> {
     }
 }
 
-pub fn check(context: &Context, within: &str, unit: &str) -> Answer {
+pub fn check(context: &Context, within: &str, unit: &str) -> Handled {
     let count: u32 = within
         .parse()
         .map_err(|_| ApiError::bad_request(format!("Invalid expiration value: {within}")))?;

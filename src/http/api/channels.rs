@@ -13,9 +13,9 @@ use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::history::Ranges;
-use super::peers::{self, Filter, Key};
+use super::peers::{self, ClientFilter, ClientKey};
 use super::samples::{MESSAGES, Object, messages};
-use super::{Answer, Api, Context, Reply, connections, json as values, list};
+use super::{Api, ApiResponse, Context, Handled, connections, json as values, list};
 use crate::base::{Clock, ConsumerId, HashMap, QueueId, SessionId, SetId, WallClock};
 use crate::broker::{ChannelMeter, ChannelView, Client, ConsumerView, Described};
 use crate::model::topology::QueueRecord;
@@ -28,7 +28,7 @@ fn name(client: &Client, number: u16) -> String {
 }
 
 /// Keys of this node's channels that are meant.
-pub fn keys(api: &Api, filter: &Filter) -> Vec<Key> {
+pub fn keys(api: &Api, filter: &ClientFilter) -> Vec<ClientKey> {
     let mut keys = Vec::new();
     for client in connections::clients(api, filter) {
         if let Some(wanted) = &filter.name
@@ -240,7 +240,7 @@ fn consumer_row(
 }
 
 /// This node's consumers that are meant, of one queue or of all.
-pub async fn consumers(api: &Api, filter: &Filter, queue: Option<u64>) -> Vec<(u64, Value)> {
+pub async fn consumers(api: &Api, filter: &ClientFilter, queue: Option<u64>) -> Vec<(u64, Value)> {
     let told = described(connections::clients(api, filter)).await;
     let mut rows = Vec::new();
     for (client, told) in &told {
@@ -253,7 +253,11 @@ pub async fn consumers(api: &Api, filter: &Filter, queue: Option<u64>) -> Vec<(u
     rows
 }
 
-async fn of_all_nodes(context: &Context, filter: &Filter, queue: Option<QueueId>) -> Vec<Value> {
+async fn of_all_nodes(
+    context: &Context,
+    filter: &ClientFilter,
+    queue: Option<QueueId>,
+) -> Vec<Value> {
     let question = json!({
         "what": "consumers",
         "filter": {"vhost": filter.vhost, "user": filter.user},
@@ -269,7 +273,7 @@ async fn of_all_nodes(context: &Context, filter: &Filter, queue: Option<QueueId>
 }
 
 /// Every consumer the user may see.
-pub async fn listed_consumers(context: &Context) -> Answer {
+pub async fn listed_consumers(context: &Context) -> Handled {
     if context.request.is_set("disable_stats") {
         let reason = "Stats in management UI are disabled on this node";
         return Err(ApiError::bad_request(reason));
@@ -288,14 +292,16 @@ pub async fn listed_consumers(context: &Context) -> Answer {
     let name: fn(&(String, String, Value)) -> (&str, &str) = |(vhost, name, _)| (vhost, name);
     let chosen = list::choose(&context.request, named.collect(), name)?;
     let rows = chosen.rows.into_iter().map(|(.., row)| row).collect();
-    Ok(Reply::Json(chosen.rest.finish(&context.request, rows)?))
+    Ok(ApiResponse::Json(
+        chosen.rest.finish(&context.request, rows)?,
+    ))
 }
 
 /// A queue's consumers, wherever their connections are.
 pub async fn consumers_of(context: &Context, record: &QueueRecord) -> Vec<Value> {
-    let filter = Filter {
+    let filter = ClientFilter {
         vhost: Some(record.vhost.to_string()),
-        ..Filter::default()
+        ..ClientFilter::default()
     };
     of_all_nodes(context, &filter, Some(record.id)).await
 }

@@ -3,14 +3,14 @@
 
 use serde_json::{Value, json};
 
-use super::{Answer, Api, Context, peers};
+use super::{Api, Context, Handled, peers};
 
 /// This node's.
 pub fn own(api: &Api) -> Value {
     api.host.about(|about| about.configuration.clone())
 }
 
-pub async fn answer(context: &Context) -> Answer {
+pub async fn answer(context: &Context) -> Handled {
     let node = peers::wanted_node(context)?;
     let question = json!({"what": "configuration"});
     let Value::Array(rows) = peers::one(context, node, &question).await? else {

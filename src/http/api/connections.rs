@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::history::Ranges;
-use super::peers::{self, Filter, Key};
+use super::peers::{self, ClientFilter, ClientKey};
 use super::samples::{BYTES, Object, bytes};
-use super::{Answer, Api, Context, Reply, channels, json as values};
+use super::{Api, ApiResponse, Context, Handled, channels, json as values};
 use crate::base::{NodeId, SessionId};
 use crate::broker::Client;
 
@@ -23,60 +23,60 @@ const CLOSED: &str = "Closed via management plugin";
 const HELD: &str = "held back by an operator";
 
 /// Connections that the user may see.
-pub async fn all(context: &Context) -> Answer {
+pub async fn all(context: &Context) -> Handled {
     peers::listed(context, "connections").await
 }
 
-pub async fn channels(context: &Context) -> Answer {
+pub async fn channels(context: &Context) -> Handled {
     peers::listed(context, "channels").await
 }
 
-pub async fn consumers(context: &Context) -> Answer {
+pub async fn consumers(context: &Context) -> Handled {
     channels::listed_consumers(context).await
 }
 
 /// Closes all of a user.
-pub async fn close_of_user(context: &Context, user: &str) -> Answer {
+pub async fn close_of_user(context: &Context, user: &str) -> Handled {
     may_close(context, user)?;
-    let filter = Filter {
+    let filter = ClientFilter {
         user: Some(user.to_owned()),
-        ..Filter::default()
+        ..ClientFilter::default()
     };
     for key in peers::keys_of(context, "connections", &filter).await {
         end(context, &key).await;
     }
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
-pub async fn one(context: &Context, name: &str) -> Answer {
+pub async fn one(context: &Context, name: &str) -> Handled {
     shown(context, "connections", name).await
 }
 
-pub async fn channel(context: &Context, name: &str) -> Answer {
+pub async fn channel(context: &Context, name: &str) -> Handled {
     shown(context, "channels", name).await
 }
 
-async fn shown(context: &Context, what: &str, name: &str) -> Answer {
+async fn shown(context: &Context, what: &str, name: &str) -> Handled {
     let key = peers::named(context, what, name).await?;
     let mut rows = peers::rows_of(context, what, &[key], true).await;
     context.one(rows.pop().ok_or_else(ApiError::not_found)?)
 }
 
-pub async fn close(context: &Context, name: &str) -> Answer {
-    let filter = Filter {
+pub async fn close(context: &Context, name: &str) -> Handled {
+    let filter = ClientFilter {
         name: Some(name.to_owned()),
-        ..Filter::default()
+        ..ClientFilter::default()
     };
     let keys = peers::keys_of(context, "connections", &filter).await;
     let key = keys.first().ok_or_else(ApiError::not_found)?;
     may_close(context, &key.user)?;
     end(context, key).await;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
-pub async fn channels_of(context: &Context, name: &str) -> Answer {
+pub async fn channels_of(context: &Context, name: &str) -> Handled {
     let of = peers::named(context, "connections", name).await?;
-    let filter = Filter {
+    let filter = ClientFilter {
         vhost: Some(of.vhost.clone()),
         user: Some(of.user.clone()),
         name: None,
@@ -87,13 +87,13 @@ pub async fn channels_of(context: &Context, name: &str) -> Answer {
 }
 
 /// Of AMQP 1.0, which is not there.
-pub async fn sessions_of(context: &Context, name: &str) -> Answer {
+pub async fn sessions_of(context: &Context, name: &str) -> Handled {
     peers::named(context, "connections", name).await?;
     context.all(Vec::new())
 }
 
 /// This node's connections that are meant.
-pub fn clients(api: &Api, filter: &Filter) -> Vec<Arc<Client>> {
+pub fn clients(api: &Api, filter: &ClientFilter) -> Vec<Arc<Client>> {
     let is =
         |wanted: &Option<String>, value: &str| wanted.as_ref().is_none_or(|wanted| wanted == value);
     let mut all = api.node.clients.all();
@@ -102,18 +102,18 @@ pub fn clients(api: &Api, filter: &Filter) -> Vec<Arc<Client>> {
 }
 
 /// Keys of this node's connections that are meant.
-pub fn keys(api: &Api, filter: &Filter) -> Vec<Key> {
+pub fn keys(api: &Api, filter: &ClientFilter) -> Vec<ClientKey> {
     let clients = clients(api, filter);
     let keys = clients
         .iter()
         .map(|client| key(api, client, 0, client.name()));
-    let wanted = |key: &Key| filter.name.as_ref().is_none_or(|name| *name == key.name);
+    let wanted = |key: &ClientKey| filter.name.as_ref().is_none_or(|name| *name == key.name);
     keys.filter(wanted).collect()
 }
 
 /// Names a connection, or a channel of it.
-pub fn key(api: &Api, client: &Client, number: u16, name: String) -> Key {
-    Key {
+pub fn key(api: &Api, client: &Client, number: u16, name: String) -> ClientKey {
+    ClientKey {
         vhost: client.vhost.to_string(),
         name,
         node: api.node.cluster.node(),
@@ -142,7 +142,7 @@ fn may_close(context: &Context, user: &str) -> Result<(), ApiError> {
     }
 }
 
-async fn end(context: &Context, key: &Key) {
+async fn end(context: &Context, key: &ClientKey) {
     let reason = context.request.header("x-reason");
     let reason = reason.unwrap_or(CLOSED);
     if key.node == context.node().cluster.node() {
@@ -163,7 +163,7 @@ pub fn close_here(api: &Api, session: SessionId, reason: &str) -> bool {
 }
 
 /// `POST leveret/connections`: closes many, or holds back what they publish until they are let go.
-pub async fn many(context: &Context) -> Answer {
+pub async fn many(context: &Context) -> Handled {
     let body = context.request.object()?;
     body.need(&["action", "connections"])?;
     let action = body.text("action")?.unwrap_or_default();
@@ -185,7 +185,7 @@ pub async fn many(context: &Context) -> Answer {
     for key in &keys {
         may_close(context, &key.user)?;
     }
-    let mut by_node: BTreeMap<NodeId, Vec<&Key>> = BTreeMap::new();
+    let mut by_node: BTreeMap<NodeId, Vec<&ClientKey>> = BTreeMap::new();
     for key in &keys {
         by_node.entry(key.node).or_default().push(key);
     }
@@ -205,7 +205,7 @@ pub async fn many(context: &Context) -> Answer {
             count += 1;
         }
     }
-    Ok(Reply::Json(json!({"done": count, "missing": named})))
+    Ok(ApiResponse::Json(json!({"done": count, "missing": named})))
 }
 
 /// Does it to connections of this node: for each whether it was there.
@@ -225,15 +225,15 @@ pub fn act_here(api: &Api, question: &Value) -> Value {
     sessions.map(|session| act(session).is_some()).collect()
 }
 
-pub async fn of_user(context: &Context, user: &str) -> Answer {
+pub async fn of_user(context: &Context, user: &str) -> Handled {
     if !context.who.is_monitor() && context.who.name != user {
         return Err(ApiError::not_authorised(
             "User not authorised to access object",
         ));
     }
-    let filter = Filter {
+    let filter = ClientFilter {
         user: Some(user.to_owned()),
-        ..Filter::default()
+        ..ClientFilter::default()
     };
     let names = super::queues::node_names(&context.api);
     let keys = peers::keys_of(context, "connections", &filter).await;

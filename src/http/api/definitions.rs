@@ -8,12 +8,12 @@ use serde_json::{Map, Value, json};
 use super::super::Names;
 use super::error::ApiError;
 use super::{
-    Answer, Context, Reply, bindings, exchanges, given, json as values, limits, permissions,
+    ApiResponse, Context, Handled, bindings, exchanges, given, json as values, limits, permissions,
     policies, users, vhosts,
 };
 use crate::model::topology::{PolicyScope, Topology};
 
-pub async fn answer(context: &Context) -> Answer {
+pub async fn answer(context: &Context) -> Handled {
     let vhost = context.vhost();
     let topology = &context.node().cluster.topology;
     let names = &context.api.names;
@@ -38,8 +38,8 @@ pub async fn answer(context: &Context) -> Answer {
     }
     let document = Value::Object(document);
     match context.request.parameter("download") {
-        Some(name) => Ok(Reply::Download(document, name.to_owned())),
-        None => Ok(Reply::Json(document)),
+        Some(name) => Ok(ApiResponse::Download(document, name.to_owned())),
+        None => Ok(ApiResponse::Json(document)),
     }
 }
 

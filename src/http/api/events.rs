@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::error::ApiError;
-use super::{Answer, Api, Context, Reply};
+use super::{Api, ApiResponse, Context, Handled};
 use crate::base::{Clock, Millis, NodeId, SetId, WallClock};
 use crate::http::recent::{Mark, News, Recent};
 use crate::model::topology::PolicyScope;
@@ -34,7 +34,7 @@ const NAMED_MAX: usize = 20;
 
 /// Something that happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Event {
+pub struct ClusterEvent {
     at: Millis,
     /// `node`, `alarm`, `leader` or `policy`.
     kind: String,
@@ -46,15 +46,15 @@ pub struct Event {
 
 /// What this node has noted.
 #[derive(Debug)]
-pub struct Events(Recent<Event>);
+pub struct ClusterEvents(Recent<ClusterEvent>);
 
-impl Default for Events {
+impl Default for ClusterEvents {
     fn default() -> Self {
         Self(Recent::new(KEPT_MAX, KEPT_BYTES_MAX))
     }
 }
 
-impl Event {
+impl ClusterEvent {
     fn to_json(&self) -> Value {
         json!({"time": self.at.0, "kind": self.kind, "about": self.about, "what": self.what})
     }
@@ -70,8 +70,8 @@ impl Event {
     }
 }
 
-impl Events {
-    fn add(&self, event: Event) {
+impl ClusterEvents {
+    fn add(&self, event: ClusterEvent) {
         let bytes = event.kind.len() + event.about.len() + event.what.len();
         self.0.add(event, bytes);
     }
@@ -224,7 +224,7 @@ fn policies(api: &Api) -> BTreeMap<PolicyKey, String> {
 /// Notes what happens until the node stops.
 pub async fn watch(api: &Arc<Api>) {
     take_over(api).await;
-    api.events.add(Event {
+    api.events.add(ClusterEvent {
         at: WallClock.now(),
         kind: "node".to_owned(),
         about: api.names.node.clone(),
@@ -244,7 +244,7 @@ pub async fn watch(api: &Arc<Api>) {
         let at = WallClock.now();
         for (kind, about, what) in seen.changes(&last) {
             let kind = kind.to_owned();
-            api.events.add(Event {
+            api.events.add(ClusterEvent {
                 at,
                 kind,
                 about,
@@ -261,7 +261,7 @@ async fn take_over(api: &Api) {
     let answers = api.node.cluster.ask_figures(question.into(), None).await;
     let noted = answers.into_iter().filter_map(|told| {
         let value: Value = serde_json::from_slice(&told.answer?).ok()?;
-        let events = value.as_array()?.iter().filter_map(Event::from_json);
+        let events = value.as_array()?.iter().filter_map(ClusterEvent::from_json);
         Some(events.collect::<Vec<_>>())
     });
     for event in noted.max_by_key(Vec::len).unwrap_or_default() {
@@ -272,11 +272,11 @@ async fn take_over(api: &Api) {
 /// All that this node has noted.
 pub fn own(api: &Api) -> Value {
     let all = api.events.0.all().things;
-    all.iter().map(Event::to_json).collect()
+    all.iter().map(ClusterEvent::to_json).collect()
 }
 
 /// `GET /api/leveret/events?after=&wait=&count=`
-pub async fn answer(context: &Context) -> Answer {
+pub async fn answer(context: &Context) -> Handled {
     let request = &context.request;
     let streams = request
         .header("accept")
@@ -291,7 +291,7 @@ pub async fn answer(context: &Context) -> Answer {
         after.map_err(|()| ApiError::bad_request("after is the next of an earlier answer"))?;
     let api = &context.api;
     if streams {
-        return Ok(Reply::Events(stream_of(Arc::clone(api), after)));
+        return Ok(ApiResponse::Events(stream_of(Arc::clone(api), after)));
     }
     let events = &api.events.0;
     let look = || match after {
@@ -305,15 +305,15 @@ pub async fn answer(context: &Context) -> Answer {
             () = api.node.supervisor.stopping() => {}
         }
     }
-    Ok(Reply::Json(json!({
-        "items": news.things.iter().map(Event::to_json).collect::<Value>(),
+    Ok(ApiResponse::Json(json!({
+        "items": news.things.iter().map(ClusterEvent::to_json).collect::<Value>(),
         "next": news.mark.to_string(),
         "missed": news.missed,
     })))
 }
 
 /// One after the other, each with the mark behind it as its id.
-fn written(news: &News<Event>) -> String {
+fn written(news: &News<ClusterEvent>) -> String {
     let events = news.things.iter();
     let events = events.map(|event| format!("id: {}\ndata: {}\n\n", news.mark, event.to_json()));
     events.collect()

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::history::{self, Ranges};
 use super::samples::{EXCHANGE, Object};
-use super::{Answer, Api, Context, Reply, json as values, list, peers, put};
+use super::{Api, ApiResponse, Context, Handled, json as values, list, peers, put};
 use crate::model::topology::Exchange;
 
 /// `amq.default` in a path is the default exchange.
@@ -19,7 +19,7 @@ pub fn named(segment: &str) -> &str {
     }
 }
 
-pub async fn one(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn one(context: &Context, vhost: &str, name: &str) -> Handled {
     let topology = &context.node().cluster.topology;
     let name = named(name);
     let known = topology.read(|topology| topology.exchange(vhost, name).cloned());
@@ -31,7 +31,7 @@ pub async fn one(context: &Context, vhost: &str, name: &str) -> Answer {
     context.one(row)
 }
 
-pub async fn delete(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn delete(context: &Context, vhost: &str, name: &str) -> Handled {
     let name = named(name);
     if !has(context, vhost, name) {
         return Err(ApiError::not_found());
@@ -39,7 +39,7 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> Answer {
     let if_unused = context.request.is_set("if-unused");
     let direct = context.direct(vhost);
     direct.delete_exchange(name.to_owned(), if_unused).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
 fn has(context: &Context, vhost: &str, name: &str) -> bool {
@@ -112,7 +112,7 @@ pub fn own(api: &Api, rows: &[Value], ranges: Ranges) -> Value {
         .collect()
 }
 
-pub async fn all(context: &Context) -> Answer {
+pub async fn all(context: &Context) -> Handled {
     let wanted = context.wanted_vhost();
     let topology = &context.node().cluster.topology;
     let mut rows: Vec<Exchange> = topology.read(|topology| {
@@ -129,10 +129,10 @@ pub async fn all(context: &Context) -> Answer {
     let chosen = list::choose(&context.request, rows, name)?;
     let rows = rendered(context, &chosen.rows).await;
     let rows = chosen.rest.finish(&context.request, rows)?;
-    Ok(Reply::Json(rows))
+    Ok(ApiResponse::Json(rows))
 }
 
-pub async fn declare(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn declare(context: &Context, vhost: &str, name: &str) -> Handled {
     let name = named(name);
     if name.len() > 255 {
         return Err(ApiError::bad_request(

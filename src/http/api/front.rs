@@ -10,7 +10,7 @@ use axum::http::{
 
 use super::encoding::Encoding;
 use super::reply::accepted;
-use super::{ApiError, Reply, page};
+use super::{ApiError, ApiResponse, page};
 
 /// See the module's head.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,13 +37,13 @@ pub struct Front {
 
 /// What a request says that its answer's headers depend on.
 #[derive(Debug)]
-pub struct Asked {
+pub struct Negotiation {
     origin: Option<HeaderValue>,
     headers: Option<HeaderValue>,
     preflight: bool,
 }
 
-impl Asked {
+impl Negotiation {
     /// Of a request.
     pub fn of(method: &Method, headers: &HeaderMap) -> Self {
         Self {
@@ -72,7 +72,7 @@ impl Front {
             Method::GET | Method::HEAD if path.is_empty() => Some(self.to_root()),
             Method::GET | Method::HEAD => page::file(path, request.headers()),
             Method::OPTIONS if matches!(path, "" | "/") => {
-                let methods = Reply::Allowed("HEAD, GET, OPTIONS".to_owned());
+                let methods = ApiResponse::Allowed("HEAD, GET, OPTIONS".to_owned());
                 Some(accepted(methods, Encoding::Identity))
             }
             _ => None,
@@ -90,7 +90,7 @@ impl Front {
     }
 
     /// Puts this front's headers onto an answer.
-    pub fn dress(&self, asked: &Asked, response: &mut Response<Body>) {
+    pub fn dress(&self, asked: &Negotiation, response: &mut Response<Body>) {
         let allow = response.headers().get(header::ALLOW).cloned();
         let headers = response.headers_mut();
         for (name, value) in &self.headers {

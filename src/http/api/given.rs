@@ -8,8 +8,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::request::Body;
-use super::{Answer, Context, Reply, json as values};
+use super::request::JsonBody;
+use super::{ApiResponse, Context, Handled, json as values};
 use crate::amqp::FieldTable;
 use crate::base::{ClusterLevel, Millis};
 use crate::broker::Direct;
@@ -21,7 +21,7 @@ use crate::model::topology::{
 const BEGIN_LIMIT: Duration = Duration::from_secs(15);
 
 /// `PUT leveret/queues/VHOST/QUEUE/settings`.
-pub async fn answer(context: &Context, vhost: &str, queue: &str) -> Answer {
+pub async fn answer(context: &Context, vhost: &str, queue: &str) -> Handled {
     let body = context.request.object()?;
     if body.get("settings").is_none() && body.get("tags").is_none() {
         return Err(ApiError::keys_missing(&["settings"]));
@@ -31,11 +31,11 @@ pub async fn answer(context: &Context, vhost: &str, queue: &str) -> Answer {
     let record = direct.give_queue(queue, settings, tags).await?;
     let mut row = json!({});
     show(&mut row, &record);
-    Ok(Reply::Json(row))
+    Ok(ApiResponse::Json(row))
 }
 
 /// Settings and tags that a body names.
-fn of(body: &Body) -> Result<(FieldTable, BTreeMap<String, Option<String>>), ApiError> {
+fn of(body: &JsonBody) -> Result<(FieldTable, BTreeMap<String, Option<String>>), ApiError> {
     let mut tags = BTreeMap::new();
     match body.get("tags") {
         None => {}
@@ -82,14 +82,14 @@ pub fn define(row: &mut Value, record: &QueueRecord) {
 }
 
 /// Gives a queue what its definition says.
-pub async fn import(direct: &Direct, name: &str, row: &Body) -> Result<(), ApiError> {
+pub async fn import(direct: &Direct, name: &str, row: &JsonBody) -> Result<(), ApiError> {
     let (settings, tags) = of(row)?;
     direct.give_queue(name, settings, tags).await?;
     Ok(())
 }
 
 /// Whether a row of definitions needs what the cluster does from [`ClusterLevel::FOURTH`] on.
-pub fn defined(row: &Body) -> bool {
+pub fn defined(row: &JsonBody) -> bool {
     row.get("settings").is_some() || matches!(row.get("tags"), Some(Value::Object(_)))
 }
 
@@ -121,7 +121,7 @@ pub fn account(account: Option<u64>) -> Value {
 }
 
 /// What makes a vhost the account that a body names, if it names one.
-pub fn account_command(vhost: &str, body: &Body) -> Result<Option<TopologyCommand>, ApiError> {
+pub fn account_command(vhost: &str, body: &JsonBody) -> Result<Option<TopologyCommand>, ApiError> {
     let Some(account) = body.text("account")? else {
         return Ok(None);
     };
@@ -159,7 +159,7 @@ mod test {
         let of = |account: Value| {
             let body = json!({"account": account});
             let body = body.as_object().cloned().unwrap_or_default();
-            account_command("v", &Body(body))
+            account_command("v", &JsonBody(body))
         };
         let good = TopologyCommand::SetAccount {
             vhost: "v".to_owned(),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::{Answer, Api, Context, Reply, certificates, list, peers};
+use super::{Api, ApiResponse, Context, Handled, certificates, list, peers};
 use crate::base::{NodeId, SetId};
 use crate::broker::alarm::Alarm;
 use crate::model::topology::QueueRecord;
@@ -15,14 +15,14 @@ use crate::model::topology::QueueRecord;
 const ALARMS_EVERY: Duration = Duration::from_secs(1);
 
 /// What is so as long as the node answers.
-pub async fn alive(_: &Context) -> Answer {
+pub async fn alive(_: &Context) -> Handled {
     ok(json!({}))
 }
 
-pub fn ok(more: Value) -> Answer {
+pub fn ok(more: Value) -> Handled {
     let mut row = json!({"status": "ok"});
     extend(&mut row, more);
-    Ok(Reply::Json(row))
+    Ok(ApiResponse::Json(row))
 }
 
 fn extend(row: &mut Value, more: Value) {
@@ -32,7 +32,7 @@ fn extend(row: &mut Value, more: Value) {
 }
 
 /// 503; the body is not an error's but the check's own.
-pub fn failed(reason: &str, more: Value) -> Answer {
+pub fn failed(reason: &str, more: Value) -> Handled {
     let mut error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "failed", reason);
     let mut row = Map::new();
     row.insert("status".to_owned(), json!("failed"));
@@ -42,7 +42,7 @@ pub fn failed(reason: &str, more: Value) -> Answer {
     Err(error)
 }
 
-pub async fn port(context: &Context, port: &str) -> Answer {
+pub async fn port(context: &Context, port: &str) -> Handled {
     let port: u16 = port
         .parse()
         .map_err(|_| ApiError::bad_request(format!("Invalid port: {port}")))?;
@@ -57,18 +57,18 @@ pub async fn port(context: &Context, port: &str) -> Answer {
     }
 }
 
-pub async fn topology_is_led(context: &Context) -> Answer {
+pub async fn topology_is_led(context: &Context) -> Handled {
     match context.node().cluster.topology_group().leader() {
         Some(_) => ok(json!({})),
         None => failed("The topology has no leader", json!({})),
     }
 }
 
-pub async fn certificates_expire(context: &Context, within: &str, unit: &str) -> Answer {
+pub async fn certificates_expire(context: &Context, within: &str, unit: &str) -> Handled {
     certificates::check(context, within, unit)
 }
 
-pub async fn in_service(context: &Context) -> Answer {
+pub async fn in_service(context: &Context) -> Handled {
     match is_away(context) {
         false => ok(json!({})),
         true => failed("this rabbit node is not in service", json!({})),
@@ -76,7 +76,7 @@ pub async fn in_service(context: &Context) -> Answer {
 }
 
 /// Whether clients may be sent here.
-pub async fn ready(context: &Context) -> Answer {
+pub async fn ready(context: &Context) -> Handled {
     in_service(context).await?;
     let mut listeners = context.api.listeners.iter();
     if !listeners.any(|one| one.protocol.starts_with("amqp")) {
@@ -91,7 +91,7 @@ pub async fn ready(context: &Context) -> Answer {
 }
 
 /// A node that serves is online by itself; the others are only asked if they are to be counted.
-pub async fn reached_target(context: &Context) -> Answer {
+pub async fn reached_target(context: &Context) -> Handled {
     let target = context.api.options.target_size.max(1);
     let mut online = 1;
     if target > 1 {
@@ -159,7 +159,7 @@ pub async fn watch_alarms(api: &Api) {
     }
 }
 
-pub async fn alarms(context: &Context) -> Answer {
+pub async fn alarms(context: &Context) -> Handled {
     let mut raised = own_alarms(&context.api);
     let question = json!({"what": "alarms"});
     for (_, _, answer) in peers::others(context, &question, None).await {
@@ -168,12 +168,12 @@ pub async fn alarms(context: &Context) -> Answer {
     none_of(&raised, "There are alarms in effect in the cluster")
 }
 
-pub async fn local_alarms(context: &Context) -> Answer {
+pub async fn local_alarms(context: &Context) -> Handled {
     let raised = own_alarms(&context.api);
     none_of(&raised, "There are alarms in effect on the node")
 }
 
-fn none_of(raised: &[Value], reason: &str) -> Answer {
+fn none_of(raised: &[Value], reason: &str) -> Handled {
     match raised.is_empty() {
         true => ok(json!({})),
         false => failed(reason, json!({"alarms": raised})),
@@ -193,7 +193,7 @@ fn normal(protocol: &str) -> String {
     .to_owned()
 }
 
-pub async fn protocols(context: &Context, wanted: &str) -> Answer {
+pub async fn protocols(context: &Context, wanted: &str) -> Handled {
     let active: Vec<&str> = context
         .api
         .listeners
@@ -214,7 +214,7 @@ pub async fn protocols(context: &Context, wanted: &str) -> Answer {
     }
 }
 
-pub async fn below_limit(context: &Context) -> Answer {
+pub async fn below_limit(context: &Context) -> Handled {
     let limit = context.node().access.load().connections_max;
     let count = context.node().clients.count() as u64;
     match limit.filter(|limit| count >= u64::from(*limit)) {
@@ -240,7 +240,7 @@ const fn stands(members: usize, others: usize) -> bool {
 }
 
 /// Sets that would lose their majority without this node, whoever leads them: the others are asked what they run.
-pub async fn quorum_critical(context: &Context) -> Answer {
+pub async fn quorum_critical(context: &Context) -> Handled {
     let cluster = &context.node().cluster;
     let own = cluster.node();
     let (nodes, sets) = cluster.topology.read(|topology| {
@@ -276,24 +276,24 @@ pub async fn quorum_critical(context: &Context) -> Answer {
     }
 }
 
-pub async fn leaderless(context: &Context) -> Answer {
+pub async fn leaderless(context: &Context) -> Handled {
     unled(context, None, "")
 }
 
-pub async fn leaderless_like(context: &Context, pattern: &str) -> Answer {
+pub async fn leaderless_like(context: &Context, pattern: &str) -> Handled {
     unled(context, None, pattern)
 }
 
-pub async fn leaderless_in(context: &Context, vhost: &str) -> Answer {
+pub async fn leaderless_in(context: &Context, vhost: &str) -> Handled {
     unled(context, Some(vhost), "")
 }
 
-pub async fn leaderless_in_like(context: &Context, vhost: &str, pattern: &str) -> Answer {
+pub async fn leaderless_in_like(context: &Context, vhost: &str, pattern: &str) -> Handled {
     unled(context, Some(vhost), pattern)
 }
 
 /// Of the queues in a vhost, or in all, whose names a pattern is found in.
-fn unled(context: &Context, vhost: Option<&str>, pattern: &str) -> Answer {
+fn unled(context: &Context, vhost: Option<&str>, pattern: &str) -> Handled {
     if vhost.is_some_and(|vhost| !context.has_vhost(vhost)) {
         return Err(ApiError::not_found());
     }

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::request::Request;
+use super::request::ApiRequest;
 
 /// Seconds between samples.
 pub const EVERY_S: u64 = 5;
@@ -122,7 +122,7 @@ pub struct Ranges {
 }
 
 impl Range {
-    fn of(request: &Request, name: &str) -> Result<Option<Self>, ApiError> {
+    fn of(request: &ApiRequest, name: &str) -> Result<Option<Self>, ApiError> {
         let part = |end: &str| request.parameter(&format!("{name}_{end}"));
         let (Some(age), Some(incr)) = (part("age"), part("incr")) else {
             return Ok(None);
@@ -159,7 +159,7 @@ impl Ranges {
     ///
     /// # Errors
     /// 400 if one makes no sense.
-    pub fn of(request: &Request) -> Result<Self, ApiError> {
+    pub fn of(request: &ApiRequest) -> Result<Self, ApiError> {
         Ok(Self {
             lengths: Range::of(request, "lengths")?,
             msg_rates: Range::of(request, "msg_rates")?,

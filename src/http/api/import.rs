@@ -21,9 +21,9 @@ use super::auth::Who;
 use super::definitions::wrong;
 use super::error::ApiError;
 use super::inside::context;
-use super::request::Body;
+use super::request::JsonBody;
 use super::{
-    Answer, Api, Context, Reply, given, json as values, permissions, policies, users, vhosts,
+    Api, ApiResponse, Context, Handled, given, json as values, permissions, policies, users, vhosts,
 };
 use crate::broker::Direct;
 use crate::model::topology::{
@@ -33,13 +33,13 @@ use crate::model::topology::{
 /// Rows under way at a time.
 const AT_ONCE: usize = 64;
 
-pub async fn answer(context: &Context) -> Answer {
+pub async fn answer(context: &Context) -> Handled {
     let vhost = context.vhost();
     let kind = context.request.header("content-type").unwrap_or_default();
     if !kind.starts_with("multipart/form-data") {
         context.request.says_json()?;
         apply(context, &context.request.object()?, vhost).await?;
-        return Ok(Reply::Done);
+        return Ok(ApiResponse::Done);
     }
     let form = form(context, kind).await?;
     let file = form.get("file");
@@ -47,12 +47,12 @@ pub async fn answer(context: &Context) -> Answer {
     if file.trim_ascii().is_empty() {
         return Err(ApiError::bad_request("not_json"));
     }
-    let document = Body::read(file)?;
+    let document = JsonBody::read(file)?;
     apply(context, &document, vhost).await?;
     // A page that sent the form says where it wants to be then.
     Ok(match form.get("redirect") {
-        Some(place) => Reply::See(String::from_utf8_lossy(place).into_owned()),
-        None => Reply::Done,
+        Some(place) => ApiResponse::See(String::from_utf8_lossy(place).into_owned()),
+        None => ApiResponse::Done,
     })
 }
 
@@ -99,21 +99,21 @@ pub fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
 /// What of it is wrong; what stands before that is imported.
 pub async fn at_start(api: &Arc<Api>, document: &[u8]) -> Result<(), String> {
     let said = |error: ApiError| error.reason.as_str().unwrap_or_default().to_owned();
-    let document = Body::read(document).map_err(said)?;
+    let document = JsonBody::read(document).map_err(said)?;
     let context = context(api, Who::default());
     apply(&context, &document, None).await.map_err(said)
 }
 
-type Row = Body;
+type Row = JsonBody;
 
-fn rows(document: &Body, key: &str) -> Result<Vec<Row>, ApiError> {
+fn rows(document: &JsonBody, key: &str) -> Result<Vec<Row>, ApiError> {
     let list = match document.get(key) {
         None => return Ok(Vec::new()),
         Some(Value::Array(list)) => list,
         Some(_) => return Err(ApiError::bad_request(format!("{key} must be a list"))),
     };
     let row = |value: &Value| match value {
-        Value::Object(object) => Ok(Body(object.clone())),
+        Value::Object(object) => Ok(JsonBody(object.clone())),
         _ => Err(ApiError::bad_request(format!(
             "{key} must be a list of objects"
         ))),
@@ -211,7 +211,11 @@ static REST: [Part; 4] = [
     }),
 ];
 
-async fn apply(context: &Context, document: &Body, vhost: Option<&str>) -> Result<(), ApiError> {
+async fn apply(
+    context: &Context,
+    document: &JsonBody,
+    vhost: Option<&str>,
+) -> Result<(), ApiError> {
     let import = Import {
         context,
         vhost,
@@ -233,7 +237,7 @@ async fn apply(context: &Context, document: &Body, vhost: Option<&str>) -> Resul
 }
 
 /// By the version of the broker that wrote the document.
-fn before_3_6(document: &Body) -> bool {
+fn before_3_6(document: &JsonBody) -> bool {
     let version = ["rabbitmq_version", "rabbit_version"];
     let version = version.iter().find_map(|key| document.get(key)?.as_str());
     let mut numbers = version.unwrap_or("4.0").split('.').map(str::parse::<u32>);
@@ -244,7 +248,7 @@ fn before_3_6(document: &Body) -> bool {
 }
 
 impl Import<'_> {
-    async fn parts(&self, document: &Body, parts: &[Part]) -> Result<(), ApiError> {
+    async fn parts(&self, document: &JsonBody, parts: &[Part]) -> Result<(), ApiError> {
         for part in parts {
             let mut named = Vec::new();
             for row in rows(document, part.key)? {
@@ -265,7 +269,7 @@ impl Import<'_> {
     }
 
     /// Nothing is declared where not everything fits.
-    fn check_queue_limits(&self, document: &Body) -> Result<(), ApiError> {
+    fn check_queue_limits(&self, document: &JsonBody) -> Result<(), ApiError> {
         let mut wanted: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for row in rows(document, "queues")? {
             let name = text(&row, "name")?;
@@ -326,7 +330,7 @@ impl Import<'_> {
     }
 
     async fn user(&self, name: &str, row: &Row) -> Result<(), ApiError> {
-        let mut row = Body(row.0.clone());
+        let mut row = JsonBody(row.0.clone());
         // A user without a password is written with an empty one, or an empty hash.
         for key in ["password", "password_hash"] {
             if row.text(key)?.is_some_and(|text| text.is_empty()) {
@@ -347,7 +351,7 @@ impl Import<'_> {
     async fn vhost(&self, name: &str, row: &Row) -> Result<(), ApiError> {
         let empty = Map::new();
         let metadata = row.get("metadata").and_then(Value::as_object);
-        let metadata = Body(metadata.unwrap_or(&empty).clone());
+        let metadata = JsonBody(metadata.unwrap_or(&empty).clone());
         let kind = row.text("default_queue_type")?;
         let kind = vhosts::checked_type(kind.or(metadata.text("default_queue_type")?))?;
         let description = row.text("description")?;
@@ -422,7 +426,7 @@ impl Import<'_> {
         }
         let value = row.get("value").cloned().unwrap_or(Value::Null);
         if component == "operator_policy" {
-            let value = Body(value.as_object().cloned().unwrap_or_default());
+            let value = JsonBody(value.as_object().cloned().unwrap_or_default());
             return self
                 .policy_in(PolicyScope::Operator, &vhost, name, &value)
                 .await;
@@ -445,7 +449,7 @@ impl Import<'_> {
         name: &str,
         row: &Row,
     ) -> Result<(), ApiError> {
-        let mut row = Body(row.0.clone());
+        let mut row = JsonBody(row.0.clone());
         if let Some(definition) = row.0.get_mut("definition").and_then(Value::as_object_mut) {
             let before = definition.len();
             definition.retain(|key, _| !key.starts_with("ha-"));
@@ -483,7 +487,7 @@ impl Import<'_> {
         }
         let mut holder = Map::new();
         holder.insert("arguments".to_owned(), arguments);
-        let arguments = Body(holder).table("arguments")?;
+        let arguments = JsonBody(holder).table("arguments")?;
         let (durable, auto_delete) = (row.flag("durable")?, row.flag("auto_delete")?);
         let direct = self.direct(row)?;
         let import = direct.import_queue(name.clone(), durable, auto_delete, arguments);

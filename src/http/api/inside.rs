@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::auth::Who;
 use super::figures::{self, Where};
 use super::history::Ranges;
-use super::request::Request;
+use super::request::ApiRequest;
 use super::{Api, Context, look, peers, policies};
 use crate::base::{Millis, QueueId};
 use crate::model::set::QueueStats;
@@ -20,7 +20,7 @@ use crate::shovel::COMPONENT;
 pub(super) fn context(api: &Arc<Api>, who: Who) -> Context {
     Context {
         api: Arc::clone(api),
-        request: Request {
+        request: ApiRequest {
             method: axum::http::Method::GET,
             path: Vec::new(),
             query: Default::default(),

@@ -7,9 +7,9 @@ use rand::distr::{Alphanumeric, SampleString};
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::request::Body;
+use super::request::JsonBody;
 use super::users::check_protected;
-use super::{Answer, Context, Reply, list, put};
+use super::{ApiResponse, Context, Handled, list, put};
 use crate::model::topology::{AccessKey, KeyCommand, TopologyCommand};
 
 /// What Tencent's servers ask of an id, and Amazon's clients take.
@@ -22,16 +22,16 @@ const ID_BYTES_MAX: usize = 128;
 const SECRET_BYTES_MAX: usize = 256;
 const NOTE_BYTES_MAX: usize = 256;
 
-pub async fn one(context: &Context, id: &str) -> Answer {
+pub async fn one(context: &Context, id: &str) -> Handled {
     context.one(row(&found(context, id)?))
 }
 
-pub async fn end(context: &Context, id: &str) -> Answer {
+pub async fn end(context: &Context, id: &str) -> Handled {
     let key = found(context, id)?;
     check_protected(context, &key.user)?;
     let command = KeyCommand::Delete { id: key.id };
     context.change(TopologyCommand::Keys(command)).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
 fn row(key: &AccessKey) -> Value {
@@ -48,7 +48,7 @@ fn may_have(context: &Context, user: &str) -> bool {
     context.who.is_administrator() || context.who.name == user
 }
 
-pub async fn all(context: &Context) -> Answer {
+pub async fn all(context: &Context) -> Handled {
     let topology = &context.node().cluster.topology;
     let rows: Vec<Value> = topology.read(|topology| {
         let keys = topology.keys().filter(|key| may_have(context, &key.user));
@@ -60,7 +60,7 @@ pub async fn all(context: &Context) -> Answer {
     };
     let chosen = list::choose(&context.request, rows, name)?;
     let rows = chosen.rest.finish(&context.request, chosen.rows)?;
-    Ok(Reply::Json(rows))
+    Ok(ApiResponse::Json(rows))
 }
 
 /// A key that whoever asks may know of.
@@ -72,7 +72,7 @@ fn found(context: &Context, id: &str) -> Result<AccessKey, ApiError> {
 }
 
 /// Whose key, where, and the note.
-fn owner(context: &Context, body: &Body) -> Result<(String, String, String), ApiError> {
+fn owner(context: &Context, body: &JsonBody) -> Result<(String, String, String), ApiError> {
     let user = match body.text("user")? {
         Some(user) => user,
         None if context.who.operator => return Err(ApiError::keys_missing(&["user"])),
@@ -116,13 +116,13 @@ async fn write(
     context.change(TopologyCommand::Keys(command)).await
 }
 
-pub async fn make(context: &Context) -> Answer {
+pub async fn make(context: &Context) -> Handled {
     let owner = owner(context, &context.request.object()?)?;
     let (id, secret) = drawn();
     write(context, &id, &secret, owner).await?;
     let mut made = row(&found(context, &id)?);
     made["secret"] = json!(secret);
-    Ok(Reply::Json(made))
+    Ok(ApiResponse::Json(made))
 }
 
 /// An id and a secret that nobody else has.
@@ -140,7 +140,7 @@ fn is_id(id: &str) -> bool {
     (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(known)
 }
 
-pub async fn import(context: &Context, id: &str) -> Answer {
+pub async fn import(context: &Context, id: &str) -> Handled {
     let body = context.request.object()?;
     let secret = body.text("secret")?;
     let secret = secret.ok_or_else(|| ApiError::keys_missing(&["secret"]))?;

@@ -3,18 +3,18 @@
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::{Answer, Context, Reply, users};
+use super::{ApiResponse, Context, Handled, users};
 use crate::model::topology::{LimitKind, SettingsCommand, TopologyCommand, VhostSettings};
 
-pub async fn set_of_vhost(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn set_of_vhost(context: &Context, vhost: &str, name: &str) -> Handled {
     change_of_vhost(context, vhost, name, true).await
 }
 
-pub async fn lift_of_vhost(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn lift_of_vhost(context: &Context, vhost: &str, name: &str) -> Handled {
     change_of_vhost(context, vhost, name, false).await
 }
 
-async fn change_of_vhost(context: &Context, vhost: &str, name: &str, set: bool) -> Answer {
+async fn change_of_vhost(context: &Context, vhost: &str, name: &str, set: bool) -> Handled {
     if !context.has_vhost(vhost) {
         return Err(ApiError::missing("vhost_not_found"));
     }
@@ -29,18 +29,18 @@ async fn change_of_vhost(context: &Context, vhost: &str, name: &str, set: bool) 
         value: if set { value(context)? } else { None },
     };
     context.change(TopologyCommand::Settings(command)).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
-pub async fn set_of_user(context: &Context, user: &str, name: &str) -> Answer {
+pub async fn set_of_user(context: &Context, user: &str, name: &str) -> Handled {
     change_of_user(context, user, name, true).await
 }
 
-pub async fn lift_of_user(context: &Context, user: &str, name: &str) -> Answer {
+pub async fn lift_of_user(context: &Context, user: &str, name: &str) -> Handled {
     change_of_user(context, user, name, false).await
 }
 
-async fn change_of_user(context: &Context, user: &str, name: &str, set: bool) -> Answer {
+async fn change_of_user(context: &Context, user: &str, name: &str, set: bool) -> Handled {
     let topology = &context.node().cluster.topology;
     if topology.read(|topology| topology.user(user).is_none()) {
         return Err(ApiError::not_found());
@@ -56,7 +56,7 @@ async fn change_of_user(context: &Context, user: &str, name: &str, set: bool) ->
         value: if set { value(context)? } else { None },
     };
     context.change(TopologyCommand::Settings(command)).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
 fn unknown(name: &str) -> ApiError {
@@ -83,7 +83,7 @@ pub fn value_of(settings: &VhostSettings) -> Map<String, Value> {
     limits
 }
 
-pub async fn of_vhosts(context: &Context) -> Answer {
+pub async fn of_vhosts(context: &Context) -> Handled {
     let wanted = context.vhost();
     let topology = &context.node().cluster.topology;
     let rows: Vec<(String, Map<String, Value>)> = topology.read(|topology| {
@@ -104,15 +104,15 @@ pub async fn of_vhosts(context: &Context) -> Answer {
     )
 }
 
-pub async fn of_users(context: &Context) -> Answer {
+pub async fn of_users(context: &Context) -> Handled {
     listed(context, None)
 }
 
-pub async fn of_user(context: &Context, name: &str) -> Answer {
+pub async fn of_user(context: &Context, name: &str) -> Handled {
     listed(context, Some(name))
 }
 
-fn listed(context: &Context, wanted: Option<&str>) -> Answer {
+fn listed(context: &Context, wanted: Option<&str>) -> Handled {
     let own = wanted.is_some_and(|wanted| wanted == context.who.name);
     if !own && !context.who.is_administrator() {
         return Err(ApiError::not_authorised("Not administrator user"));

@@ -11,7 +11,7 @@ use fancy_regex::{Regex, RegexBuilder};
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::request::Request;
+use super::request::ApiRequest;
 use super::sieve::{self, Condition};
 
 const PAGE_SIZE: usize = 100;
@@ -25,12 +25,12 @@ struct Page {
     size: usize,
 }
 
-fn whole(request: &Request, name: &str) -> Result<Option<i64>, ApiError> {
+fn whole(request: &ApiRequest, name: &str) -> Result<Option<i64>, ApiError> {
     let number = request.parameter(name).map(str::parse).transpose();
     number.map_err(|_| ApiError::bad_request("Pagination parameters are invalid"))
 }
 
-fn page(request: &Request) -> Result<Option<Page>, ApiError> {
+fn page(request: &ApiRequest) -> Result<Option<Page>, ApiError> {
     let (number, size) = (whole(request, "page")?, whole(request, "page_size")?);
     let Some(number) = number else {
         return Ok(None);
@@ -52,7 +52,7 @@ fn page(request: &Request) -> Result<Option<Page>, ApiError> {
 
 type Filter = Box<dyn Fn(&str) -> bool + Send>;
 
-fn filter(request: &Request) -> Result<Option<Filter>, ApiError> {
+fn filter(request: &ApiRequest) -> Result<Option<Filter>, ApiError> {
     let Some(name) = request.parameter("name").filter(|name| !name.is_empty()) else {
         return Ok(None);
     };
@@ -108,7 +108,7 @@ fn compare(a: Option<&Value>, b: Option<&Value>) -> Ordering {
 }
 
 /// Keeps the columns that were asked for.
-pub fn columns(request: &Request, row: Value) -> Value {
+pub fn columns(request: &ApiRequest, row: Value) -> Value {
     let wanted = request.parameter("columns").filter(|text| !text.is_empty());
     let Some(wanted) = wanted else {
         return row;
@@ -162,7 +162,7 @@ pub struct Rest {
 /// # Errors
 /// 400 for parameters that make no sense.
 pub fn choose<T>(
-    request: &Request,
+    request: &ApiRequest,
     mut rows: Vec<T>,
     name: impl for<'a> Fn(&'a T) -> (&'a str, &'a str),
 ) -> Result<Chosen<T>, ApiError> {
@@ -284,7 +284,7 @@ impl Rest {
     ///
     /// # Errors
     /// 400 for a page past the end.
-    pub fn finish(mut self, request: &Request, mut rows: Vec<Value>) -> Result<Value, ApiError> {
+    pub fn finish(mut self, request: &ApiRequest, mut rows: Vec<Value>) -> Result<Value, ApiError> {
         let whole = self.key.is_some() || !self.conditions.is_empty();
         if !self.conditions.is_empty() {
             rows.retain(|row| sieve::takes(&self.conditions, row));
@@ -308,7 +308,7 @@ impl Rest {
 ///
 /// # Errors
 /// 400 for conditions that are none.
-pub fn plain(request: &Request, mut rows: Vec<Value>) -> Result<Value, ApiError> {
+pub fn plain(request: &ApiRequest, mut rows: Vec<Value>) -> Result<Value, ApiError> {
     let conditions = sieve::of(request)?;
     rows.retain(|row| sieve::takes(&conditions, row));
     let rows = match request.parameter("sort").filter(|sort| !sort.is_empty()) {
@@ -341,7 +341,7 @@ impl Page {
 
     fn envelope(
         &self,
-        request: &Request,
+        request: &ApiRequest,
         (total, filtered): (usize, usize),
         items: Vec<Value>,
     ) -> Value {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::error::ApiError;
-use super::{Answer, Api, Context, Reply, peers};
+use super::{Api, ApiResponse, Context, Handled, peers};
 use crate::http::host::Verb;
 use crate::http::recent::Mark;
 use crate::http::tail::Line;
@@ -107,7 +107,7 @@ pub async fn own(api: &Api, question: &Value) -> Value {
 }
 
 /// `GET /api/leveret/log?node=&level=&text=&count=&after=&wait=`
-pub async fn answer(context: &Context) -> Answer {
+pub async fn answer(context: &Context) -> Handled {
     let request = &context.request;
     let node = peers::wanted_node(context)?;
     let level = request.parameter("level").unwrap_or(LEVELS[0]);
@@ -149,7 +149,7 @@ pub async fn answer(context: &Context) -> Answer {
             .is_some_and(|items| !items.is_empty());
         if some || Instant::now() >= end {
             told["missed"] = missed.into();
-            return Ok(Reply::Json(told));
+            return Ok(ApiResponse::Json(told));
         }
         after = told["next"].as_str().map(str::to_owned);
     }
@@ -166,7 +166,7 @@ pub async fn relevel(api: &Api, question: &Value) -> Value {
 }
 
 /// `PUT /api/leveret/log/level` with `{"level": LEVEL, "node": NAME}`: until the node starts, or reads its configuration again.
-pub async fn set_level(context: &Context) -> Answer {
+pub async fn set_level(context: &Context) -> Handled {
     let body = context.request.object()?;
     body.need(&["level"])?;
     let node = match body.text("node")? {
@@ -175,7 +175,7 @@ pub async fn set_level(context: &Context) -> Answer {
     };
     let question = json!({"what": "log level", "level": body.text("level")?});
     match peers::one(context, node, &question).await?["refused"].as_str() {
-        None => Ok(Reply::Done),
+        None => Ok(ApiResponse::Done),
         Some(why) => Err(ApiError::bad_request(why)),
     }
 }

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::messages::{Shown, row};
-use super::{Answer, Api, Context, Reply, channels, moment, peers, shovels};
+use super::{Api, ApiResponse, Context, Handled, channels, moment, peers, shovels};
 use crate::amqp::{ProtocolError, RawProperties, ReplyCode};
 use crate::base::limits::TIME_MS_FROM;
 use crate::base::{Clock, Millis, QueueId, SetId, WallClock};
@@ -26,9 +26,9 @@ const TRUNCATE: u64 = 50_000;
 const BYTES_MAX: usize = 8 << 20;
 
 /// What a request asks to see; `next` as text, so that another node can be asked the same.
-type Asked = HashMap<String, String>;
+type LookQuery = HashMap<String, String>;
 
-fn number(asked: &Asked, name: &str, usual: u64) -> Result<u64, ApiError> {
+fn number(asked: &LookQuery, name: &str, usual: u64) -> Result<u64, ApiError> {
     let Some(text) = asked.get(name) else {
         return Ok(usual);
     };
@@ -36,7 +36,7 @@ fn number(asked: &Asked, name: &str, usual: u64) -> Result<u64, ApiError> {
     number.map_err(|_| ApiError::bad_request(format!("{name} is a number, not '{text}'")))
 }
 
-fn state(asked: &Asked, since: Millis) -> Result<State, ApiError> {
+fn state(asked: &LookQuery, since: Millis) -> Result<State, ApiError> {
     Ok(match asked.get("state").map_or("ready", String::as_str) {
         "ready" => State::Ready,
         "leased" => State::Leased,
@@ -52,7 +52,7 @@ fn state(asked: &Asked, since: Millis) -> Result<State, ApiError> {
     })
 }
 
-fn wanted(asked: &Asked, in_order: bool) -> Result<Wanted, ApiError> {
+fn wanted(asked: &LookQuery, in_order: bool) -> Result<Wanted, ApiError> {
     let now = WallClock.now();
     let time = |name| {
         let text = asked.get(name);
@@ -97,7 +97,7 @@ pub(super) fn named(error: ProtocolError) -> ApiError {
 }
 
 /// `GET leveret/queues/VHOST/QUEUE/messages`.
-pub async fn messages(context: &Context, vhost: &str, queue: &str) -> Answer {
+pub async fn messages(context: &Context, vhost: &str, queue: &str) -> Handled {
     let record = context.direct(vhost).readable(queue).map_err(named)?;
     let mut asked = context.request.query.clone();
     // What is wrong with the question is said before anybody is asked.
@@ -127,14 +127,14 @@ pub async fn messages(context: &Context, vhost: &str, queue: &str) -> Answer {
     if unreadable > 0 {
         answer["unreadable"] = json!(unreadable);
     }
-    Ok(Reply::Json(answer))
+    Ok(ApiResponse::Json(answer))
 }
 
 async fn part(
     context: &Context,
     record: &QueueRecord,
     set: SetId,
-    asked: &Asked,
+    asked: &LookQuery,
 ) -> Result<Value, ApiError> {
     let cluster = &context.node().cluster;
     let question = json!({"what": "messages", "set": set.0, "queue": record.id.0, "asked": asked});
@@ -174,7 +174,7 @@ pub async fn told(api: &Api, question: &Value) -> Value {
     let [Some(set), Some(queue)] = numbers else {
         return Value::Null;
     };
-    let asked: Asked = serde_json::from_value(question["asked"].clone()).unwrap_or_default();
+    let asked: LookQuery = serde_json::from_value(question["asked"].clone()).unwrap_or_default();
     let cluster = &api.node.cluster;
     let record = cluster
         .topology
@@ -197,7 +197,7 @@ pub async fn told(api: &Api, question: &Value) -> Value {
     }
 }
 
-fn shown(asked: &Asked) -> Result<Shown, ApiError> {
+fn shown(asked: &LookQuery) -> Result<Shown, ApiError> {
     let encoded = match asked.get("encoding").map_or("auto", String::as_str) {
         "auto" => false,
         "base64" => true,
@@ -269,7 +269,7 @@ async fn name_holders(context: &Context, record: &QueueRecord, items: &mut [Valu
 }
 
 /// `POST leveret/queues/VHOST/QUEUE/rewind`.
-pub async fn rewind(context: &Context, vhost: &str, queue: &str) -> Answer {
+pub async fn rewind(context: &Context, vhost: &str, queue: &str) -> Handled {
     let body = context.request.object()?;
     let (undo, dry) = (body.flag("undo")?, body.flag("dry_run")?);
     let to = match body.get("to") {
@@ -310,14 +310,14 @@ pub async fn rewind(context: &Context, vhost: &str, queue: &str) -> Answer {
         let name = shovels::copy(context, (vhost, queue), (since, kept), &body, dry).await?;
         answer["shovel"] = json!(name);
     }
-    Ok(Reply::Json(answer))
+    Ok(ApiResponse::Json(answer))
 }
 
 /// Since when a queue has the first of its ready messages.
 pub(super) async fn oldest(context: &Context, record: &QueueRecord) -> Option<Millis> {
     let asked = [("count", "1"), ("truncate", "0")];
     let asked = asked.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let (asked, mut oldest) = (Asked::from(asked), None::<u64>);
+    let (asked, mut oldest) = (LookQuery::from(asked), None::<u64>);
     for set in record.sets() {
         let page = part(context, record, set, &asked).await.ok()?;
         let published = page["items"][0]["published_at"].as_u64();

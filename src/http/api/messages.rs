@@ -7,8 +7,8 @@ use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::exchanges::named;
-use super::request::Body;
-use super::{Answer, Context, Reply, json as values};
+use super::request::JsonBody;
+use super::{ApiResponse, Context, Handled, json as values};
 use crate::amqp::{Properties, RawProperties};
 use crate::broker::{Got, Settled};
 
@@ -17,7 +17,7 @@ const COUNT_MAX: i64 = 100_000;
 /// Bytes of bodies after which a get asks for no more.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
 
-pub async fn publish(context: &Context, vhost: &str, exchange: &str) -> Answer {
+pub async fn publish(context: &Context, vhost: &str, exchange: &str) -> Handled {
     let exchange = named(exchange);
     let topology = &context.node().cluster.topology;
     if topology.read(|topology| topology.exchange(vhost, exchange).is_none()) {
@@ -55,14 +55,14 @@ pub async fn publish(context: &Context, vhost: &str, exchange: &str) -> Answer {
     let routed = direct
         .publish(&exchange, &routing_key.into(), &properties, payload.into())
         .await?;
-    Ok(Reply::Json(json!({"routed": routed})))
+    Ok(ApiResponse::Json(json!({"routed": routed})))
 }
 
-fn properties(body: &Body, user: &str) -> Result<Properties, ApiError> {
+fn properties(body: &JsonBody, user: &str) -> Result<Properties, ApiError> {
     let given = match body.get("properties") {
-        Some(Value::Object(given)) => Body(given.clone()),
-        Some(Value::Array(items)) if items.is_empty() => Body::default(),
-        None => Body::default(),
+        Some(Value::Object(given)) => JsonBody(given.clone()),
+        Some(Value::Array(items)) if items.is_empty() => JsonBody::default(),
+        None => JsonBody::default(),
         Some(_) => return Err(ApiError::bad_request("properties must be an object")),
     };
     let text = |key: &str| -> Result<Option<Bytes>, ApiError> {
@@ -147,7 +147,7 @@ pub fn shown(raw: &RawProperties) -> Value {
     Value::Object(shown)
 }
 
-pub async fn get(context: &Context, vhost: &str, queue: &str) -> Answer {
+pub async fn get(context: &Context, vhost: &str, queue: &str) -> Handled {
     let body = context.request.object()?;
     body.need(&["ackmode", "count", "encoding"])?;
     let settled = match body.text("ackmode")?.unwrap_or_default().as_str() {
@@ -179,7 +179,7 @@ pub async fn get(context: &Context, vhost: &str, queue: &str) -> Answer {
     let messages = direct.get(queue, count, settled, BYTES_MAX).await?;
     let shown = Shown { encoded, truncate };
     let rows = messages.iter().map(|got| row(got, shown));
-    Ok(Reply::Json(rows.collect()))
+    Ok(ApiResponse::Json(rows.collect()))
 }
 
 /// How bodies are shown.

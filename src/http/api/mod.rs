@@ -79,9 +79,9 @@ use self::doctor::Doctor;
 pub(super) use self::doctor::certificates as certificates_served;
 use self::encoding::Encoding;
 use self::error::ApiError;
-use self::events::Events;
-use self::front::Asked;
+use self::events::ClusterEvents;
 pub use self::front::Front;
+use self::front::Negotiation;
 use self::history::Ranges;
 pub use self::import::{at_start as import, files as definition_files};
 pub(super) use self::inside::{
@@ -89,15 +89,15 @@ pub(super) use self::inside::{
 };
 pub(super) use self::operator::{ask_cluster, certificates_of, maintain, message_sizes};
 pub use self::passwords::{PasswordRule, Passwords};
-use self::reply::{Answer, Coming, Reply, Rows, accepted, refused, written};
-use self::request::Request;
+use self::reply::{ApiResponse, Coming, Handled, Rows, accepted, refused, written};
+use self::request::ApiRequest;
 pub(super) use self::request::{decode, pairs};
 use self::routes::Tag;
 use self::samples::Samples;
 use super::Names;
 use super::aside::aside;
 use super::host::Host;
-use super::web::{Peer, WebListener};
+use super::web::{ClientAddress, WebListener};
 use crate::broker::tls::TlsServer;
 use crate::broker::{Direct, Failures, Node, alarm};
 use crate::model::topology::TopologyCommand;
@@ -158,13 +158,13 @@ pub struct Api {
     pub(super) doctor: Doctor,
     shovels: Arc<Shovels>,
     host: Arc<Host>,
-    events: Events,
+    events: ClusterEvents,
 }
 
 /// One request on its way.
 struct Context {
     api: Arc<Api>,
-    request: Request,
+    request: ApiRequest,
     /// The vhost that the path names, if it names one.
     vhost: Option<String>,
     who: Who,
@@ -200,7 +200,7 @@ impl Api {
             doctor: Doctor::default(),
             shovels,
             host,
-            events: Events::default(),
+            events: ClusterEvents::default(),
         })
     }
 }
@@ -222,7 +222,7 @@ pub async fn sample(api: Arc<Api>) {
 pub async fn serve(api: Arc<Api>, listener: WebListener) {
     let supervisor = api.node.supervisor.clone();
     let app = Router::new().fallback(handle).with_state(api);
-    let app = app.into_make_service_with_connect_info::<Peer>();
+    let app = app.into_make_service_with_connect_info::<ClientAddress>();
     let stopping = async move { supervisor.stopping().await };
     if let Err(error) = axum::serve(listener, app)
         .with_graceful_shutdown(stopping)
@@ -234,7 +234,7 @@ pub async fn serve(api: Arc<Api>, listener: WebListener) {
 
 async fn handle(
     State(api): State<Arc<Api>>,
-    ConnectInfo(Peer(peer)): ConnectInfo<Peer>,
+    ConnectInfo(ClientAddress(peer)): ConnectInfo<ClientAddress>,
     request: HttpRequest<Body>,
 ) -> Response<Body> {
     // A client that leaves must not take a half-done request with it.
@@ -294,7 +294,7 @@ async fn answer(
 ) -> Response<Body> {
     let method = request.method().clone();
     let encoding = Encoding::of(request.headers());
-    let asked = Asked::of(request.method(), request.headers());
+    let asked = Negotiation::of(request.method(), request.headers());
     let mut silent = BTreeSet::new();
     // An operator asks over the control socket, which has no front.
     let front = api.options.front.clone();
@@ -339,7 +339,7 @@ async fn taken(
     request: HttpRequest<Body>,
     front: Option<&Front>,
     body_max: usize,
-) -> Result<Request, ApiError> {
+) -> Result<ApiRequest, ApiError> {
     let (parts, body) = request.into_parts();
     let mut path = parts.uri.path();
     let bad = || ApiError::bad_request("malformed path");
@@ -366,7 +366,7 @@ async fn taken(
     else {
         return Err(ApiError::not_found());
     };
-    Ok(Request {
+    Ok(ApiRequest {
         method,
         path: path.to_vec(),
         query,
@@ -378,12 +378,12 @@ async fn taken(
 async fn perform(
     api: Arc<Api>,
     peer: Option<SocketAddr>,
-    request: Request,
+    request: ApiRequest,
     silent: &mut BTreeSet<String>,
-) -> Answer {
+) -> Handled {
     let route = routes::find(&request.segments()).ok_or_else(ApiError::not_found)?;
     if request.method == Method::OPTIONS {
-        return Ok(Reply::Allowed(route.allow()));
+        return Ok(ApiResponse::Allowed(route.allow()));
     }
     let front = &api.options.front;
     let fixed = front.operator_policies_fixed
@@ -508,20 +508,20 @@ impl Context {
     }
 
     /// 200 with an object, in the columns asked for.
-    fn one(&self, row: Value) -> Answer {
-        Ok(Reply::Json(list::columns(&self.request, row)))
+    fn one(&self, row: Value) -> Handled {
+        Ok(ApiResponse::Json(list::columns(&self.request, row)))
     }
 
     /// 200 with a list that has no pages.
-    fn all(&self, rows: Vec<Value>) -> Answer {
-        Ok(Reply::Json(list::plain(&self.request, rows)?))
+    fn all(&self, rows: Vec<Value>) -> Handled {
+        Ok(ApiResponse::Json(list::plain(&self.request, rows)?))
     }
 }
 
 /// 201 for what is new, 204 for what was there.
-fn put(existed: bool) -> Answer {
+fn put(existed: bool) -> Handled {
     match existed {
-        true => Ok(Reply::Done),
-        false => Ok(Reply::Created(None)),
+        true => Ok(ApiResponse::Done),
+        false => Ok(ApiResponse::Created(None)),
     }
 }

@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::history::Ranges;
-use super::{Answer, Api, Context, overview, peers};
+use super::{Api, Context, Handled, overview, peers};
 use crate::base::NodeId;
 use crate::broker::alarm;
 use crate::model::topology::{NodeRecord, NodeState};
@@ -59,30 +59,30 @@ const IO: &[&str] = &[
     "queue_index_write_count",
 ];
 
-pub async fn all(context: &Context) -> Answer {
+pub async fn all(context: &Context) -> Handled {
     let topology = &context.node().cluster.topology;
     let records: Vec<NodeRecord> = topology.read(|topology| topology.nodes().cloned().collect());
     let memory = context.request.is_set("memory");
     context.all(rows(context, &records, memory).await)
 }
 
-pub async fn one(context: &Context, name: &str) -> Answer {
+pub async fn one(context: &Context, name: &str) -> Handled {
     let row = named(context, name, context.request.is_set("memory")).await?;
     context.one(row)
 }
 
-pub async fn memory_of(context: &Context, name: &str) -> Answer {
+pub async fn memory_of(context: &Context, name: &str) -> Handled {
     let row = named(context, name, true).await?;
     context.one(json!({"memory": row["memory"]}))
 }
 
-pub async fn shares_of(context: &Context, name: &str) -> Answer {
+pub async fn shares_of(context: &Context, name: &str) -> Handled {
     let row = named(context, name, true).await?;
     context.one(json!({"memory": relative(&row["memory"])}))
 }
 
 /// Memory by tables, of which there are none.
-pub async fn tables_of(context: &Context, name: &str) -> Answer {
+pub async fn tables_of(context: &Context, name: &str) -> Handled {
     peers::node_named(context, name)?;
     context.one(json!({"ets_tables_memory": {}}))
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::auth::Who;
 use super::error::ApiError;
 use super::history::{self, Ranges};
-use super::{Answer, Api, Context, Listener, Reply, peers};
+use super::{Api, ApiResponse, Context, Handled, Listener, peers};
 use crate::amqp::{AMQPValue, LongString};
 use crate::base::ClusterLevel;
 use crate::model::topology::{SettingsCommand, Topology, TopologyCommand, hash_password};
@@ -49,73 +49,73 @@ const DEPRECATED: [(&str, &str, bool); 7] = [
     ("transient_nonexcl_queues", "permitted_by_default", true),
 ];
 
-pub async fn whoami(context: &Context) -> Answer {
+pub async fn whoami(context: &Context) -> Handled {
     context.one(shown(context, &context.who))
 }
 
-pub async fn auth(_: &Context) -> Answer {
-    Ok(Reply::Json(json!({"oauth_enabled": false})))
+pub async fn auth(_: &Context) -> Handled {
+    Ok(ApiResponse::Json(json!({"oauth_enabled": false})))
 }
 
-pub async fn version(context: &Context) -> Answer {
-    Ok(Reply::Json(json!(context.api.names.version)))
+pub async fn version(context: &Context) -> Handled {
+    Ok(ApiResponse::Json(json!(context.api.names.version)))
 }
 
-pub async fn name(context: &Context) -> Answer {
+pub async fn name(context: &Context) -> Handled {
     context.one(json!({"name": context.node().cluster_name()}))
 }
 
-pub async fn extensions(context: &Context) -> Answer {
+pub async fn extensions(context: &Context) -> Handled {
     context.all(vec![json!({"javascript": "dispatcher.js"})])
 }
 
-pub async fn feature_flags(context: &Context) -> Answer {
+pub async fn feature_flags(context: &Context) -> Handled {
     context.all(features(context))
 }
 
-pub async fn deprecated_features(context: &Context) -> Answer {
+pub async fn deprecated_features(context: &Context) -> Handled {
     context.all(deprecated())
 }
 
-pub async fn deprecated_in_use(context: &Context) -> Answer {
+pub async fn deprecated_in_use(context: &Context) -> Handled {
     context.all(used(context))
 }
 
 /// What there is nothing to do for.
-pub async fn nothing(_: &Context) -> Answer {
-    Ok(Reply::Done)
+pub async fn nothing(_: &Context) -> Handled {
+    Ok(ApiResponse::Done)
 }
 
 /// What there is none of.
-pub async fn none(context: &Context) -> Answer {
+pub async fn none(context: &Context) -> Handled {
     context.all(Vec::new())
 }
 
 /// Everything, as one file.
-pub async fn backup(context: &Context) -> Answer {
+pub async fn backup(context: &Context) -> Handled {
     let backup = context.node().cluster.backup();
-    Ok(Reply::Stream(backup, "leveret.backup"))
+    Ok(ApiResponse::Stream(backup, "leveret.backup"))
 }
 
 /// Forgets the samples of all nodes.
-pub async fn reset(context: &Context) -> Answer {
+pub async fn reset(context: &Context) -> Handled {
     peers::all(context, &json!({"what": "reset"})).await;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
-pub async fn reset_node(context: &Context, name: &str) -> Answer {
+pub async fn reset_node(context: &Context, name: &str) -> Handled {
     let node = peers::node_named(context, name)?;
     peers::one(context, node, &json!({"what": "reset"})).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
-pub async fn hash(context: &Context, password: &str) -> Answer {
+pub async fn hash(context: &Context, password: &str) -> Handled {
     let hashing = context.api.options.passwords.hashing;
     let hash = hash_password(hashing, rand::random(), password);
     context.one(json!({"ok": hash}))
 }
 
-pub async fn rename(context: &Context) -> Answer {
+pub async fn rename(context: &Context) -> Handled {
     let body = context.request.object()?;
     body.need(&["name"])?;
     let name = body.text("name")?.unwrap_or_default();
@@ -124,11 +124,11 @@ pub async fn rename(context: &Context) -> Answer {
         value: AMQPValue::LongString(LongString::from(name)),
     };
     context.change(TopologyCommand::Settings(set)).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
 /// Logins at a node of the cluster, by protocol.
-pub async fn attempts(context: &Context, node: &str) -> Answer {
+pub async fn attempts(context: &Context, node: &str) -> Handled {
     let node = peers::node_named(context, node)?;
     let question = json!({"what": "attempts", "reset": false});
     match peers::one(context, node, &question).await? {
@@ -137,18 +137,18 @@ pub async fn attempts(context: &Context, node: &str) -> Answer {
     }
 }
 
-pub async fn forget_attempts(context: &Context, node: &str) -> Answer {
+pub async fn forget_attempts(context: &Context, node: &str) -> Handled {
     let node = peers::node_named(context, node)?;
     let question = json!({"what": "attempts", "reset": true});
     peers::one(context, node, &question).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
 /// Logins by where they came from, which is not told apart.
-pub async fn sources(context: &Context, node: &str) -> Answer {
+pub async fn sources(context: &Context, node: &str) -> Handled {
     peers::node_named(context, node)?;
     match context.is("DELETE") {
-        true => Ok(Reply::Done),
+        true => Ok(ApiResponse::Done),
         false => context.all(Vec::new()),
     }
 }
@@ -202,13 +202,13 @@ fn counters(api: &Api) -> [(&'static str, [&IntCounter; 3]); 2] {
 }
 
 /// The user interface's login: the credentials it sends again with every request.
-pub async fn login(context: &Context) -> Answer {
+pub async fn login(context: &Context) -> Handled {
     let form = super::request::parameters(&String::from_utf8_lossy(&context.request.body));
     let text = |key: &str| form.get(key).cloned().unwrap_or_default();
     let (user, password) = (text("username"), text("password"));
     let who = context.login(&user, &password)?;
     let value = STANDARD.encode(format!("{user}:{password}"));
-    Ok(Reply::Json(json!({
+    Ok(ApiResponse::Json(json!({
         "token": {"type": "basic", "value": value},
         "user": shown(context, &who),
     })))
@@ -223,7 +223,7 @@ fn shown(context: &Context, who: &Who) -> Value {
 }
 
 /// Enables a feature, or `all`: those that wait for an upgrade to end.
-pub async fn enable(context: &Context, name: &str) -> Answer {
+pub async fn enable(context: &Context, name: &str) -> Handled {
     let levels = ClusterLevel::ALL.map(|(level, _)| level);
     let level = levels.into_iter().find(|level| level_name(*level) == name);
     let level = match name {
@@ -235,7 +235,7 @@ pub async fn enable(context: &Context, name: &str) -> Answer {
     }
     let raised = context.node().cluster.raise_now(level).await;
     raised.map_err(ApiError::bad_request)?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
 fn level_name(level: ClusterLevel) -> String {
@@ -392,7 +392,7 @@ pub fn own(api: &Api, ranges: Ranges) -> Value {
     })
 }
 
-pub async fn answer(context: &Context) -> Answer {
+pub async fn answer(context: &Context) -> Handled {
     let names = &context.api.names;
     let node = context.node();
     let bare = context.request.is_set("disable_stats");

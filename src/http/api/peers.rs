@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::history::Ranges;
 use super::{
-    Answer, Api, Context, Reply, channels, configuration, connections, exchanges, list, nodes,
-    overview,
+    Api, ApiResponse, Context, Handled, channels, configuration, connections, exchanges, list,
+    nodes, overview,
 };
 use super::{doctor, events, figures, health, inside, log, look, sets, shovels, trace, vhosts};
 use crate::base::{NodeId, SessionId};
@@ -26,7 +26,7 @@ const ROWS_AT_ONCE: usize = 2_000;
 
 /// Which connections, channels or consumers are meant.
 #[derive(Clone, Debug, Default)]
-pub struct Filter {
+pub struct ClientFilter {
     /// In this vhost.
     pub vhost: Option<String>,
     /// Of this user.
@@ -35,7 +35,7 @@ pub struct Filter {
     pub name: Option<String>,
 }
 
-impl Filter {
+impl ClientFilter {
     fn to_json(&self) -> Value {
         json!({"vhost": self.vhost, "user": self.user, "name": self.name})
     }
@@ -52,7 +52,7 @@ impl Filter {
 
 /// A connection, or a channel of one (`number` is 0 for the connection).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Key {
+pub struct ClientKey {
     /// Its vhost.
     pub vhost: String,
     /// Its name.
@@ -67,7 +67,7 @@ pub struct Key {
     pub user: String,
 }
 
-impl Key {
+impl ClientKey {
     fn to_json(&self) -> Value {
         json!([
             self.vhost,
@@ -114,7 +114,7 @@ pub fn serve(api: &Arc<Api>) {
 
 /// This node's share of an answer.
 async fn told(api: &Arc<Api>, question: &Value) -> Value {
-    let filter = Filter::from_json(&question["filter"]);
+    let filter = ClientFilter::from_json(&question["filter"]);
     let ranges = Ranges::from_json(&question["ranges"]);
     let rows = question["rows"].as_array();
     match (question["what"].as_str().unwrap_or_default(), rows) {
@@ -165,8 +165,8 @@ async fn told(api: &Arc<Api>, question: &Value) -> Value {
     }
 }
 
-fn keys(keys: &[Key]) -> Value {
-    keys.iter().map(Key::to_json).collect()
+fn keys(keys: &[ClientKey]) -> Value {
+    keys.iter().map(ClientKey::to_json).collect()
 }
 
 fn wanted(rows: &[Value]) -> Vec<(SessionId, u16)> {
@@ -253,9 +253,9 @@ pub async fn one(context: &Context, node: NodeId, question: &Value) -> Result<Va
 }
 
 /// What the user may see of connections and channels: their own, or all.
-pub fn visible(context: &Context, vhost: Option<String>) -> Filter {
+pub fn visible(context: &Context, vhost: Option<String>) -> ClientFilter {
     let own = (!context.who.is_monitor()).then(|| context.who.name.clone());
-    Filter {
+    ClientFilter {
         vhost,
         user: own,
         name: None,
@@ -263,7 +263,7 @@ pub fn visible(context: &Context, vhost: Option<String>) -> Filter {
 }
 
 /// Keys of connections or channels in the cluster.
-pub async fn keys_of(context: &Context, what: &str, filter: &Filter) -> Vec<Key> {
+pub async fn keys_of(context: &Context, what: &str, filter: &ClientFilter) -> Vec<ClientKey> {
     let own = match what {
         "connections" => connections::keys(&context.api, filter),
         _ => channels::keys(&context.api, filter),
@@ -275,13 +275,18 @@ pub async fn keys_of(context: &Context, what: &str, filter: &Filter) -> Vec<Key>
     let mut keys = own;
     for (node, _, answer) in others(context, &question, None).await {
         let rows = answer.as_array().into_iter().flatten();
-        keys.extend(rows.filter_map(|row| Key::from_json(row, node)));
+        keys.extend(rows.filter_map(|row| ClientKey::from_json(row, node)));
     }
     keys
 }
 
 /// The rows of these keys, in their order; what has gone meanwhile is left out.
-pub async fn rows_of(context: &Context, what: &str, keys: &[Key], detailed: bool) -> Vec<Value> {
+pub async fn rows_of(
+    context: &Context,
+    what: &str,
+    keys: &[ClientKey],
+    detailed: bool,
+) -> Vec<Value> {
     let ranges = context.ranges;
     let own = context.node().cluster.node();
     let mut rows: Vec<Option<Value>> = vec![None; keys.len()];
@@ -330,23 +335,25 @@ pub async fn rows_of(context: &Context, what: &str, keys: &[Key], detailed: bool
 }
 
 /// A list of connections or channels.
-pub async fn listed(context: &Context, what: &str) -> Answer {
+pub async fn listed(context: &Context, what: &str) -> Handled {
     let filter = visible(context, context.wanted_vhost());
     let keys = keys_of(context, what, &filter).await;
-    let name: fn(&Key) -> (&str, &str) = |key| (&key.vhost, &key.name);
+    let name: fn(&ClientKey) -> (&str, &str) = |key| (&key.vhost, &key.name);
     let chosen = list::choose(&context.request, keys, name)?;
     let rows = rows_of(context, what, &chosen.rows, false).await;
-    Ok(Reply::Json(chosen.rest.finish(&context.request, rows)?))
+    Ok(ApiResponse::Json(
+        chosen.rest.finish(&context.request, rows)?,
+    ))
 }
 
 /// The one connection or channel of a name, if the user may see it.
 ///
 /// # Errors
 /// 404; 401 for somebody else's.
-pub async fn named(context: &Context, what: &str, name: &str) -> Result<Key, ApiError> {
-    let filter = Filter {
+pub async fn named(context: &Context, what: &str, name: &str) -> Result<ClientKey, ApiError> {
+    let filter = ClientFilter {
         name: Some(name.to_owned()),
-        ..Filter::default()
+        ..ClientFilter::default()
     };
     let key = keys_of(context, what, &filter).await.into_iter().next();
     let key = key.ok_or_else(ApiError::not_found)?;

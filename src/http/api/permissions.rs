@@ -4,50 +4,50 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::exchanges::named;
-use super::request::Body;
-use super::{Answer, Context, Reply, put};
+use super::request::JsonBody;
+use super::{ApiResponse, Context, Handled, put};
 use crate::model::topology::{
     Pattern, Permission, Permissions, SettingsCommand, TopicPermissions, Topology, TopologyCommand,
     User,
 };
 
-pub async fn all(context: &Context) -> Answer {
+pub async fn all(context: &Context) -> Handled {
     context.all(list(context, |_, _| true))
 }
 
-pub async fn all_topics(context: &Context) -> Answer {
+pub async fn all_topics(context: &Context) -> Handled {
     context.all(topic_list(context, |_, _| true))
 }
 
-pub async fn of_vhost(context: &Context, vhost: &str) -> Answer {
+pub async fn of_vhost(context: &Context, vhost: &str) -> Handled {
     match context.has_vhost(vhost) {
         true => context.all(list(context, |_, of| of == vhost)),
         false => Err(ApiError::not_found()),
     }
 }
 
-pub async fn topics_of_vhost(context: &Context, vhost: &str) -> Answer {
+pub async fn topics_of_vhost(context: &Context, vhost: &str) -> Handled {
     match context.has_vhost(vhost) {
         true => context.all(topic_list(context, |_, of| of == vhost)),
         false => Err(ApiError::not_found()),
     }
 }
 
-pub async fn of_user(context: &Context, user: &str) -> Answer {
+pub async fn of_user(context: &Context, user: &str) -> Handled {
     match has_user(context, user) {
         true => context.all(list(context, |name, _| name == user)),
         false => Err(ApiError::not_found()),
     }
 }
 
-pub async fn topics_of_user(context: &Context, user: &str) -> Answer {
+pub async fn topics_of_user(context: &Context, user: &str) -> Handled {
     match has_user(context, user) {
         true => context.all(topic_list(context, |name, _| name == user)),
         false => Err(ApiError::not_found()),
     }
 }
 
-pub async fn one(context: &Context, vhost: &str, user: &str) -> Answer {
+pub async fn one(context: &Context, vhost: &str, user: &str) -> Handled {
     let of = |name: &str, in_vhost: &str| name == user && in_vhost == vhost;
     match list(context, of).pop() {
         Some(row) => context.one(row),
@@ -55,7 +55,7 @@ pub async fn one(context: &Context, vhost: &str, user: &str) -> Answer {
     }
 }
 
-pub async fn topics(context: &Context, vhost: &str, user: &str) -> Answer {
+pub async fn topics(context: &Context, vhost: &str, user: &str) -> Handled {
     let of = |name: &str, in_vhost: &str| name == user && in_vhost == vhost;
     let rows = topic_list(context, of);
     match rows.is_empty() {
@@ -64,7 +64,7 @@ pub async fn topics(context: &Context, vhost: &str, user: &str) -> Answer {
     }
 }
 
-pub async fn write(context: &Context, vhost: &str, user: &str) -> Answer {
+pub async fn write(context: &Context, vhost: &str, user: &str) -> Handled {
     let existed = known(context, user, |user| user.permissions.contains_key(vhost));
     let body = context.request.object()?;
     let command = command(context, user, vhost, &body)?;
@@ -72,17 +72,17 @@ pub async fn write(context: &Context, vhost: &str, user: &str) -> Answer {
     put(existed)
 }
 
-pub async fn delete(context: &Context, vhost: &str, user: &str) -> Answer {
+pub async fn delete(context: &Context, vhost: &str, user: &str) -> Handled {
     if !known(context, user, |user| user.permissions.contains_key(vhost)) {
         return Err(ApiError::not_found());
     }
     let (user, vhost) = (user.to_owned(), vhost.to_owned());
     let clear = TopologyCommand::ClearPermissions { user, vhost };
     context.change(clear).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
-pub async fn write_topic(context: &Context, vhost: &str, user: &str) -> Answer {
+pub async fn write_topic(context: &Context, vhost: &str, user: &str) -> Handled {
     let existed = known(context, user, |user| has_topics(user, vhost, None));
     let body = context.request.object()?;
     let command = topic_command(context, user, vhost, &body)?;
@@ -91,11 +91,11 @@ pub async fn write_topic(context: &Context, vhost: &str, user: &str) -> Answer {
 }
 
 /// Of a user in a vhost, for every exchange.
-pub async fn delete_topics(context: &Context, vhost: &str, user: &str) -> Answer {
+pub async fn delete_topics(context: &Context, vhost: &str, user: &str) -> Handled {
     clear_topics(context, vhost, user, None).await
 }
 
-pub async fn delete_topic(context: &Context, vhost: &str, user: &str, exchange: &str) -> Answer {
+pub async fn delete_topic(context: &Context, vhost: &str, user: &str, exchange: &str) -> Handled {
     clear_topics(context, vhost, user, Some(named(exchange))).await
 }
 
@@ -104,7 +104,7 @@ async fn clear_topics(
     vhost: &str,
     user: &str,
     exchange: Option<&str>,
-) -> Answer {
+) -> Handled {
     if !known(context, user, |user| has_topics(user, vhost, exchange)) {
         return Err(ApiError::not_found());
     }
@@ -114,7 +114,7 @@ async fn clear_topics(
         exchange: exchange.map(str::to_owned),
     };
     context.change(TopologyCommand::Settings(clear)).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
 fn has_topics(user: &User, vhost: &str, exchange: Option<&str>) -> bool {
@@ -190,7 +190,7 @@ fn check_ends(context: &Context, user: &str, vhost: &str) -> Result<(), ApiError
     }
 }
 
-fn patterns<const N: usize>(body: &Body, keys: [&str; N]) -> Result<[String; N], ApiError> {
+fn patterns<const N: usize>(body: &JsonBody, keys: [&str; N]) -> Result<[String; N], ApiError> {
     body.need(&keys)?;
     let mut patterns = [const { String::new() }; N];
     for (pattern, key) in patterns.iter_mut().zip(keys) {
@@ -208,7 +208,7 @@ pub fn command(
     context: &Context,
     user: &str,
     vhost: &str,
-    body: &Body,
+    body: &JsonBody,
 ) -> Result<TopologyCommand, ApiError> {
     check_ends(context, user, vhost)?;
     let [configure, write, read] = patterns(body, ["configure", "write", "read"])?;
@@ -226,7 +226,7 @@ pub fn topic_command(
     context: &Context,
     user: &str,
     vhost: &str,
-    body: &Body,
+    body: &JsonBody,
 ) -> Result<SettingsCommand, ApiError> {
     check_ends(context, user, vhost)?;
     body.need(&["exchange", "write", "read"])?;

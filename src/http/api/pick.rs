@@ -6,16 +6,16 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::exchanges::named;
 use super::look::named as missing;
-use super::request::Body;
-use super::{Answer, Context, Reply};
+use super::request::JsonBody;
+use super::{ApiResponse, Context, Handled};
 use crate::base::{Position, SetId};
-use crate::broker::{Deed, Picked, Place};
+use crate::broker::{PickAction, Picked, Place};
 use crate::model::topology::QueueRecord;
 
 /// Messages that one request may choose.
 const COUNT_MAX: usize = 10_000;
 
-pub async fn answer(context: &Context, vhost: &str, queue: &str) -> Answer {
+pub async fn answer(context: &Context, vhost: &str, queue: &str) -> Handled {
     let direct = context.direct(vhost);
     let record = direct.readable(queue).map_err(missing)?;
     let body = context.request.object()?;
@@ -39,16 +39,16 @@ pub async fn answer(context: &Context, vhost: &str, queue: &str) -> Answer {
             Picked::Kept(reason) => kept.push(json!({"message": message, "reason": reason})),
         }
     }
-    Ok(Reply::Json(
+    Ok(ApiResponse::Json(
         json!({"done": done, "missing": gone, "kept": kept}),
     ))
 }
 
-fn deed(context: &Context, vhost: &str, body: &Body) -> Result<Deed, ApiError> {
+fn deed(context: &Context, vhost: &str, body: &JsonBody) -> Result<PickAction, ApiError> {
     let action = body.text("action")?.unwrap_or_default();
     let stays = match action.as_str() {
-        "delete" => return Ok(Deed::Delete),
-        "dead-letter" => return Ok(Deed::DeadLetter),
+        "delete" => return Ok(PickAction::Delete),
+        "dead-letter" => return Ok(PickAction::DeadLetter),
         "move" => false,
         "copy" => true,
         other => {
@@ -67,7 +67,7 @@ fn deed(context: &Context, vhost: &str, body: &Body) -> Result<Deed, ApiError> {
         let reason = "routing key is longer than 255 bytes";
         return Err(ApiError::bad_request(reason));
     }
-    Ok(Deed::Publish {
+    Ok(PickAction::Publish {
         exchange: exchange.to_owned().into(),
         routing_key: routing_key.into(),
         stays,

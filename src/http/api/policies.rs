@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use super::super::Names;
 use super::error::ApiError;
-use super::request::Body;
-use super::{Answer, Context, Reply, json as values, limits, put};
+use super::request::JsonBody;
+use super::{ApiResponse, Context, Handled, json as values, limits, put};
 use crate::model::topology::{
     ApplyTo, LimitKind, Pattern, Policy, PolicyScope, SettingsCommand, Topology, TopologyCommand,
 };
@@ -47,14 +47,14 @@ pub fn row(policy: &Policy) -> Value {
     })
 }
 
-pub async fn one(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn one(context: &Context, vhost: &str, name: &str) -> Handled {
     let topology = &context.node().cluster.topology;
     let scope = scope(context);
     let row = topology.read(|topology| topology.policy(scope, vhost, name).map(row));
     context.one(row.ok_or_else(ApiError::not_found)?)
 }
 
-pub async fn all(context: &Context) -> Answer {
+pub async fn all(context: &Context) -> Handled {
     let topology = &context.node().cluster.topology;
     let wanted = context.wanted_vhost();
     let mut rows: Vec<Policy> = topology.read(|topology| {
@@ -69,7 +69,7 @@ pub async fn all(context: &Context) -> Answer {
 }
 
 /// A policy of a body of PUT or of a definition.
-pub fn policy(vhost: &str, name: &str, body: &Body) -> Result<Policy, ApiError> {
+pub fn policy(vhost: &str, name: &str, body: &JsonBody) -> Result<Policy, ApiError> {
     body.need(&["pattern", "definition"])?;
     let definition = match body.get("definition") {
         Some(Value::Object(_)) => body.table("definition")?,
@@ -107,7 +107,7 @@ fn has(context: &Context, vhost: &str, name: &str) -> bool {
     topology.read(|topology| topology.policy(scope(context), vhost, name).is_some())
 }
 
-pub async fn delete(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn delete(context: &Context, vhost: &str, name: &str) -> Handled {
     if !has(context, vhost, name) {
         return Err(ApiError::not_found());
     }
@@ -117,10 +117,10 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> Answer {
         name: name.to_owned(),
     };
     context.change(TopologyCommand::Settings(delete)).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
-pub async fn write(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn write(context: &Context, vhost: &str, name: &str) -> Handled {
     let existed = has(context, vhost, name);
     let scope = scope(context);
     if scope == PolicyScope::Operator {
@@ -178,11 +178,11 @@ fn named(context: &Context) -> Vec<Value> {
     rows
 }
 
-pub async fn parameters(context: &Context) -> Answer {
+pub async fn parameters(context: &Context) -> Handled {
     context.all(named(context))
 }
 
-pub async fn parameter(context: &Context) -> Answer {
+pub async fn parameter(context: &Context) -> Handled {
     context.one(named(context).pop().ok_or_else(ApiError::not_found)?)
 }
 
@@ -228,7 +228,7 @@ pub fn parameter_commands(
             value: values::to_amqp(value)?,
         }]);
     }
-    let value = Body(value.as_object().cloned().unwrap_or_default());
+    let value = JsonBody(value.as_object().cloned().unwrap_or_default());
     let kinds = [
         ("max-connections", LimitKind::Connections),
         ("max-queues", LimitKind::Queues),
@@ -269,7 +269,7 @@ pub async fn delete_parameter(
     component: &str,
     vhost: &str,
     name: &str,
-) -> Answer {
+) -> Handled {
     if !changeable(context, component, vhost, name)? {
         return Err(ApiError::not_found());
     }
@@ -289,7 +289,7 @@ pub async fn delete_parameter(
     for command in commands {
         context.change(TopologyCommand::Settings(command)).await?;
     }
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
 pub async fn write_parameter(
@@ -297,7 +297,7 @@ pub async fn write_parameter(
     component: &str,
     vhost: &str,
     name: &str,
-) -> Answer {
+) -> Handled {
     let existed = changeable(context, component, vhost, name)?;
     let body = context.request.object()?;
     body.need(&["value"])?;
@@ -338,7 +338,7 @@ pub fn global_rows(topology: &Topology, names: &Names) -> Vec<Value> {
         .collect()
 }
 
-pub async fn globals(context: &Context) -> Answer {
+pub async fn globals(context: &Context) -> Handled {
     let topology = &context.node().cluster.topology;
     context.all(topology.read(|topology| global_rows(topology, &context.api.names)))
 }
@@ -349,7 +349,7 @@ fn known_global(context: &Context, name: &str) -> Option<Value> {
     rows.into_iter().find(|row| row["name"] == *name)
 }
 
-pub async fn global(context: &Context, name: &str) -> Answer {
+pub async fn global(context: &Context, name: &str) -> Handled {
     context.one(known_global(context, name).ok_or_else(ApiError::not_found)?)
 }
 
@@ -361,7 +361,7 @@ fn changes(name: &str) -> Result<(), ApiError> {
     }
 }
 
-pub async fn delete_global(context: &Context, name: &str) -> Answer {
+pub async fn delete_global(context: &Context, name: &str) -> Handled {
     changes(name)?;
     if known_global(context, name).is_none() {
         return Err(ApiError::not_found());
@@ -369,10 +369,10 @@ pub async fn delete_global(context: &Context, name: &str) -> Answer {
     let name = name.to_owned();
     let delete = SettingsCommand::DeleteGlobal { name };
     context.change(TopologyCommand::Settings(delete)).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
-pub async fn write_global(context: &Context, name: &str) -> Answer {
+pub async fn write_global(context: &Context, name: &str) -> Handled {
     changes(name)?;
     let existed = known_global(context, name).is_some();
     let body = context.request.object()?;

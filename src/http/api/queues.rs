@@ -14,7 +14,7 @@ use super::figures::{self, Figures, Where};
 use super::samples::{LENGTHS, Object, QUEUE};
 use super::sieve::Condition;
 use super::{
-    Answer, Api, Context, Reply, Rows, channels, given, history, json as values, list, put,
+    Api, ApiResponse, Context, Handled, Rows, channels, given, history, json as values, list, put,
 };
 use crate::base::{HashMap, NodeId, QueueId, SetId};
 use crate::model::set::QueueStats;
@@ -22,23 +22,23 @@ use crate::model::topology::{QueueKind, QueueRecord};
 
 const ROWS_AT_ONCE: usize = 500;
 
-pub async fn delete(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn delete(context: &Context, vhost: &str, name: &str) -> Handled {
     check(context, vhost, name)?;
     let request = &context.request;
     let (unused, empty) = (request.is_set("if-unused"), request.is_set("if-empty"));
     let direct = context.direct(vhost);
     direct.delete_queue(name, unused, empty).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
-pub async fn purge(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn purge(context: &Context, vhost: &str, name: &str) -> Handled {
     check(context, vhost, name)?;
     context.direct(vhost).purge(name).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
 /// Actions of RabbitMQ's mirrored queues, of which there are none.
-pub async fn act(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn act(context: &Context, vhost: &str, name: &str) -> Handled {
     check(context, vhost, name)?;
     let body = context.request.object()?;
     body.need(&["action"])?;
@@ -65,7 +65,7 @@ struct Listed {
     name: String,
 }
 
-pub async fn all(context: &Context) -> Answer {
+pub async fn all(context: &Context) -> Handled {
     let wanted = context.wanted_vhost();
     let topology = &context.node().cluster.topology;
     let mut queues: Vec<Listed> = topology.read(|topology| {
@@ -104,7 +104,7 @@ pub async fn all(context: &Context) -> Answer {
     let shown = Shown::of(context);
     if chosen.is_plain() && chosen.rows.len() > ROWS_AT_ONCE {
         let ids = chosen.rows.iter().map(|queue| queue.id).collect();
-        return Ok(Reply::Rows(streamed(context.again(), shown, ids)));
+        return Ok(ApiResponse::Rows(streamed(context.again(), shown, ids)));
     }
     let mut rows = Vec::with_capacity(chosen.rows.len());
     for some in chosen.rows.chunks(ROWS_AT_ONCE) {
@@ -112,7 +112,7 @@ pub async fn all(context: &Context) -> Answer {
         rows.extend(rendered(context, &shown, &ids).await);
     }
     let rows = chosen.rest.finish(&context.request, rows)?;
-    Ok(Reply::Json(rows))
+    Ok(ApiResponse::Json(rows))
 }
 
 /// For which queues a condition holds, where that needs no rendering.
@@ -441,7 +441,7 @@ fn details(context: &Context, row: &mut Value, record: &QueueRecord, stats: &Que
     }
 }
 
-pub async fn one(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn one(context: &Context, vhost: &str, name: &str) -> Handled {
     let record = record(context, vhost, name).ok_or_else(ApiError::not_found)?;
     let mut rows = rendered(context, &Shown::of(context), &[record.id]).await;
     let mut row = rows.pop().ok_or_else(ApiError::not_found)?;
@@ -460,7 +460,7 @@ pub async fn one(context: &Context, vhost: &str, name: &str) -> Answer {
     context.one(row)
 }
 
-pub async fn declare(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn declare(context: &Context, vhost: &str, name: &str) -> Handled {
     if name.len() > 255 {
         return Err(ApiError::bad_request("queue name is longer than 255 bytes"));
     }

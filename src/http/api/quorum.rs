@@ -4,17 +4,17 @@
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::{Answer, Context, queues};
+use super::{Context, Handled, queues};
 use crate::model::topology::QueueRecord;
 
-pub async fn status(context: &Context, vhost: &str, queue: &str) -> Answer {
+pub async fn status(context: &Context, vhost: &str, queue: &str) -> Handled {
     let topology = &context.node().cluster.topology;
     let record = topology.read(|topology| topology.queue(vhost, queue).cloned());
     let record = record.ok_or_else(ApiError::not_found)?;
     context.all(rows(context, &record))
 }
 
-pub async fn refuse(_: &Context) -> Answer {
+pub async fn refuse(_: &Context) -> Handled {
     Err(ApiError::bad_request(
         "replicas of a queue are those of its broker set; the cluster keeps their number",
     ))

@@ -5,10 +5,10 @@ use axum::http::StatusCode;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::{Answer, Context, Reply};
+use super::{ApiResponse, Context, Handled};
 use crate::broker::outcome;
 
-pub async fn answer(context: &Context) -> Answer {
+pub async fn answer(context: &Context) -> Handled {
     let body = context.request.object()?;
     let receipt = body.text("receipt_handle")?;
     let receipt = receipt.ok_or_else(|| ApiError::keys_missing(&["receipt_handle"]))?;
@@ -21,7 +21,7 @@ pub async fn answer(context: &Context) -> Answer {
     let outcome = outcome(&action, span).map_err(ApiError::bad_request)?;
     // Of which vhost it is, the receipt says.
     match context.direct("").redeem(&receipt, outcome).await? {
-        true => Ok(Reply::Json(json!({"action": action}))),
+        true => Ok(ApiResponse::Json(json!({"action": action}))),
         false => {
             let reason = "the lease had ended: the message was settled, or is visible again";
             Err(ApiError::new(StatusCode::GONE, "gone", reason))

@@ -13,7 +13,7 @@ use super::error::ApiError;
 use crate::http::aside::made_aside;
 
 /// A good answer.
-pub enum Reply {
+pub enum ApiResponse {
     /// 200.
     Json(Value),
     /// 201, with where it is.
@@ -35,28 +35,28 @@ pub enum Reply {
 }
 
 /// What a handler comes to.
-pub type Answer = Result<Reply, ApiError>;
+pub type Handled = Result<ApiResponse, ApiError>;
 /// Bytes that come as they are made.
 pub type Coming = Pin<Box<dyn Stream<Item = std::io::Result<Bytes>> + Send>>;
 /// Parts of a list.
 pub type Rows = Pin<Box<dyn Stream<Item = Vec<u8>> + Send>>;
 
 /// A good answer, written.
-pub fn accepted(reply: Reply, encoding: Encoding) -> Response<Body> {
+pub fn accepted(reply: ApiResponse, encoding: Encoding) -> Response<Body> {
     let ok = |body: Vec<u8>, mut headers: Vec<(header::HeaderName, String)>| {
         let (body, name) = encoding.encode(body);
         headers.extend(name.map(|name| (header::CONTENT_ENCODING, name.to_owned())));
         written(StatusCode::OK, body, &headers)
     };
     match reply {
-        Reply::Json(value) => ok(value.to_string().into_bytes(), Vec::new()),
-        Reply::Download(value, name) => {
+        ApiResponse::Json(value) => ok(value.to_string().into_bytes(), Vec::new()),
+        ApiResponse::Download(value, name) => {
             let quoted = name.replace(['"', '\\', '\r', '\n'], "_");
             let saved = format!("attachment; filename=\"{quoted}\"");
             let headers = vec![(header::CONTENT_DISPOSITION, saved)];
             ok(value.to_string().into_bytes(), headers)
         }
-        Reply::Rows(rows) => {
+        ApiResponse::Rows(rows) => {
             let (rows, name) = encoding.encode_rows(rows);
             let name = name.map(|name| (header::CONTENT_ENCODING, name.to_owned()));
             let mut response = written(StatusCode::OK, Vec::new(), name.as_slice());
@@ -64,7 +64,7 @@ pub fn accepted(reply: Reply, encoding: Encoding) -> Response<Body> {
             *response.body_mut() = Body::from_stream(rows);
             response
         }
-        Reply::Stream(bytes, name) => {
+        ApiResponse::Stream(bytes, name) => {
             let saved = format!("attachment; filename=\"{name}\"");
             let mut response = written(
                 StatusCode::OK,
@@ -76,26 +76,28 @@ pub fn accepted(reply: Reply, encoding: Encoding) -> Response<Body> {
             *response.body_mut() = Body::from_stream(bytes);
             response
         }
-        Reply::Events(events) => {
+        ApiResponse::Events(events) => {
             let mut response = written(StatusCode::OK, Vec::new(), &[]);
             let kind = HeaderValue::from_static("text/event-stream");
             response.headers_mut().insert(header::CONTENT_TYPE, kind);
             *response.body_mut() = Body::from_stream(events);
             response
         }
-        Reply::Created(Some(location)) => written(
+        ApiResponse::Created(Some(location)) => written(
             StatusCode::CREATED,
             Vec::new(),
             &[(header::LOCATION, location)],
         ),
-        Reply::Created(None) => written(StatusCode::CREATED, Vec::new(), &[]),
-        Reply::Done => written(StatusCode::NO_CONTENT, Vec::new(), &[]),
-        Reply::See(place) => written(
+        ApiResponse::Created(None) => written(StatusCode::CREATED, Vec::new(), &[]),
+        ApiResponse::Done => written(StatusCode::NO_CONTENT, Vec::new(), &[]),
+        ApiResponse::See(place) => written(
             StatusCode::SEE_OTHER,
             Vec::new(),
             &[(header::LOCATION, place)],
         ),
-        Reply::Allowed(methods) => written(StatusCode::OK, Vec::new(), &[(header::ALLOW, methods)]),
+        ApiResponse::Allowed(methods) => {
+            written(StatusCode::OK, Vec::new(), &[(header::ALLOW, methods)])
+        }
     }
 }
 

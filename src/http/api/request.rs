@@ -14,7 +14,7 @@ use crate::base::text::{self, escaped};
 
 /// See the module's head.
 #[derive(Clone, Debug)]
-pub struct Request {
+pub struct ApiRequest {
     /// The method; HEAD has become GET.
     pub method: Method,
     /// What follows `/api/`, each decoded.
@@ -72,7 +72,7 @@ pub fn parameters(query: &str) -> HashMap<String, String> {
     pairs(query).collect()
 }
 
-impl Request {
+impl ApiRequest {
     /// The path, to be matched.
     pub fn segments(&self) -> Vec<&str> {
         self.path.iter().map(String::as_str).collect()
@@ -105,8 +105,8 @@ impl Request {
     ///
     /// # Errors
     /// 400 `not_json`, or for anything but an object; for another encoding with the place where it shows.
-    pub fn object(&self) -> Result<Body, ApiError> {
-        Body::read(&self.body)
+    pub fn object(&self) -> Result<JsonBody, ApiError> {
+        JsonBody::read(&self.body)
     }
 
     /// Whether the body is JSON as far as its type says; none says nothing.
@@ -133,7 +133,7 @@ impl Request {
 
 /// A JSON object that was sent.
 #[derive(Debug, Default)]
-pub struct Body(pub Map<String, Value>);
+pub struct JsonBody(pub Map<String, Value>);
 
 fn not_of(kind: &str, value: &Value) -> ApiError {
     ApiError::bad_request(format!("[{{not_{kind},{}}}]", shown(value)))
@@ -146,11 +146,11 @@ fn shown(value: &Value) -> String {
     }
 }
 
-impl Body {
+impl JsonBody {
     /// An object of JSON, in the encoding it marks; empty, `null` and `undefined` are one without keys.
     ///
     /// # Errors
-    /// As [`Request::object`].
+    /// As [`ApiRequest::object`].
     pub fn read(bytes: &[u8]) -> Result<Self, ApiError> {
         let text = text::decode(bytes).map_err(|foreign| {
             // What JSON is sent in by programs is UTF-8; this is a file that a person saved.

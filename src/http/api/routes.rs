@@ -9,7 +9,7 @@ use std::pin::Pin;
 
 use super::error::ApiError;
 use super::{
-    Answer, Context, bindings, configuration, connections, definitions, doctor, events, exchanges,
+    Context, Handled, bindings, configuration, connections, definitions, doctor, events, exchanges,
     given, health, import, keys, limits, log, look, messages, nodes, overview, permissions, pick,
     policies, queues, quorum, receipts, sets, shovels, trace, users, vhosts,
 };
@@ -34,10 +34,10 @@ pub enum Tag {
 use Tag::{Admin, Any, Monitor, Nobody, Policy, Vhost};
 
 /// One type for all; the compiler then checks each by itself.
-type Doing<'a> = Pin<Box<dyn Future<Output = Answer> + Send + 'a>>;
+type Doing<'a> = Pin<Box<dyn Future<Output = Handled> + Send + 'a>>;
 
 /// A row of the table.
-pub struct Route {
+pub struct ApiRoute {
     path: &'static str,
     /// To what its methods do something: `{1}` is the path's second segment.
     object: &'static str,
@@ -59,7 +59,7 @@ macro_rules! table {
     ($($path:literal $($object:literal)?: $(
         $method:ident $tag:ident $($verb:literal)? $($handler:ident)::+($($name:ident),*)
     ),+;)+) => {
-        &[$(Route {
+        &[$(ApiRoute {
             path: $path,
             object: concat!($($object)?),
             ways: &[$(Way {
@@ -75,7 +75,7 @@ macro_rules! table {
     };
 }
 
-const TABLE: &[Route] = table! {
+const TABLE: &[ApiRoute] = table! {
     "overview": GET Any overview::answer();
     "whoami": GET Any overview::whoami();
     "auth": GET Nobody overview::auth();
@@ -280,11 +280,11 @@ fn first<'a, const N: usize>(names: &[&'a str]) -> [&'a str; N] {
 }
 
 /// The row of a path.
-pub fn find(path: &[&str]) -> Option<&'static Route> {
+pub fn find(path: &[&str]) -> Option<&'static ApiRoute> {
     TABLE.iter().find(|route| route.fits(path))
 }
 
-impl Route {
+impl ApiRoute {
     fn fits(&self, path: &[&str]) -> bool {
         let pattern = self.path.split('/');
         let fits =
@@ -313,7 +313,7 @@ impl Route {
     }
 
     /// Answers who may ask.
-    pub async fn answer(&self, way: &Way, context: &Context) -> Answer {
+    pub async fn answer(&self, way: &Way, context: &Context) -> Handled {
         if way.tag != Nobody {
             self.check(way, context)?;
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::{Answer, Api, Context, peers};
+use super::{Api, Context, Handled, peers};
 use crate::base::{NodeId, SetId};
 
 /// A set as the topology has it.
@@ -43,7 +43,7 @@ pub fn own(api: &Api) -> Value {
     rows.collect()
 }
 
-pub async fn answer(context: &Context) -> Answer {
+pub async fn answer(context: &Context) -> Handled {
     let told = peers::all(context, &json!({"what": "replicas"})).await;
     let cluster = &context.node().cluster;
     let voters = cluster.topology_group().members().voters;

@@ -3,14 +3,14 @@
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::request::{Body, quote};
-use super::{Answer, Api, Context, Reply, peers, policies};
+use super::request::{JsonBody, quote};
+use super::{Api, ApiResponse, Context, Handled, peers, policies};
 use crate::base::{Millis, date_and_time};
 use crate::model::topology::{SettingsCommand, TopologyCommand};
 use crate::shovel::{COMPONENT, Ended, State, View};
 
 /// What defines one, not how it is, as with RabbitMQ.
-pub async fn one(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn one(context: &Context, vhost: &str, name: &str) -> Handled {
     let topology = &context.node().cluster.topology;
     let value = topology.read(|topology| {
         let value = topology.parameter(COMPONENT, vhost, name);
@@ -24,7 +24,7 @@ pub async fn one(context: &Context, vhost: &str, name: &str) -> Answer {
     }))
 }
 
-pub async fn delete(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn delete(context: &Context, vhost: &str, name: &str) -> Handled {
     known(context, vhost, name)?;
     let delete = SettingsCommand::DeleteParameter {
         component: COMPONENT.to_owned(),
@@ -32,15 +32,15 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> Answer {
         name: name.to_owned(),
     };
     context.change(TopologyCommand::Settings(delete)).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
-pub async fn start_anew(context: &Context, vhost: &str, name: &str) -> Answer {
+pub async fn start_anew(context: &Context, vhost: &str, name: &str) -> Handled {
     known(context, vhost, name)?;
     let question = json!({"what": "restart shovel", "vhost": vhost, "name": name});
     let told = peers::all(context, &question).await;
     match told.iter().any(|(.., restarted)| restarted == true) {
-        true => Ok(Reply::Done),
+        true => Ok(ApiResponse::Done),
         false => Err(ApiError::not_found()),
     }
 }
@@ -57,7 +57,7 @@ const OF_COPIES: [&str; 7] = [
 ];
 
 /// Whether a rewind is not of the queue itself, but of copies of what it keeps.
-pub fn asks_for_copies(body: &Body) -> bool {
+pub fn asks_for_copies(body: &JsonBody) -> bool {
     OF_COPIES.iter().any(|key| body.get(key).is_some())
 }
 
@@ -69,7 +69,7 @@ pub async fn copy(
     context: &Context,
     (vhost, queue): (&str, &str),
     (since, count): (Millis, u64),
-    body: &Body,
+    body: &JsonBody,
     dry: bool,
 ) -> Result<String, ApiError> {
     if !context.who.is_policymaker() {
@@ -129,7 +129,7 @@ fn known(context: &Context, vhost: &str, name: &str) -> Result<(), ApiError> {
     known.then_some(()).ok_or_else(ApiError::not_found)
 }
 
-pub async fn all(context: &Context) -> Answer {
+pub async fn all(context: &Context) -> Handled {
     let wanted = context.wanted_vhost();
     let told = peers::all(context, &json!({"what": "shovels"})).await;
     let rows = told.into_iter().flat_map(|(.., rows)| match rows {
@@ -144,7 +144,7 @@ pub async fn all(context: &Context) -> Answer {
 }
 
 /// `GET leveret/shovels/VHOST`: what those did that are gone, the last first.
-pub async fn ended(context: &Context, vhost: &str) -> Answer {
+pub async fn ended(context: &Context, vhost: &str) -> Handled {
     let told = peers::all(context, &json!({"what": "ended shovels"})).await;
     let rows = told.into_iter().flat_map(|(.., rows)| match rows {
         Value::Array(rows) => rows,

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::error::ApiError;
 use super::list::field;
-use super::request::Request;
+use super::request::ApiRequest;
 
 const LENGTH_MAX: usize = 1024;
 const COUNT_MAX: usize = 16;
@@ -127,7 +127,7 @@ impl Condition {
 ///
 /// # Errors
 /// 400 for what is none, and for too many.
-pub fn of(request: &Request) -> Result<Vec<Condition>, ApiError> {
+pub fn of(request: &ApiRequest) -> Result<Vec<Condition>, ApiError> {
     let text = request.parameter("filter").unwrap_or_default();
     if text.len() > LENGTH_MAX || text.split_whitespace().count() > COUNT_MAX {
         let reason =

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use super::error::ApiError;
 use super::json as values;
 use super::messages::shown;
-use super::{Answer, Api, Context, Reply, lives, moment, peers};
+use super::{Api, ApiResponse, Context, Handled, lives, moment, peers};
 use crate::base::{Clock, Millis, WallClock};
 use crate::trace::{Event, Field, Uid, Value as Told, Wanted};
 
@@ -29,7 +29,7 @@ const RECENT: Millis = Millis(3_600_000);
 const ANSWER_LIMIT: Duration = Duration::from_secs(15);
 
 /// What a request asks for; as text, so that another node can be asked the same.
-type Asked = HashMap<String, String>;
+type TraceQuery = HashMap<String, String>;
 
 /// What a client may ask by.
 const KNOWN: [&str; 11] = [
@@ -46,7 +46,7 @@ const KNOWN: [&str; 11] = [
     "count",
 ];
 
-fn wanted(vhost: &str, asked: &Asked) -> Result<Wanted, ApiError> {
+fn wanted(vhost: &str, asked: &TraceQuery) -> Result<Wanted, ApiError> {
     let now = WallClock.now();
     let time = |name| {
         let text = asked.get(name);
@@ -94,7 +94,7 @@ fn wanted(vhost: &str, asked: &Asked) -> Result<Wanted, ApiError> {
 }
 
 /// `GET leveret/trace/VHOST`.
-pub async fn answer(context: &Context, vhost: &str) -> Answer {
+pub async fn answer(context: &Context, vhost: &str) -> Handled {
     let mut asked = context.request.query.clone();
     asked.retain(|name, _| KNOWN.contains(&name.as_str()));
     if let Some(receipt) = asked.remove("receipt") {
@@ -129,7 +129,7 @@ pub async fn answer(context: &Context, vhost: &str) -> Answer {
             let over = found.next.is_none() && since == Millis(0);
             found.events = lives::told(found.events, over.then(|| WallClock.now()));
         }
-        return Ok(Reply::Json(
+        return Ok(ApiResponse::Json(
             json!({"items": found.events, "next": found.next}),
         ));
     }
@@ -139,7 +139,7 @@ pub async fn answer(context: &Context, vhost: &str) -> Answer {
         // A node of an earlier release does not know that it is asked for one.
         published.events.retain(|event| event["lease"] == **lease);
     }
-    let mut of_them = Asked::new();
+    let mut of_them = TraceQuery::new();
     let (mut uids, mut queues) = (BTreeSet::new(), BTreeSet::new());
     for event in &published.events {
         uids.extend(event["uid"].as_str());
@@ -159,7 +159,7 @@ pub async fn answer(context: &Context, vhost: &str) -> Answer {
     if !whole {
         answer["incomplete"] = json!(true);
     }
-    Ok(Reply::Json(answer))
+    Ok(ApiResponse::Json(answer))
 }
 
 struct Found {
@@ -177,7 +177,7 @@ pub fn time(event: &Value) -> u64 {
 async fn gather(
     context: &Context,
     vhost: &str,
-    asked: &Asked,
+    asked: &TraceQuery,
     (since, count, until): (Millis, usize, Instant),
 ) -> Found {
     let (mut asked, mut since) = (asked.clone(), since.0);
@@ -222,7 +222,7 @@ async fn gather(
 
 /// This node's share.
 pub async fn told(api: &Api, question: &Value) -> Value {
-    let asked: Asked = serde_json::from_value(question["asked"].clone()).unwrap_or_default();
+    let asked: TraceQuery = serde_json::from_value(question["asked"].clone()).unwrap_or_default();
     let vhost = question["vhost"].as_str().unwrap_or_default();
     let Ok(wanted) = wanted(vhost, &asked) else {
         return Value::Null;

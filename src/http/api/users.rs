@@ -4,28 +4,28 @@ use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::passwords::Passwords;
-use super::request::Body;
-use super::{Answer, Context, Reply, list, put};
+use super::request::JsonBody;
+use super::{ApiResponse, Context, Handled, list, put};
 use crate::model::topology::{Hashing, LimitKind, SettingsCommand, TopologyCommand, User};
 
 /// Tags a user may carry.
 const TAGS_MAX: usize = 32;
 
-pub async fn all(context: &Context) -> Answer {
+pub async fn all(context: &Context) -> Handled {
     listed(context, |_| true)
 }
 
-pub async fn without_permissions(context: &Context) -> Answer {
+pub async fn without_permissions(context: &Context) -> Handled {
     listed(context, |user| user.permissions.is_empty())
 }
 
-pub async fn one(context: &Context, name: &str) -> Answer {
+pub async fn one(context: &Context, name: &str) -> Handled {
     let topology = &context.node().cluster.topology;
     let row = topology.read(|topology| topology.user(name).map(row));
     context.one(row.ok_or_else(ApiError::not_found)?)
 }
 
-fn listed(context: &Context, wanted: impl Fn(&User) -> bool) -> Answer {
+fn listed(context: &Context, wanted: impl Fn(&User) -> bool) -> Handled {
     let topology = &context.node().cluster.topology;
     let users: Vec<Value> = topology.read(|topology| {
         let users = topology.users().filter(|user| wanted(user));
@@ -37,7 +37,7 @@ fn listed(context: &Context, wanted: impl Fn(&User) -> bool) -> Answer {
     };
     let chosen = list::choose(&context.request, users, name)?;
     let rows = chosen.rest.finish(&context.request, chosen.rows)?;
-    Ok(Reply::Json(rows))
+    Ok(ApiResponse::Json(rows))
 }
 
 /// A user's limits, as listings show them.
@@ -65,7 +65,7 @@ pub fn row(user: &User) -> Value {
 }
 
 /// Hash and algorithm of what a body says of a password.
-fn password(rules: &Passwords, body: &Body) -> Result<(String, Hashing), ApiError> {
+fn password(rules: &Passwords, body: &JsonBody) -> Result<(String, Hashing), ApiError> {
     let (password, hash) = (body.text("password")?, body.text("password_hash")?);
     match (password, hash) {
         (Some(_), Some(_)) => Err(ApiError::bad_request(
@@ -92,7 +92,11 @@ fn password(rules: &Passwords, body: &Body) -> Result<(String, Hashing), ApiErro
 }
 
 /// What makes a user of a body of PUT or of a definition.
-pub fn command(rules: &Passwords, name: &str, body: &Body) -> Result<SettingsCommand, ApiError> {
+pub fn command(
+    rules: &Passwords,
+    name: &str,
+    body: &JsonBody,
+) -> Result<SettingsCommand, ApiError> {
     if name.is_empty() || name.len() > 255 {
         return Err(ApiError::bad_request("user name must be 1 to 255 bytes"));
     }
@@ -117,7 +121,7 @@ pub fn command(rules: &Passwords, name: &str, body: &Body) -> Result<SettingsCom
     })
 }
 
-pub async fn write(context: &Context, name: &str) -> Answer {
+pub async fn write(context: &Context, name: &str) -> Handled {
     check_protected(context, name)?;
     let body = context.request.object()?;
     let command = command(&context.api.options.passwords, name, &body)?;
@@ -130,7 +134,7 @@ pub async fn write(context: &Context, name: &str) -> Answer {
     }
     if let Some(Value::Object(permissions)) = body.get("permissions").filter(|_| !existed) {
         for (vhost, rights) in permissions {
-            let rights = Body(rights.as_object().cloned().unwrap_or_default());
+            let rights = JsonBody(rights.as_object().cloned().unwrap_or_default());
             let command = super::permissions::command(context, name, vhost, &rights)?;
             context.change(command).await?;
         }
@@ -139,11 +143,11 @@ pub async fn write(context: &Context, name: &str) -> Answer {
 }
 
 /// What sets the limits a body names.
-pub fn set_limits(name: &str, body: &Body) -> Result<Vec<SettingsCommand>, ApiError> {
+pub fn set_limits(name: &str, body: &JsonBody) -> Result<Vec<SettingsCommand>, ApiError> {
     let Some(Value::Object(limits)) = body.get("limits") else {
         return Ok(Vec::new());
     };
-    let limits = Body(limits.clone());
+    let limits = JsonBody(limits.clone());
     let mut commands = Vec::new();
     let kinds = [
         ("max-connections", LimitKind::Connections),
@@ -174,7 +178,7 @@ pub fn check_protected(context: &Context, name: &str) -> Result<(), ApiError> {
     }
 }
 
-pub async fn delete(context: &Context, name: &str) -> Answer {
+pub async fn delete(context: &Context, name: &str) -> Handled {
     check_protected(context, name)?;
     let topology = &context.node().cluster.topology;
     if topology.read(|topology| topology.user(name).is_none()) {
@@ -182,15 +186,15 @@ pub async fn delete(context: &Context, name: &str) -> Answer {
     }
     let name = name.to_owned();
     context.change(TopologyCommand::DeleteUser { name }).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
-pub async fn bulk_delete(context: &Context) -> Answer {
+pub async fn bulk_delete(context: &Context) -> Handled {
     let body = context.request.object()?;
     body.need(&["users"])?;
     for name in body.words("users")?.unwrap_or_default() {
         check_protected(context, &name)?;
         context.change(TopologyCommand::DeleteUser { name }).await?;
     }
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::error::ApiError;
 use super::history::{self, Ranges};
 use super::samples::{self, BYTES, LENGTHS, MESSAGES, Object};
-use super::{Answer, Api, Context, Reply, given, list, peers, put};
+use super::{Api, ApiResponse, Context, Handled, given, list, peers, put};
 use crate::model::topology::{
     SettingsCommand, Topology, TopologyCommand, VhostSettings, drawn_account,
 };
@@ -16,7 +16,7 @@ use crate::model::topology::{
 /// Types a vhost may have for its queues.
 const TYPES: [&str; 3] = ["classic", "quorum", "stream"];
 
-pub async fn one(context: &Context, name: &str) -> Answer {
+pub async fn one(context: &Context, name: &str) -> Handled {
     let topology = &context.node().cluster.topology;
     let known = topology.read(|topology| topology.vhost_settings(name).cloned());
     let settings = known.ok_or_else(ApiError::not_found)?;
@@ -25,15 +25,15 @@ pub async fn one(context: &Context, name: &str) -> Answer {
 }
 
 /// From being deleted.
-pub async fn protect(context: &Context, name: &str) -> Answer {
+pub async fn protect(context: &Context, name: &str) -> Handled {
     set_protected(context, name, true).await
 }
 
-pub async fn unprotect(context: &Context, name: &str) -> Answer {
+pub async fn unprotect(context: &Context, name: &str) -> Handled {
     set_protected(context, name, false).await
 }
 
-async fn set_protected(context: &Context, name: &str, protected: bool) -> Answer {
+async fn set_protected(context: &Context, name: &str, protected: bool) -> Handled {
     if !context.has_vhost(name) {
         return Err(ApiError::not_found());
     }
@@ -46,22 +46,22 @@ async fn set_protected(context: &Context, name: &str, protected: bool) -> Answer
         protected: Some(protected),
     };
     context.change(TopologyCommand::Settings(command)).await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }
 
 /// On a node, where it runs as soon as it is there.
-pub async fn start(context: &Context, name: &str, node: &str) -> Answer {
+pub async fn start(context: &Context, name: &str, node: &str) -> Handled {
     if !context.has_vhost(name) {
         return Err(ApiError::not_found());
     }
     let nodes = super::queues::node_names(&context.api);
     match nodes.iter().any(|(_, name)| name == node) {
-        true => Ok(Reply::Done),
+        true => Ok(ApiResponse::Done),
         false => Err(ApiError::bad_request("unknown node")),
     }
 }
 
-pub async fn all(context: &Context) -> Answer {
+pub async fn all(context: &Context) -> Handled {
     let topology = &context.node().cluster.topology;
     let known: Vec<(String, VhostSettings)> = topology.read(|topology| {
         let names = topology.vhosts();
@@ -79,7 +79,7 @@ pub async fn all(context: &Context) -> Answer {
     let figures = figures(context, None).await;
     let rows = rows.map(|(name, settings)| row(context, name, settings, &figures));
     let rows = chosen.rest.finish(&context.request, rows.collect())?;
-    Ok(Reply::Json(rows))
+    Ok(ApiResponse::Json(rows))
 }
 
 /// What a vhost is set to, as definitions show it too: its account only if it would not have it anyway.
@@ -174,7 +174,7 @@ pub fn checked_type(kind: Option<String>) -> Result<Option<String>, ApiError> {
     }
 }
 
-pub async fn write(context: &Context, name: &str) -> Answer {
+pub async fn write(context: &Context, name: &str) -> Handled {
     if name.is_empty() || name.len() > 255 {
         return Err(ApiError::bad_request("vhost name must be 1 to 255 bytes"));
     }
@@ -255,7 +255,7 @@ async fn give_rights(context: &Context, name: &str) -> Result<(), ApiError> {
     context.change(rights).await
 }
 
-pub async fn delete(context: &Context, name: &str) -> Answer {
+pub async fn delete(context: &Context, name: &str) -> Handled {
     let topology = &context.node().cluster.topology;
     let known = topology.read(|topology: &Topology| topology.vhost_settings(name).cloned());
     let settings = known.ok_or_else(ApiError::not_found)?;
@@ -270,5 +270,5 @@ pub async fn delete(context: &Context, name: &str) -> Answer {
     context
         .change(TopologyCommand::DeleteVhost { name })
         .await?;
-    Ok(Reply::Done)
+    Ok(ApiResponse::Done)
 }

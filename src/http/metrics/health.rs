@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::MetricsState;
-use super::text::{Kind, Text, labels};
+use super::text::{FamilyKind, Text, labels};
 use crate::base::{Clock, Millis, SystemClock};
 
 /// Seconds since a moment.
@@ -16,7 +16,7 @@ pub fn age(since: Millis) -> f64 {
 /// As sums: the same on every endpoint.
 pub fn figures(text: &mut Text, state: &MetricsState) {
     let help = "What leveret doctor finds on this node's behalf, examined every 5 s";
-    text.raw_family("leveret_doctor_findings", Kind::Gauge, help);
+    text.raw_family("leveret_doctor_findings", FamilyKind::Gauge, help);
     for (severity, kind, count) in state.api.doctor.counts() {
         let labels = labels(&[("severity", severity.name()), ("kind", kind.name())]);
         text.sample(&labels, count);
@@ -25,18 +25,22 @@ pub fn figures(text: &mut Text, state: &MetricsState) {
     let away = cluster.away();
     text.single(
         "unreachable_cluster_peers_count",
-        Kind::Gauge,
+        FamilyKind::Gauge,
         "Peers that have given this node no answer for 5 s or longer",
         away.len(),
     );
     let help = "Since a peer answered this node last; 0 while it answers";
-    text.raw_family("leveret_node_silent_seconds", Kind::Gauge, help);
+    text.raw_family("leveret_node_silent_seconds", FamilyKind::Gauge, help);
     for (node, name, _) in cluster.others() {
         let silent = away.get(&node).map_or(0, std::time::Duration::as_secs);
         text.sample(&labels(&[("peer", &name)]), silent);
     }
     let help = "When the first certificate of a listener ends, since unix epoch in seconds";
-    text.raw_family("leveret_certificate_end_time_seconds", Kind::Gauge, help);
+    text.raw_family(
+        "leveret_certificate_end_time_seconds",
+        FamilyKind::Gauge,
+        help,
+    );
     let mut ends = BTreeMap::new();
     for one in crate::http::api::certificates_served(&state.api) {
         let end = ends.entry(one.protocol).or_insert(one.ends_s);
@@ -46,6 +50,10 @@ pub fn figures(text: &mut Text, state: &MetricsState) {
         text.sample(&labels(&[("protocol", protocol)]), end);
     }
     let help = "How long the first ready message of all queues this node leads has waited";
-    text.raw_family("leveret_oldest_message_age_seconds", Kind::Gauge, help);
+    text.raw_family(
+        "leveret_oldest_message_age_seconds",
+        FamilyKind::Gauge,
+        help,
+    );
     text.sample("", state.api.doctor.trends.oldest().map_or(0.0, age));
 }

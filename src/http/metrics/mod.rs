@@ -28,11 +28,11 @@ use fancy_regex::Regex;
 use prometheus::TextEncoder;
 use tokio::sync::Semaphore;
 
-use self::objects::Described;
+use self::objects::DescribedClients;
 use self::text::Text;
 use super::api::Api;
 use super::aside::aside;
-use super::web::{Peer, WebListener};
+use super::web::{ClientAddress, WebListener};
 use crate::broker::{Failures, Node, alarm};
 use crate::shovel::Shovels;
 
@@ -125,7 +125,7 @@ impl MetricsState {
 /// Serves until the node stops.
 pub async fn serve(state: Arc<MetricsState>, listener: WebListener) {
     let supervisor = state.node.supervisor.clone();
-    let app = router(state).into_make_service_with_connect_info::<Peer>();
+    let app = router(state).into_make_service_with_connect_info::<ClientAddress>();
     let stopping = async move { supervisor.stopping().await };
     if let Err(error) = axum::serve(listener, app)
         .with_graceful_shutdown(stopping)
@@ -166,7 +166,7 @@ async fn written_aside(request: Request, next: Next) -> Response {
 /// Lets through who may watch.
 async fn watched(
     State(state): State<Arc<MetricsState>>,
-    ConnectInfo(Peer(peer)): ConnectInfo<Peer>,
+    ConnectInfo(ClientAddress(peer)): ConnectInfo<ClientAddress>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -327,7 +327,7 @@ fn wanted(state: &MetricsState, query: &str) -> Result<(Vec<String>, Scope), &'s
 }
 
 /// What only connections' tasks know of their channels.
-async fn described(state: &MetricsState) -> Described {
+async fn described(state: &MetricsState) -> DescribedClients {
     let mut all = Vec::new();
     for some in state.node.clients.all().chunks(256) {
         let asked = some.iter().map(|client| client.describe(ASK_LIMIT));

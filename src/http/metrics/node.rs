@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::MetricsState;
-use super::text::{Kind, Text, labels};
+use super::text::{FamilyKind, Text, labels};
 use crate::base::{Clock, WallClock};
 use crate::broker::alarm;
 
@@ -12,7 +12,7 @@ pub fn identity(text: &mut Text, state: &MetricsState, endpoint: &str) {
     let names = &state.names;
     let cluster = state.node.cluster_name();
     let help = "RabbitMQ node & cluster identity info";
-    text.raw_family("rabbitmq_identity_info", Kind::Untyped, help);
+    text.raw_family("rabbitmq_identity_info", FamilyKind::Untyped, help);
     let identity = labels(&[
         ("rabbitmq_node", &names.node),
         ("rabbitmq_cluster", &cluster),
@@ -21,7 +21,7 @@ pub fn identity(text: &mut Text, state: &MetricsState, endpoint: &str) {
     ]);
     text.sample(&identity, 1);
     let help = "RabbitMQ & Erlang/OTP version info";
-    text.raw_family("rabbitmq_build_info", Kind::Untyped, help);
+    text.raw_family("rabbitmq_build_info", FamilyKind::Untyped, help);
     let build = labels(&[
         ("rabbitmq_version", &names.version),
         ("prometheus_plugin_version", &names.version),
@@ -55,11 +55,11 @@ pub fn figures(text: &mut Text, state: &MetricsState) {
             false,
         ),
     ] {
-        text.single(name, Kind::Untyped, help, u8::from(raised));
+        text.single(name, FamilyKind::Untyped, help, u8::from(raised));
     }
     let help =
         "is 1 for a resource that is short on another node, which blocks publishers here too";
-    text.raw_family("leveret_alarms_elsewhere", Kind::Gauge, help);
+    text.raw_family("leveret_alarms_elsewhere", FamilyKind::Gauge, help);
     for (node, alarm) in state.node.alarms.others() {
         for resource in alarm.short() {
             text.sample(&labels(&[("on", &node), ("resource", resource)]), 1);
@@ -68,7 +68,7 @@ pub fn figures(text: &mut Text, state: &MetricsState) {
     let now = WallClock.now().0 / 1000;
     let started = now.saturating_sub(state.started.elapsed().as_secs());
     let help = "Start time of the process since unix epoch in seconds";
-    text.raw_family("process_start_time_seconds", Kind::Gauge, help);
+    text.raw_family("process_start_time_seconds", FamilyKind::Gauge, help);
     text.sample("", started);
 }
 
@@ -108,7 +108,7 @@ fn coarse(text: &mut Text, state: &MetricsState) {
         ),
     ];
     for (name, help, value) in rows {
-        text.single(name, Kind::Gauge, help, value);
+        text.single(name, FamilyKind::Gauge, help, value);
     }
     for (name, help) in [
         (
@@ -124,7 +124,7 @@ fn coarse(text: &mut Text, state: &MetricsState) {
             "Context switches of an Erlang scheduler: there is none",
         ),
     ] {
-        text.single(name, Kind::Counter, help, 0);
+        text.single(name, FamilyKind::Counter, help, 0);
     }
 }
 
@@ -156,11 +156,11 @@ fn limits(text: &mut Text, state: &MetricsState) {
         ),
     ];
     for (name, help, value) in rows {
-        text.single(name, Kind::Gauge, help, value);
+        text.single(name, FamilyKind::Gauge, help, value);
     }
     let uptime = state.started.elapsed().as_secs_f64();
     let help = "Node uptime in seconds";
-    text.single("erlang_uptime_seconds", Kind::Gauge, help, uptime);
+    text.single("erlang_uptime_seconds", FamilyKind::Gauge, help, uptime);
 }
 
 /// What the logs of this node's sets wrote and read.
@@ -211,14 +211,19 @@ fn persister(text: &mut Text, state: &MetricsState) {
             syncs,
         ),
     ] {
-        text.single(name, Kind::Counter, help, value);
+        text.single(name, FamilyKind::Counter, help, value);
     }
     for name in NOTHING {
-        text.single(name, Kind::Counter, "Nothing here is of this kind", 0);
+        text.single(name, FamilyKind::Counter, "Nothing here is of this kind", 0);
     }
     let help = "Total time of writes and the syncs that follow";
     let seconds = micros as f64 / 1e6;
-    text.single("io_sync_time_seconds_total", Kind::Counter, help, seconds);
+    text.single(
+        "io_sync_time_seconds_total",
+        FamilyKind::Counter,
+        help,
+        seconds,
+    );
 }
 
 /// Connections, channels, queues that came and went.
@@ -261,7 +266,7 @@ pub fn churn(text: &mut Text, state: &MetricsState) {
             &stats.queues_deleted,
         ),
     ] {
-        text.single(name, Kind::Counter, help, value.get());
+        text.single(name, FamilyKind::Counter, help, value.get());
     }
 }
 
@@ -288,7 +293,7 @@ pub fn auth(text: &mut Text, state: &MetricsState) {
             &stats.http_auth_attempts_failed,
         ),
     ] {
-        text.family(name, Kind::Counter, help);
+        text.family(name, FamilyKind::Counter, help);
         text.sample("protocol=\"amqp091\"", amqp.get());
         text.sample("protocol=\"http\"", http.get());
     }
@@ -308,7 +313,7 @@ pub fn sums(text: &mut Text, state: &MetricsState) {
             ("messages_acked_total", stats.acknowledged.get()),
         ] {
             let help = format!("{} {help}", name.replace('_', " "));
-            text.single(&format!("{what}_{name}"), Kind::Counter, &help, value);
+            text.single(&format!("{what}_{name}"), FamilyKind::Counter, &help, value);
         }
     }
     for (what, help) in [("channel", "on channels"), ("exchange", "to exchanges")] {
@@ -325,18 +330,18 @@ pub fn sums(text: &mut Text, state: &MetricsState) {
             ),
         ] {
             let help = format!("{} {help}", name.replace('_', " "));
-            text.single(&format!("{what}_{name}"), Kind::Counter, &help, value);
+            text.single(&format!("{what}_{name}"), FamilyKind::Counter, &help, value);
         }
     }
     let consumers = stats.consumers.get();
     let help = "Consumers on channels";
-    text.single("channel_consumers", Kind::Gauge, help, consumers);
+    text.single("channel_consumers", FamilyKind::Gauge, help, consumers);
     let help = "Channels on connections";
     let channels = stats.channels.get();
-    text.single("connection_channels", Kind::Gauge, help, channels);
+    text.single("connection_channels", FamilyKind::Gauge, help, channels);
     text.family(
         "global_consumers",
-        Kind::Gauge,
+        FamilyKind::Gauge,
         "Current number of consumers",
     );
     text.sample("protocol=\"amqp091\"", consumers);
@@ -349,7 +354,7 @@ pub fn sums(text: &mut Text, state: &MetricsState) {
     let publishers = meters.filter(publishes).count();
     text.family(
         "global_publishers",
-        Kind::Gauge,
+        FamilyKind::Gauge,
         "Current number of publishers",
     );
     text.sample("protocol=\"amqp091\"", publishers);
@@ -386,11 +391,16 @@ pub fn memory(text: &mut Text) {
     ];
     for part in PARTS {
         let name = format!("memory_{part}_bytes");
-        text.single(&name, Kind::Gauge, "Not told apart from the rest", 0);
+        text.single(&name, FamilyKind::Gauge, "Not told apart from the rest", 0);
     }
     let used = alarm::resident_bytes().unwrap_or(0);
     let help = "Memory of the process";
-    text.single("memory_other_erlang_process_bytes", Kind::Gauge, help, used);
+    text.single(
+        "memory_other_erlang_process_bytes",
+        FamilyKind::Gauge,
+        help,
+        used,
+    );
 }
 
 /// Open file descriptors.
@@ -424,7 +434,7 @@ pub fn shovels(text: &mut Text, state: &MetricsState) {
         return;
     }
     let help = "Current number of dynamic shovels";
-    text.raw_family("rabbitmq_shovel_dynamic", Kind::Gauge, help);
+    text.raw_family("rabbitmq_shovel_dynamic", FamilyKind::Gauge, help);
     for (status, count) in counts {
         text.sample(&labels(&[("status", status)]), count);
     }

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::text::{Kind, Metric, Text, labels};
+use super::text::{FamilyKind, Metric, Text, labels};
 use super::{MetricsState, Scope};
 use crate::broker::{ChannelMeter, Client, Count, Counts};
 
 /// Connections, and what their tasks say of their channels.
-pub type Described = Vec<(Arc<Client>, crate::broker::Described)>;
+pub type DescribedClients = Vec<(Arc<Client>, crate::broker::Described)>;
 
 /// Families of `/metrics/per-object`.
 pub const FAMILIES: &[&str] = &[
@@ -42,7 +42,7 @@ pub fn objects(
     state: &MetricsState,
     family: &str,
     scope: &Scope,
-    described: &Described,
+    described: &DescribedClients,
 ) {
     match family {
         "exchange_metrics" => exchanges(text, state, scope),
@@ -85,7 +85,7 @@ fn exchanges(text: &mut Text, state: &MetricsState, scope: &Scope) {
             "Messages published as non-mandatory into an exchange and dropped as unroutable",
         ),
     ] {
-        text.family(name, Kind::Counter, help);
+        text.family(name, FamilyKind::Counter, help);
         for (labels, values) in &rows {
             text.sample(labels, values[at]);
         }
@@ -132,7 +132,7 @@ fn channel(client: &Client, number: u16) -> String {
     labels(&[("channel", &format!("{} ({number})", client.name()))])
 }
 
-fn channels(text: &mut Text, state: &MetricsState, described: &Described) {
+fn channels(text: &mut Text, state: &MetricsState, described: &DescribedClients) {
     let mut rows = Vec::new();
     for client in state.node.clients.all() {
         for meter in client.meters() {
@@ -153,7 +153,7 @@ fn channels(text: &mut Text, state: &MetricsState, described: &Described) {
         ),
     ];
     for (name, help, value) in held {
-        text.family(name, Kind::Gauge, help);
+        text.family(name, FamilyKind::Gauge, help);
         for (labels, meter) in &rows {
             text.sample(labels, value(meter));
         }
@@ -190,7 +190,7 @@ fn channels(text: &mut Text, state: &MetricsState, described: &Described) {
         ),
     ];
     for (name, help, value) in known {
-        text.family(name, Kind::Gauge, help);
+        text.family(name, FamilyKind::Gauge, help);
         for (labels, view) in &views {
             text.sample(labels, value(view));
         }
@@ -231,7 +231,7 @@ fn counted(text: &mut Text, state: &MetricsState, metrics: Counted) {
     }
     for (name, count) in metrics {
         let help = name.trim_end_matches("_total").replace('_', " ");
-        text.family(name, Kind::Counter, &help);
+        text.family(name, FamilyKind::Counter, &help);
         for (labels, counts) in &rows {
             text.sample(labels, counts.get(*count));
         }
@@ -243,7 +243,7 @@ fn cluster(text: &mut Text, state: &MetricsState, family: &str, scope: &Scope) {
     let topology = &state.node.cluster.topology;
     if family == "vhost_status" {
         let help = "Whether a given vhost is running";
-        text.raw_family("rabbitmq_cluster_vhost_status", Kind::Gauge, help);
+        text.raw_family("rabbitmq_cluster_vhost_status", FamilyKind::Gauge, help);
         let names: Vec<String> =
             topology.read(|topology| topology.vhosts().map(str::to_owned).collect());
         for name in names.iter().filter(|name| scope.has_vhost(name)) {
@@ -261,7 +261,7 @@ fn cluster(text: &mut Text, state: &MetricsState, family: &str, scope: &Scope) {
             "Enumerates exchanges without any additional info",
         ),
     };
-    text.raw_family(name, Kind::Gauge, help);
+    text.raw_family(name, FamilyKind::Gauge, help);
     let counts = match family {
         "exchange_bindings" => Some(topology.read(|topology| {
             let mut counts = crate::base::HashMap::<(String, String), u64>::default();

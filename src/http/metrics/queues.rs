@@ -4,7 +4,7 @@
 //! followers.
 
 use super::health::age;
-use super::text::{Kind, Metric, Text, labels};
+use super::text::{FamilyKind, Metric, Text, labels};
 use super::{MetricsState, Scope};
 use crate::base::{HashMap, Millis, QueueId};
 use crate::model::set::{Flow, QueueStats};
@@ -95,7 +95,7 @@ pub fn sums(text: &mut Text, state: &MetricsState) {
             unsettled_bytes,
         ),
     ] {
-        text.single(name, Kind::Gauge, help, value);
+        text.single(name, FamilyKind::Gauge, help, value);
     }
 }
 
@@ -320,7 +320,7 @@ pub fn objects(text: &mut Text, rows: &[Row], family: &str) {
         _ => {}
     }
     if family == "queue_metrics" {
-        text.family("queue_info", Kind::Gauge, "Which queues there are");
+        text.family("queue_info", FamilyKind::Gauge, "Which queues there are");
         for row in rows {
             let kind = row.kind.module();
             let role = if row.led { "leader" } else { "follower" };

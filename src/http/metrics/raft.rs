@@ -5,7 +5,7 @@
 //! `queue` its name, by which the Raft dashboard groups. Bounds: as many series as the node has replicas.
 
 use super::MetricsState;
-use super::text::{Kind, Metric, Text, labels};
+use super::text::{FamilyKind, Metric, Text, labels};
 use crate::base::SetId;
 use crate::cluster::{Group, GroupMetrics, Progress, SetHandle};
 use crate::model::set::Totals;
@@ -87,7 +87,7 @@ pub fn figures(text: &mut Text, state: &MetricsState, objects: bool) {
         let slowest = replicas.iter().map(|replica| replica.latency);
         let slowest = slowest.fold(0.0, f64::max);
         let help = "The slowest set's commit latency";
-        text.family("raft_max_commit_latency_seconds", Kind::Gauge, help);
+        text.family("raft_max_commit_latency_seconds", FamilyKind::Gauge, help);
         text.sample("ra_system=\"quorum_queues\"", slowest);
     }
 }
@@ -208,12 +208,12 @@ fn members(text: &mut Text, state: &MetricsState) {
         labels(&[("set", &set), ("node", &node)])
     };
     let help = "Entries a member lacks";
-    text.raw_family("leveret_set_lag_entries", Kind::Gauge, help);
+    text.raw_family("leveret_set_lag_entries", FamilyKind::Gauge, help);
     for (set, member) in members() {
         text.sample(&labels(set, member), member.behind);
     }
     let help = "Since the leader last heard of a member";
-    text.raw_family("leveret_set_silent_ms", Kind::Gauge, help);
+    text.raw_family("leveret_set_silent_ms", FamilyKind::Gauge, help);
     for (set, member) in members() {
         if let Some(silent) = member.silent {
             text.sample(&labels(set, member), silent.as_millis());
@@ -301,7 +301,7 @@ fn leases(text: &mut Text, state: &MetricsState) {
 fn controller(text: &mut Text, state: &MetricsState) {
     let cluster = &state.node.cluster;
     let help = "Queues with a part in the set";
-    text.raw_family("leveret_set_queues", Kind::Gauge, help);
+    text.raw_family("leveret_set_queues", FamilyKind::Gauge, help);
     let (sets, nodes, draining) = cluster.topology.read(|topology| {
         let sets = topology.sets();
         let sets: Vec<_> = sets
@@ -325,7 +325,7 @@ fn controller(text: &mut Text, state: &MetricsState) {
             usize::from(cluster.topology_group().is_leader()),
         ),
     ] {
-        text.raw_family(name, Kind::Gauge, help);
+        text.raw_family(name, FamilyKind::Gauge, help);
         text.sample("", value);
     }
 }

@@ -5,7 +5,7 @@ use std::fmt::{Display, Write};
 
 /// What a family is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum FamilyKind {
     /// Only rises.
     Counter,
     /// Goes up and down.
@@ -38,17 +38,17 @@ impl Text {
     }
 
     /// Begins a family under the prefix.
-    pub fn family(&mut self, name: &str, kind: Kind, help: &str) {
+    pub fn family(&mut self, name: &str, kind: FamilyKind, help: &str) {
         let full = format!("{}{name}", self.prefix);
         self.raw_family(&full, kind, help);
     }
 
     /// Begins a family of just this name.
-    pub fn raw_family(&mut self, name: &str, kind: Kind, help: &str) {
+    pub fn raw_family(&mut self, name: &str, kind: FamilyKind, help: &str) {
         let kind = match kind {
-            Kind::Counter => "counter",
-            Kind::Gauge => "gauge",
-            Kind::Untyped => "untyped",
+            FamilyKind::Counter => "counter",
+            FamilyKind::Gauge => "gauge",
+            FamilyKind::Untyped => "untyped",
         };
         name.clone_into(&mut self.family);
         self.put(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
@@ -66,7 +66,7 @@ impl Text {
     }
 
     /// A family of one sample without labels.
-    pub fn single(&mut self, name: &str, kind: Kind, help: &str, value: impl Display) {
+    pub fn single(&mut self, name: &str, kind: FamilyKind, help: &str, value: impl Display) {
         self.family(name, kind, help);
         self.sample("", value);
     }
@@ -82,8 +82,8 @@ impl Text {
         let prefix = prefix.unwrap_or(self.prefix);
         for (name, help, value) in metrics {
             let kind = match name.ends_with("_total") {
-                true => Kind::Counter,
-                false => Kind::Gauge,
+                true => FamilyKind::Counter,
+                false => FamilyKind::Gauge,
             };
             self.raw_family(&format!("{prefix}{name}"), kind, help);
             for (labels, row) in rows.clone() {
@@ -139,9 +139,9 @@ mod test {
     #[test]
     fn labels_are_escaped_and_families_have_their_help_and_type_once() {
         let mut text = Text::new("rabbitmq_");
-        text.family("queue_messages", Kind::Gauge, "Messages");
+        text.family("queue_messages", FamilyKind::Gauge, "Messages");
         text.sample(&labels(&[("vhost", "/"), ("queue", "a\"b\\c\nd")]), 3);
-        text.single("up", Kind::Untyped, "Up", 0.5);
+        text.single("up", FamilyKind::Untyped, "Up", 0.5);
         let table: [Metric<u64, u64>; 2] = [("a_total", "A", |n| *n), ("b", "B", |n| *n + 1)];
         text.families(Some("own_"), &table, [("x=\"1\"", &7)].into_iter());
         assert_eq!(

@@ -4,7 +4,7 @@
 
 use super::Queues;
 use super::sigv4::{Signed, Unsigned};
-use super::wire::Asked;
+use super::wire::QueueRequest;
 use crate::base::{Clock, WallClock};
 use crate::cluster::OpenKey;
 use crate::model::topology::{account_of, account_text};
@@ -14,7 +14,7 @@ impl Queues {
     ///
     /// # Errors
     /// [`Unsigned`].
-    pub(super) fn signer(&self, asked: &Asked) -> Result<OpenKey, Unsigned> {
+    pub(super) fn signer(&self, asked: &QueueRequest) -> Result<OpenKey, Unsigned> {
         if asked.is_unsigned() {
             // Nobody has tried to log in.
             return Err(Unsigned::Missing);
@@ -37,7 +37,7 @@ impl Queues {
     }
 
     /// Counts a request whose signature was checked, and says so if it was refused.
-    pub(super) fn count_login(&self, asked: &Asked, good: bool) {
+    pub(super) fn count_login(&self, asked: &QueueRequest, good: bool) {
         let stats = &self.node.stats;
         stats.http_auth_attempts.inc();
         if good {
@@ -63,7 +63,7 @@ impl Queues {
     }
 
     /// What URLs that are answered begin with: the address that the client used, or the configured one.
-    pub(super) fn base(&self, asked: &Asked) -> String {
+    pub(super) fn base(&self, asked: &QueueRequest) -> String {
         match &self.options.public_url {
             Some(url) => url.clone(),
             None => format!("{}://{}", asked.scheme, asked.host),
@@ -97,7 +97,7 @@ impl Unsigned {
     }
 }
 
-impl Asked {
+impl QueueRequest {
     /// Whether it does not even try to say who asks.
     pub(super) fn is_unsigned(&self) -> bool {
         matches!(Signed::read(self), Err(Unsigned::Missing))

@@ -29,9 +29,9 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::listener::answer;
-use super::wire::Asked;
+use super::wire::QueueRequest;
 use super::{BODY_BYTES_MAX, Queues, error};
-use crate::http::web::Stream;
+use crate::http::web::WebStream;
 
 /// What a client that waits may send ahead; more stays in its socket.
 const AHEAD_BYTES_MAX: usize = 4096;
@@ -168,16 +168,16 @@ impl<S: AsyncRead + Unpin> Line<S> {
 }
 
 /// Who a connection is with.
-struct Client {
+struct Caller {
     queues: Arc<Queues>,
     scheme: &'static str,
     peer: SocketAddr,
     desk: Arc<Desk>,
 }
 
-impl Client {
+impl Caller {
     /// Lets hyper read and write until it is not needed for a while, or the connection is over.
-    async fn converse(&self, line: Line<Stream>) -> Option<(Line<Stream>, Pause)> {
+    async fn converse(&self, line: Line<WebStream>) -> Option<(Line<WebStream>, Pause)> {
         let (queues, desk) = (Arc::clone(&self.queues), Arc::clone(&self.desk));
         let (scheme, peer) = (self.scheme, self.peer);
         let service = service_fn(move |request| {
@@ -217,7 +217,7 @@ impl Client {
 }
 
 /// Serves a client until it leaves, or the node stops.
-pub async fn serve(queues: Arc<Queues>, stream: Stream, scheme: &'static str, peer: SocketAddr) {
+pub async fn serve(queues: Arc<Queues>, stream: WebStream, scheme: &'static str, peer: SocketAddr) {
     let supervisor = queues.node.supervisor.clone();
     let desk = Arc::new(Desk::default());
     let mut line = Line {
@@ -225,7 +225,7 @@ pub async fn serve(queues: Arc<Queues>, stream: Stream, scheme: &'static str, pe
         stream,
         desk: Arc::clone(&desk),
     };
-    let client = Client {
+    let client = Caller {
         queues,
         scheme,
         peer,
@@ -271,11 +271,11 @@ async fn handle(
     }
     let (parts, body) = request.into_parts();
     let Ok(body) = axum::body::to_bytes(Body::new(body), BODY_BYTES_MAX).await else {
-        let asked = Asked::new(parts, Default::default(), scheme, peer);
+        let asked = QueueRequest::new(parts, Default::default(), scheme, peer);
         return Ok(error::too_long(&asked));
     };
     let (version, connection) = (parts.version, parts.headers.get(CONNECTION).cloned());
-    let asked = Asked::new(parts, body, scheme, peer);
+    let asked = QueueRequest::new(parts, body, scheme, peer);
     let waits = asked.may_wait();
     let answer = answer(queues, asked);
     if !waits {

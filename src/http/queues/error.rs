@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode, header};
 use serde_json::json;
 
-use super::wire::{Asked, Form};
+use super::wire::{Form, QueueRequest};
 pub use crate::base::uuid::{uuid, uuid_of};
 
 fn written(status: StatusCode, kind: &str, body: String) -> Response<Body> {
@@ -13,7 +13,7 @@ fn written(status: StatusCode, kind: &str, body: String) -> Response<Body> {
     response.body(Body::from(body)).unwrap_or_default()
 }
 
-fn refused(asked: &Asked, status: StatusCode, code: &str, text: &str) -> Response<Body> {
+fn refused(asked: &QueueRequest, status: StatusCode, code: &str, text: &str) -> Response<Body> {
     let id = uuid();
     match asked.form() {
         Form::Cmq => {
@@ -39,7 +39,7 @@ fn refused(asked: &Asked, status: StatusCode, code: &str, text: &str) -> Respons
 }
 
 /// A request that is too long, or that broke off.
-pub fn too_long(asked: &Asked) -> Response<Body> {
+pub fn too_long(asked: &QueueRequest) -> Response<Body> {
     let text = match asked.form() {
         Form::Cmq => "(10420)request exceeds the limit",
         _ => "The request is too long.",

@@ -9,16 +9,16 @@ use axum::http::Response;
 use axum::serve::Listener;
 use futures_util::future::BoxFuture;
 
-use super::wire::{Asked, Form};
+use super::wire::{Form, QueueRequest};
 use super::{Queues, cmq, connection, sns, sqs};
-use crate::http::web::{Peer, WebListener};
+use crate::http::web::{ClientAddress, WebListener};
 
 impl Queues {
     /// Serves until the node stops; `scheme` is what URLs of this listener begin with.
     pub async fn serve(self: Arc<Self>, mut listener: WebListener, scheme: &'static str) {
         let supervisor = &self.node.supervisor;
         loop {
-            let (stream, Peer(peer)) = tokio::select! {
+            let (stream, ClientAddress(peer)) = tokio::select! {
                 accepted = listener.accept() => accepted,
                 () = supervisor.stopping() => return,
             };
@@ -29,7 +29,10 @@ impl Queues {
 }
 
 /// Each form's own function; one that is not served yet says so in its own words.
-pub(super) fn answer(queues: Arc<Queues>, asked: Asked) -> BoxFuture<'static, Response<Body>> {
+pub(super) fn answer(
+    queues: Arc<Queues>,
+    asked: QueueRequest,
+) -> BoxFuture<'static, Response<Body>> {
     match asked.form() {
         Form::SqsJson | Form::SqsQuery => Box::pin(sqs::answer(queues, asked)),
         Form::Sns => Box::pin(sns::answer(queues, asked)),

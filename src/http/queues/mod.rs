@@ -1,7 +1,7 @@
 //! Queues over HTTP, for programs that know Tencent's CMQ or Amazon's SQS and SNS: the queues that AMQP clients use.
 //!
 //! Need: the SDKs of these services work unchanged with another URL and key. Shape: [`connection`] reads a request whole, and
-//! [`listener`] hands it to who knows its [`wire`] form; each form is a folder with one function, from an [`Asked`] to a response in
+//! [`listener`] hands it to who knows its [`wire`] form; each form is a folder with one function, from an [`QueueRequest`] to a response in
 //! the form's own words, errors included. What a form does goes through `broker::Direct`, as the key's user. Limits: a request has at
 //! most [`BODY_BYTES_MAX`]. Not here: rules of queues.
 
@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use tokio::sync::{Mutex, MutexGuard};
 
-use self::wire::Asked;
+use self::wire::QueueRequest;
 use super::api::{self, Api};
 use crate::amqp::attributes;
 use crate::broker::Node;

@@ -13,7 +13,7 @@ use ring::digest::{SHA256, digest};
 use ring::hmac::{HMAC_SHA256, Key, sign, verify};
 use time::{Date, Month};
 
-use super::wire::Asked;
+use super::wire::QueueRequest;
 use crate::base::Millis;
 use crate::base::text::escaped;
 use crate::http::api::decode;
@@ -77,7 +77,7 @@ impl<'a> Signed<'a> {
     ///
     /// # Errors
     /// [`Unsigned::Missing`], [`Unsigned::Malformed`].
-    pub fn read(asked: &'a Asked) -> Result<Self, Unsigned> {
+    pub fn read(asked: &'a QueueRequest) -> Result<Self, Unsigned> {
         match asked.header("authorization") {
             Some(header) => Self::in_header(asked, header),
             None if asked.parameter("X-Amz-Signature").is_some() => Self::in_query(asked),
@@ -85,7 +85,7 @@ impl<'a> Signed<'a> {
         }
     }
 
-    fn in_header(asked: &'a Asked, header: &'a str) -> Result<Self, Unsigned> {
+    fn in_header(asked: &'a QueueRequest, header: &'a str) -> Result<Self, Unsigned> {
         let malformed = || {
             Unsigned::Malformed(
                 "the Authorization header is not AWS4-HMAC-SHA256 with Credential, SignedHeaders and Signature",
@@ -112,7 +112,7 @@ impl<'a> Signed<'a> {
         })
     }
 
-    fn in_query(asked: &'a Asked) -> Result<Self, Unsigned> {
+    fn in_query(asked: &'a QueueRequest) -> Result<Self, Unsigned> {
         let malformed =
             || Unsigned::Malformed("the query string lacks a parameter of its signature");
         let part = |name: &str| asked.parameter(name).ok_or_else(malformed);
@@ -136,7 +136,7 @@ impl<'a> Signed<'a> {
     ///
     /// # Errors
     /// [`Unsigned`], but for an unknown key.
-    pub fn check(&self, asked: &Asked, secret: &str, now: Millis) -> Result<(), Unsigned> {
+    pub fn check(&self, asked: &QueueRequest, secret: &str, now: Millis) -> Result<(), Unsigned> {
         let scope: Vec<&str> = self.scope.split('/').collect();
         let [day, region, service, "aws4_request"] = scope[..] else {
             return Err(Unsigned::Malformed(
@@ -177,7 +177,7 @@ impl<'a> Signed<'a> {
     }
 
     /// What the client may have signed.
-    fn canonical(&self, asked: &Asked) -> Result<Vec<String>, Unsigned> {
+    fn canonical(&self, asked: &QueueRequest) -> Result<Vec<String>, Unsigned> {
         if !self.headers.split(';').any(|name| name == "host") {
             return Err(Unsigned::Malformed("the Host header is not signed"));
         }
@@ -210,7 +210,7 @@ impl<'a> Signed<'a> {
     }
 
     /// The query string in order, escaped by the rules or as the client wrote it.
-    fn query(&self, asked: &Asked, ruled: bool) -> String {
+    fn query(&self, asked: &QueueRequest, ruled: bool) -> String {
         let pairs = asked.query.split('&').filter(|pair| !pair.is_empty());
         let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         let pairs = pairs.filter(|(name, _)| *name != "X-Amz-Signature");
@@ -235,7 +235,7 @@ mod test {
     const SECRET: &str = "secretexample";
     const NOW: Millis = Millis(1_797_537_600_000);
 
-    fn request(signature: &str, body: &str) -> Asked {
+    fn request(signature: &str, body: &str) -> QueueRequest {
         let authorization = format!(
             "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20261217/us-east-1/sqs/aws4_request, \
              SignedHeaders=content-type;host;x-amz-date;x-amz-target, Signature={signature}"
@@ -255,7 +255,7 @@ mod test {
 
     #[test]
     fn a_request_is_good_as_it_was_signed_and_in_no_other_way() {
-        let check = |asked: &Asked, secret: &str, now| {
+        let check = |asked: &QueueRequest, secret: &str, now| {
             let signed = Signed::read(asked)?;
             assert_eq!(signed.key, "AKIDEXAMPLE");
             signed.check(asked, secret, now)

@@ -37,7 +37,7 @@ pub enum Form {
 
 /// A request, read whole.
 #[derive(Debug)]
-pub struct Asked {
+pub struct QueueRequest {
     /// Its method.
     pub method: Method,
     /// The path as sent, not decoded.
@@ -60,7 +60,7 @@ pub struct Asked {
     pub peer: SocketAddr,
 }
 
-impl Asked {
+impl QueueRequest {
     /// Takes a request apart.
     pub fn new(parts: request::Parts, body: Bytes, scheme: &'static str, peer: SocketAddr) -> Self {
         let host = parts.headers.get(header::HOST);
@@ -159,14 +159,14 @@ pub mod test {
     use super::*;
 
     /// A request to try things with.
-    pub fn asked(method: &str, uri: &str, headers: &[(&str, &str)], body: &str) -> Asked {
+    pub fn asked(method: &str, uri: &str, headers: &[(&str, &str)], body: &str) -> QueueRequest {
         let mut request = Request::builder().method(method).uri(uri);
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
         let (parts, ()) = request.body(()).unwrap().into_parts();
         let peer = ([127, 0, 0, 1], 1).into();
-        Asked::new(parts, Bytes::copy_from_slice(body.as_bytes()), "http", peer)
+        QueueRequest::new(parts, Bytes::copy_from_slice(body.as_bytes()), "http", peer)
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 
 use super::command::{Credit, Overflow};
 use super::effect::{DeathReason, Delivery, Effect, Effects};
-use super::lease::{Lease, Piece, Timer};
+use super::lease::{LeasedRun, Piece, Timer};
 use super::level::Level;
 use super::pages::NEVER;
 use super::queue::{Ground, Queue};
@@ -253,7 +253,7 @@ impl Queue {
                 ground.now.plus(visibility)
             }
         };
-        let lease = Lease {
+        let lease = LeasedRun {
             queue: self.id,
             piece,
             deadline,

@@ -95,7 +95,7 @@ impl Piece {
 
 /// A run of leased messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Lease {
+pub(super) struct LeasedRun {
     pub queue: QueueId,
     pub piece: Piece,
     pub deadline: Millis,
@@ -104,8 +104,8 @@ pub(super) struct Lease {
 /// What a consumer holds, by delivery number.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Leases {
-    pub plain: BTreeMap<u64, Lease>,
-    pub extended: BTreeMap<u64, Lease>,
+    pub plain: BTreeMap<u64, LeasedRun>,
+    pub extended: BTreeMap<u64, LeasedRun>,
     pub by_deadline: BTreeSet<(Millis, u64)>,
     pub last_deadline: Millis,
 }
@@ -115,7 +115,7 @@ impl Leases {
         self.plain.is_empty() && self.extended.is_empty()
     }
 
-    pub fn push(&mut self, no: u64, lease: Lease) {
+    pub fn push(&mut self, no: u64, lease: LeasedRun) {
         if lease.deadline < self.last_deadline && !self.plain.is_empty() {
             self.push_extended(no, lease);
             return;
@@ -136,7 +136,7 @@ impl Leases {
         self.plain.insert(no, lease);
     }
 
-    pub fn push_extended(&mut self, no: u64, lease: Lease) {
+    pub fn push_extended(&mut self, no: u64, lease: LeasedRun) {
         self.by_deadline.insert((lease.deadline, no));
         self.extended.insert(no, lease);
     }
@@ -159,7 +159,7 @@ impl Leases {
     }
 
     /// Takes the leases of `first ..= last`, in order of number.
-    pub fn take(&mut self, first: u64, last: u64, out: &mut Vec<(u64, Lease)>) {
+    pub fn take(&mut self, first: u64, last: u64, out: &mut Vec<(u64, LeasedRun)>) {
         take_range(&mut self.plain, first, last, out, &mut |_, _, _| {});
         if !self.extended.is_empty() {
             let order = &mut self.by_deadline;
@@ -181,7 +181,7 @@ impl Leases {
 
     /// Where the message of this number is, if its lease runs.
     pub fn position(&self, no: u64) -> Option<Position> {
-        let in_run = |leases: &BTreeMap<u64, Lease>| {
+        let in_run = |leases: &BTreeMap<u64, LeasedRun>| {
             let (first, lease) = leases.range(..=no).next_back()?;
             let run = lease.piece.run;
             let at = u32::try_from(no - first).ok()?;
@@ -191,7 +191,7 @@ impl Leases {
     }
 
     /// Takes one lease that ends at or before `at`.
-    pub fn take_due(&mut self, at: Millis) -> Option<(u64, Lease)> {
+    pub fn take_due(&mut self, at: Millis) -> Option<(u64, LeasedRun)> {
         if let Some(&(deadline, no)) = self.by_deadline.first()
             && deadline <= at
         {
@@ -207,12 +207,12 @@ impl Leases {
     }
 
     /// All of them, in order of number.
-    pub fn all(&self) -> impl Iterator<Item = (&u64, &Lease)> {
+    pub fn all(&self) -> impl Iterator<Item = (&u64, &LeasedRun)> {
         self.plain.iter().chain(&self.extended)
     }
 
     /// Takes the leases of `queue`.
-    pub fn take_queue(&mut self, queue: QueueId, out: &mut Vec<(u64, Lease)>) {
+    pub fn take_queue(&mut self, queue: QueueId, out: &mut Vec<(u64, LeasedRun)>) {
         let numbers: Vec<(u64, u32)> = self
             .all()
             .filter(|(_, lease)| lease.queue == queue)
@@ -226,11 +226,11 @@ impl Leases {
 
 /// `moved` hears of every run touched: its old number, itself, and the numbers of what stays of it.
 fn take_range(
-    leases: &mut BTreeMap<u64, Lease>,
+    leases: &mut BTreeMap<u64, LeasedRun>,
     first: u64,
     last: u64,
-    out: &mut Vec<(u64, Lease)>,
-    moved: &mut dyn FnMut(u64, &Lease, Vec<u64>),
+    out: &mut Vec<(u64, LeasedRun)>,
+    moved: &mut dyn FnMut(u64, &LeasedRun, Vec<u64>),
 ) {
     let mut from = leases
         .range(..=first)
@@ -383,7 +383,7 @@ impl Consumer {
 
 /// A channel with a limit (basic.qos global=true).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Channel {
+pub(super) struct ChannelLimit {
     pub limit: u32,
     pub unsettled: u64,
 }

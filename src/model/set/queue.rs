@@ -12,7 +12,7 @@ use super::command::QueueConfig;
 use super::delayed::Delayed;
 use super::effect::{DeadLetter, DeathReason, Effect, Effects};
 use super::groups::Groups;
-use super::lease::{Channel, Consumer, Piece, Timer};
+use super::lease::{ChannelLimit, Consumer, Piece, Timer};
 use super::level::Level;
 use super::once::Known;
 use super::pages::NEVER;
@@ -27,7 +27,7 @@ use crate::base::{ConsumerId, Millis, NodeId, Position, QueueId, SessionId, limi
 pub(super) struct Ground {
     pub now: Millis,
     pub consumers: BTreeMap<ConsumerId, Consumer>,
-    pub channels: BTreeMap<(SessionId, u16), Channel>,
+    pub channels: BTreeMap<(SessionId, u16), ChannelLimit>,
     pub live: LiveMap,
     pub totals: Totals,
     pub timers: BTreeSet<(Millis, Timer)>,

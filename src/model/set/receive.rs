@@ -12,7 +12,7 @@
 
 use super::command::{Claim, Credit, Outcome, Overdue, Wish};
 use super::effect::{DeathReason, Effect, Effects, Ended, ReceivedRun, Reply};
-use super::lease::{Consumer, Lease, Leases, OnWay, Piece};
+use super::lease::{Consumer, LeasedRun, Leases, OnWay, Piece};
 use super::machine::SetMachine;
 use super::queue::{Ground, Queue};
 use crate::base::{
@@ -148,7 +148,7 @@ impl SetMachine {
     }
 
     /// Leases that end without their messages being done with: those of receipts are remembered.
-    pub(super) fn track(&mut self, holder: ConsumerId, ended: &[(u64, Lease)]) {
+    pub(super) fn track(&mut self, holder: ConsumerId, ended: &[(u64, LeasedRun)]) {
         let queue = queue_of(holder).and_then(|queue| self.queues.get_mut(&queue));
         let Some(queue) = queue else { return };
         for (first, lease) in ended {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::Source;
 use super::command::ConsumerConfig;
 use super::effect::{Effect, Effects, Reply};
-use super::lease::{Channel, Consumer, Leases, OnWay};
+use super::lease::{ChannelLimit, Consumer, Leases, OnWay};
 use super::machine::SetMachine;
 use crate::base::{ClusterLevel, ConsumerId, NodeId, PipeId, QueueId, SessionId};
 
@@ -155,7 +155,7 @@ impl SetMachine {
         if limit > 0 {
             self.ground
                 .channels
-                .insert((session, channel), Channel { limit, unsettled });
+                .insert((session, channel), ChannelLimit { limit, unsettled });
             self.opened.insert((pipe, session));
         } else {
             self.ground.channels.remove(&(session, channel));

@@ -5,7 +5,7 @@
 
 use super::command::{Claim, Outcome, Overdue};
 use super::effect::{DeathReason, Effect, Effects, Reply, TimedOut};
-use super::lease::{Consumer, Lease, Piece, Timer};
+use super::lease::{Consumer, LeasedRun, Piece, Timer};
 use super::machine::SetMachine;
 use super::queue::{Ground, Queue};
 use crate::base::{ClusterLevel, ConsumerId, Millis, QueueId, SessionId, limits};
@@ -40,7 +40,7 @@ impl SetMachine {
             for (no, lease) in taken {
                 consumer
                     .leases
-                    .push_extended(no, Lease { deadline, ..lease });
+                    .push_extended(no, LeasedRun { deadline, ..lease });
                 Ground::arm(
                     &mut self.ground.timers,
                     &mut consumer.armed,
@@ -167,7 +167,7 @@ impl SetMachine {
     pub(super) fn end_leases(
         &mut self,
         id: ConsumerId,
-        taken: &[(u64, Lease)],
+        taken: &[(u64, LeasedRun)],
         effects: &mut Effects,
         mut each: impl FnMut(&mut Queue, Piece, &mut Ground, &mut Effects),
     ) {

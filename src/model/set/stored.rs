@@ -9,7 +9,7 @@ use super::command::{
     Credit, DelayedRetry, First, Keeps, Overdue, Overflow, QueueConfig, StreamRules,
 };
 use super::effect::DeathReason;
-use super::lease::{Channel, Consumer, Lease, Leases, OnWay, Piece};
+use super::lease::{ChannelLimit, Consumer, LeasedRun, Leases, OnWay, Piece};
 use super::level::Level;
 use super::machine::Pipe;
 use super::once::Known;
@@ -144,7 +144,7 @@ fields!(Pipe {
     last_seq,
     returns
 });
-fields!(Channel { limit, unsettled });
+fields!(ChannelLimit { limit, unsettled });
 fields!(DelayedRetry {
     failed,
     returned,
@@ -158,7 +158,7 @@ fields!(PageRef {
     index_min,
     index_max
 });
-fields!(Lease {
+fields!(LeasedRun {
     queue,
     piece,
     deadline

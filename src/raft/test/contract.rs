@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 
 use super::super::applier::{Applier, holds};
 use super::super::codec::{entry_record, log_id};
-use super::super::shared::Shared;
-use super::super::store::Store;
-use super::super::types::{Blob, Entry, Payload};
+use super::super::shared::GroupShared;
+use super::super::store::LogStore;
+use super::super::types::{Entry, EntryContent, ProposedPayload};
 use super::super::{Machine, start};
 use super::{Toy, options, payload};
 use crate::log::Record;
@@ -22,12 +22,12 @@ use crate::log::Record;
 fn entry(index: u64) -> Entry {
     Entry {
         log_id: log_id(1, index),
-        payload: Payload::Normal(Blob(payload(index))),
+        payload: EntryContent::Normal(ProposedPayload(payload(index))),
     }
 }
 
 /// A log with the entries 0 to 9 on disk, and none in memory.
-async fn opened(dir: &Path) -> Arc<Shared> {
+async fn opened(dir: &Path) -> Arc<GroupShared> {
     let mut options = options(dir);
     options.log.cache_bytes = 0;
     options.log.read_cache_bytes = 0;
@@ -51,7 +51,7 @@ async fn opened(dir: &Path) -> Arc<Shared> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_that_comes_after_a_truncation_gets_nothing_and_no_error() {
     let dir = tempfile::tempdir().unwrap();
-    let mut store = Store::new(opened(dir.path()).await);
+    let mut store = LogStore::new(opened(dir.path()).await);
     store.truncate_after(Some(log_id(1, 4))).await.unwrap();
     assert!(
         store

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 
-use super::types::Payload;
+use super::types::EntryContent;
 use super::{Group, GroupOptions, Machine, MachineError, codec};
 use crate::base::coding::{Reader, Writer};
 use crate::base::{Digest, NodeId, SetId};
@@ -135,8 +135,8 @@ pub(crate) fn recorded(dir: &Path) -> Vec<(u64, u64, Bytes)> {
         let record = log.get(index).unwrap();
         let entry = codec::record_entry(index, &record.meta, record.payload).unwrap();
         match entry.payload {
-            Payload::Normal(payload) => Some((index, entry.log_id.leader_id.term, payload.0)),
-            Payload::Blank | Payload::Members(_) => None,
+            EntryContent::Normal(payload) => Some((index, entry.log_id.leader_id.term, payload.0)),
+            EntryContent::Blank | EntryContent::Members(_) => None,
         }
     };
     (first..=last).filter_map(entry).collect()

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::super::{
-    BoxFuture, BoxStream, Frame, Group, GroupOptions, Lane, Peer, Transport, TransportError,
+    BoxFuture, BoxStream, Group, GroupOptions, Lane, Peer, PeerFrame, Transport, TransportError,
 };
 use super::{ToyHandle, options, payload};
 use crate::base::NodeId;
@@ -67,7 +67,7 @@ impl Wires {
     }
 }
 
-fn joined(frame: &Frame) -> Bytes {
+fn joined(frame: &PeerFrame) -> Bytes {
     let mut all = BytesMut::new();
     for part in frame {
         all.extend_from_slice(part);
@@ -80,7 +80,7 @@ impl Transport for Wires {
         &self,
         to: &Peer,
         _lane: Lane,
-        frame: Frame,
+        frame: PeerFrame,
     ) -> BoxFuture<Result<Bytes, TransportError>> {
         let peer = self.peer(to);
         Box::pin(async move { Ok(peer?.answer(joined(&frame)).await) })
@@ -90,7 +90,7 @@ impl Transport for Wires {
         &self,
         to: &Peer,
         lane: Lane,
-        frames: BoxStream<Frame>,
+        frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<BoxStream<Result<Bytes, TransportError>>, TransportError>> {
         let (peer, wires, to) = (self.peer(to), self.clone(), to.clone());
         if peer.is_err() && lane == Lane::Appends {
@@ -118,7 +118,7 @@ impl Transport for Wires {
     fn snapshot(
         &self,
         to: &Peer,
-        frames: BoxStream<Frame>,
+        frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<Bytes, TransportError>> {
         let peer = self.peer(to);
         let mut end = usize::MAX;

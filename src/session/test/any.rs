@@ -57,7 +57,7 @@ fn serve(peer: &mut Peer, log: &mut Vec<String>) {
         };
         log.push(format!("{request:?}"));
         let Request::Channel(id, request) = request else {
-            peer.session.answer(Answer::Done);
+            peer.session.answer(ConnectionAnswer::Done);
             continue;
         };
         let answer = match request {

@@ -228,7 +228,7 @@ fn a_channel_too_many_closes_the_connection() {
     peer.open_channel(60_000);
     peer.send(2, channel_open());
     peer.expect(&["CloseConnection"], &[]);
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     peer.expect(
         &[],
         &["530, reply_text: \"NOT_ALLOWED - number of channels opened (1) has reached the negotiated channel_max (1)\", class_id: 20, method_id: 10"],

@@ -6,7 +6,7 @@ fn the_clients_close_is_answered_once_the_broker_has_tidied_up() {
     peer.send(0, close());
     peer.expect(&["CloseConnection"], &[]);
     assert!(!peer.session.wants_input());
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     peer.expect(&[], &["0 CloseOk"]);
     assert!(peer.session.is_closed());
     assert_eq!(peer.session.close_reason(), None);
@@ -30,7 +30,7 @@ fn what_the_client_sent_before_its_close_is_done_before_close_ok() {
     peer.expect(&["2 Close"], &["2 Close { reply_code: 404"]);
     peer.answer(1, consuming(7, "c", false));
     peer.expect(&["1 Publish", "CloseConnection"], &["1 ConsumeOk"]);
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     peer.expect(&[], &["0 CloseOk"]);
     assert!(peer.session.is_closed());
 }
@@ -43,14 +43,14 @@ fn a_close_does_not_wait_for_ever_and_an_error_meanwhile_is_not_told() {
     peer.expect(&["1 Consume"], &[]);
     peer.session.handle_timeout(Millis(30_000));
     peer.expect(&["CloseConnection"], &[]);
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     peer.expect(&[], &["0 CloseOk"]);
 
     let mut peer = Peer::with_channel();
     peer.send(1, consume("q", "c", false));
     peer.send(0, close());
     peer.session.shutdown("x");
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     peer.expect(&["1 Consume", "CloseConnection"], &["0 CloseOk"]);
     assert!(peer.session.is_closed());
 }
@@ -73,7 +73,7 @@ fn a_hard_error_waits_for_what_other_channels_were_told_before_it() {
     peer.expect(&["1 Consume"], &[]);
     peer.answer(1, consuming(7, "c", false));
     peer.expect(&["1 Publish", "CloseConnection"], &["1 ConsumeOk"]);
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     peer.expect(&[], &["0 Close { reply_code: 540"]);
 
     let mut peer = Peer::with_channel();
@@ -82,7 +82,7 @@ fn a_hard_error_waits_for_what_other_channels_were_told_before_it() {
     peer.expect(&["1 Consume"], &[]);
     peer.session.handle_timeout(Millis(30_000));
     peer.expect(&["CloseConnection"], &[]);
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     peer.expect(&[], &["0 Close { reply_code: 504"]);
 }
 
@@ -91,7 +91,7 @@ fn our_close_waits_for_close_ok_and_takes_nothing_else() {
     let mut peer = Peer::with_channel();
     peer.session.shutdown("Closed via management plugin");
     peer.expect(&["CloseConnection"], &[]);
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     peer.expect(
         &[],
         &["0 Close { reply_code: 320, reply_text: \"CONNECTION_FORCED - Closed via management plugin\", class_id: 0, method_id: 0 }"],
@@ -111,7 +111,7 @@ fn our_close_waits_for_close_ok_and_takes_nothing_else() {
 fn close_ok_is_awaited_for_a_heartbeat_and_no_longer() {
     let mut peer = Peer::running();
     peer.session.shutdown("x");
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     assert_eq!(peer.session.poll_timeout(), Some(Millis(10_000)));
     peer.session.handle_timeout(Millis(10_000));
     assert!(peer.session.is_closed());
@@ -121,7 +121,7 @@ fn close_ok_is_awaited_for_a_heartbeat_and_no_longer() {
 fn a_broker_that_stops_does_not_wait_long_for_a_silent_client() {
     let mut peer = Peer::running();
     peer.session.stop();
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     assert_eq!(peer.session.poll_timeout(), Some(Millis(3_000)));
     peer.session.handle_timeout(Millis(3_000));
     assert!(peer.session.is_closed());
@@ -206,7 +206,7 @@ fn hard_errors_close_the_connection_with_the_ids_of_the_method() {
         let mut peer = Peer::with_channel();
         peer.bytes(&bytes);
         assert_lines(&peer.requests(), &["CloseConnection"]);
-        peer.session.answer(Answer::Done);
+        peer.session.answer(ConnectionAnswer::Done);
         assert_lines(&peer.sent(), &[&format!("0 Close {{ reply_code: {text}")]);
     }
 }
@@ -218,7 +218,7 @@ fn when_framing_is_lost_the_rest_of_the_input_is_dropped() {
     *broken.last_mut().unwrap() = 0;
     peer.bytes(&broken);
     peer.expect(&["CloseConnection"], &[]);
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     peer.expect(&[], &["0 Close { reply_code: 501"]);
     peer.bytes(&frame(0, close_ok()));
     assert!(peer.input.is_empty());

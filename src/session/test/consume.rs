@@ -208,7 +208,7 @@ fn a_tag_in_use_closes_the_connection() {
     let mut peer = holding(0);
     peer.send(1, consume("other", "c", false));
     peer.expect(&["CloseConnection"], &[]);
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     peer.expect(
         &[],
         &["530, reply_text: \"NOT_ALLOWED - attempt to reuse consumer tag 'c'\", class_id: 60, method_id: 20"],
@@ -226,7 +226,7 @@ fn a_consumer_too_many_closes_the_connection() {
     peer.consume(1, false);
     peer.send(1, consume("q", "d", false));
     peer.expect(&["CloseConnection"], &[]);
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     peer.expect(&[], &["530…reached maximum (1) of consumers per channel"]);
 }
 

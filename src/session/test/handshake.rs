@@ -43,7 +43,7 @@ fn a_client_that_does_all_right_gets_an_open_connection() {
     pipelined.extend(frame(0, open()));
     peer.bytes(&pipelined);
     peer.expect(&["Open { vhost: \"/\" }"], &[]);
-    peer.session.answer(Answer::Opened);
+    peer.session.answer(ConnectionAnswer::Opened);
     peer.expect(&[], &["0 OpenOk"]);
     assert_eq!(peer.session.name(), Some("test"));
     assert_eq!(peer.session.user(), Some("guest"));
@@ -85,7 +85,7 @@ fn a_refused_login_is_told_only_to_clients_that_can_take_it() {
         peer.sent();
         peer.send(0, start_ok("PLAIN", "\0guest\0wrong", capable));
         peer.requests();
-        peer.session.answer(Answer::LoginRefused);
+        peer.session.answer(ConnectionAnswer::LoginRefused);
         peer.expect(&[], sent);
         assert_eq!(peer.session.poll_timeout(), Some(Millis(3_000)));
         peer.session.handle_timeout(Millis(2_999));
@@ -160,12 +160,13 @@ fn a_vhost_that_is_refused_closes_with_the_ids_of_open() {
     peer.send(0, open());
     peer.requests();
     peer.sent();
-    peer.session.answer(Answer::Failed(ProtocolError::new(
-        ReplyCode::NotAllowed,
-        "vhost / not found",
-    )));
+    peer.session
+        .answer(ConnectionAnswer::Failed(ProtocolError::new(
+            ReplyCode::NotAllowed,
+            "vhost / not found",
+        )));
     peer.expect(&["CloseConnection"], &[]);
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     peer.expect(
         &[],
         &["0 Close { reply_code: 530, reply_text: \"NOT_ALLOWED - vhost / not found\", class_id: 10, method_id: 40 }"],
@@ -194,14 +195,15 @@ fn update_secret_waits_for_the_broker() {
     peer.send(0, update());
     peer.expect(&["UpdateSecret { secret: b\"s\" }"], &[]);
     assert!(!peer.session.wants_input());
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     peer.expect(&[], &["0 UpdateSecretOk"]);
     peer.send(0, update());
-    peer.session.answer(Answer::Failed(ProtocolError::new(
-        ReplyCode::NotAllowed,
-        "Secret update failed",
-    )));
+    peer.session
+        .answer(ConnectionAnswer::Failed(ProtocolError::new(
+            ReplyCode::NotAllowed,
+            "Secret update failed",
+        )));
     assert_eq!(peer.requests().len(), 2);
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     peer.expect(&[], &["530…class_id: 10, method_id: 70"]);
 }

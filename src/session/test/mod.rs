@@ -170,7 +170,7 @@ fn assert_lines(lines: &[String], expected: &[&str]) {
 
 /// A session with its input.
 struct Peer {
-    session: Connection,
+    session: Session,
     input: BytesMut,
     now: Millis,
 }
@@ -178,7 +178,7 @@ struct Peer {
 impl Peer {
     fn new(config: SessionConfig) -> Self {
         Self {
-            session: Connection::new(Arc::new(config), Millis(0)),
+            session: Session::new(Arc::new(config), Millis(0)),
             input: BytesMut::new(),
             now: Millis(0),
         }
@@ -197,7 +197,7 @@ impl Peer {
         peer.session.answer(logged_in());
         peer.bytes(&frame(0, tune_ok(channel_max, frame_max, 10)));
         peer.bytes(&frame(0, open()));
-        peer.session.answer(Answer::Opened);
+        peer.session.answer(ConnectionAnswer::Opened);
         assert_eq!(peer.requests().len(), 2);
         assert_eq!(peer.sent().len(), 3);
         peer
@@ -302,8 +302,8 @@ fn start_ok(mechanism: &str, response: &str, capable: bool) -> conn::AMQPMethod 
     })
 }
 
-fn logged_in() -> Answer {
-    Answer::LoggedIn {
+fn logged_in() -> ConnectionAnswer {
+    ConnectionAnswer::LoggedIn {
         user: "guest".to_owned(),
         impersonator: false,
     }

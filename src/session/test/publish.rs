@@ -97,7 +97,7 @@ fn immediate_is_not_implemented_and_comes_before_everything_else() {
     peer.bytes(&publish_frame(1, "", "q", true));
     peer.bytes(&header_frame(1, 0, &[0, 0]));
     peer.expect(&["CloseConnection"], &[]);
-    peer.session.answer(Answer::Done);
+    peer.session.answer(ConnectionAnswer::Done);
     peer.expect(
         &[],
         &["540…NOT_IMPLEMENTED - immediate=true…class_id: 60, method_id: 40"],

@@ -14,7 +14,7 @@ use crate::base::coding::{Reader, Truncated, Writer};
 use crate::base::{ConsumerId, Millis, NodeId, PipeId, QueueId};
 use crate::cluster::flow::ring::PipeEvent;
 use crate::model::set::{First, TimedOut};
-use crate::raft::Frame;
+use crate::raft::PeerFrame;
 
 use super::replies::{get_delivery, get_reply, put_delivery, put_reply};
 
@@ -46,7 +46,7 @@ pub struct Head {
 
 /// Any later message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Events {
+pub struct PipeEvents {
     /// The entry they end with.
     pub index: u64,
     /// Who leads, if known.
@@ -137,10 +137,10 @@ const AVAILABLE: u8 = 9;
 const REPEATS: u8 = 10;
 const RECALLED: u8 = 11;
 
-impl Events {
+impl PipeEvents {
     /// As the parts of a message: the fields, then the bodies uncopied.
     #[must_use]
-    pub fn encode(self) -> Frame {
+    pub fn encode(self) -> PeerFrame {
         let mut out = Vec::with_capacity(32 + self.events.len() * 32);
         out.put_u64_le(self.index);
         put_leader(&mut out, self.leader);
@@ -388,15 +388,15 @@ mod test {
         for reply in replies {
             events.push((PipeEvent::Reply(1, reply), Bytes::from_static(b"x")));
         }
-        let events = Events {
+        let events = PipeEvents {
             index: 77,
             leader: Some(NodeId(2)),
             events,
         };
         let message = Bytes::from(events.clone().encode().concat());
-        assert_eq!(Events::decode(&message), Ok(events));
+        assert_eq!(PipeEvents::decode(&message), Ok(events));
         for cut in 0..message.len() {
-            assert!(Events::decode(&message.slice(..cut)).is_err(), "{cut}");
+            assert!(PipeEvents::decode(&message.slice(..cut)).is_err(), "{cut}");
         }
         let head = Head {
             owner: 1,

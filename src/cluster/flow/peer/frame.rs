@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::model::batch::{BufferPool, PooledBuffer};
-use crate::raft::Frame;
+use crate::raft::PeerFrame;
 
 /// Longest message: an entry of one publish of the largest body to which a batch was added, and a snapshot's chunk.
 pub const MESSAGE_BYTES_MAX: usize = 640 * 1024 * 1024;
@@ -22,7 +22,7 @@ const PREFIX: usize = 5;
 const JOIN_MAX: usize = 4096;
 
 /// The chunks of one message.
-fn chunks(message: Frame) -> Vec<Bytes> {
+fn chunks(message: PeerFrame) -> Vec<Bytes> {
     let len: usize = message.iter().map(Bytes::len).sum();
     let mut parts = message.into_iter();
     let mut head = BytesMut::with_capacity(PREFIX + 256);
@@ -44,7 +44,7 @@ fn chunks(message: Frame) -> Vec<Bytes> {
 }
 
 /// A body of messages.
-pub fn body<E>(messages: impl Stream<Item = Result<Frame, E>> + Send + 'static) -> Body
+pub fn body<E>(messages: impl Stream<Item = Result<PeerFrame, E>> + Send + 'static) -> Body
 where
     E: Into<Status> + Send + 'static,
 {
@@ -164,7 +164,7 @@ mod test {
     use super::*;
     use std::convert::Infallible;
 
-    fn sent(messages: Vec<Frame>) -> Messages {
+    fn sent(messages: Vec<PeerFrame>) -> Messages {
         let stream = futures_util::stream::iter(messages.into_iter().map(Ok::<_, Status>));
         Messages::new(body(stream), BufferPool::default())
     }

@@ -27,13 +27,13 @@ pub struct Hosted {
 }
 
 /// Answers a question about the cluster.
-pub type Answer = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
+pub type Answerer = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
 
 /// See the module's head.
 #[derive(Default)]
 pub struct Hub {
     sets: RwLock<HashMap<SetId, Hosted>>,
-    control: RwLock<Option<Answer>>,
+    control: RwLock<Option<Answerer>>,
 }
 
 impl Hub {
@@ -49,11 +49,11 @@ impl Hub {
     }
 
     /// Who answers questions about the cluster from now on.
-    pub fn answer_control(&self, answer: Answer) {
+    pub fn answer_control(&self, answer: Answerer) {
         *self.control.write() = Some(answer);
     }
 
-    pub(super) fn control(&self) -> Option<Answer> {
+    pub(super) fn control(&self) -> Option<Answerer> {
         self.control.read().clone()
     }
 }

@@ -25,7 +25,7 @@ use crate::base::{HashMap, NodeId, PipeId, SetId};
 use crate::cluster::flow::vault::Vault;
 use crate::cluster::run::formation::Membership;
 use crate::model::batch::BufferPool;
-use crate::raft::{BoxFuture, BoxStream, Frame, Lane, Peer, Transport, TransportError};
+use crate::raft::{BoxFuture, BoxStream, Lane, Peer, PeerFrame, Transport, TransportError};
 
 /// Flow-control windows: a stream's, and a connection's. Several batches of the largest size fit.
 pub(super) const STREAM_WINDOW: u32 = 16 << 20;
@@ -277,7 +277,7 @@ impl Links {
         way: Way,
         method: &'static str,
         set: SetId,
-        frame: Frame,
+        frame: PeerFrame,
     ) -> Result<Bytes, TransportError> {
         let once = futures_util::stream::once(async { Ok::<_, tonic::Status>(frame) });
         let mut answer = self.call(to, way, method, set, frame::body(once)).await?;
@@ -338,7 +338,7 @@ impl Links {
     /// The node cannot be reached, or does not lead the set.
     pub async fn backup(&self, node: NodeId, set: SetId) -> Result<Messages, TransportError> {
         let to = self.to(node)?;
-        let nothing = futures_util::stream::empty::<Result<Frame, tonic::Status>>();
+        let nothing = futures_util::stream::empty::<Result<PeerFrame, tonic::Status>>();
         self.call(&to, Way::Snapshot, super::BACKUP, set, frame::body(nothing))
             .await
     }
@@ -386,7 +386,7 @@ impl Transport for Links {
         &self,
         to: &Peer,
         lane: Lane,
-        frame: Frame,
+        frame: PeerFrame,
     ) -> BoxFuture<Result<Bytes, TransportError>> {
         let (links, set, to) = (self.clone(), to.set, self.member(to));
         let way = way(lane);
@@ -397,7 +397,7 @@ impl Transport for Links {
         &self,
         to: &Peer,
         lane: Lane,
-        frames: BoxStream<Frame>,
+        frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<BoxStream<Result<Bytes, TransportError>>, TransportError>> {
         let (links, set, to) = (self.clone(), to.set, self.member(to));
         let way = way(lane);
@@ -413,7 +413,7 @@ impl Transport for Links {
     fn snapshot(
         &self,
         to: &Peer,
-        frames: BoxStream<Frame>,
+        frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<Bytes, TransportError>> {
         let (links, set, to) = (self.clone(), to.set, self.member(to));
         Box::pin(async move {

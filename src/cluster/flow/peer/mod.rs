@@ -27,7 +27,7 @@ mod watch;
 #[cfg(feature = "sim")]
 pub mod wire;
 
-pub use events::{Bodies, Events, Head, WatchRequest};
+pub use events::{Bodies, Head, PipeEvents, WatchRequest};
 pub use frame::Messages;
 pub use hub::{Hosted, Hub};
 pub use links::{Links, Own};

@@ -23,7 +23,7 @@ use crate::cluster::flow::ring::Ring;
 use crate::log::OsDisk;
 use crate::model::batch::{BufferPool, stamp};
 use crate::model::set::Command;
-use crate::raft::{Frame, Group, GroupOptions, Lane, Machine, MachineError, Peer, Transport};
+use crate::raft::{Group, GroupOptions, Lane, Machine, MachineError, Peer, PeerFrame, Transport};
 use crate::rt::Supervisor;
 
 /// Longest wait for what must happen.
@@ -62,7 +62,7 @@ async fn the_stream_of_a_peer_that_waits_for_what_was_refused_ends() {
     let (group, _) = alone(&dir).await;
     let stamp = Stamp::default();
     stamp.lead(Some(Millis(1)));
-    let waiting = frame::body(stream::pending::<Result<Frame, Status>>());
+    let waiting = frame::body(stream::pending::<Result<PeerFrame, Status>>());
     let messages = Messages::new(waiting, BufferPool::default());
     let pipe = propose_batches(&group, &stamp, messages);
     let refusal = async { group.refuse() };

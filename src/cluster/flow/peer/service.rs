@@ -41,7 +41,7 @@ use crate::cluster::flow::clock::Stamp;
 use crate::cluster::flow::local_set::LocalSet;
 use crate::cluster::flow::set_handle::SetHandle;
 use crate::model::batch::{BufferPool, restamp};
-use crate::raft::{BoxStream, Frame, Group, ProposalReceipt, ProposeError};
+use crate::raft::{BoxStream, Group, PeerFrame, ProposalReceipt, ProposeError};
 use crate::rt::Supervisor;
 
 const PING_EVERY: Duration = Duration::from_secs(5);
@@ -53,7 +53,7 @@ pub const STARTS: &str = "the node starts";
 /// Time between two lines about peers that are refused for the same reason.
 const SELDOM: Duration = Duration::from_secs(10);
 
-type Answers = Pin<Box<dyn Stream<Item = Result<Frame, Status>> + Send>>;
+type Answers = Pin<Box<dyn Stream<Item = Result<PeerFrame, Status>> + Send>>;
 
 /// What every request needs.
 #[derive(Clone)]

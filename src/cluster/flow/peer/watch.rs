@@ -5,14 +5,14 @@ use futures_util::{Stream, stream};
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::events::{Bodies, Events, Head, WatchRequest};
+use super::events::{Bodies, Head, PipeEvents, WatchRequest};
 use super::hub::Hosted;
 use crate::base::{NodeId, Position};
 use crate::cluster::flow::ring::PipeEvent;
 use crate::cluster::flow::set_handle::SetHandle;
 use crate::model::batch;
 use crate::model::set::{Delivery, Reply};
-use crate::raft::{Frame, Leadership};
+use crate::raft::{Leadership, PeerFrame};
 
 /// Events one message carries at most, except those of one entry.
 const EVENTS_PER_MESSAGE: usize = 256;
@@ -33,7 +33,7 @@ pub fn watch(
     own: NodeId,
     own_incarnation: u64,
     request: WatchRequest,
-) -> Result<impl Stream<Item = Result<Frame, Status>> + Send, Status> {
+) -> Result<impl Stream<Item = Result<PeerFrame, Status>> + Send, Status> {
     let handle = hosted
         .handle
         .clone()
@@ -89,7 +89,7 @@ pub fn watch(
 }
 
 impl Watch {
-    async fn next(&mut self) -> Result<Frame, Status> {
+    async fn next(&mut self) -> Result<PeerFrame, Status> {
         if let Some(head) = self.head.take() {
             return Ok(vec![head.encode()]);
         }
@@ -115,7 +115,7 @@ impl Watch {
         }
     }
 
-    async fn events(&self, found: Vec<PipeEvent>) -> Frame {
+    async fn events(&self, found: Vec<PipeEvent>) -> PeerFrame {
         let mut events = Vec::with_capacity(found.len());
         let mut last: Option<(u64, Bytes)> = None;
         for event in found {
@@ -138,7 +138,7 @@ impl Watch {
             events.push((event, body));
         }
         let leader = self.leadership.as_ref().map(|one| one.borrow().leader);
-        let events = Events {
+        let events = PipeEvents {
             index: self.after,
             leader: leader.unwrap_or(Some(self.hosted.own)),
             events,

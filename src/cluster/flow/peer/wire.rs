@@ -19,10 +19,10 @@ pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// One connection.
-pub struct Wire(pub Box<dyn Duplex>);
+pub struct PeerWire(pub Box<dyn Duplex>);
 
 /// A connection to come.
-pub type Dialled = Pin<Box<dyn Future<Output = io::Result<Wire>> + Send>>;
+pub type Dialled = Pin<Box<dyn Future<Output = io::Result<PeerWire>> + Send>>;
 
 /// Makes connections to `host:port`; set once, before the first.
 pub static DIAL: OnceLock<fn(String) -> Dialled> = OnceLock::new();
@@ -35,9 +35,9 @@ pub(super) fn connect(endpoint: &Endpoint) -> Channel {
 struct Connector;
 
 impl tower_service::Service<http::Uri> for Connector {
-    type Response = TokioIo<Wire>;
+    type Response = TokioIo<PeerWire>;
     type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<Wire>>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<PeerWire>>> + Send>>;
 
     fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
@@ -52,13 +52,13 @@ impl tower_service::Service<http::Uri> for Connector {
     }
 }
 
-impl Connected for Wire {
+impl Connected for PeerWire {
     type ConnectInfo = ();
 
     fn connect_info(&self) {}
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for PeerWire {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -68,7 +68,7 @@ impl AsyncRead for Wire {
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for PeerWire {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

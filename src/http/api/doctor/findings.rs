@@ -3,7 +3,7 @@
 //! Need: whoever is woken at night reads what to do, not figures. Shape: pure functions. Each node judges itself
 //! ([`of_node`]) and tells its findings to whoever asks; the one that was asked adds what only all together show
 //! ([`of_cluster`]). So nodes of two releases understand each other: a finding is text, and a kind that is not known is
-//! [`Kind::Other`]. Invariant: a healthy cluster has none. Not here: how facts are had.
+//! [`FindingKind::Other`]. Invariant: a healthy cluster has none. Not here: how facts are had.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub enum Severity {
 
 /// What is wrong, as a label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum FindingKind {
     /// A broker set, or the topology, is led by nobody.
     Majority,
     /// A node does not answer.
@@ -66,7 +66,7 @@ impl Severity {
     }
 }
 
-impl Kind {
+impl FindingKind {
     /// All of them.
     pub const ALL: [Self; 10] = [
         Self::Majority,
@@ -104,7 +104,7 @@ pub struct Finding {
     /// How bad.
     pub severity: Severity,
     /// Of which kind.
-    pub kind: Kind,
+    pub kind: FindingKind,
     /// What it is about: a node, a set, a queue.
     pub about: String,
     /// What is wrong with it.
@@ -114,7 +114,7 @@ pub struct Finding {
 }
 
 impl Finding {
-    fn new(severity: Severity, kind: Kind, about: impl Into<String>, what: String) -> Self {
+    fn new(severity: Severity, kind: FindingKind, about: impl Into<String>, what: String) -> Self {
         Self {
             severity,
             kind,
@@ -146,10 +146,10 @@ impl Finding {
         let severity = text("severity")?;
         let severity = Severity::ALL.into_iter().find(|one| one.name() == severity);
         let kind = text("kind")?;
-        let kind = Kind::ALL.into_iter().find(|one| one.name() == kind);
+        let kind = FindingKind::ALL.into_iter().find(|one| one.name() == kind);
         Some(Self {
             severity: severity.unwrap_or(Severity::Warning),
-            kind: kind.unwrap_or(Kind::Other),
+            kind: kind.unwrap_or(FindingKind::Other),
             about: text("about")?.to_owned(),
             what: text("what")?.to_owned(),
             next: text("next")?.to_owned(),
@@ -227,7 +227,7 @@ pub struct NodeFacts {
 
 /// What is known of a member.
 #[derive(Clone, Debug)]
-pub enum Seen {
+pub enum MemberFacts {
     /// It gives no answer; for how long, if that is known.
     Away(Option<Duration>),
     /// It answers, and its release does not know the question.
@@ -251,7 +251,7 @@ pub struct Member {
     /// Its name.
     pub name: String,
     /// What it says.
-    pub seen: Seen,
+    pub seen: MemberFacts,
 }
 
 /// A broker set, or the topology.
@@ -310,7 +310,15 @@ fn held(facts: &NodeFacts) -> Option<Finding> {
         count => format!("{count} connections are held back: what they publish waits"),
     };
     let next = "Let them go when the reason is over: on the management page, Connections has them by held!=";
-    Some(Finding::new(Severity::Warning, Kind::Connection, &facts.node, what).next(next))
+    Some(
+        Finding::new(
+            Severity::Warning,
+            FindingKind::Connection,
+            &facts.node,
+            what,
+        )
+        .next(next),
+    )
 }
 
 fn disk(facts: &NodeFacts) -> Option<Finding> {
@@ -328,7 +336,7 @@ fn disk(facts: &NodeFacts) -> Option<Finding> {
         "Make room where {} is, or make that disk larger. Messages that nobody takes: rabbitmqctl list_queues name messages message_bytes",
         facts.folder
     );
-    Some(Finding::new(severity, Kind::Disk, &facts.node, what).next(next))
+    Some(Finding::new(severity, FindingKind::Disk, &facts.node, what).next(next))
 }
 
 fn memory(facts: &NodeFacts) -> Option<Finding> {
@@ -341,7 +349,7 @@ fn memory(facts: &NodeFacts) -> Option<Finding> {
     let (used, limit) = (mib(used), mib(limit));
     let what = format!("{used} of memory are in use, the watermark is {limit}: {then}");
     let next = "Give the node more memory, or raise vm_memory_high_watermark; fewer connections and channels need less";
-    Some(Finding::new(severity, Kind::Memory, &facts.node, what).next(next))
+    Some(Finding::new(severity, FindingKind::Memory, &facts.node, what).next(next))
 }
 
 fn certificate(facts: &NodeFacts, one: &Certificate) -> Option<Finding> {
@@ -366,7 +374,7 @@ fn certificate(facts: &NodeFacts, one: &Certificate) -> Option<Finding> {
         "Put a new one into {}, then send the process a SIGHUP",
         one.file
     );
-    Some(Finding::new(severity, Kind::Certificate, &facts.node, what).next(next))
+    Some(Finding::new(severity, FindingKind::Certificate, &facts.node, what).next(next))
 }
 
 fn stuck(node: &str, one: &Stuck) -> Finding {
@@ -386,7 +394,7 @@ fn stuck(node: &str, one: &Stuck) -> Finding {
         "Look what that client is at. To give its messages to others: rabbitmqctl close_connection \"{}\" stuck",
         one.connection
     );
-    Finding::new(Severity::Warning, Kind::Consumer, node, what).next(next)
+    Finding::new(Severity::Warning, FindingKind::Consumer, node, what).next(next)
 }
 
 fn growing(one: &Growing) -> Finding {
@@ -402,7 +410,7 @@ fn growing(one: &Growing) -> Finding {
         _ => "Start more consumers, or see why these are slow",
     };
     let next = format!("{next}; a policy with max-length or message-ttl bounds it");
-    Finding::new(Severity::Warning, Kind::Queue, &one.title, what).next(next)
+    Finding::new(Severity::Warning, FindingKind::Queue, &one.title, what).next(next)
 }
 
 /// What is wrong with the cluster as a whole.
@@ -413,7 +421,7 @@ pub fn of_cluster(facts: &ClusterFacts) -> Vec<Finding> {
 }
 
 fn away(member: &Member) -> Option<Finding> {
-    let Seen::Away(long) = &member.seen else {
+    let MemberFacts::Away(long) = &member.seen else {
         return None;
     };
     let long = long.map_or_else(String::new, |long| format!(" for {}", span(long)));
@@ -423,13 +431,13 @@ fn away(member: &Member) -> Option<Finding> {
         member.name
     );
     let what = format!("it has given no answer{long}");
-    Some(Finding::new(Severity::Warning, Kind::Node, &member.name, what).next(next))
+    Some(Finding::new(Severity::Warning, FindingKind::Node, &member.name, what).next(next))
 }
 
 impl ClusterFacts {
     fn is_here(&self, node: NodeId) -> bool {
         let mut here = self.nodes.iter();
-        here.any(|one| one.id == node && !matches!(one.seen, Seen::Away(_)))
+        here.any(|one| one.id == node && !matches!(one.seen, MemberFacts::Away(_)))
     }
 
     /// Whether somebody who is here knows a leader who is here. Nodes of an older release do not say whom they follow: where
@@ -437,7 +445,7 @@ impl ClusterFacts {
     fn is_led(&self, set: &SetFacts) -> bool {
         let mut told = false;
         for member in &self.nodes {
-            if let Seen::Here { leaders, .. } = &member.seen
+            if let MemberFacts::Here { leaders, .. } = &member.seen
                 && let Some(leader) = leaders.get(&set.id)
             {
                 told = true;
@@ -454,7 +462,7 @@ impl ClusterFacts {
         let leader = |set: &SetFacts| {
             let mut said: BTreeMap<NodeId, usize> = BTreeMap::new();
             for member in &self.nodes {
-                if let Seen::Here { leaders, .. } = &member.seen
+                if let MemberFacts::Here { leaders, .. } = &member.seen
                     && let Some(Some(leader)) = leaders.get(&set.id)
                     && self.is_here(*leader)
                 {
@@ -497,13 +505,13 @@ fn majority(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
     if present > all / 2 {
         let what = format!("{present} of {all} members answer and none leads: {stops}");
         let next = "A new leader comes within seconds. If this stays so, read the logs of its members: leveret cluster status";
-        let finding = Finding::new(Severity::Warning, Kind::Majority, about, what);
+        let finding = Finding::new(Severity::Warning, FindingKind::Majority, about, what);
         return Some(finding.next(next));
     }
     let away = facts
         .nodes
         .iter()
-        .filter(|node| set.members.contains(&node.id) && matches!(node.seen, Seen::Away(_)));
+        .filter(|node| set.members.contains(&node.id) && matches!(node.seen, MemberFacts::Away(_)));
     let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
     let what = format!("no majority, {present} of {all} members answer: {stops}");
     let next = format!(
@@ -512,23 +520,23 @@ fn majority(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
         all / 2 + 1 - present,
         away.join(", ")
     );
-    Some(Finding::new(Severity::Critical, Kind::Majority, about, what).next(next))
+    Some(Finding::new(Severity::Critical, FindingKind::Majority, about, what).next(next))
 }
 
 fn release(facts: &ClusterFacts) -> Option<Finding> {
     let (mut releases, mut known) = (BTreeMap::<&str, Vec<&str>>::new(), Vec::new());
     for member in &facts.nodes {
         let release: &str = match &member.seen {
-            Seen::Away(_) => continue,
-            Seen::Older => "an older one",
-            Seen::Here { release, knows, .. } => {
+            MemberFacts::Away(_) => continue,
+            MemberFacts::Older => "an older one",
+            MemberFacts::Here { release, knows, .. } => {
                 known.push(*knows);
                 release
             }
         };
         releases.entry(release).or_default().push(&member.name);
     }
-    let finding = |what| Finding::new(Severity::Warning, Kind::Release, "the cluster", what);
+    let finding = |what| Finding::new(Severity::Warning, FindingKind::Release, "the cluster", what);
     if releases.len() > 1 {
         let releases = releases.iter();
         let releases =

@@ -19,13 +19,13 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use self::findings::{
-    Certificate, ClusterFacts, Finding, GAINED_MIN, Growing, Member, NodeFacts, Seen, SetFacts,
-    Stuck,
+    Certificate, ClusterFacts, Finding, GAINED_MIN, Growing, Member, MemberFacts, NodeFacts,
+    SetFacts, Stuck,
 };
-pub use self::findings::{Kind, Severity};
+pub use self::findings::{FindingKind, Severity};
 pub use self::trends::Trends;
 use super::error::ApiError;
-use super::{Answer, Api, Context, Reply};
+use super::{Api, ApiResponse, Context, Handled};
 use crate::base::{Clock, ClusterLevel, NodeId, SetId, WallClock};
 use crate::broker::alarm;
 use crate::cluster::peer::control::{Ask, Told};
@@ -58,13 +58,14 @@ pub struct Doctor {
 
 impl Doctor {
     /// How many findings there are of each severity and kind; nothing before the first examination.
-    pub fn counts(&self) -> Vec<(Severity, Kind, usize)> {
+    pub fn counts(&self) -> Vec<(Severity, FindingKind, usize)> {
         let last = self.last.lock();
         let Some(report) = &*last else {
             return Vec::new();
         };
         let all = Severity::ALL.iter();
-        let all = all.flat_map(|severity| Kind::ALL.iter().map(move |kind| (*severity, *kind)));
+        let all =
+            all.flat_map(|severity| FindingKind::ALL.iter().map(move |kind| (*severity, *kind)));
         let count = |severity, kind| {
             let found = report.findings.iter();
             let found = found.filter(|one| (one.severity, one.kind) == (severity, kind));
@@ -101,7 +102,7 @@ pub async fn watch(api: &Arc<Api>) {
 }
 
 /// `GET /api/leveret/doctor?patience=SECONDS`
-pub async fn answer(context: &Context) -> Answer {
+pub async fn answer(context: &Context) -> Handled {
     let patience = match context.request.parameter("patience").map(str::parse) {
         None => PATIENCE,
         Some(Ok(seconds)) => Duration::from_secs(seconds),
@@ -109,7 +110,7 @@ pub async fn answer(context: &Context) -> Answer {
     };
     let report = examine(&context.api, patience).await;
     let worst = report.findings.first();
-    Ok(Reply::Json(json!({
+    Ok(ApiResponse::Json(json!({
         "status": worst.map_or("ok", |worst| worst.severity.name()),
         "node": context.api.names.node,
         "nodes": report.nodes,
@@ -132,8 +133,8 @@ async fn examine(api: &Arc<Api>, patience: Duration) -> Report {
         Some((answer.node, value))
     }));
     let seen = |node: NodeId| match told.get(&node) {
-        None => Seen::Away(away.get(&node).copied()),
-        Some(told) => read(told).unwrap_or(Seen::Older),
+        None => MemberFacts::Away(away.get(&node).copied()),
+        Some(told) => read(told).unwrap_or(MemberFacts::Older),
     };
     let voters = cluster.topology_group().members().voters;
     let topology = SetFacts {
@@ -175,12 +176,12 @@ async fn examine(api: &Arc<Api>, patience: Duration) -> Report {
 }
 
 /// What a node says of itself; nothing if its release does not know the question.
-fn read(told: &Value) -> Option<Seen> {
+fn read(told: &Value) -> Option<MemberFacts> {
     let leader = |(set, leader): (&String, &Value)| {
         let set = SetId(set.parse().ok()?);
         Some((set, leader.as_u64().map(NodeId)))
     };
-    Some(Seen::Here {
+    Some(MemberFacts::Here {
         release: told["release"].as_str()?.to_owned(),
         knows: ClusterLevel(u8::try_from(told["knows"].as_u64()?).ok()?),
         leaders: told["leaders"]

@@ -24,7 +24,7 @@ use serde_json::{Map, Value, json};
 use self::fault::Fault;
 use self::parameters::Parameters;
 use super::error::uuid;
-use super::{Asked, Queues};
+use super::{QueueRequest, Queues};
 use crate::broker::Direct;
 
 /// What an action answers, beside what every answer has.
@@ -70,7 +70,7 @@ struct Call {
 }
 
 /// Answers a request.
-pub async fn answer(queues: Arc<Queues>, asked: Asked) -> Response<Body> {
+pub async fn answer(queues: Arc<Queues>, asked: QueueRequest) -> Response<Body> {
     let begun = Instant::now();
     let named = asked.parameter("Action");
     let action = ACTIONS.into_iter().find(|known| named == Some(*known));
@@ -103,7 +103,7 @@ impl Call {
     /// What is asked, by whom.
     fn read(
         queues: &Arc<Queues>,
-        asked: &Asked,
+        asked: &QueueRequest,
         action: Option<&'static str>,
     ) -> Result<Self, Fault> {
         if asked.method != Method::GET && asked.method != Method::POST {

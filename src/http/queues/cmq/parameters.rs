@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use super::fault::{self, Fault};
-use crate::http::queues::wire::Asked;
+use crate::http::queues::wire::QueueRequest;
 
 /// Bytes of all names and values: the largest batch, and what stands around it. Whoever signs in an odd way has them hashed
 /// several times.
@@ -23,7 +23,7 @@ impl Parameters {
     ///
     /// # Errors
     /// If some cannot be decoded, one stands twice, or they are too long.
-    pub fn of(asked: &Asked) -> Result<Self, Fault> {
+    pub fn of(asked: &QueueRequest) -> Result<Self, Fault> {
         let invalid = |why: &str| {
             let text = format!("invalid request parameters: {why}");
             Err(Fault::new(fault::INVALID, text))

@@ -27,7 +27,7 @@ use super::parameters::Parameters;
 use crate::base::{Clock, WallClock};
 use crate::cluster::OpenKey;
 use crate::http::queues::Queues;
-use crate::http::queues::wire::Asked;
+use crate::http::queues::wire::QueueRequest;
 
 const SKEW_S: u64 = 15 * 60;
 /// What ids of keys begin with, unless they were chosen.
@@ -52,7 +52,13 @@ fn numbered(name: &str) -> (&str, u64) {
 }
 
 /// Adds what is signed, part by part: a body may be a megabyte.
-fn feed(mac: &mut impl Mac, asked: &Asked, host: &str, parameters: &Parameters, how: Variant) {
+fn feed(
+    mac: &mut impl Mac,
+    asked: &QueueRequest,
+    host: &str,
+    parameters: &Parameters,
+    how: Variant,
+) {
     let mut pairs: Vec<(&str, &str)> = parameters.iter().collect();
     pairs.retain(|(name, value)| {
         *name != "Signature" && !(how.without_at && value.starts_with('@'))
@@ -77,7 +83,7 @@ fn feed(mac: &mut impl Mac, asked: &Asked, host: &str, parameters: &Parameters, 
 }
 
 /// The forms that differ for this request, the plain one first.
-fn variants(asked: &Asked, parameters: &Parameters) -> Vec<Variant> {
+fn variants(asked: &QueueRequest, parameters: &Parameters) -> Vec<Variant> {
     let numeric = parameters.iter().any(|(name, _)| numbered(name).1 >= 10);
     let at = asked.method == "POST" && parameters.iter().any(|(_, value)| value.starts_with('@'));
     let bytes = parameters
@@ -106,7 +112,7 @@ fn variants(asked: &Asked, parameters: &Parameters) -> Vec<Variant> {
 }
 
 /// What the client may have called this server.
-fn hosts(asked: &Asked, public: Option<&str>) -> Vec<String> {
+fn hosts(asked: &QueueRequest, public: Option<&str>) -> Vec<String> {
     let mut hosts = vec![asked.host.clone()];
     for port in [":80", ":443"] {
         match asked.host.strip_suffix(port) {
@@ -121,7 +127,7 @@ fn hosts(asked: &Asked, public: Option<&str>) -> Vec<String> {
 
 /// Whether one of the forms was signed so.
 fn fits<M: Mac + KeyInit>(
-    (asked, parameters): (&Asked, &Parameters),
+    (asked, parameters): (&QueueRequest, &Parameters),
     hosts: &[String],
     secret: &str,
     given: &[u8],
@@ -140,7 +146,12 @@ fn fits<M: Mac + KeyInit>(
 }
 
 /// Whether a request was signed with this secret.
-fn is_good(asked: &Asked, parameters: &Parameters, public: Option<&str>, secret: &str) -> bool {
+fn is_good(
+    asked: &QueueRequest,
+    parameters: &Parameters,
+    public: Option<&str>,
+    secret: &str,
+) -> bool {
     let given = parameters.text("Signature").unwrap_or_default();
     let given = STANDARD.decode(given).unwrap_or_default();
     let method = parameters.text("SignatureMethod").unwrap_or_default();
@@ -158,7 +169,7 @@ impl Queues {
     /// If it is nobody's.
     pub(super) fn cmq_signer(
         &self,
-        asked: &Asked,
+        asked: &QueueRequest,
         parameters: &Parameters,
     ) -> Result<OpenKey, Fault> {
         let id = parameters.need("SecretId")?;

@@ -24,7 +24,7 @@ use serde_json::{Map, Value};
 
 use self::fault::Fault;
 use super::error::uuid;
-use super::{Asked, Queues};
+use super::{QueueRequest, Queues};
 use crate::cluster::OpenKey;
 use crate::model::topology::OPERATOR;
 use crate::topics::Desk;
@@ -77,7 +77,7 @@ pub fn is_certificate(path: &str) -> bool {
 }
 
 /// Answers a request.
-pub async fn answer(queues: Arc<Queues>, asked: Asked) -> Response<Body> {
+pub async fn answer(queues: Arc<Queues>, asked: QueueRequest) -> Response<Body> {
     if asked.method == Method::GET && is_certificate(&asked.path) {
         return certificate(&queues, &asked.path).await;
     }
@@ -123,7 +123,11 @@ async fn certificate(queues: &Queues, path: &str) -> Response<Body> {
     }
 }
 
-async fn perform(queues: &Arc<Queues>, asked: &Asked, action: Option<&'static str>) -> Answer {
+async fn perform(
+    queues: &Arc<Queues>,
+    asked: &QueueRequest,
+    action: Option<&'static str>,
+) -> Answer {
     let Some(action) = action else {
         let named = asked.parameter("Action").unwrap_or_default();
         let named: String = named.chars().take(80).collect();

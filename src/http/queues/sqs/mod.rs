@@ -33,7 +33,7 @@ use super::attributes::Attribute;
 use super::error::uuid;
 pub use super::messages::SENDER;
 use super::wire::Form;
-use super::{Asked, Queues};
+use super::{QueueRequest, Queues};
 use crate::broker::Direct;
 
 /// A message's attribute by its name, as SNS has them too.
@@ -89,7 +89,7 @@ struct Call {
 }
 
 /// Answers a request.
-pub async fn answer(queues: Arc<Queues>, asked: Asked) -> Response<Body> {
+pub async fn answer(queues: Arc<Queues>, asked: QueueRequest) -> Response<Body> {
     let (begun, id, form) = (Instant::now(), uuid(), asked.form());
     let named = named(&asked);
     let action = ACTIONS.into_iter().find(|known| named == Some(*known));
@@ -109,7 +109,7 @@ pub async fn answer(queues: Arc<Queues>, asked: Asked) -> Response<Body> {
 }
 
 /// What the request wants, as it says it.
-fn named(asked: &Asked) -> Option<&str> {
+fn named(asked: &QueueRequest) -> Option<&str> {
     match asked.header("x-amz-target") {
         Some(target) => target.strip_prefix(TARGET),
         None => asked.parameter("Action"),
@@ -117,7 +117,7 @@ fn named(asked: &Asked) -> Option<&str> {
 }
 
 /// The members of a request, whatever its form.
-fn members(asked: &Asked) -> Result<Map<String, Value>, Fault> {
+fn members(asked: &QueueRequest) -> Result<Map<String, Value>, Fault> {
     let malformed = |what: &str| Fault::new(fault::MALFORMED, what);
     let mut members = match asked.form() {
         Form::SqsJson if asked.body.trim_ascii().is_empty() => Map::new(),
@@ -146,7 +146,7 @@ impl Call {
     /// What is asked, by whom.
     fn read(
         queues: &Arc<Queues>,
-        asked: &Asked,
+        asked: &QueueRequest,
         action: Option<&'static str>,
     ) -> Result<Self, Fault> {
         let Some(action) = action else {

@@ -16,7 +16,7 @@ fn node() -> NodeFacts {
     }
 }
 
-fn found(findings: &[Finding]) -> Vec<(Severity, Kind, &str)> {
+fn found(findings: &[Finding]) -> Vec<(Severity, FindingKind, &str)> {
     let found = findings.iter();
     found
         .map(|one| (one.severity, one.kind, one.about.as_str()))
@@ -31,7 +31,7 @@ fn a_node_that_is_well_has_no_findings() {
 #[test]
 fn clients_that_are_held_back_are_not_forgotten() {
     let findings = of_node(&NodeFacts { held: 2, ..node() });
-    let wanted = [(Severity::Warning, Kind::Connection, "rabbit@a")];
+    let wanted = [(Severity::Warning, FindingKind::Connection, "rabbit@a")];
     assert_eq!(found(&findings), wanted);
 }
 
@@ -127,9 +127,9 @@ fn who_acks_nothing_and_what_only_grows_is_named_with_figures() {
     assert_eq!(findings[1].about, "queue 'q' in vhost '/'");
 }
 
-fn here(release: &str, knows: ClusterLevel, leader: Option<u64>) -> Seen {
+fn here(release: &str, knows: ClusterLevel, leader: Option<u64>) -> MemberFacts {
     let leader = leader.map(NodeId);
-    Seen::Here {
+    MemberFacts::Here {
         release: release.to_owned(),
         knows,
         leaders: BTreeMap::from([(SetId::TOPOLOGY, leader), (SetId(1), leader)]),
@@ -137,7 +137,7 @@ fn here(release: &str, knows: ClusterLevel, leader: Option<u64>) -> Seen {
 }
 
 /// Nodes 1, 2, …, each with a replica of the topology and of set 1.
-fn cluster(seen: Vec<Seen>) -> ClusterFacts {
+fn cluster(seen: Vec<MemberFacts>) -> ClusterFacts {
     let ids: Vec<NodeId> = (1..=seen.len() as u64).map(NodeId).collect();
     let set = |id, queues| SetFacts {
         id,
@@ -162,10 +162,13 @@ const NEWEST: ClusterLevel = ClusterLevel::NEWEST;
 fn a_cluster_with_a_node_away_keeps_its_majorities_and_names_it() {
     let well = || here("1", NEWEST, Some(2));
     assert_eq!(of_cluster(&cluster(vec![well(), well(), well()])), []);
-    let away = Seen::Away(Some(Duration::from_secs(90)));
+    let away = MemberFacts::Away(Some(Duration::from_secs(90)));
     let facts = cluster(vec![well(), well(), away]);
     let findings = of_cluster(&facts);
-    assert_eq!(found(&findings), [(Severity::Warning, Kind::Node, "n3")]);
+    assert_eq!(
+        found(&findings),
+        [(Severity::Warning, FindingKind::Node, "n3")]
+    );
     assert_eq!(findings[0].what, "it has given no answer for 90 s");
     assert!(findings[0].next.ends_with("forget_cluster_node n3"));
     assert_eq!(facts.unled(), []);
@@ -173,7 +176,7 @@ fn a_cluster_with_a_node_away_keeps_its_majorities_and_names_it() {
 
 #[test]
 fn sets_without_a_majority_are_critical_and_say_who_is_wanted() {
-    let away = || Seen::Away(None);
+    let away = || MemberFacts::Away(None);
     // The one that is left may still believe in the old leader, who is away.
     for left in [here("1", NEWEST, None), here("1", NEWEST, Some(2))] {
         let facts = cluster(vec![left, away(), away()]);
@@ -182,10 +185,10 @@ fn sets_without_a_majority_are_critical_and_say_who_is_wanted() {
         assert_eq!(
             found(&findings),
             [
-                (Severity::Critical, Kind::Majority, "set 1"),
-                (Severity::Critical, Kind::Majority, "the topology"),
-                (Severity::Warning, Kind::Node, "n2"),
-                (Severity::Warning, Kind::Node, "n3"),
+                (Severity::Critical, FindingKind::Majority, "set 1"),
+                (Severity::Critical, FindingKind::Majority, "the topology"),
+                (Severity::Warning, FindingKind::Node, "n2"),
+                (Severity::Warning, FindingKind::Node, "n3"),
             ]
         );
         assert_eq!(
@@ -206,7 +209,7 @@ fn sets_without_a_majority_are_critical_and_say_who_is_wanted() {
 #[test]
 fn an_election_is_no_lost_majority() {
     let lost = || here("1", NEWEST, None);
-    let findings = of_cluster(&cluster(vec![lost(), lost(), Seen::Away(None)]));
+    let findings = of_cluster(&cluster(vec![lost(), lost(), MemberFacts::Away(None)]));
     assert_eq!(findings[0].severity, Severity::Warning);
     assert_eq!(
         findings[0].what,
@@ -219,18 +222,22 @@ fn nodes_of_an_older_release_are_members_like_others() {
     let findings = of_cluster(&cluster(vec![
         here("2", NEWEST, Some(3)),
         here("2", NEWEST, Some(3)),
-        Seen::Older,
+        MemberFacts::Older,
     ]));
     assert_eq!(
         found(&findings),
-        [(Severity::Warning, Kind::Release, "the cluster")]
+        [(Severity::Warning, FindingKind::Release, "the cluster")]
     );
     assert_eq!(
         findings[0].what,
         "its nodes run different releases: 2 on n1, n2; an older one on n3"
     );
     // A set that only they have is led, as far as one can tell.
-    let facts = cluster(vec![Seen::Older, Seen::Older, Seen::Away(None)]);
+    let facts = cluster(vec![
+        MemberFacts::Older,
+        MemberFacts::Older,
+        MemberFacts::Away(None),
+    ]);
     assert_eq!(facts.unled(), []);
 }
 
@@ -240,25 +247,33 @@ fn a_level_that_all_know_is_to_be_reached_once_nobody_is_away() {
     let mut facts = cluster(vec![well(), well()]);
     facts.level = ClusterLevel::FIRST;
     let findings = of_cluster(&facts);
-    assert_eq!(findings[0].kind, Kind::Release);
+    assert_eq!(findings[0].kind, FindingKind::Release);
     assert!(findings[0].next.contains("enable_feature_flag all"));
-    facts.nodes[1].seen = Seen::Away(None);
+    facts.nodes[1].seen = MemberFacts::Away(None);
     assert!(
         of_cluster(&facts)
             .iter()
-            .all(|one| one.kind != Kind::Release)
+            .all(|one| one.kind != FindingKind::Release)
     );
 }
 
 #[test]
 fn a_finding_of_another_release_is_understood() {
-    let own =
-        Finding::new(Severity::Critical, Kind::Disk, "n1", "full".to_owned()).next("empty it");
+    let own = Finding::new(
+        Severity::Critical,
+        FindingKind::Disk,
+        "n1",
+        "full".to_owned(),
+    )
+    .next("empty it");
     assert_eq!(Finding::from_json(&own.to_json()), Some(own.clone()));
     let mut newer = own.to_json();
     newer["kind"] = json!("clock");
     newer["more"] = json!(1);
     let read = Finding::from_json(&newer).unwrap();
-    assert_eq!((read.kind, read.what), (Kind::Other, "full".to_owned()));
+    assert_eq!(
+        (read.kind, read.what),
+        (FindingKind::Other, "full".to_owned())
+    );
     assert_eq!(Finding::from_json(&Value::Null), None);
 }
