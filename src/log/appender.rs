@@ -74,9 +74,9 @@ impl Appender {
         Ok(())
     }
 
-    /// Whether the file is not yet `size` bytes long.
-    pub(super) fn grows(&self, size: u64) -> bool {
-        self.file.size().is_ok_and(|now| now < size)
+    /// How long the file is; endless if it does not say.
+    pub(super) fn file_size(&self) -> u64 {
+        self.file.size().unwrap_or(u64::MAX)
     }
 
     /// Offset the next byte will have.

@@ -292,11 +292,9 @@ impl Log {
         }
     }
 
-    /// Makes a spare segment if one is missing; for a thread that may wait for the disk.
-    ///
-    /// # Errors
-    /// [`LogError::DiskFull`], [`LogError::Io`].
-    pub fn fill_spares(&self) -> Result<(), LogError> {
+    /// Makes a spare segment if one is missing, in the place of its thread.
+    #[cfg(test)]
+    pub(super) fn fill_spares(&self) -> Result<(), LogError> {
         let shared = self.shared();
         shared
             .spare

@@ -34,7 +34,7 @@ use super::segment::{Segment, index_path, segment_path};
 use super::segment_file::{DAMAGED, GONE, IndexHead, START, SegmentHead};
 use super::snapshot_file::{self, seal, unseal};
 use super::wal::{Done, Log, LogShared};
-use super::writer::{Job, LogWriter, hurry_from};
+use super::writer::{Job, LogWriter};
 
 const MAGIC: &[u8; 8] = b"LVRTINS\x01";
 const SUFFIX: &str = ".staged";
@@ -496,8 +496,7 @@ impl LogWriter {
         (self.number, self.salt) = (head.number, head.salt);
         self.durable = end;
         self.next = Some(plan.upto + 1);
-        self.growing = self.appender.grows(shared.options.segment_size_bytes);
-        self.hurry = hurry_from(shared);
+        self.begin();
         Ok(())
     }
 }

@@ -70,3 +70,23 @@ fn what_was_appended_is_there_after_a_restart() {
     assert!(matches!(log.get(2), Err(LogError::Gone { .. })));
     assert_eq!(log.read(61, 400, usize::MAX).unwrap().len(), 339);
 }
+
+#[test]
+fn a_segment_that_grew_nearly_to_its_size_is_used_whole_in_its_next_life() {
+    let dir = tempfile::tempdir().unwrap();
+    for spare in 1..=4 {
+        std::fs::write(
+            dir.path().join(format!("{spare}.spare")),
+            vec![0; 60 * 1024],
+        )
+        .unwrap();
+    }
+    let options = LogOptions {
+        segment_size_bytes: 64 * 1024,
+        spare_segments: 4,
+        ..options()
+    };
+    let (log, _) = Log::open(Arc::new(OsDisk), dir.path(), options).unwrap();
+    append(&log, 1..150);
+    assert_eq!(log.segments().len(), 2, "{:?}", log.segments());
+}

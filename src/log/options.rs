@@ -27,7 +27,7 @@ impl Default for LogOptions {
     fn default() -> Self {
         Self {
             segment_size_bytes: 64 << 20,
-            cache_bytes: 32 << 20,
+            cache_bytes: 16 << 20,
             read_cache_bytes: 8 << 20,
             direct: true,
             spare_segments: 1,

@@ -1,7 +1,7 @@
 //! Spare segments: files of full size, filled with zeros ahead of need, so that the writer neither grows a file nor
 //! waits.
 //!
-//! A thread makes them, when the writer says that the active segment has taken its first bytes: a fresh or an idle log
+//! A thread makes them, slowly, while the writer says that it has many small writes: a fresh or an idle log
 //! costs nothing. A segment that was deleted becomes a spare as it is, with its old bytes: its next life has another
 //! salt. Segments die several at a time, when a snapshot is done, so as many are kept as were used since the last time: a
 //! log that is written evenly fills none with zeros.
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
@@ -22,8 +22,8 @@ use super::disk::{Disk, OpenMode, aside};
 
 /// Written at once: the disk is shared with the writer, which waits behind it.
 const CHUNK: usize = 256 * 1024;
-/// Bytes between syncs where writes go through the page cache, which must not owe much.
-const OWED_MAX: u64 = 8 * 1024 * 1024;
+/// After each chunk the disk is left to the writer for so many times as long as the chunk took.
+const PAUSE_FACTOR: u32 = 4;
 const ALIGN: usize = 4096;
 /// Dead segments that are kept to be used again.
 const KEPT_MAX: usize = 6;
@@ -42,6 +42,7 @@ struct Ready {
 #[derive(Debug, Default)]
 struct Wish {
     hurry: bool,
+    needless: bool,
     stop: bool,
 }
 
@@ -187,24 +188,36 @@ impl Spares {
         let zeros = &memory[memory.as_ptr().align_offset(ALIGN)..][..CHUNK];
         let mut at = 0;
         while at < self.size {
-            if self.wish.lock().stop {
+            let (begun, len) = (Instant::now(), (self.size - at).min(CHUNK as u64));
+            file.write_at(&zeros[..len as usize], at)?;
+            // Or the writer's next sync would wait for all the zeros so far.
+            file.sync()?;
+            at += len;
+            if at < self.size && !self.pause(begun.elapsed() * PAUSE_FACTOR) {
                 return Ok(false);
             }
-            let len = (self.size - at).min(CHUNK as u64);
-            file.write_at(&zeros[..len as usize], at)?;
-            at += len;
-            if at.is_multiple_of(OWED_MAX) {
-                file.sync()?;
-            }
         }
-        file.sync()?;
         Ok(true)
     }
 
-    /// Has the thread make what is missing.
-    pub(super) fn hurry(&self) {
-        self.wish.lock().hurry = true;
-        self.wished.notify_one();
+    /// Waits so long, or a hundred times as long while the writer can do without spares; whether to go on.
+    fn pause(&self, time: Duration) -> bool {
+        let mut wish = self.wish.lock();
+        self.wished
+            .wait_while_for(&mut wish, |wish| !wish.stop, time);
+        self.wished
+            .wait_while_for(&mut wish, |wish| !wish.stop && wish.needless, time * 100);
+        !wish.stop
+    }
+
+    /// Says whether spares are worth making now; if so, the thread makes what is missing.
+    pub(super) fn want(&self, worth: bool) {
+        let mut wish = self.wish.lock();
+        wish.needless = !worth;
+        if worth && self.ready_count.load(Relaxed) < self.wanted {
+            wish.hurry = true;
+            self.wished.notify_one();
+        }
     }
 
     fn work(&self) {
@@ -228,6 +241,9 @@ impl Spares {
             while self.ready.lock().files.len() < self.wanted && !self.wish.lock().stop {
                 if let Err(error) = self.fill() {
                     tracing::warn!(dir = %self.dir.display(), %error, "no spare segment");
+                    // The writer asks again and again, and the disk is probably full.
+                    self.wished
+                        .wait_while_for(&mut self.wish.lock(), |wish| !wish.stop, REST);
                     break;
                 }
             }

@@ -24,8 +24,11 @@ use super::wal::{Done, LogShared};
 /// Bytes one group takes before it is committed.
 const GROUP_BYTES: usize = 4 * 1024 * 1024;
 
-/// Bytes in a segment at which its successor is made.
+/// Bytes after which it is looked again whether a spare segment is worth making.
 const HURRY_BYTES: u64 = 1024 * 1024;
+
+/// Writes of this size on average cost little more in a file that grows, and less than writing zeros there first.
+const LARGE_WRITE_BYTES: u64 = 48 * 1024;
 
 /// How long nothing is asked before the last write is vouched for.
 const VOUCH_AFTER: Duration = Duration::from_secs(1);
@@ -75,16 +78,15 @@ pub(super) struct LogWriter {
     vouched: bool,
     pub(super) number: u64,
     pub(super) salt: u32,
-    /// Whether the file had not its full size when it became the active one.
-    pub(super) growing: bool,
-    /// Offset past which the next segment should be at hand.
-    pub(super) hurry: u64,
+    /// Size of the file when it became the active one: from there on it grows.
+    filled: u64,
+    /// The appender's writes and its end when it was last looked whether a spare is worth making.
+    looked: (u64, u64),
 }
 
 impl LogWriter {
     pub(super) fn new(shared: Arc<LogShared>, appender: Appender) -> Self {
         let durable = appender.end();
-        let hurry = hurry_from(&shared);
         let (number, salt) = {
             let segments = shared.segments.lock();
             (segments.active.number, segments.active.salt)
@@ -103,8 +105,8 @@ impl LogWriter {
             vouched: false,
             number,
             salt,
-            growing: true,
-            hurry,
+            filled: 0,
+            looked: (0, 0),
         }
     }
 
@@ -119,8 +121,22 @@ impl LogWriter {
         }
     }
 
+    /// The appender has another file.
     pub(super) fn begin(&mut self) {
-        self.growing = self.appender.grows(self.shared.options.segment_size_bytes);
+        self.filled = self.appender.file_size();
+        self.looked = (self.appender.writes, self.appender.end());
+    }
+
+    /// Has a spare made for a log that takes many small writes. One that is hardly written, as most are, needs none.
+    fn look_ahead(&mut self) {
+        let now = (self.appender.writes, self.appender.end());
+        let (writes, bytes) = (now.0 - self.looked.0, now.1 - self.looked.1);
+        if bytes > HURRY_BYTES.min(self.shared.options.segment_size_bytes / 4) {
+            self.looked = now;
+            self.shared
+                .spare
+                .want(bytes < writes.max(1) * LARGE_WRITE_BYTES);
+        }
     }
 
     /// Does `first` and what waits behind it, commits once, and answers; whether the log is closed now.
@@ -256,11 +272,8 @@ impl LogWriter {
         let end = self.appender.end();
         let full = end + size > self.shared.options.segment_size_bytes;
         // A file that grows costs a journal commit per sync; it is left as soon as a spare is there.
-        let full = full || (self.growing && spare.any());
-        if end > self.hurry {
-            spare.hurry();
-            self.hurry = u64::MAX;
-        }
+        let full = full || (end + size > self.filled && spare.any());
+        self.look_ahead();
         let gap = self.next.is_some_and(|next| next != record.index);
         let used = self.appender.end() > START + FRAME_SIZE as u64;
         if used && (full || gap) {
@@ -391,8 +404,7 @@ impl LogWriter {
         let resumed = self.appender.resume(file, &*reader, START);
         resumed.map_err(|error| LogError::io(&path, error))?;
         self.durable = START;
-        self.growing = self.appender.grows(shared.options.segment_size_bytes);
-        self.hurry = hurry_from(&shared);
+        self.begin();
         self.marks()
     }
 
@@ -406,11 +418,6 @@ impl LogWriter {
         }
         Ok(())
     }
-}
-
-/// A log that is hardly written, as most are, needs no spare.
-pub(super) fn hurry_from(shared: &LogShared) -> u64 {
-    HURRY_BYTES.min(shared.options.segment_size_bytes / 4)
 }
 
 /// Makes a new, empty, durable segment, from a spare if there is one; also its file for writing.
