@@ -179,7 +179,8 @@ async fn serve(node: Arc<Node>, stream: TcpStream, peer: SocketAddr, entry: Arc<
         trusted: false,
     };
     let entered = tokio::select! {
-        entered = enter(stream, &entry, &mut ends) => entered,
+        // In a box: a handshake of TLS needs more room than all the rest of a connection.
+        entered = Box::pin(enter(stream, &entry, &mut ends)) => entered,
         () = node.supervisor.stopping() => Err(io::ErrorKind::ConnectionAborted.into()),
     };
     let (peer, local) = (ends.peer, ends.local);
@@ -207,7 +208,9 @@ async fn enter(mut stream: TcpStream, entry: &Entrance, ends: &mut Ends) -> io::
     if entry.proxy {
         let said = proxy::read(&mut stream);
         let said = timeout(entry.proxy_timeout, said).await;
-        if let proxy::Said::Ends(from, to) = said.map_err(|_| late("no PROXY header in time"))?? {
+        if let proxy::Proxied::Ends(from, to) =
+            said.map_err(|_| late("no PROXY header in time"))??
+        {
             ends.peer = canonical(from);
             ends.local = canonical(to);
         }

@@ -25,7 +25,7 @@ const WORD: &[u8; 6] = b"PROXY ";
 
 /// What a header says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Said {
+pub enum Proxied {
     /// From whom, to where.
     Ends(SocketAddr, SocketAddr),
     /// Nothing: the balancer itself connects (a health check), or by something that has no addresses.
@@ -38,7 +38,7 @@ pub enum Step {
     /// Read at most so many bytes more, at least one.
     More(usize),
     /// The header is complete.
-    Done(Said),
+    Done(Proxied),
 }
 
 /// Not such a header.
@@ -70,13 +70,13 @@ pub fn step(read: &[u8]) -> Result<Step, Malformed> {
     Err(Malformed("it does not begin as one"))
 }
 
-fn line(read: &[u8]) -> Result<Said, Malformed> {
+fn line(read: &[u8]) -> Result<Proxied, Malformed> {
     let text = read.strip_suffix(b"\r\n").unwrap_or(read);
     let text = std::str::from_utf8(text).map_err(|_| Malformed("no text"))?;
     let mut words = text.split(' ').skip(1);
     let family = words.next();
     if family == Some("UNKNOWN") {
-        return Ok(Said::Itself);
+        return Ok(Proxied::Itself);
     }
     let words: Vec<&str> = words.collect();
     let [from, to, from_port, to_port] = words[..] else {
@@ -95,7 +95,7 @@ fn line(read: &[u8]) -> Result<Said, Malformed> {
         let read = text.parse().ok().filter(|_| plain);
         read.ok_or(Malformed("a port"))
     };
-    Ok(Said::Ends(
+    Ok(Proxied::Ends(
         SocketAddr::new(ip(from)?, port(from_port)?),
         SocketAddr::new(ip(to)?, port(to_port)?),
     ))
@@ -116,12 +116,12 @@ fn binary(read: &[u8]) -> Result<Step, Malformed> {
         return Ok(Step::More(length - rest.len()));
     }
     let said = match command {
-        0x20 => Said::Itself,
+        0x20 => Proxied::Itself,
         0x21 => match family {
             0x11 => ends(rest, |bytes: [u8; 4]| IpAddr::V4(Ipv4Addr::from(bytes)))?,
             0x21 => ends(rest, |bytes: [u8; 16]| IpAddr::V6(Ipv6Addr::from(bytes)))?,
             // Unspecified, datagrams and Unix sockets: none has an address that could be shown.
-            0x00 | 0x12 | 0x22 | 0x31 | 0x32 => Said::Itself,
+            0x00 | 0x12 | 0x22 | 0x31 | 0x32 => Proxied::Itself,
             _ => return Err(Malformed("an unknown family")),
         },
         _ => return Err(Malformed("an unknown version or command")),
@@ -130,13 +130,13 @@ fn binary(read: &[u8]) -> Result<Step, Malformed> {
 }
 
 /// Two addresses, two ports.
-fn ends<const N: usize>(rest: &[u8], ip: fn([u8; N]) -> IpAddr) -> Result<Said, Malformed> {
+fn ends<const N: usize>(rest: &[u8], ip: fn([u8; N]) -> IpAddr) -> Result<Proxied, Malformed> {
     let short = || Malformed("the addresses are cut short");
     let (from, rest) = rest.split_first_chunk::<N>().ok_or_else(short)?;
     let (to, rest) = rest.split_first_chunk::<N>().ok_or_else(short)?;
     let (from_port, rest) = rest.split_first_chunk::<2>().ok_or_else(short)?;
     let to_port = rest.first_chunk::<2>().ok_or_else(short)?;
-    Ok(Said::Ends(
+    Ok(Proxied::Ends(
         SocketAddr::new(ip(*from), u16::from_be_bytes(*from_port)),
         SocketAddr::new(ip(*to), u16::from_be_bytes(*to_port)),
     ))
@@ -146,7 +146,7 @@ fn ends<const N: usize>(rest: &[u8], ip: fn([u8; N]) -> IpAddr) -> Result<Said, 
 ///
 /// # Errors
 /// The socket's, the end of it, and `InvalidData` for what is no header.
-pub async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Said> {
+pub async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Proxied> {
     let mut read = Vec::with_capacity(LINE_MAX);
     // Both kinds are longer than this.
     let mut more = SIGNATURE.len();

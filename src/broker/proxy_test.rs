@@ -2,7 +2,7 @@ use super::*;
 use proptest::prelude::*;
 
 fn ends(from: &str, to: &str) -> Step {
-    Step::Done(Said::Ends(from.parse().unwrap(), to.parse().unwrap()))
+    Step::Done(Proxied::Ends(from.parse().unwrap(), to.parse().unwrap()))
 }
 
 fn v2(command: u8, family: u8, rest: &[u8]) -> Vec<u8> {
@@ -20,10 +20,10 @@ fn a_line_names_both_ends() {
     let cases: &[(&str, Result<Step, &str>)] = &[
         ("PROXY TCP4 203.0.113.7 192.0.2.1 56324 5672\r\n", Ok(known)),
         ("PROXY TCP6 2001:db8::7 ::1 1 5672\r\n", Ok(six)),
-        ("PROXY UNKNOWN\r\n", Ok(Step::Done(Said::Itself))),
+        ("PROXY UNKNOWN\r\n", Ok(Step::Done(Proxied::Itself))),
         (
             "PROXY UNKNOWN ff:: anything at all\r\n",
-            Ok(Step::Done(Said::Itself)),
+            Ok(Step::Done(Proxied::Itself)),
         ),
         ("PROXY TCP4 203.0.113.7", Ok(Step::More(1))),
         ("PRO", Ok(Step::More(12))),
@@ -70,7 +70,7 @@ fn a_binary_header_names_both_ends_and_its_extra_fields_are_passed_over() {
     six.extend(Ipv6Addr::LOCALHOST.octets());
     six.extend([0, 1, 0x16, 0x28]);
     let known = ends("203.0.113.7:56324", "192.0.2.1:5672");
-    let itself = Step::Done(Said::Itself);
+    let itself = Step::Done(Proxied::Itself);
     let cases: &[(Vec<u8>, Result<Step, &str>)] = &[
         (v2(0x21, 0x11, &four), Ok(known)),
         (v2(0x21, 0x11, &extra), Ok(known)),
@@ -135,7 +135,7 @@ proptest! {
             match step(&bytes[..read]).unwrap() {
                 Step::More(count) => read += count,
                 Step::Done(said) => {
-                    prop_assert_eq!(said, Said::Ends(from, to));
+                    prop_assert_eq!(said, Proxied::Ends(from, to));
                     prop_assert_eq!(read, header);
                     break;
                 }

@@ -15,11 +15,12 @@ impl Queues {
     /// # Errors
     /// [`Unsigned`].
     pub(super) fn signer(&self, asked: &QueueRequest) -> Result<OpenKey, Unsigned> {
-        if asked.is_unsigned() {
+        let signed = Signed::read(asked);
+        if let Err(Unsigned::Missing) = signed {
             // Nobody has tried to log in.
             return Err(Unsigned::Missing);
         }
-        let signer = Signed::read(asked).and_then(|signed| {
+        let signer = signed.and_then(|signed| {
             let key = self.key(&signed.key);
             // The work is the same for a key that there is not.
             let secret = key.as_ref().map_or("", |key| key.secret.as_str());

@@ -1,11 +1,11 @@
 //! One client's connection, which costs little while its client waits for messages.
 //!
 //! Need: ten thousand long polls at once. Shape: hyper reads requests and writes answers, with 16 KiB of buffers for each connection,
-//! and is there only while something is read or written. Whoever asks for messages is taken out of it: the request is in hand,
+//! and is there only while something is read or written. Whoever waits for messages is taken out of it: the request is in hand,
 //! nothing is left to write, and the socket is kept. When the answer is there, hyper begins anew with a short request in the place
 //! of the one it had read, and is given that answer for it; then it goes until the client asks again.
 //! Invariants: what the client sends meanwhile is read afterwards, in order. A client that leaves is noticed, and its wait dropped.
-//! Limits: hyper stays with a client that asks for other things.
+//! Limits: hyper stays with a client that asks for other things, or has its messages within [`STAY`].
 
 use std::convert::Infallible;
 use std::future::{Future, pending, poll_fn};
@@ -15,6 +15,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::header::CONNECTION;
@@ -35,6 +36,11 @@ use crate::http::web::WebStream;
 
 /// What a client that waits may send ahead; more stays in its socket.
 const AHEAD_BYTES_MAX: usize = 4096;
+
+/// So many requests for messages stay in hyper at a time, each for so long: where messages are there, beginning anew would cost more
+/// than the answer.
+pub const STAYING_MAX: usize = 64;
+const STAY: Duration = Duration::from_millis(20);
 
 /// The socket, behind what was read of it before.
 struct Line<S> {
@@ -277,9 +283,14 @@ async fn handle(
     let (version, connection) = (parts.version, parts.headers.get(CONNECTION).cloned());
     let asked = QueueRequest::new(parts, body, scheme, peer);
     let waits = asked.may_wait();
-    let answer = answer(queues, asked);
+    let mut answer = answer(Arc::clone(&queues), asked);
     if !waits {
         return Ok(answer.await);
+    }
+    if let Ok(_place) = queues.staying.try_acquire()
+        && let Ok(answer) = tokio::time::timeout(STAY, &mut answer).await
+    {
+        return Ok(answer);
     }
     *desk.waiting.lock() = Some(Waiting {
         answer,

@@ -23,7 +23,7 @@ mod xml;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use tokio::sync::{Mutex, MutexGuard};
+use tokio::sync::{Mutex, MutexGuard, Semaphore};
 
 use self::wire::QueueRequest;
 use super::api::{self, Api};
@@ -66,6 +66,8 @@ pub struct Queues {
     topics: Arc<Topics>,
     pushes: Arc<Shared>,
     creations: [Mutex<()>; CREATED_AT_ONCE],
+    /// See [`connection::STAYING_MAX`].
+    staying: Semaphore,
 }
 
 impl Queues {
@@ -84,6 +86,7 @@ impl Queues {
             api,
             options,
             creations: Default::default(),
+            staying: Semaphore::new(connection::STAYING_MAX),
         })
     }
 

@@ -170,7 +170,7 @@ impl<'a> Signed<'a> {
         let mut good = false;
         for request in self.canonical(asked)? {
             let digest = sha256(request.as_bytes());
-            let text = format!("{ALGORITHM}\n{}\n{}\n{digest}", self.date, self.scope);
+            let text = [ALGORITHM, &self.date, &self.scope, &digest].join("\n");
             good |= verify(&key, text.as_bytes(), &given).is_ok();
         }
         good.then_some(()).ok_or(Unsigned::Mismatch)
@@ -181,16 +181,22 @@ impl<'a> Signed<'a> {
         if !self.headers.split(';').any(|name| name == "host") {
             return Err(Unsigned::Malformed("the Host header is not signed"));
         }
-        let mut headers = String::new();
+        let mut headers = String::with_capacity(256);
         for name in self.headers.split(';') {
+            if name == "host" {
+                headers.extend(["host:", &asked.host, "\n"]);
+                continue;
+            }
+            headers.extend([name, ":"]);
             let values = asked.headers.get_all(name).iter();
             let values = values.filter_map(|value| std::str::from_utf8(value.as_bytes()).ok());
-            let one = |value: &str| value.split_whitespace().collect::<Vec<_>>().join(" ");
-            let mut value = values.map(one).collect::<Vec<_>>().join(",");
-            if name == "host" {
-                value.clone_from(&asked.host);
+            for (at, value) in values.enumerate() {
+                headers.extend((at > 0).then_some(','));
+                let mut words = value.split_whitespace();
+                headers.extend(words.next());
+                headers.extend(words.flat_map(|word| [" ", word]));
             }
-            headers.push_str(&format!("{name}:{value}\n"));
+            headers.push('\n');
         }
         let body = sha256(&asked.body);
         let mut paths = vec![escaped(&asked.path).replace("%2F", "/"), asked.path.clone()];
@@ -200,10 +206,17 @@ impl<'a> Signed<'a> {
         let mut all = Vec::new();
         for path in &paths {
             for query in &queries {
-                all.push(format!(
-                    "{}\n{path}\n{query}\n{headers}\n{}\n{body}",
-                    asked.method, self.headers
-                ));
+                all.push(
+                    [
+                        asked.method.as_str(),
+                        path,
+                        query,
+                        &headers,
+                        &self.headers,
+                        &body,
+                    ]
+                    .join("\n"),
+                );
             }
         }
         Ok(all)

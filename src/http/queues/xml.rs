@@ -3,12 +3,18 @@
 /// Whether XML 1.0 can say all of a text.
 pub fn can_say(text: &str) -> bool {
     // Most texts are seen to be good by their bytes: U+FFFE and U+FFFF begin with the last one.
-    let plain = |byte: &u8| (*byte >= b' ') & (*byte != 0xef);
-    if text.as_bytes().iter().all(plain) {
+    // Without a branch, so that many bytes are looked at in one step.
+    let plain = |byte: u8| {
+        (byte >= b' ') & (byte != 0xef) | (byte == b'\n') | (byte == b'\r') | (byte == b'\t')
+    };
+    if text.bytes().fold(true, |all, byte| all & plain(byte)) {
         return true;
     }
-    let fits = |c: char| !matches!(c, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}');
     text.chars().all(fits)
+}
+
+fn fits(c: char) -> bool {
+    !matches!(c, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}')
 }
 
 /// An element with a text. What XML cannot say is left out.
@@ -22,7 +28,7 @@ pub fn text(out: &mut String, name: &str, text: &str) {
                 '"' => out.push_str("&quot;"),
                 // As itself it would be read as a line feed.
                 '\r' => out.push_str("&#13;"),
-                c if can_say(c.encode_utf8(&mut [0; 4])) => out.push(c),
+                c if fits(c) => out.push(c),
                 _ => {}
             }
         }

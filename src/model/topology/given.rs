@@ -222,7 +222,12 @@ impl QueueRecord {
     /// A setting of its own, or the argument whose place it takes; policies do not count.
     #[must_use]
     pub fn setting(&self, name: &str) -> Option<&AMQPValue> {
-        let argument = || lookup(&self.arguments, &format!("x-{name}"));
+        let argument = || {
+            let mut arguments = self.arguments.inner().iter();
+            arguments.find_map(|(key, value)| {
+                (key.as_str().strip_prefix("x-") == Some(name)).then_some(value)
+            })
+        };
         lookup(&self.given.settings, name).or_else(argument)
     }
 

@@ -34,7 +34,7 @@ pub use links::{Links, Own};
 pub(in crate::cluster) use service::STARTS;
 pub use service::{serve, serve_incoming};
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use data_encoding::HEXLOWER;
 use http::{HeaderName, HeaderValue};
@@ -77,6 +77,8 @@ pub struct PeerSecurity {
     token: HeaderValue,
     tls: Arc<Sender<Option<Arc<PeerTls>>>>,
     vault: Vault,
+    /// The cluster that was sealed for first, and its key.
+    sealing: OnceLock<(u64, hmac::Key)>,
 }
 
 impl PeerSecurity {
@@ -94,6 +96,7 @@ impl PeerSecurity {
             token,
             tls: Arc::new(Sender::new(tls.map(Arc::new))),
             vault: Vault::new(secret),
+            sealing: OnceLock::new(),
         }
     }
 
@@ -118,13 +121,22 @@ impl PeerSecurity {
 
     /// What only a member of the cluster can have made of these bytes.
     fn seal(&self, cluster: u64, bytes: &[u8]) -> [u8; 16] {
+        let whole = match self
+            .sealing
+            .get_or_init(|| (cluster, self.sealing_key(cluster)))
+        {
+            (of, key) if *of == cluster => hmac::sign(key, bytes),
+            _ => hmac::sign(&self.sealing_key(cluster), bytes),
+        };
+        std::array::from_fn(|at| whole.as_ref()[at])
+    }
+
+    fn sealing_key(&self, cluster: u64) -> hmac::Key {
         let mut key = digest::Context::new(&digest::SHA256);
         key.update(b"leveret seal\0");
         key.update(&cluster.to_le_bytes());
         key.update(self.token.as_bytes());
-        let key = hmac::Key::new(hmac::HMAC_SHA256, key.finish().as_ref());
-        let whole = hmac::sign(&key, bytes);
-        std::array::from_fn(|at| whole.as_ref()[at])
+        hmac::Key::new(hmac::HMAC_SHA256, key.finish().as_ref())
     }
 
     /// Compares in a time that does not depend on where they differ.

@@ -1,7 +1,7 @@
 //! Amazon SQS: its 23 actions in both of its wire forms, JSON and query, over the broker's queues.
 //!
 //! Shape: whichever form a request has, its members are read from one JSON object ([`query`] makes it of parameters, [`fields`]
-//! reads it) and its answer is one; an action is a function between the two. What SQS knows of a queue and AMQP does not is in
+//! reads it) and its answer is a [`Said`]; an action is a function between the two. What SQS knows of a queue and AMQP does not is in
 //! the queue's settings ([`settings`]).
 //! Invariants: a message is answered for when it is confirmed; what changes queues goes on when its client leaves.
 //! Not here: signatures, the rules of queues.
@@ -14,6 +14,7 @@ mod policy;
 mod query;
 mod queues;
 mod receive;
+mod said;
 mod send;
 mod settings;
 mod settle;
@@ -28,6 +29,7 @@ use serde_json::{Map, Value, json};
 
 pub use self::fault::Fault;
 use self::fields::Fields;
+use self::said::Said;
 pub use self::send::{known_by, sequence_number, written};
 use super::attributes::Attribute;
 use super::error::uuid;
@@ -45,7 +47,7 @@ pub fn attribute(name: &str, value: &Value) -> Result<Attribute, Fault> {
 }
 
 /// What an action answers; nothing where there is nothing to say.
-type Answer = Result<Option<Map<String, Value>>, Fault>;
+type Answer = Result<Option<Said>, Fault>;
 
 const TARGET: &str = "AmazonSQS.";
 
@@ -170,11 +172,24 @@ impl Call {
         })
     }
 
+    /// What is done to messages needs no task: it is in its pipe before anything is waited for. In boxes, so that who waits for
+    /// messages does not keep the room for it.
     async fn perform(self) -> Answer {
-        if self.action == "ReceiveMessage" {
+        match self.action {
             // Nobody is to hold messages for a client that has left.
-            return self.receive().await;
+            "ReceiveMessage" => self.receive().await,
+            "SendMessage" => Box::pin(self.send()).await,
+            "SendMessageBatch" => Box::pin(self.send_batch()).await,
+            "DeleteMessage" => Box::pin(self.delete_message()).await,
+            "DeleteMessageBatch" => Box::pin(self.delete_messages()).await,
+            "ChangeMessageVisibility" => Box::pin(self.change_visibility()).await,
+            "ChangeMessageVisibilityBatch" => Box::pin(self.change_visibilities()).await,
+            _ => self.act_to_the_end().await,
         }
+    }
+
+    /// Also when the client leaves.
+    async fn act_to_the_end(self) -> Answer {
         let supervisor = self.queues.node.supervisor.clone();
         let doing = supervisor.spawn("queue request", async move { self.act().await });
         let stopped = |_| Fault::new(fault::UNAVAILABLE, "The node is stopping.");
@@ -193,11 +208,7 @@ impl Call {
         match self.action {
             "AddPermission" => self.add_permission().await,
             "CancelMessageMoveTask" => self.cancel_move().await,
-            "ChangeMessageVisibility" => self.change_visibility().await,
-            "ChangeMessageVisibilityBatch" => self.change_visibilities().await,
             "CreateQueue" => self.create().await,
-            "DeleteMessage" => self.delete_message().await,
-            "DeleteMessageBatch" => self.delete_messages().await,
             "DeleteQueue" => self.delete().await,
             "GetQueueAttributes" => self.get_attributes().await,
             "GetQueueUrl" => self.get_url(),
@@ -207,13 +218,14 @@ impl Call {
             "ListQueues" => self.list(),
             "PurgeQueue" => self.purge().await,
             "RemovePermission" => self.remove_permission().await,
-            "SendMessage" => self.send().await,
-            "SendMessageBatch" => self.send_batch().await,
             "SetQueueAttributes" => self.set_attributes().await,
             "StartMessageMoveTask" => self.start_move().await,
             "TagQueue" => self.tag().await,
             "UntagQueue" => self.untag().await,
-            _ => self.receive().await,
+            other => Err(Fault::new(
+                fault::INTERNAL,
+                format!("{other} is not served."),
+            )),
         }
     }
 }
@@ -221,49 +233,47 @@ impl Call {
 /// An answer with these members.
 fn said(members: Value) -> Answer {
     match members {
-        Value::Object(members) => Ok(Some(members)),
+        Value::Object(members) => Ok(Some(members.into())),
         _ => Ok(None),
     }
 }
 
 /// What became of a batch: each entry by itself.
-fn batch<'a>(
-    results: impl Iterator<Item = (&'a str, Result<Map<String, Value>, Fault>)>,
-) -> Answer {
-    let (mut successful, mut failed) = (Vec::new(), Vec::new());
+fn batch<'a>(results: impl Iterator<Item = (&'a str, Result<Said, Fault>)>) -> Answer {
+    let (mut successful, mut failed) = (Vec::with_capacity(results.size_hint().0), Vec::new());
     for (id, result) in results {
-        match result {
-            Ok(mut members) => {
-                members.insert("Id".to_owned(), Value::from(id));
-                successful.push(Value::Object(members));
+        let (list, mut item) = match result {
+            Ok(item) => (&mut successful, item),
+            Err(fault) => {
+                let mut item = Said::default();
+                item.set("SenderFault", fault.is_senders());
+                item.set("Code", fault.kind.code);
+                item.set("Message", fault.text);
+                (&mut failed, item)
             }
-            Err(fault) => failed.push(json!({
-                "Id": id,
-                "SenderFault": fault.is_senders(),
-                "Code": fault.kind.code,
-                "Message": fault.text,
-            })),
-        }
+        };
+        item.set("Id", id);
+        list.push(item);
     }
     // Some SDKs want both, others neither when it is empty; those who do not look do not mind.
-    said(json!({"Successful": successful, "Failed": failed}))
+    Ok(Some(Said::lists([
+        ("Failed", failed),
+        ("Successful", successful),
+    ])))
 }
 
-fn response(status: u16, kind: &'static str, id: String, body: String) -> Response<Body> {
+fn response(status: u16, kind: &'static str, id: String, body: impl Into<Body>) -> Response<Body> {
     let response = Response::builder().status(status);
     let response = response.header(header::CONTENT_TYPE, kind);
     let response = response.header("x-amzn-RequestId", id);
-    response.body(Body::from(body)).unwrap_or_default()
+    response.body(body.into()).unwrap_or_default()
 }
 
 fn in_json(answer: &Answer, id: String) -> Response<Body> {
     const KIND: &str = "application/x-amz-json-1.0";
     match answer {
         Ok(None) => response(200, KIND, id, "{}".to_owned()),
-        Ok(Some(members)) => {
-            let body = serde_json::to_string(members).unwrap_or_default();
-            response(200, KIND, id, body)
-        }
+        Ok(Some(said)) => response(200, KIND, id, said.json()),
         Err(fault) => {
             let name = format!("com.amazonaws.sqs#{}", fault.kind.name);
             let body = json!({"__type": name, "message": fault.text});

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
+use super::said::{Said, SaidValue};
 use crate::http::queues::xml::{element, text};
 
 /// How a numbered parameter is written.
@@ -162,16 +163,28 @@ fn write_one(out: &mut String, name: &str, value: &Value, action: &str) {
     }
 }
 
+fn write_said(out: &mut String, said: &Said, action: &str) {
+    for (member, value) in &said.0 {
+        match value {
+            SaidValue::One(value) => write(out, member, value, action),
+            SaidValue::Items(items) => {
+                let (name, ..) = element_of(member, action);
+                for item in items {
+                    element(out, &name, |out| write_said(out, item, action));
+                }
+            }
+        }
+    }
+}
+
 const NAMESPACE: &str = "http://queue.amazonaws.com/doc/2012-11-05/";
 
 /// A good answer; one that says nothing has no result.
-pub fn answer(action: &str, members: Option<&Map<String, Value>>, request: &str) -> String {
+pub fn answer(action: &str, members: Option<&Said>, request: &str) -> String {
     let mut out = format!("<?xml version=\"1.0\"?><{action}Response xmlns=\"{NAMESPACE}\">");
     if let Some(members) = members {
         element(&mut out, &format!("{action}Result"), |out| {
-            members
-                .iter()
-                .for_each(|(member, value)| write(out, member, value, action));
+            write_said(out, members, action)
         });
     }
     element(&mut out, "ResponseMetadata", |out| {
@@ -247,14 +260,16 @@ mod test {
             "Attributes": {"SentTimestamp": "1"},
             "MessageAttributes": {"n": {"DataType": "Number", "StringValue": "42"}},
         }]});
-        let out = answer("ReceiveMessage", members.as_object(), "r");
+        let said = |value: &Value| Said::from(value.as_object().unwrap().clone());
+        let members = Said::lists([("Messages", vec![said(&members["Messages"][0])])]);
+        let out = answer("ReceiveMessage", Some(&members), "r");
         let want = "<ReceiveMessageResult><Message><Attribute><Name>SentTimestamp</Name><Value>1</Value></Attribute><Body>a&lt;b</Body>\
                     <MessageAttribute><Name>n</Name><Value><DataType>Number</DataType><StringValue>42</StringValue></Value>\
                     </MessageAttribute></Message></ReceiveMessageResult><ResponseMetadata><RequestId>r</RequestId></ResponseMetadata>";
         assert!(out.contains(want), "{out}");
         let failed =
             json!({"Successful": [{"Id": "a"}], "Failed": [{"Id": "b", "SenderFault": true}]});
-        let out = answer("DeleteMessageBatch", failed.as_object(), "r");
+        let out = answer("DeleteMessageBatch", Some(&said(&failed)), "r");
         let want = "<BatchResultErrorEntry><Id>b</Id><SenderFault>true</SenderFault></BatchResultErrorEntry>\
                     <DeleteMessageBatchResultEntry><Id>a</Id></DeleteMessageBatchResultEntry>";
         assert!(out.contains(want), "{out}");

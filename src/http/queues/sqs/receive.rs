@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use super::fault::{self, Fault};
 use super::fields::shown;
 use super::send::id;
 use super::settings::is_fifo;
-use super::{Answer, Call, said};
+use super::{Answer, Call, Said};
 use crate::amqp::FieldTable;
 use crate::base::Millis;
 use crate::broker::fifo::{DEDUPLICATION, GROUP, SEQUENCE};
@@ -86,15 +86,15 @@ impl Call {
             None => direct.receive(&queue.name, &wish).await?,
         };
         if received.is_empty() {
-            return Ok(Some(Map::new()));
+            return Ok(Some(Said::default()));
         }
         let messages = received
             .iter()
             .map(|one| self.message(&queue, one, &wanted));
-        said(json!({"Messages": messages.collect::<Vec<_>>()}))
+        Ok(Some(Said::lists([("Messages", messages.collect())])))
     }
 
-    fn message(&self, queue: &QueueRecord, received: &Received, wanted: &Wanted) -> Value {
+    fn message(&self, queue: &QueueRecord, received: &Received, wanted: &Wanted) -> Said {
         let properties = &received.got.properties;
         let mut attributes = attributes::of(properties, &wanted.attributes);
         let body = std::str::from_utf8(&received.got.body).ok();
@@ -105,19 +105,18 @@ impl Call {
                 STANDARD.encode(&received.got.body)
             }
         };
-        let mut message = json!({
-            "MessageId": received.id(),
-            "ReceiptHandle": received.receipt,
-            "MD5OfBody": digest::of_body(&body),
-            "Body": body,
-        });
+        let mut message = Said::default();
+        message.set("MessageId", received.id());
+        message.set("ReceiptHandle", received.receipt.as_str());
+        message.set("MD5OfBody", digest::of_body(&body));
+        message.set("Body", body);
         let system = self.system(queue, received, &wanted.system);
         if !system.is_empty() {
-            message["Attributes"] = Value::Object(system);
+            message.set("Attributes", system);
         }
         if let Some(digest) = digest::of_attributes(&attributes) {
-            message["MD5OfMessageAttributes"] = json!(digest);
-            message["MessageAttributes"] = shown(&attributes);
+            message.set("MD5OfMessageAttributes", digest);
+            message.set("MessageAttributes", shown(&attributes));
         }
         message
     }

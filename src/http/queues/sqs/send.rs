@@ -5,12 +5,11 @@
 //! deduplication id: it drops a repeat, which is answered with the first one's message id and number.
 
 use bytes::Bytes;
-use serde_json::{Map, Value, json};
 
 use super::fault::{self, Fault};
 use super::fields::Fields;
 use super::settings::{SIZE_BYTES, is_fifo};
-use super::{Answer, Call, batch};
+use super::{Answer, Call, Said, batch};
 use crate::amqp::{AMQPValue, FieldTable, LongString, PERSISTENT, Properties};
 use crate::base::{Clock, WallClock};
 use crate::broker::fifo::{DEDUPLICATION, GROUP, SCOPE, SEQUENCE};
@@ -32,7 +31,7 @@ const ID_MAX: usize = 128;
 struct Outgoing {
     publication: Publication,
     size: usize,
-    answer: Map<String, Value>,
+    answer: Said,
 }
 
 fn text(value: &str) -> AMQPValue {
@@ -97,14 +96,14 @@ impl Call {
         if let Some(trace) = system.get(TRACE_ATTRIBUTE) {
             headers.insert(TRACE.into(), text(&String::from_utf8_lossy(&trace.value)));
         }
-        let (message, mut answer) = (uuid(), Map::new());
+        let (message, mut answer) = (uuid(), Said::default());
         let delay = fields.number("DelaySeconds", 0..=900)?;
         if let Some(group) = id(fields, "MessageGroupId")? {
             headers.insert(GROUP.into(), text(group));
         }
         if is_fifo(queue) {
             let number = self.in_order(queue, fields, body, &mut headers)?;
-            answer.insert("SequenceNumber".to_owned(), json!(number));
+            answer.set("SequenceNumber", number);
         } else if let Some(known) = id(fields, "MessageDeduplicationId")? {
             // Kept and given back: only FIFO queues drop repeats.
             headers.insert(DEDUPLICATION.into(), text(known));
@@ -117,14 +116,14 @@ impl Call {
             let delay = i64::try_from(delay).unwrap_or(i64::MAX);
             headers.insert("x-delay".into(), AMQPValue::LongLongInt(delay));
         }
-        answer.insert("MessageId".to_owned(), json!(message));
-        answer.insert("MD5OfMessageBody".to_owned(), json!(digest::of_body(body)));
+        answer.set("MessageId", message.as_str());
+        answer.set("MD5OfMessageBody", digest::of_body(body));
         for (name, attributes) in [
             ("MD5OfMessageAttributes", &given),
             ("MD5OfMessageSystemAttributes", &system),
         ] {
             if let Some(digest) = digest::of_attributes(attributes) {
-                answer.insert(name.to_owned(), json!(digest));
+                answer.set(name, digest);
             }
         }
         let properties = Properties {
@@ -200,15 +199,15 @@ impl Call {
         &self,
         queue: &QueueRecord,
         publications: &[Publication],
-        answers: &mut [Result<Map<String, Value>, Fault>],
+        answers: &mut [Result<Said, Fault>],
     ) -> Vec<Result<bool, Refused>> {
         let mut good: Vec<_> = answers.iter_mut().flatten().collect();
         let repeats = |of: usize, first: First| {
             if let Some(answer) = good.get_mut(of) {
                 let id = uuid_of(&first.id.to_be_bytes());
-                answer.insert("MessageId".to_owned(), json!(id));
+                answer.set("MessageId", id);
                 let number = written(first.number);
-                answer.insert("SequenceNumber".to_owned(), json!(number));
+                answer.set("SequenceNumber", number);
             }
         };
         let direct = self.direct(&queue.vhost);

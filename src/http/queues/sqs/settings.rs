@@ -283,7 +283,7 @@ impl Call {
             }
         }
         match attributes.is_empty() {
-            true => Ok(Some(serde_json::Map::new())),
+            true => said(json!({})),
             false => said(json!({"Attributes": attributes})),
         }
     }

@@ -5,12 +5,10 @@
 //! | delete | deleted | deleted; FIFO: refused | nothing, and success | success |
 //! | change | changed | not in flight | nothing, and success; FIFO: refused | refused |
 
-use serde_json::Map;
-
 use super::fault::{self, Fault};
 use super::fields::Fields;
 use super::settings::is_fifo;
-use super::{Answer, Call, batch};
+use super::{Answer, Call, Said, batch};
 use crate::amqp::{ProtocolError, ReplyCode};
 use crate::base::Millis;
 use crate::broker::Redeemed;
@@ -114,7 +112,7 @@ impl Call {
         let entries = self.fields().entries(self.action, ENTRIES_MAX)?;
         let wishes = entries.iter().map(|(_, fields)| read(*fields)).collect();
         let settled = self.settle(&queue, wishes).await.into_iter();
-        let results = settled.map(|settled| settled.map(|()| Map::new()));
+        let results = settled.map(|settled| settled.map(|()| Said::default()));
         batch(entries.iter().map(|(id, _)| *id).zip(results))
     }
 

@@ -80,7 +80,7 @@ impl Call {
             .map(|(key, value)| (key.clone(), json!(value)))
             .collect();
         match tags.is_empty() {
-            true => Ok(Some(Map::new())),
+            true => said(json!({})),
             false => said(json!({"Tags": tags})),
         }
     }
