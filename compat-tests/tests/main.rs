@@ -23,7 +23,6 @@ mod faults;
 mod http_client;
 mod lapin_basics;
 mod lapin_headers;
-mod limits;
 mod membership;
 mod operations;
 mod page;

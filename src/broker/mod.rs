@@ -41,6 +41,8 @@ mod given;
 mod held;
 mod history;
 mod inner;
+#[cfg(test)]
+mod limits_test;
 pub mod listener;
 mod login;
 mod look;

@@ -1,43 +1,15 @@
-//! Receiving on a node of its own, whole but for its doors.
-
-use std::path::Path;
+//! Receiving on a node of its own.
 
 use bytes::Bytes;
 
 use super::*;
 use crate::amqp::{FieldTable, Properties};
-use crate::config::Config;
-use crate::http::control::{About, Control};
-use crate::node::Running;
-use crate::node::identity::Folder;
+use crate::node::stage::Stage;
 
 const LONG: Duration = Duration::from_secs(600);
 
-async fn start(dir: &Path) -> Running {
-    let config = Config {
-        data_dir: dir.to_path_buf(),
-        listeners: Vec::new(),
-        prometheus: [None, None],
-        management: [None, None],
-        ..Config::default()
-    };
-    let about = About {
-        data_dir: dir.to_path_buf(),
-        ..About::default()
-    };
-    let (control, _wishes) = Control::new(about, Arc::default());
-    let folder = Folder::take(dir, LONG).unwrap();
-    let running = Running::start(config, control, folder);
-    let running = running.await.unwrap();
-    let topology = &running.shared().cluster.topology;
-    while topology.read(|topology| topology.level()) < ClusterLevel::FOURTH {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    running
-}
-
-async fn declared(running: &Running, queue: &str, durable: bool) -> Direct {
-    let direct = Direct::operator(running.shared(), "/");
+async fn declared(stage: &Stage, queue: &str, durable: bool) -> Direct {
+    let direct = Direct::operator(stage.node(), "/");
     let declared = direct.declare_queue(queue.to_owned(), durable, false, FieldTable::default());
     declared.await.unwrap();
     direct
@@ -71,11 +43,10 @@ fn bodies(received: &[Received]) -> Vec<&str> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_received_is_settled_by_its_receipt_wherever_the_queue_lives() {
-    let dir = tempfile::tempdir().unwrap();
-    let running = start(dir.path()).await;
+    let stage = Stage::start(&[]).await;
     for (queue, durable) in [("stays", true), ("goes", false)] {
-        let direct = declared(&running, queue, durable).await;
-        let other = declared(&running, "other", true).await;
+        let direct = declared(&stage, queue, durable).await;
+        let other = declared(&stage, "other", true).await;
         assert!(
             direct
                 .receive(queue, &wish(1, Duration::ZERO))
@@ -113,14 +84,13 @@ async fn what_is_received_is_settled_by_its_receipt_wherever_the_queue_lives() {
         assert_eq!((again[0].receives, again[1].receives), (2, 1));
         assert_eq!(again[0].first_received, received[1].first_received);
     }
-    running.stop().await;
+    stage.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousands_wait_and_each_message_goes_to_one_that_is_still_there() {
-    let dir = tempfile::tempdir().unwrap();
-    let running = start(dir.path()).await;
-    let direct = Arc::new(declared(&running, "q", true).await);
+    let stage = Stage::start(&[]).await;
+    let direct = Arc::new(declared(&stage, "q", true).await);
     let (got, mut gets) = tokio::sync::mpsc::unbounded_channel();
     let poll = |_| {
         let (direct, got) = (Arc::clone(&direct), got.clone());
@@ -130,7 +100,7 @@ async fn thousands_wait_and_each_message_goes_to_one_that_is_still_there() {
         })
     };
     let polls: Vec<_> = (0..10_000).map(poll).collect();
-    while running.shared().stats.get_empty.get() < 10_000 {
+    while stage.node().stats.get_empty.get() < 10_000 {
         tokio::task::yield_now().await;
     }
     // Every second one gives up.
@@ -149,20 +119,19 @@ async fn thousands_wait_and_each_message_goes_to_one_that_is_still_there() {
     polls.iter().for_each(tokio::task::JoinHandle::abort);
     let record = direct.readable("q").unwrap();
     assert_eq!(direct.counts(&record).await.unwrap()[..2], [0, 200]);
-    running.stop().await;
+    stage.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_queue_is_told_to_all_who_wait_for_it() {
-    let dir = tempfile::tempdir().unwrap();
-    let running = start(dir.path()).await;
-    let direct = Arc::new(declared(&running, "q", true).await);
+    let stage = Stage::start(&[]).await;
+    let direct = Arc::new(declared(&stage, "q", true).await);
     let poll = |_| {
         let direct = Arc::clone(&direct);
         tokio::spawn(async move { direct.receive("q", &wish(1, LONG)).await })
     };
     let polls: Vec<_> = (0..3).map(poll).collect();
-    while running.shared().stats.get_empty.get() < 3 {
+    while stage.node().stats.get_empty.get() < 3 {
         tokio::task::yield_now().await;
     }
     direct.delete_queue("q", false, false).await.unwrap();
@@ -170,5 +139,5 @@ async fn a_deleted_queue_is_told_to_all_who_wait_for_it() {
         let error = poll.await.unwrap().unwrap_err();
         assert_eq!(error.code, ReplyCode::NotFound);
     }
-    running.stop().await;
+    stage.stop().await;
 }

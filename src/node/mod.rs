@@ -6,6 +6,8 @@
 mod about;
 mod doors;
 pub mod identity;
+#[cfg(test)]
+pub(crate) mod stage;
 mod store;
 pub mod systemd;
 pub mod telemetry;
@@ -104,6 +106,8 @@ pub struct Running {
     limits: alarm::Limits,
     tls: Arc<TlsServers>,
     security: PeerSecurity,
+    #[cfg(test)]
+    listeners: Vec<api::Listener>,
 }
 
 impl Running {
@@ -213,6 +217,8 @@ impl Running {
             metrics,
             queues,
         };
+        #[cfg(test)]
+        let listeners = doors.places(None);
         doors.serve(&node, web, &front);
         control.serves(served);
         Ok(Self {
@@ -224,13 +230,9 @@ impl Running {
             limits,
             tls,
             security,
+            #[cfg(test)]
+            listeners,
         })
-    }
-
-    /// What connections share.
-    #[cfg(test)]
-    pub fn shared(&self) -> &Arc<Node> {
-        &self.node
     }
 
     /// What the node is, for who decides later whether it may leave its cluster.

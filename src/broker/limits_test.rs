@@ -1,10 +1,11 @@
 //! What the configuration file says about how many channels, queues and exchanges there may be, and about redeclarations.
 
-use crate::common::connect;
-use compat_tests::{Broker, skipped_on_foreign};
 use lapin::options::{ExchangeDeclareOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{Channel, Connection, ConnectionProperties, ExchangeKind};
+use lapin::{Channel, ExchangeKind};
+use serde_json::json;
+
+use crate::node::stage::Stage;
 
 fn arguments(pairs: &[(&str, AMQPValue)]) -> FieldTable {
     let mut table = FieldTable::default();
@@ -21,17 +22,15 @@ async fn declare(channel: &Channel, queue: &str, arguments: FieldTable) -> Resul
     declared.map(drop).map_err(|error| error.to_string())
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn the_file_bounds_channels_queues_and_exchanges() {
-    if skipped_on_foreign("limits") {
-        return;
-    }
-    let broker = Broker::start_with(&[
+    let stage = Stage::start(&[
         ("cluster_queue_limit", "2"),
         ("cluster_exchange_limit", "8"),
         ("channel_max_per_node", "3"),
-    ]);
-    let connection = connect(broker.url()).await;
+    ])
+    .await;
+    let connection = stage.connect().await.expect("a connection");
     let channel = connection.create_channel().await.expect("a channel");
     for queue in ["a", "b", "b"] {
         declare(&channel, queue, FieldTable::default())
@@ -80,35 +79,28 @@ async fn the_file_bounds_channels_queues_and_exchanges() {
         error.contains("has reached the maximum allowed limit of (3)"),
         "{error}"
     );
+    stage.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn the_file_bounds_connections() {
-    if skipped_on_foreign("limits") {
-        return;
-    }
-    let broker = Broker::start_with(&[("connection_max", "1")]);
-    let first = connect(broker.url()).await;
-    let error = Connection::connect(broker.url(), ConnectionProperties::default())
-        .await
-        .expect_err("a second")
-        .to_string();
+    let stage = Stage::start(&[("connection_max", "1")]).await;
+    let first = stage.connect().await.expect("a connection");
+    let error = stage.connect().await.expect_err("a second").to_string();
     assert!(
         error.contains("connection refused: node connection limit (1) is reached"),
         "{error}"
     );
     drop(first);
+    stage.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_relaxed_broker_takes_a_classic_declaration_for_a_quorum_queue() {
-    if skipped_on_foreign("redeclaration") {
-        return;
-    }
     let key = "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration";
     for relaxed in ["true", "false"] {
-        let broker = Broker::start_with(&[(key, relaxed)]);
-        let connection = connect(broker.url()).await;
+        let stage = Stage::start(&[(key, relaxed)]).await;
+        let connection = stage.connect().await.expect("a connection");
         let channel = connection.create_channel().await.expect("a channel");
         let ttl = ("x-message-ttl", AMQPValue::LongInt(1000));
         let quorum = ("x-queue-type", AMQPValue::LongString("quorum".into()));
@@ -125,5 +117,32 @@ async fn a_relaxed_broker_takes_a_classic_declaration_for_a_quorum_queue() {
                 "{error}"
             );
         }
+        stage.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_limit_that_the_api_sets_holds_for_an_open_connection_until_it_is_taken_away() {
+    let stage = Stage::start(&[]).await;
+    let connection = stage.connect().await.expect("a connection");
+    let declared = async |queue| {
+        let channel = connection.create_channel().await.expect("a channel");
+        declare(&channel, queue, FieldTable::default()).await
+    };
+    declared("a").await.expect("declared");
+    let (path, one) = ("/vhost-limits/%2f/max-queues", json!({"value": 1}));
+    assert_eq!(stage.api("PUT", path, &one).await.0, 204);
+    let error = declared("b").await.expect_err("a second");
+    assert!(error.contains("(1) is reached"), "{error}");
+    let (status, refusal) = stage
+        .api("PUT", "/queues/%2f/b", &json!({"durable": true}))
+        .await;
+    assert_eq!(status, 400);
+    assert!(
+        refusal["reason"].to_string().contains("(1) is reached"),
+        "{refusal}"
+    );
+    assert_eq!(stage.api("DELETE", path, &json!({})).await.0, 204);
+    declared("b").await.expect("declared");
+    stage.stop().await;
 }
