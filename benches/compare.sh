@@ -5,15 +5,18 @@
 #
 # BROKER is the path of a Leveret binary, or `rabbitmq` for the installed one: both are started on ports of their own; or HOST:PORT,PID
 # of a broker that runs here, LavinMQ for example. Settings by environment: ROUNDS, SECONDS_EACH, WARMUP, BENCH, PORT, CASES (a pattern
-# of titles), KEEP=1.
+# of titles), KEEP=1; NODES=3 starts each Leveret binary as a cluster, and counts the CPU and memory of all its nodes.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+
+. benches/three-nodes.sh
+ulimit -n "$(ulimit -Hn)"
 
 rounds=${ROUNDS:-5}
 each=${SECONDS_EACH:-5}
 warmup=${WARMUP:-1}
 bench=${BENCH:-target/release/leveret-bench}
-first_port=${PORT:-35672}
+first_port=${PORT:-26672}
 cases=${CASES:-}
 [ $# -gt 0 ] || set -- rabbitmq=rabbitmq leveret="${LEVERET:-target/release/leveret}"
 
@@ -40,9 +43,10 @@ fail() {
 }
 
 bench() { # name options...
-  local to=${address[$1]}
+  local to=${address[$1]} one pids=()
+  for one in ${pid[$1]:-}; do pids+=(--pid "$one"); done
   shift
-  timeout 300 "$bench" --host "${to%:*}" --port "${to##*:}" --json "$@" 2>>"$dir/progress"
+  timeout 300 "$bench" --host "${to%:*}" --port "${to##*:}" --json "${pids[@]}" "$@" 2>>"$dir/progress"
 }
 
 start_rabbitmq() { # name port
@@ -75,6 +79,14 @@ start_leveret() { # name port binary
   ready "$1"
 }
 
+start_cluster() { # name port binary
+  local leveret=$3 one
+  leveret_start "$dir/$1" $(($2 - 1))
+  pid[$1]=$(cat "$dir/$1"/*/pid)
+  for one in ${pid[$1]}; do started+=("$one"); done
+  ready "$1"
+}
+
 ready() { # name
   for _ in $(seq 120); do
     if bench "$1" --count 1 --queue-prefix ready --purge --delete > /dev/null; then return; fi
@@ -86,14 +98,14 @@ ready() { # name
 for given; do
   name=${given%%=*} broker=${given#*=}
   [ "$name" != "$given" ] || fail "NAME=BROKER is wanted, not $given"
-  port=$((first_port + 10 * ${#names[@]}))
+  port=$((first_port + 50 * ${#names[@]}))
   names+=("$name")
   mkdir -p "$dir/$name"
   address[$name]=127.0.0.1:$port
   case $broker in
     rabbitmq) start_rabbitmq "$name" "$port" ;;
     *:*,*) address[$name]=${broker%,*} pid[$name]=${broker##*,} ;;
-    *) start_leveret "$name" "$port" "$broker" ;;
+    *) if [ "${NODES:-1}" = 3 ]; then start_cluster "$name" "$port" "$broker"; else start_leveret "$name" "$port" "$broker"; fi ;;
   esac
 done
 
@@ -122,12 +134,16 @@ row() { # title file
 
 # Brokers take turns within a round, so that what the machine does meanwhile is done to all of them.
 measure() { # title "FIELD=its title;..." bench options...
-  local title=$1 fields=$2 round name json wanted
+  local title=$1 fields=$2 round name json wanted fresh=(--purge)
   shift 2
   [[ $title =~ $cases ]] || return 0
   for round in $(seq "$rounds"); do
     for name in "${names[@]}"; do
-      json=$(bench "$name" --pid "${pid[$name]}" --purge --delete --warmup "$warmup" --seconds "$each" --queue-prefix "c$round-" "$@") \
+      if [ -n "${backlog:-}" ]; then
+        bench "$name" --purge --publish-only --count "$backlog" --queue-type quorum --queue-prefix "c$round-" > /dev/null
+        fresh=(--consume-only --count "$backlog")
+      fi
+      json=$(bench "$name" "${fresh[@]}" --delete --warmup "$warmup" --seconds "$each" --queue-prefix "c$round-" "$@") \
         || fail "$title: $name failed: $(tail -1 "$dir/progress")"
       while IFS='=' read -r -d ';' wanted _; do field "$json" "$wanted" >> "$dir/$title.$wanted.$name"; done <<< "$fields;"
     done
@@ -135,9 +151,21 @@ measure() { # title "FIELD=its title;..." bench options...
   while IFS='=' read -r -d ';' wanted what; do row "$title: $what" "$dir/$title.$wanted"; done <<< "$fields;"
 }
 
+memory() { # title, line of /proc/PID/status
+  local name one
+  for name in "${names[@]}"; do
+    for one in ${pid[$name]}; do grep "^$2" "/proc/$one/status"; done | awk '{ kib += $2 } END { print kib / 1024 }' > "$dir/memory.$name"
+  done
+  row "$1" "$dir/memory"
+}
+
 printf '%-46s' "medians of $rounds"
 for name in "${names[@]}"; do printf ' %12s %6s' "$name" ratio; done
 echo
+memory 'idle: MB' VmRSS
+# Once, and first: later there is room that was freed.
+rounds=1 measure '1,000 durable queues' 'broker_grew_mb=MB more' --queues 1000 --rate 1
+rounds=1 measure '1,000 idle connections' 'broker_grew_mb=MB more' --idle 1000 --rate 1
 cost='consumed_per_s=consumed/s;broker_cpu_us_per_message=CPU us'
 both="published_per_s=published/s;$cost"
 lasting=(--queue-type quorum --confirm 1000 --ack-every 100 --prefetch 1000)
@@ -146,15 +174,11 @@ measure '1 KiB, a write each' "$both" --size 1024 --write-each "${lasting[@]}"
 measure '16 B' "$both" --size 16 "${lasting[@]}"
 measure '1 KiB, 10 queues' "$both" --size 1024 --queues 10 --publishers 10 --consumers 10 "${lasting[@]}"
 measure '1 KiB, publish only' 'published_per_s=published/s;broker_cpu_us_per_message=CPU us' --size 1024 --publish-only "${lasting[@]}"
-# Far more is published than consumed, so the CPU would be the publisher's.
-measure '1 KiB, prefetch 1' 'consumed_per_s=consumed/s' --size 1024 --queue-type quorum --confirm 1000 --ack-every 1 --prefetch 1
+backlog=10000 measure '1 KiB, prefetch 1' "$cost" --queue-type quorum --ack-every 1 --prefetch 1
 for rate in 1000 10000; do
   measure "1 KiB, $rate a second" 'confirm_us.p50=confirm p50 us;consume_us.p50=delivery p50 us;consume_us.p99=delivery p99 us;broker_cpu_us_per_message=CPU us' \
     --size 1024 --write-each --rate "$rate" --queue-type quorum --confirm 1000 --ack-every 1 --prefetch 1000
 done
 # A publisher without confirms outruns any consumer: only a fixed count, all consumed, is a fair measure.
 measure '16 B, automatic acks' "$cost" --size 16 --count "${COUNT:-1000000}" --queue-type classic --confirm 0 --ack-every 0
-for name in "${names[@]}"; do
-  awk '/^VmHWM/ { print $2 / 1024 }' "/proc/${pid[$name]}/status" > "$dir/memory.$name"
-done
-row 'most memory, MB' "$dir/memory"
+memory 'most memory, MB' VmHWM

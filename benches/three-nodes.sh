@@ -3,6 +3,12 @@
 # every node's configuration. Ready is told by the caller's `ready NAME PORT`.
 
 leveret_nodes() {
+  local i
+  leveret_start "$@"
+  for i in 1 2 3; do ready "leveret $i" $(($2 + i)); done
+}
+
+leveret_start() { # the same, without waiting
   local folder=$1 port=$2 i j
   shift 2
   for i in 1 2 3; do
@@ -22,7 +28,6 @@ leveret_nodes() {
       > "$folder/$i/out" 2>&1 &
     echo $! > "$folder/$i/pid"
   done
-  for i in 1 2 3; do ready "leveret $i" $((port + i)); done
 }
 
 end_nodes() { # folder

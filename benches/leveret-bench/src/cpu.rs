@@ -1,4 +1,4 @@
-//! CPU seconds of processes, from /proc/PID/stat.
+//! CPU seconds and memory of processes, from /proc.
 
 /// The system's clock ticks per second, as Linux shows them to every program.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -24,4 +24,14 @@ fn ticks(path: &str) -> Option<f64> {
     let user: f64 = fields.next()?.parse().ok()?;
     let system: f64 = fields.next()?.parse().ok()?;
     Some(user + system)
+}
+
+/// Resident memory of these processes, MB.
+pub fn resident_mb(pids: &[u32]) -> f64 {
+    let kib = |pid| -> Option<f64> {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let (_, rest) = status.split_once("VmRSS:")?;
+        rest.split_whitespace().next()?.parse().ok()
+    };
+    pids.iter().filter_map(kib).sum::<f64>() / 1024.0
 }

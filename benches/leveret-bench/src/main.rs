@@ -43,6 +43,8 @@ struct Report {
     consumed: u64,
     broker_us: f64,
     own_us: f64,
+    /// What the broker has more at the end than before the first queue was declared.
+    broker_grew_mb: f64,
     confirm: Histogram<u64>,
     consume: Histogram<u64>,
     disorder: u64,
@@ -66,7 +68,10 @@ fn counts(shared: &Shared) -> Counts {
 }
 
 fn bench(options: &Options) -> Result<(), Error> {
+    let resident = cpu::resident_mb(&options.pids);
     prepare(options)?;
+    let idle = (0..options.idle).map(|_| Connection::open(options).map(|idle| idle.socket));
+    let _idle = idle.collect::<Result<Vec<_>, _>>()?;
     let shared = Shared::new();
     let quota = |number: u32| {
         let publishers = u64::from(options.publishers);
@@ -129,6 +134,7 @@ fn bench(options: &Options) -> Result<(), Error> {
         consumed: after.consumed - before.consumed,
         broker_us: 0.0,
         own_us: 0.0,
+        broker_grew_mb: cpu::resident_mb(&options.pids) - resident,
         confirm: histogram(),
         consume: histogram(),
         disorder: 0,
@@ -250,7 +256,7 @@ fn print(options: &Options, report: &Report) {
         };
         println!(
             "{{\"seconds\":{:.3},\"published_per_s\":{:.0},\"confirmed_per_s\":{:.0},\"consumed_per_s\":{:.0},\
-             \"refused\":{},\"broker_cpu_us_per_message\":{:.3},\"own_cpu_us_per_message\":{:.3},\
+             \"refused\":{},\"broker_cpu_us_per_message\":{:.3},\"own_cpu_us_per_message\":{:.3},\"broker_grew_mb\":{:.1},\
              \"confirm_us\":{},\"consume_us\":{},\"disorder\":{},\"repeats\":{},\"gaps\":{}}}",
             report.seconds,
             rate(report.published),
@@ -259,6 +265,7 @@ fn print(options: &Options, report: &Report) {
             report.refused,
             report.broker_us,
             report.own_us,
+            report.broker_grew_mb,
             latency(&report.confirm),
             latency(&report.consume),
             report.disorder,

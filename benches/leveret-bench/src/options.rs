@@ -30,6 +30,9 @@ pub struct Options {
     /// Consuming connections
     #[arg(long, default_value_t = 1)]
     pub consumers: u32,
+    /// Connections with one channel each that are open all the while and do nothing
+    #[arg(long, default_value_t = 0)]
+    pub idle: u32,
     /// Queues; publishers and consumers are spread over them
     #[arg(long, default_value_t = 1)]
     pub queues: u32,

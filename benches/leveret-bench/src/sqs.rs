@@ -10,7 +10,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use chrono::{DateTime, Utc};
+use data_encoding::HEXLOWER;
 use hdrhistogram::Histogram;
+use memchr::memmem;
 use ring::digest::{SHA256, digest};
 use ring::hmac::{HMAC_SHA256, Key, sign};
 
@@ -24,12 +26,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A time stamp at the begin of a body.
 const STAMP: usize = 20;
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn sha256(text: &str) -> String {
-    hex(digest(&SHA256, text.as_bytes()).as_ref())
+    HEXLOWER.encode(digest(&SHA256, text.as_bytes()).as_ref())
 }
 
 fn signed(key: &[u8], text: &str) -> Vec<u8> {
@@ -40,9 +38,11 @@ fn signed(key: &[u8], text: &str) -> Vec<u8> {
 /// The texts that stand behind a name in an answer of JSON; none of them has an escape.
 fn texts<'a>(answer: &'a str, name: &str) -> Vec<&'a str> {
     let name = format!("\"{name}\"");
-    let values = answer.split(name.as_str()).skip(1);
+    let values = memmem::find_iter(answer.as_bytes(), &name).map(|at| &answer[at + name.len()..]);
     let values = values.filter_map(|rest| rest.trim_start_matches([':', ' ']).strip_prefix('"'));
-    values.filter_map(|rest| rest.split('"').next()).collect()
+    values
+        .filter_map(|rest| Some(&rest[..memchr::memchr(b'"', rest.as_bytes())?]))
+        .collect()
 }
 
 struct Client {
@@ -50,6 +50,8 @@ struct Client {
     address: String,
     id: String,
     secret: String,
+    /// The second of the last request, and how it is written.
+    time: (i64, String),
     /// The day's key.
     key: (String, Vec<u8>),
     buffer: Vec<u8>,
@@ -65,6 +67,7 @@ impl Client {
             address,
             id: options.user.clone(),
             secret: options.pass.clone(),
+            time: Default::default(),
             key: Default::default(),
             buffer: Vec::new(),
             part: vec![0; 64 * 1024],
@@ -74,12 +77,14 @@ impl Client {
     /// The headers that say who asks.
     fn signature(&mut self, target: &str, body: &str) -> String {
         let now = DateTime::<Utc>::from(SystemTime::now());
-        let date = now.format("%Y%m%d").to_string();
-        let time = now.format("%Y%m%dT%H%M%SZ").to_string();
+        if self.time.0 != now.timestamp() {
+            self.time = (now.timestamp(), now.format("%Y%m%dT%H%M%SZ").to_string());
+        }
+        let (time, date) = (&self.time.1, &self.time.1[..8]);
         if self.key.0 != date {
-            let key = signed(format!("AWS4{}", self.secret).as_bytes(), &date);
+            let key = signed(format!("AWS4{}", self.secret).as_bytes(), date);
             let key = signed(&signed(&key, REGION), "sqs");
-            self.key = (date.clone(), signed(&key, "aws4_request"));
+            self.key = (date.to_owned(), signed(&key, "aws4_request"));
         }
         let names = "host;x-amz-date;x-amz-target";
         let canonical = format!(
@@ -90,7 +95,7 @@ impl Client {
         let scope = format!("{date}/{REGION}/sqs/aws4_request");
         let digest = sha256(&canonical);
         let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{digest}");
-        let signature = hex(&signed(&self.key.1, &text));
+        let signature = HEXLOWER.encode(&signed(&self.key.1, &text));
         format!(
             "X-Amz-Date: {time}\r\nAuthorization: AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={signature}",
             self.id
@@ -126,7 +131,7 @@ impl Client {
             if let Some((head, length)) = end
                 && self.buffer.len() >= head + length
             {
-                let text = String::from_utf8_lossy(&self.buffer);
+                let text = std::str::from_utf8(&self.buffer).map_err(io::Error::other)?;
                 let status = text.split(' ').nth(1).and_then(|word| word.parse().ok());
                 let stays = !text[..head].to_lowercase().contains("connection: close");
                 return Ok((status.unwrap_or(0), text[head..].to_owned(), stays));
@@ -137,7 +142,7 @@ impl Client {
             }
             self.buffer.extend_from_slice(&self.part[..read]);
             if end.is_none() {
-                let four = self.buffer.windows(4).position(|four| four == b"\r\n\r\n");
+                let four = memmem::find(&self.buffer, b"\r\n\r\n");
                 end = four.map(|at| (at + 4, length(&self.buffer[..at])));
             }
         }
@@ -190,16 +195,25 @@ pub fn delete(options: &Options) -> Result<(), Error> {
     each_queue(options, Some("DeleteQueue"))
 }
 
-/// Entries of a batch.
-fn batch(url: &str, entries: impl Iterator<Item = String>) -> String {
-    let numbered = entries.enumerate();
-    let entries: Vec<String> = numbered
-        .map(|(id, entry)| format!("{{\"Id\":\"{id}\",{entry}}}"))
-        .collect();
-    format!(
-        "{{\"QueueUrl\":\"{url}\",\"Entries\":[{}]}}",
-        entries.join(",")
-    )
+/// A batch of at most ten entries, each with one text of this name.
+fn batch(url: &str, name: &str, texts: &[&str]) -> String {
+    let mut parts = Vec::with_capacity(4 + 8 * texts.len());
+    parts.extend([r#"{"QueueUrl":""#, url, r#"","Entries":["#]);
+    for (at, text) in texts.iter().enumerate() {
+        let (comma, id) = (if at > 0 { "," } else { "" }, &"0123456789"[at..=at]);
+        parts.extend([
+            comma,
+            r#"{"Id":""#,
+            id,
+            r#"",""#,
+            name,
+            r#"":""#,
+            text,
+            r#""}"#,
+        ]);
+    }
+    parts.push("]}");
+    parts.concat()
 }
 
 /// Sends until told to stop; how long answers took.
@@ -221,8 +235,9 @@ pub fn publish(
         }
         let now = shared.now_us();
         let count = quota.map_or(BATCH, |quota| BATCH.min(quota - sent));
-        let entry = |_| format!("\"MessageBody\":\"{now:0STAMP$}{filler}\"");
-        let answer = client.ask("SendMessageBatch", &batch(&url, (0..count).map(entry)))?;
+        let body = format!("{now:0STAMP$}{filler}");
+        let bodies = vec![body.as_str(); count as usize];
+        let answer = client.ask("SendMessageBatch", &batch(&url, "MessageBody", &bodies))?;
         let good = texts(&answer, "MD5OfMessageBody").len() as u64;
         sent += count;
         shared.published.fetch_add(count, Ordering::Relaxed);
@@ -263,10 +278,10 @@ pub fn consume(options: &Options, shared: &Arc<Shared>, number: u32) -> Result<C
                 latency.saturating_record(now.saturating_sub(sent.unwrap_or(now)).max(1));
             }
         }
-        let entries = handles
-            .iter()
-            .map(|handle| format!("\"ReceiptHandle\":\"{handle}\""));
-        client.ask("DeleteMessageBatch", &batch(&url, entries))?;
+        client.ask(
+            "DeleteMessageBatch",
+            &batch(&url, "ReceiptHandle", &handles),
+        )?;
         let count = handles.len() as u64;
         let consumed = shared.consumed.fetch_add(count, Ordering::Relaxed) + count;
         if options.consume_only && options.count > 0 && consumed >= options.count {

@@ -1,0 +1,36 @@
+#!/usr/bin/env bash
+# Fills one queue with messages of 100 bytes, kills the node, and prints its memory and the time to the first delivery.
+#
+#   benches/backlog.sh [MESSAGES]       100 million without it, which take 15 GB. Settings by environment: LEVERET, BENCH, PORT.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+port=${PORT:-26672}
+dir=$(mktemp -d)
+trap 'kill -9 "$pid"; wait "$pid" 2>/dev/null || rm -rf "$dir"' EXIT
+
+start() {
+  : > "$dir/out"
+  "${LEVERET:-target/release/leveret}" --data-dir "$dir/data" --listen "127.0.0.1:$port" --management off --prometheus off >> "$dir/out" 2>&1 &
+  pid=$!
+  until grep -q 'startup complete' "$dir/out"; do
+    kill -0 "$pid" || { cat "$dir/out" >&2; exit 1; }
+    sleep 0.02
+  done
+}
+
+bench() { "${BENCH:-target/release/leveret-bench}" --port "$port" --pid "$pid" --queue-type quorum --size 100 "$@"; }
+
+start
+bench --publish-only --count "${1:-100000000}" --confirm 10000 | tail -n 4
+awk '/^Vm(HWM|RSS)/ { printf "%s %.0f MB\n", $1, $2 / 1024 }' "/proc/$pid/status"
+killed=$(date +%s%N)
+kill -9 "$pid"
+wait "$pid" 2>/dev/null || true
+start
+if bench --consume-only --count 1 --json | grep -q '"consumed_per_s":[1-9]'; then
+  echo "kill -9 to first delivery: $((($(date +%s%N) - killed) / 1000000)) ms"
+else
+  echo "nothing was delivered" >&2
+  exit 1
+fi
