@@ -31,8 +31,8 @@ use crate::raft::{BoxFuture, BoxStream, Lane, Peer, PeerFrame, Transport, Transp
 pub(super) const STREAM_WINDOW: u32 = 16 << 20;
 /// See [`STREAM_WINDOW`].
 pub(super) const CONNECTION_WINDOW: u32 = 32 << 20;
-/// Bytes of one HTTP/2 frame: read buffers of this size are recycled by the HTTP/2 layer.
-pub(super) const HTTP_FRAME_BYTES: u32 = 64 << 10;
+/// Bytes of one HTTP/2 frame. Each costs a write, a read and a hand-over between tasks: most batches fit into one.
+pub(super) const HTTP_FRAME_BYTES: u32 = 1 << 20;
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 const PING_EVERY: Duration = Duration::from_secs(2);
 const PONG_LIMIT: Duration = Duration::from_secs(2);
