@@ -11,15 +11,15 @@
 use bytes::{Buf, Bytes, BytesMut};
 use nom::IResult;
 use nom::bytes::complete::take;
-use nom::multi::length_data;
 use nom::number::complete::{be_u8, be_u16, be_u32, be_u64};
 
 use super::frame::{ContentHeader, Frame};
 use super::layout::{self, LayoutFault};
 use super::method::{Method, Publish};
 use super::properties::{self, RawProperties};
-use super::{ProtocolError, ReplyCode};
+use super::{ProtocolError, ReplyCode, table};
 use crate::base::ChannelId;
+use crate::base::limits::BODY_SIZE_CEILING_BYTES;
 
 /// Last octet of every frame.
 pub(super) const FRAME_END: u8 = 0xCE;
@@ -45,16 +45,56 @@ type Undecodable = (ProtocolError, (u16, u16));
 
 /// What a method frame keeps: either offsets into the payload or a finished method.
 enum Parts {
-    Publish {
-        exchange: usize,
-        routing_key: usize,
-        bits: u8,
-    },
-    Get {
-        queue: usize,
-        bits: u8,
-    },
+    Publish(PublishParts),
+    Get { queue: usize, bits: u8 },
     Done(Method),
+}
+
+/// A sound basic.publish with its header and its one body frame, at the front of the input.
+#[derive(Clone, Copy, Debug)]
+pub struct WholePublish {
+    /// Of all three frames.
+    pub channel: ChannelId,
+    method: PublishParts,
+    properties: usize,
+    body: usize,
+}
+
+impl WholePublish {
+    /// Takes it off the input in which it was found: method, properties, body.
+    #[inline]
+    pub fn take(self, input: &mut BytesMut) -> (Publish, RawProperties, Bytes) {
+        let publish = self.method.keep(input);
+        let properties = keep_properties(input, self.properties);
+        (publish, properties, keep_body(input, self.body))
+    }
+}
+
+/// basic.publish, with the lengths of its names.
+#[derive(Clone, Copy, Debug)]
+struct PublishParts {
+    exchange: usize,
+    routing_key: usize,
+    bits: u8,
+}
+
+impl PublishParts {
+    /// Takes its frame off `input`.
+    #[inline]
+    fn keep(self, input: &mut BytesMut) -> Publish {
+        // Ids, ticket and the exchange's length octet come first.
+        input.advance(HEADER_BYTES + 7);
+        let exchange = keep(input, self.exchange);
+        input.advance(1);
+        let routing_key = keep(input, self.routing_key);
+        input.advance(2);
+        Publish {
+            exchange,
+            routing_key,
+            mandatory: self.bits & 1 != 0,
+            immediate: self.bits & 2 != 0,
+        }
+    }
 }
 
 impl FrameDecoder {
@@ -87,6 +127,43 @@ impl FrameDecoder {
         })
     }
 
+    /// The publish that `input` begins with, if it is all there, has one body frame and no fault. All else is for [`Self::decode`].
+    #[must_use]
+    pub fn whole_publish(&self, mut input: &[u8]) -> Option<WholePublish> {
+        let (channel, method) = self.sound(1, &mut input)?;
+        let ([], method) = publish(method.strip_prefix(&[0, 60, 0, 40])?).ok()? else {
+            return None;
+        };
+        let (of_header, header) = self.sound(2, &mut input)?;
+        let (of_body, body) = self.sound(3, &mut input)?;
+        let (size, properties) = header.strip_prefix(&[0, 60, 0, 0])?.split_first_chunk()?;
+        let size = u64::from_be_bytes(*size);
+        let whole = (of_header, of_body) == (channel, channel)
+            && size == body.len() as u64
+            && (1..=BODY_SIZE_CEILING_BYTES).contains(&size)
+            && properties::check(properties)
+            && self.failed.is_none();
+        whole.then_some(WholePublish {
+            channel: ChannelId(channel),
+            method,
+            properties: properties.len(),
+            body: body.len(),
+        })
+    }
+
+    /// Steps over a complete, well-formed frame of this type: its channel and payload.
+    #[inline]
+    fn sound<'a>(&self, wanted: u8, input: &mut &'a [u8]) -> Option<(u16, &'a [u8])> {
+        let (rest, (kind, channel, size)) = envelope(input).ok()?;
+        let (payload, rest) = rest.split_at_checked(usize::try_from(size).ok()?)?;
+        *input = rest.strip_prefix(&[FRAME_END])?;
+        (kind == wanted && self.fits(size)).then_some((channel, payload))
+    }
+
+    fn fits(&self, size: u32) -> bool {
+        self.frame_max == 0 || size <= self.frame_max
+    }
+
     /// The channel of the frame that could not be decoded, if that was a content header.
     #[must_use]
     pub fn failed_header(&self) -> Option<ChannelId> {
@@ -103,7 +180,7 @@ impl FrameDecoder {
         let Ok((rest, (kind, channel, size))) = envelope(input) else {
             return Ok(None);
         };
-        if self.frame_max != 0 && size > self.frame_max {
+        if !self.fits(size) {
             let legal = i64::from(self.frame_max) - 8;
             let what = format!("{{frame_too_large,{size},{legal}}}");
             return Err((frame_error(kind, &[], &what), (0, 0)));
@@ -129,21 +206,16 @@ impl FrameDecoder {
                     self.failed_header = Some(channel);
                     (error, (0, 0))
                 })?;
-                input.advance(HEADER_BYTES + CONTENT_HEADER_BYTES);
-                let properties = input.split_to(size - CONTENT_HEADER_BYTES).freeze();
-                input.advance(1);
                 let header = ContentHeader {
                     class_id,
                     weight,
                     body_size,
-                    properties: RawProperties(properties),
+                    properties: keep_properties(input, size - CONTENT_HEADER_BYTES),
                 };
                 Ok(Some(Frame::Header { channel, header }))
             }
             3 => {
-                input.advance(HEADER_BYTES);
-                let body = keep(input, size);
-                input.advance(1);
+                let body = keep_body(input, size);
                 Ok(Some(Frame::Body { channel, body }))
             }
             8 if size == 0 => {
@@ -155,14 +227,23 @@ impl FrameDecoder {
     }
 }
 
+#[inline]
 fn envelope(input: &[u8]) -> Parsed<'_, (u8, u16, u32)> {
-    let (input, kind) = be_u8(input)?;
-    let (input, channel) = be_u16(input)?;
-    let (input, size) = be_u32(input)?;
-    Ok((input, (kind, channel, size)))
+    let (&[kind, high, low, size @ ..], rest) = input
+        .split_first_chunk::<HEADER_BYTES>()
+        .ok_or(nom::Err::Error(()))?;
+    Ok((
+        rest,
+        (
+            kind,
+            u16::from_be_bytes([high, low]),
+            u32::from_be_bytes(size),
+        ),
+    ))
 }
 
 /// Splits `n` octets off without a reference count for none.
+#[inline]
 fn keep(input: &mut BytesMut, n: usize) -> Bytes {
     if n == 0 {
         Bytes::new()
@@ -171,27 +252,28 @@ fn keep(input: &mut BytesMut, n: usize) -> Bytes {
     }
 }
 
+/// Takes a content header with `n` octets of properties off `input`.
+#[inline]
+fn keep_properties(input: &mut BytesMut, n: usize) -> RawProperties {
+    input.advance(HEADER_BYTES + CONTENT_HEADER_BYTES);
+    let properties = keep(input, n);
+    input.advance(1);
+    RawProperties(properties)
+}
+
+/// Takes a body frame of `n` octets off `input`.
+#[inline]
+fn keep_body(input: &mut BytesMut, n: usize) -> Bytes {
+    input.advance(HEADER_BYTES);
+    let body = keep(input, n);
+    input.advance(1);
+    body
+}
+
 /// Takes the whole frame off `input` and makes its method.
 fn keep_method(input: &mut BytesMut, size: usize, parts: Parts) -> Method {
     match parts {
-        Parts::Publish {
-            exchange,
-            routing_key,
-            bits,
-        } => {
-            // Ids, ticket and the exchange's length octet come first.
-            input.advance(HEADER_BYTES + 7);
-            let exchange = keep(input, exchange);
-            input.advance(1);
-            let routing_key = keep(input, routing_key);
-            input.advance(2);
-            Method::Publish(Publish {
-                exchange,
-                routing_key,
-                mandatory: bits & 1 != 0,
-                immediate: bits & 2 != 0,
-            })
-        }
+        Parts::Publish(parts) => Method::Publish(parts.keep(input)),
         Parts::Get { queue, bits } => {
             input.advance(HEADER_BYTES + 7);
             let queue = keep(input, queue);
@@ -247,7 +329,7 @@ fn method(payload: &[u8]) -> Result<Parts, Undecodable> {
 fn hot(method_id: u16, arguments: &[u8]) -> Option<Parsed<'_, Parts>> {
     match method_id {
         10 => Some(qos(arguments)),
-        40 => Some(publish(arguments)),
+        40 => Some(publish(arguments).map(|(rest, parts)| (rest, Parts::Publish(parts)))),
         70 => Some(get(arguments)),
         80 => Some(settle(arguments, |delivery_tag, bits| Method::Ack {
             delivery_tag,
@@ -266,12 +348,13 @@ fn hot(method_id: u16, arguments: &[u8]) -> Option<Parsed<'_, Parts>> {
     }
 }
 
-fn publish(input: &[u8]) -> Parsed<'_, Parts> {
+#[inline]
+fn publish(input: &[u8]) -> Parsed<'_, PublishParts> {
     let (input, _ticket) = take(2_usize)(input)?;
     let (input, exchange) = shortstr(input)?;
     let (input, routing_key) = shortstr(input)?;
     let (input, bits) = be_u8(input)?;
-    let parts = Parts::Publish {
+    let parts = PublishParts {
         exchange: exchange.len(),
         routing_key: routing_key.len(),
         bits,
@@ -308,9 +391,10 @@ fn settle(input: &[u8], method: impl Fn(u64, u8) -> Method) -> Parsed<'_, Parts>
     Ok((input, Parts::Done(method(delivery_tag, bits))))
 }
 
+#[inline]
 fn shortstr(input: &[u8]) -> Parsed<'_, &[u8]> {
-    use nom::Parser;
-    length_data(be_u8).parse(input)
+    let (text, rest) = table::shortstr(input).ok_or(nom::Err::Error(()))?;
+    Ok((rest, text))
 }
 
 /// Whether the queue of basic.get, which follows ticket and length, is UTF-8.

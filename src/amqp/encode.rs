@@ -2,41 +2,43 @@
 //!
 //! The hot methods and content are written without allocation (beyond the buffer's own growth); the rest through
 //! `amq-protocol`, with one scratch buffer. Short strings are cut at their 255 octets. Nothing here can fail.
+//! Numbers are appended as arrays: `BufMut` would call `memcpy` for each.
 
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 
 use super::AMQPClass;
 use super::decode::FRAME_END;
 use crate::base::ChannelId;
 
 /// Starts a frame; returns where its size stands.
+#[inline]
 fn open(out: &mut BytesMut, kind: u8, channel: ChannelId) -> usize {
-    out.put_u8(kind);
-    out.put_u16(channel.0);
-    let at = out.len();
-    out.put_u32(0);
-    at
+    let [high, low] = channel.0.to_be_bytes();
+    out.extend_from_slice(&[kind, high, low, 0, 0, 0, 0]);
+    out.len() - 4
 }
 
 /// Ends the frame whose size stands at `at`.
+#[inline]
 fn close(out: &mut BytesMut, at: usize) {
     let size = u32::try_from(out.len() - at - 4).unwrap_or(u32::MAX);
     out[at..at + 4].copy_from_slice(&size.to_be_bytes());
-    out.put_u8(FRAME_END);
+    out.extend_from_slice(&[FRAME_END]);
 }
 
 /// Starts a method frame of class basic.
-fn open_basic(out: &mut BytesMut, channel: ChannelId, method_id: u16) -> usize {
+#[inline]
+fn open_basic(out: &mut BytesMut, channel: ChannelId, method_id: u8) -> usize {
     let at = open(out, 1, channel);
-    out.put_u16(60);
-    out.put_u16(method_id);
+    out.extend_from_slice(&[0, 60, 0, method_id]);
     at
 }
 
+#[inline]
 fn shortstr(out: &mut BytesMut, text: &[u8]) {
     let n = u8::try_from(text.len()).unwrap_or(u8::MAX);
-    out.put_u8(n);
-    out.put_slice(&text[..usize::from(n)]);
+    out.extend_from_slice(&[n]);
+    out.extend_from_slice(&text[..usize::from(n)]);
 }
 
 /// Any method. One that cannot be written (a table past 4 GiB) is left out: the types allow it, memory does not.
@@ -45,14 +47,14 @@ pub fn method(out: &mut BytesMut, channel: ChannelId, class: &AMQPClass) {
     let written = amq_protocol::protocol::gen_class(class)(scratch.into());
     if let Ok(context) = written {
         let at = open(out, 1, channel);
-        out.put_slice(&context.write);
+        out.extend_from_slice(&context.write);
         close(out, at);
     }
 }
 
 /// A heartbeat, on channel 0.
 pub fn heartbeat(out: &mut BytesMut) {
-    out.put_slice(&[8, 0, 0, 0, 0, 0, 0, FRAME_END]);
+    out.extend_from_slice(&[8, 0, 0, 0, 0, 0, 0, FRAME_END]);
 }
 
 /// basic.deliver.
@@ -68,8 +70,8 @@ pub fn deliver(
     out.reserve(32 + consumer_tag.len() + exchange.len() + routing_key.len());
     let at = open_basic(out, channel, 60);
     shortstr(out, consumer_tag);
-    out.put_u64(delivery_tag);
-    out.put_u8(u8::from(redelivered));
+    out.extend_from_slice(&delivery_tag.to_be_bytes());
+    out.extend_from_slice(&[u8::from(redelivered)]);
     shortstr(out, exchange);
     shortstr(out, routing_key);
     close(out, at);
@@ -86,27 +88,27 @@ pub fn get_ok(
     message_count: u32,
 ) {
     let at = open_basic(out, channel, 71);
-    out.put_u64(delivery_tag);
-    out.put_u8(u8::from(redelivered));
+    out.extend_from_slice(&delivery_tag.to_be_bytes());
+    out.extend_from_slice(&[u8::from(redelivered)]);
     shortstr(out, exchange);
     shortstr(out, routing_key);
-    out.put_u32(message_count);
+    out.extend_from_slice(&message_count.to_be_bytes());
     close(out, at);
 }
 
 /// basic.ack, as a confirm.
 pub fn ack(out: &mut BytesMut, channel: ChannelId, tag: u64, multiple: bool) {
     let at = open_basic(out, channel, 80);
-    out.put_u64(tag);
-    out.put_u8(u8::from(multiple));
+    out.extend_from_slice(&tag.to_be_bytes());
+    out.extend_from_slice(&[u8::from(multiple)]);
     close(out, at);
 }
 
 /// basic.nack, as a refused confirm.
 pub fn nack(out: &mut BytesMut, channel: ChannelId, tag: u64, multiple: bool, requeue: bool) {
     let at = open_basic(out, channel, 120);
-    out.put_u64(tag);
-    out.put_u8(u8::from(multiple) | u8::from(requeue) << 1);
+    out.extend_from_slice(&tag.to_be_bytes());
+    out.extend_from_slice(&[u8::from(multiple) | u8::from(requeue) << 1]);
     close(out, at);
 }
 
@@ -120,7 +122,7 @@ pub fn basic_return(
     routing_key: &[u8],
 ) {
     let at = open_basic(out, channel, 50);
-    out.put_u16(code);
+    out.extend_from_slice(&code.to_be_bytes());
     shortstr(out, text);
     shortstr(out, exchange);
     shortstr(out, routing_key);
@@ -131,22 +133,21 @@ pub fn basic_return(
 pub fn content_header(out: &mut BytesMut, channel: ChannelId, body_size: u64, properties: &[u8]) {
     out.reserve(24 + properties.len());
     let at = open(out, 2, channel);
-    out.put_u16(60);
-    out.put_u16(0);
-    out.put_u64(body_size);
+    out.extend_from_slice(&[0, 60, 0, 0]);
+    out.extend_from_slice(&body_size.to_be_bytes());
     if properties.is_empty() {
-        out.put_u16(0);
+        out.extend_from_slice(&[0, 0]);
     } else {
-        out.put_slice(properties);
+        out.extend_from_slice(properties);
     }
     close(out, at);
 }
 
 /// One body frame with all of `part`, which must fit the peer's frame-max.
-pub fn body_frame(out: &mut BytesMut, channel: ChannelId, part: &[u8]) {
+fn body_frame(out: &mut BytesMut, channel: ChannelId, part: &[u8]) {
     out.reserve(part.len() + 8);
     let at = open(out, 3, channel);
-    out.put_slice(part);
+    out.extend_from_slice(part);
     close(out, at);
 }
 

@@ -20,7 +20,7 @@ mod test;
 
 pub use amq_protocol::protocol::AMQPClass;
 pub use amq_protocol::types::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
-pub use decode::FrameDecoder;
+pub use decode::{FrameDecoder, WholePublish};
 pub use error::{ProtocolError, ReplyCode};
 pub use frame::{ContentHeader, Frame};
 pub use method::{Method, Publish};

@@ -128,6 +128,7 @@ fn place(bytes: &[u8], index: usize) -> Option<Place> {
 
 impl RawProperties {
     /// A present property's value, tables without their length.
+    #[inline]
     fn value(&self, index: usize) -> Option<&[u8]> {
         let (flags, _, _) = split_flags(&self.0)?;
         if !has(flags, index) {
@@ -380,7 +381,8 @@ impl Properties {
     /// The wire form. Strings are cut at 255 octets; headers past the depth limit are left out.
     #[must_use]
     pub fn encode(&self) -> RawProperties {
-        let mut out = vec![0, 0];
+        let mut out = Vec::with_capacity(128);
+        out.extend_from_slice(&[0, 0]);
         let mut flags = 0_u16;
         let texts = [
             &self.content_type,

@@ -68,6 +68,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`Truncated`] if it is not all there or too long.
+    #[inline]
     pub fn varint(&mut self) -> Result<u64, Truncated> {
         let mut value = 0u64;
         for shift in (0..70).step_by(7) {
@@ -124,6 +125,7 @@ impl<'a> Reader<'a> {
 /// The matching writers, for anything that takes bytes.
 pub trait Writer: BufMut {
     /// Writes a LEB128 varint, 1 to 10 bytes.
+    #[inline]
     fn put_varint(&mut self, mut value: u64) {
         while value >= 0x80 {
             self.put_u8((value & 0x7f) as u8 | 0x80);

@@ -2,8 +2,8 @@
 //!
 //! Need: a consumer has room again when its settlement is committed, so whoever may hold one message would wait for the disks
 //! after each. Shape: the set leases some beyond the prefetch while no other consumer takes messages ([`Command::Ahead`]); they wait
-//! here until the client has settled enough. How many is what the client does, by its last settlements, while two are committed, but
-//! in no more than [`WORK_MAX`].
+//! here until the client has settled enough. How many is what the client does, by its last settlements, while four are committed, but
+//! in [`WORK_MIN`] to [`WORK_MAX`]. Settlements go together, when half of that is done.
 //! Limits: what a client has not come to after [`PATIENCE`] is recalled ([`Command::Recall`]), as if it had never been leased, and
 //! so is all of it before the client returns a message: that one comes next. Until the set has done that, what still comes is
 //! stale. Invariants: messages are sent in the order of their numbers, and no client holds more than its prefetch.
@@ -24,6 +24,8 @@ use super::consumer::{HolderKind, LocalConsumer};
 
 /// So much of a client's work may wait for it at most: another consumer may come meanwhile.
 const WORK_MAX: Duration = Duration::from_millis(20);
+/// And at least: a commit costs as much as several deliveries, however quick the disk is.
+const WORK_MIN: Duration = Duration::from_millis(4);
 /// See the module's head.
 const PATIENCE: Duration = WORK_MAX;
 /// Settlements after which it is looked again how long one takes to be committed.
@@ -75,6 +77,11 @@ impl Ahead {
         self.waiting.iter()
     }
 
+    /// Whether its client has enough at hand although `owed` settlements are not on their way yet.
+    pub(super) fn covers(&self, owed: u64) -> bool {
+        !self.waiting.is_empty() && owed * 2 < u64::from(self.allowed)
+    }
+
     /// The client, which had nothing, has a message.
     pub(super) fn begins(&mut self) {
         self.since = Some(Instant::now());
@@ -91,7 +98,7 @@ impl Ahead {
 
     /// What its set should be told, if that is worth a command: twice as much as before, or half of it.
     fn change(&self, prefetch: u32) -> Option<u32> {
-        let work = (self.commit * 2).min(WORK_MAX);
+        let work = (self.commit * 4).clamp(WORK_MIN, WORK_MAX);
         let most = work.as_nanos() / self.pace.as_nanos().max(1);
         let most = u32::try_from(most).map_or(LEASES_AHEAD_MAX, |most| most.min(LEASES_AHEAD_MAX));
         // To a client that may hold many, a few more make no difference.
@@ -299,7 +306,7 @@ mod test {
     #[test]
     fn a_quick_client_gets_as_much_as_it_does_in_a_few_milliseconds() {
         let mut ahead = Ahead {
-            commit: Duration::from_micros(2500),
+            commit: Duration::from_micros(1250),
             ..Ahead::default()
         };
         let told_quick = told(&mut ahead, 1, Duration::from_micros(100), 100);

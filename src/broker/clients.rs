@@ -92,7 +92,7 @@ pub struct Client {
     /// Where.
     pub vhost: Arc<str>,
     /// What the client says of itself.
-    pub properties: FieldTable,
+    pub properties: Arc<FieldTable>,
     /// Since the epoch.
     pub connected_at: Millis,
     /// Negotiated; 0 = none.
@@ -330,7 +330,7 @@ impl Connection {
                 user: Arc::from(user_shown(user)),
                 inner,
                 vhost: Arc::from(vhost),
-                properties: self.session.client_properties().clone(),
+                properties: Arc::clone(self.session.client_properties()),
                 connected_at: WallClock.now(),
                 channel_max: self.session.channel_max(),
                 frame_max: self.session.frame_max(),

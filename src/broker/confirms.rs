@@ -5,16 +5,17 @@
 //! item per batch. What was refused is found by its number, so a refusal costs the same however many there are.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 
 use crate::base::{ChannelId, HashMap, SetId};
 use crate::cluster::Pushed;
 
-/// One verdict on a publish.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// One verdict on neighbouring publishes.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Verdict {
     pub channel: ChannelId,
-    /// The publish's number on its channel.
-    pub number: u64,
+    /// Their numbers on the channel.
+    pub numbers: RangeInclusive<u64>,
     pub accepted: bool,
     /// It belongs to a transaction, not to a confirming channel.
     pub tx: bool,
@@ -135,9 +136,19 @@ impl PendingConfirms {
             let Some(channel) = item.channel else {
                 continue;
             };
+            if refused.is_empty() && !item.shared {
+                verdict(Verdict {
+                    channel,
+                    numbers: item.first_number
+                        ..=item.first_number + (item.last_seq - item.first_seq),
+                    accepted: true,
+                    tx: item.tx,
+                });
+                continue;
+            }
             for (offset, at) in (item.first_seq..=item.last_seq).enumerate() {
                 let number = item.first_number + offset as u64;
-                let mut accepted = refused.is_empty() || !refused.remove(&at);
+                let mut accepted = !refused.remove(&at);
                 if item.shared {
                     let Some((left, all)) = self.shared.get_mut(&(channel, number)) else {
                         continue;
@@ -152,7 +163,7 @@ impl PendingConfirms {
                 }
                 verdict(Verdict {
                     channel,
-                    number,
+                    numbers: number..=number,
                     accepted,
                     tx: item.tx,
                 });
@@ -189,7 +200,9 @@ mod test {
 
     fn settle(confirms: &mut PendingConfirms, set: SetId, seq: u64) -> Vec<(u64, bool)> {
         let mut out = Vec::new();
-        confirms.applied(set, seq, |v| out.push((v.number, v.accepted)));
+        confirms.applied(set, seq, |v| {
+            out.extend(v.numbers.map(|number| (number, v.accepted)))
+        });
         out
     }
 

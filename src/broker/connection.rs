@@ -1,7 +1,7 @@
 //! The loop around one session: bytes and answers in, bytes and requests out. Everything that can happen to a
 //! connection is in the one `select!` of [`Session::wait`].
 //!
-//! Bounds: the read buffer, the output (deliveries stop at [`OUTPUT_HIGH`], reading too), one mailbox bounded by
+//! Bounds: the read buffer, the output (deliveries stop at [`DELIVER_HIGH`], reading at [`OUTPUT_HIGH`]), one mailbox bounded by
 //! credit, one request in flight per channel. When an outbox this connection feeds is full its socket is not read.
 
 use std::collections::VecDeque;
@@ -35,8 +35,13 @@ use super::story::Story;
 use super::tally::Tally;
 use super::wire::{TlsView, UNREAD_COUNTED, Wire};
 
-/// Past this much unsent output nothing is delivered and nothing is read.
-pub(super) const OUTPUT_HIGH: usize = 1024 * 1024;
+/// Past this much unsent output nothing is delivered: it goes to the socket while it is still in the processor's cache.
+const DELIVER_HIGH: usize = 120 * 1024;
+/// Past this much nothing is read either.
+const OUTPUT_HIGH: usize = 1024 * 1024;
+
+/// The socket of a publisher that trickles is read again when anything else happens, or after this time.
+const GATHER: Duration = Duration::from_millis(1);
 
 /// What a connection's own tasks, and repliers, post to it.
 #[derive(Debug)]
@@ -71,7 +76,7 @@ pub(super) enum Posted {
     /// The login is decided, or the vhost opened.
     Connection(ConnectionAnswer),
     /// A direct reply.
-    Reply(Box<DirectReply>),
+    Reply(DirectReply),
 }
 
 /// Deliveries and answers, in order.
@@ -112,8 +117,9 @@ pub(super) struct Connection {
     pub user: Arc<str>,
     pub vhost: Arc<str>,
     pub mailbox: Arc<Mailbox>,
-    pub post: mpsc::UnboundedSender<Posted>,
-    posted: mpsc::UnboundedReceiver<Posted>,
+    /// In boxes: a channel keeps room for 32, also while it is empty.
+    pub post: mpsc::UnboundedSender<Box<Posted>>,
+    posted: mpsc::UnboundedReceiver<Box<Posted>>,
     pub work: VecDeque<Work>,
     events: Vec<Event>,
     pub consumers: Consumers,
@@ -198,6 +204,11 @@ pub(super) async fn run(node: Arc<Node>, mut wire: Wire, ends: Ends) {
         node,
     };
     let ended = connection.drive(&mut wire).await;
+    // In a box: an open connection does not keep the room for it.
+    Box::pin(finish(connection, wire, ended)).await;
+}
+
+async fn finish(connection: Connection, wire: Wire, ended: End) {
     connection.note_end(&ended);
     match (ended, connection.session.linger()) {
         (End::Closed, Some(limit)) => {
@@ -267,9 +278,10 @@ impl Connection {
             let may_read = full.is_none()
                 && self.session.wants_input()
                 && !self.session.is_closed()
-                && self.output_low();
+                && self.session.output().len() < OUTPUT_HIGH;
             self.rest_small();
-            let interest = match (may_read, output_empty) {
+            let gathers = std::mem::take(&mut self.publisher.trickles);
+            let interest = match (may_read && !gathers, output_empty) {
                 (true, true) => Some(Interest::READABLE),
                 (true, false) => Some(Interest::READABLE | Interest::WRITABLE),
                 (false, false) => Some(Interest::WRITABLE),
@@ -288,7 +300,7 @@ impl Connection {
                 () = self.mailbox.ready() => {}
                 Some(posted) = self.posted.recv() => {
                     self.take_events();
-                    self.work.push_back(Work::Posted(posted));
+                    self.work.push_back(Work::Posted(*posted));
                 }
                 Some(order) = self.orders.recv() => self.obey(order),
                 (set, index, read) = loaded(&mut self.loading) => self.loading_done(set, index, read),
@@ -299,6 +311,7 @@ impl Connection {
                 }
                 () = until(self.consumers.tires_at) => self.tire(),
                 () = until(self.pushed.later_at) => self.kick_later(),
+                () = until(gathers.then(|| Instant::now() + GATHER)) => {}
                 () = wire.left(), if self.session.is_blocked() => return End::Lost(None),
                 () = &mut timer => {
                     armed = None;
@@ -379,7 +392,7 @@ impl Connection {
     }
 
     pub(super) fn output_low(&mut self) -> bool {
-        self.session.output().len() < OUTPUT_HIGH
+        self.session.output().len() < DELIVER_HIGH
     }
 
     pub(super) fn full_outbox(
@@ -392,7 +405,7 @@ impl Connection {
     }
 
     pub(super) fn posted_now(&mut self) -> Result<Posted, mpsc::error::TryRecvError> {
-        self.posted.try_recv()
+        self.posted.try_recv().map(|posted| *posted)
     }
 
     fn note_end(&self, end: &End) {

@@ -146,7 +146,7 @@ impl LocalConsumer {
     }
 
     /// Whether somebody may wait for the room that `settled` more settlements make: itself, as the set has half of its prefetch
-    /// with it, or who may have the next of a group.
+    /// with it and little is ahead, or who may have the next of a group.
     pub(super) fn waits(&mut self, settled: u64) -> bool {
         self.owed += settled;
         let full = match self.config.map(|config| config.credit) {
@@ -154,7 +154,7 @@ impl LocalConsumer {
             Some(Credit::Window(_)) => false,
             None => true,
         };
-        let waits = full || self.groups || self.set.is_local();
+        let waits = (full && !self.ahead.covers(self.owed)) || self.groups || self.set.is_local();
         if waits {
             self.owed = 0;
         }

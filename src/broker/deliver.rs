@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::amqp::{AMQPValue, RawProperties};
 use crate::base::{Clock, Position, SetId, SystemClock};
 use crate::cluster::ReadError;
-use crate::model::batch::{self, Message};
+use crate::model::batch::{self, Message, MessageView};
 use crate::model::set::Delivery;
 use crate::session::Lease;
 
@@ -86,6 +86,7 @@ impl Connection {
         let (main, filter) = (entry.main, entry.filter.clone());
         let queue = entry.queue;
         let (reads, receipts) = (entry.reads, entry.receipts);
+        let rewrites = reads || receipts || delivery.offset.is_some() || delivery.acquired > 0;
         let traced = self.is_traced();
         let mut unwanted = 0;
         let known = body.cloned();
@@ -99,31 +100,38 @@ impl Connection {
             }
             let message = self.message(set, &payload, delivery.first);
             let lost = message.is_none() && delivery.offset.is_some();
-            let message = message
-                .filter(|message| filter.as_ref().is_none_or(|filter| wanted(filter, message)));
+            let message = message.filter(|message| {
+                filter
+                    .as_ref()
+                    .is_none_or(|filter| wanted(filter, &message.shared()))
+            });
             if let Some(message) = message {
                 self.skip(&delivery, std::mem::take(&mut unwanted));
                 let lease = Lease {
                     consumer: delivery.consumer,
                     no: delivery.first_no,
                 };
-                let mut properties = match reads {
-                    true => with_moment(&message, &payload),
-                    false => with_counts(&message, counts, &delivery),
-                };
-                if receipts {
-                    let receipt = Receipt::new(set, queue, lease);
-                    properties = receipt.add_to(&self.node.cluster, properties);
-                }
+                let rewritten = rewrites.then(|| {
+                    let properties = match reads {
+                        true => with_moment(&message.shared(), &payload),
+                        false => with_counts(&message.shared(), counts, &delivery),
+                    };
+                    match receipts {
+                        true => {
+                            Receipt::new(set, queue, lease).add_to(&self.node.cluster, properties)
+                        }
+                        false => properties,
+                    }
+                });
                 let sent = self.session.deliver(
                     channel,
                     main,
                     lease,
                     delivery.redelivered,
-                    &message.exchange,
-                    &message.routing_key,
-                    &properties,
-                    &message.body,
+                    message.exchange,
+                    message.routing_key,
+                    rewritten.as_deref().unwrap_or(message.properties),
+                    message.body,
                 );
                 if !sent {
                     if !no_ack {
@@ -137,11 +145,11 @@ impl Connection {
                 self.tally
                     .delivered(channel, kind, no_ack, delivery.redelivered);
                 if traced {
-                    self.trace_delivery(channel, queue, delivery.redelivered, &message);
+                    self.trace_delivery(channel, queue, delivery.redelivered, &message.shared());
                 }
                 if message.flags.traced {
                     let number = (!no_ack).then_some(lease.no);
-                    let properties = RawProperties(message.properties);
+                    let properties = RawProperties(payload.slice_ref(message.properties));
                     self.delivered(queue, number, &properties, noted);
                 }
                 self.sent(delivery.consumer, message.body.len());
@@ -204,8 +212,13 @@ impl Connection {
         }
     }
 
-    fn message(&mut self, set: SetId, payload: &Bytes, position: Position) -> Option<Message> {
-        match batch::message(payload, position.slot()) {
+    fn message<'a>(
+        &self,
+        set: SetId,
+        payload: &'a Bytes,
+        position: Position,
+    ) -> Option<MessageView<'a>> {
+        match batch::view(payload, position.slot()) {
             Ok(message) => Some(message),
             Err(error) => {
                 tracing::error!(%set, ?position, %error, "a message cannot be read");

@@ -162,7 +162,9 @@ impl Connection {
             properties: &properties.0,
             body: copied.body,
         };
-        for (set, queues) in with_parts(&by_set(&targets), &spread, self.publisher.rotation) {
+        for (set, queues) in
+            with_parts(&by_set(&targets), &spread, self.publisher.rotation).into_owned()
+        {
             let node = Arc::clone(&self.node);
             if let Some(handle) = node.cluster.set(set) {
                 let options = PublishOptions::default();

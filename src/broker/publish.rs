@@ -1,6 +1,5 @@
 //! Publishing: route, append to the outboxes, and later turn what was applied into confirms.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -35,6 +34,11 @@ pub(super) struct Publisher {
     pub rotation: u64,
     /// It has published: a full pipe holds back its socket.
     pub active: bool,
+    /// Publishes since it last heard that some were applied.
+    pub sent: u64,
+    /// It sends many, in small writes. They would wait behind those that are under way, and do so in the socket for a moment: one
+    /// read then takes them all.
+    pub trickles: bool,
 }
 
 impl Connection {
@@ -133,17 +137,12 @@ impl Connection {
             properties,
             body: &publish.body.parts,
         };
-        let sets = match &route.spread[..] {
-            [] => Cow::Borrowed(&route.sets),
-            spread => {
-                self.publisher.rotation += 1;
-                // The part that took it before knows it.
-                let turn = options
-                    .key
-                    .map_or(self.publisher.rotation, |key| key.name as u64);
-                Cow::Owned(with_parts(&route.sets, spread, turn))
-            }
-        };
+        self.publisher.rotation += u64::from(!route.spread.is_empty());
+        // The part that took it before knows it.
+        let turn = options
+            .key
+            .map_or(self.publisher.rotation, |key| key.name as u64);
+        let sets = with_parts(&route.sets, &route.spread, turn);
         let shared = sets.len() > 1;
         if let (true, Some(number)) = (shared, number) {
             self.publisher.confirms.share(channel, number, sets.len());
@@ -181,6 +180,7 @@ impl Connection {
                 .wait(set, pushed, channel, number, shared, tx);
         }
         self.touch(set);
+        self.publisher.sent += 1;
         Some(pushed.seq)
     }
 
@@ -239,25 +239,26 @@ impl Connection {
     /// A pipe of this connection has been applied up to `seq`.
     pub(super) fn applied(&mut self, set: SetId, seq: u64) {
         self.note_applied(set, seq);
+        (self.publisher.sent, self.publisher.trickles) = (0, false);
         let (session, tally, refused) = (
             &mut self.session,
             &mut self.tally,
             &mut self.publisher.tx_refused,
         );
         self.publisher.confirms.applied(set, seq, |verdict| {
-            let channel = verdict.channel;
+            let (channel, numbers) = (verdict.channel, verdict.numbers);
             match (verdict.tx, verdict.accepted) {
                 (true, true) => {}
                 (true, false) => {
                     refused.insert(channel);
                 }
                 (false, true) => {
-                    tally.count(channel, Count::Confirm, 1);
-                    session.confirm(channel, verdict.number, false);
+                    tally.count(channel, Count::Confirm, numbers.end() - numbers.start() + 1);
+                    session.confirm_run(channel, numbers);
                 }
                 (false, false) => {
                     tally.touch(channel);
-                    session.refuse(channel, verdict.number);
+                    numbers.for_each(|number| session.refuse(channel, number));
                 }
             }
         });

@@ -66,10 +66,11 @@ impl Receipt {
     }
 
     fn text(&self, seal: impl Fn(&[u8]) -> [u8; SEAL_BYTES]) -> String {
-        let mut bytes = vec![match self.claim {
+        let mut bytes = Vec::with_capacity(64);
+        bytes.push(match self.claim {
             Some(_) => VERSION_CLAIMED,
             None => VERSION,
-        }];
+        });
         bytes.put_varint(u64::from(self.set.0));
         bytes.put_varint(self.queue.0);
         bytes.put_varint(self.lease.consumer.0);

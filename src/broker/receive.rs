@@ -378,7 +378,7 @@ impl Direct {
         let published = batch::stamp(&payload).filter(|stamp| stamp.0 > 0);
         let published = published.unwrap_or(run.first);
         let counts = record.kind == QueueKind::Quorum;
-        let mut received = Vec::new();
+        let mut received = Vec::with_capacity(delivery.count as usize);
         for one in 0..delivery.count {
             let position = delivery.first.plus(one);
             let message = match batch::message(&payload, position.slot()) {

@@ -75,7 +75,7 @@ struct Requester {
     vhost: Arc<str>,
     channel: ChannelId,
     consumer: ConsumerId,
-    post: mpsc::UnboundedSender<Posted>,
+    post: mpsc::UnboundedSender<Box<Posted>>,
     pending_bytes: Arc<AtomicUsize>,
 }
 
@@ -91,7 +91,7 @@ impl Replies {
         vhost: &Arc<str>,
         channel: ChannelId,
         consumer: ConsumerId,
-        post: mpsc::UnboundedSender<Posted>,
+        post: mpsc::UnboundedSender<Box<Posted>>,
         pending_bytes: Arc<AtomicUsize>,
     ) -> String {
         let token = format!("{}.{}", place(node), random_name());
@@ -152,7 +152,7 @@ impl Replies {
             body: Bytes::from(reply.body.concat()),
         };
         // The requester may close in this moment: its reply is dropped as if it had closed before.
-        drop(requester.post.send(Posted::Reply(Box::new(reply))));
+        drop(requester.post.send(Box::new(Posted::Reply(reply))));
         Sent::Here
     }
 }

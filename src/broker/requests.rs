@@ -44,7 +44,7 @@ impl Connection {
         self.tasks.spawn(async move {
             if let Some(posted) = work.await {
                 // A connection that ended in the meantime needs no answer.
-                drop(post.send(posted));
+                drop(post.send(Box::new(posted)));
             }
         });
     }

@@ -2,6 +2,7 @@
 //!
 //! A hit costs two comparisons of short byte strings; a miss takes the topology's read lock.
 
+use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -110,17 +111,18 @@ pub(super) fn by_set(targets: &[QueueTarget]) -> Vec<(SetId, Vec<QueueId>)> {
 const TURN: u64 = 64;
 
 /// `sets`, and for each spread queue the part whose turn it is.
-pub(super) fn with_parts(
-    sets: &[(SetId, Vec<QueueId>)],
+pub(super) fn with_parts<'a>(
+    sets: &'a [(SetId, Vec<QueueId>)],
     spread: &[(QueueId, Vec<SetId>)],
     count: u64,
-) -> Vec<(SetId, Vec<QueueId>)> {
-    let mut all = sets.to_vec();
+) -> Cow<'a, [(SetId, Vec<QueueId>)]> {
+    let mut all = Cow::Borrowed(sets);
     for (queue, parts) in spread {
         let turn = (count / TURN) as usize % parts.len().max(1);
         let Some(set) = parts.get(turn).copied() else {
             continue;
         };
+        let all = all.to_mut();
         match all.iter_mut().find(|(known, _)| *known == set) {
             Some((_, queues)) => queues.push(*queue),
             None => all.push((set, vec![*queue])),
@@ -169,9 +171,10 @@ impl Routes {
                 return Ok(Arc::clone(route));
             }
             let key = (publish.exchange.clone(), publish.routing_key.clone());
-            if let Some(route) = self.known.get(&key) {
+            if let Some((key, route)) = self.known.get_key_value(&key) {
                 let route = Arc::clone(route);
-                self.last = Some((key.0, key.1, Arc::clone(&route)));
+                // The names that were kept: those of the publish would hold the socket's read buffer.
+                self.last = Some((key.0.clone(), key.1.clone(), Arc::clone(&route)));
                 return Ok(route);
             }
         }

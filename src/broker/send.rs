@@ -167,7 +167,7 @@ impl Direct {
             properties,
             body: &body,
         };
-        for (set, queues) in &with_parts(&route.sets, &route.spread, turn) {
+        for (set, queues) in &*with_parts(&route.sets, &route.spread, turn) {
             let pushed = self.0.set(*set)?.publish(mailbox, queues, options, &parts);
             sent(*set, pushed.seq);
         }

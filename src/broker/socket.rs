@@ -12,6 +12,9 @@ use super::wire::Wire;
 /// One read asks for at least and at most this much; it grows while reads fill it.
 pub(super) const READ_BYTES_MIN: usize = 8 * 1024;
 const READ_BYTES_MAX: usize = 256 * 1024;
+/// A publisher trickles if a read brings less than this, although it has sent so many since the last were applied.
+const TRICKLE_BYTES: usize = 8 * 1024;
+const TRICKLE_PUBLISHES: u64 = 16;
 /// Buffers above this are given back by a connection that has nothing to do.
 const IDLE_BUFFER_MAX: usize = 16 * 1024;
 
@@ -30,7 +33,10 @@ impl Connection {
                 self.tally.bytes_in += read as u64;
                 self.tally.reads += 1;
                 self.session.note_received(now);
+                let sent = self.publisher.sent;
                 self.take_input(now);
+                self.publisher.trickles =
+                    read < TRICKLE_BYTES && self.publisher.sent > sent.max(TRICKLE_PUBLISHES);
                 Ok(true)
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(true),
@@ -72,6 +78,11 @@ impl Connection {
     pub(super) fn rest_small(&mut self) {
         if self.read_bytes == READ_BYTES_MIN && self.input.is_empty() {
             self.input = BytesMut::new();
+            self.session.rest();
+            while self.tasks.try_join_next().is_some() {}
+            if self.work.is_empty() {
+                self.work.shrink_to_fit();
+            }
         }
         let output = self.session.output();
         if output.is_empty() && output.capacity() <= IDLE_BUFFER_MAX {

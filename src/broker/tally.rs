@@ -193,9 +193,11 @@ impl Tally {
                 loads(&counted.meter, stats, load(channel).unwrap_or_default());
             }
         }
-        for (size, count) in self.sizes.drain(..) {
-            for _ in 0..count {
-                stats.message_size.observe(size as f64);
+        if !self.sizes.is_empty() {
+            // Added to the node's when it is dropped.
+            let sizes = stats.message_size.local();
+            for (size, count) in self.sizes.drain(..) {
+                (0..count).for_each(|_| sizes.observe(size as f64));
             }
         }
         let (bytes_in, bytes_out) = (

@@ -108,7 +108,10 @@ impl Wire {
     pub(super) fn read(&mut self, into: &mut BytesMut, want: usize) -> io::Result<usize> {
         into.reserve(want);
         match &mut self.tls {
+            #[cfg(feature = "sim")]
             None => self.stream.try_read_buf(into),
+            #[cfg(not(feature = "sim"))]
+            None => read_plain(&self.stream, into),
             Some(tls) => tls.read(&self.stream, into, want),
         }
     }
@@ -199,6 +202,20 @@ impl Wire {
             _ => 0,
         }
     }
+}
+
+/// A read that leaves room has emptied the socket: its readiness is used up without a second read that finds nothing.
+#[cfg(not(feature = "sim"))]
+fn read_plain(stream: &WireStream, into: &mut BytesMut) -> io::Result<usize> {
+    let mut count = 0;
+    let read = stream.try_io(Interest::READABLE, || {
+        count = stream.try_read_buf(into)?;
+        match count > 0 && into.len() < into.capacity() {
+            true => Err(io::ErrorKind::WouldBlock.into()),
+            false => Ok(count),
+        }
+    });
+    if count > 0 { Ok(count) } else { read }
 }
 
 impl Tls {

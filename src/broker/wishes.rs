@@ -35,6 +35,7 @@ pub mod fifo {
 const PLUGIN_DELAY_MS_MAX: u64 = u32::MAX as u64;
 
 /// What a publish asks for, and its properties as they are stored.
+#[inline]
 pub(super) fn wishes<'a>(
     properties: &'a RawProperties,
     ttl: Option<Millis>,

@@ -215,7 +215,9 @@ impl Channel {
         self.method(core, method, ids).map_err(|error| (error, ids))
     }
 
-    fn publish(&mut self, core: &mut Core, incoming: Incoming) -> Result<(), ProtocolError> {
+    /// Checks a publish whose turn it is, and hands it to the broker.
+    #[inline]
+    pub fn publish(&mut self, core: &mut Core, incoming: Incoming) -> Result<(), ProtocolError> {
         let token = self.reply.as_ref().map(|reply| reply.token.as_str());
         let mut request = match publish::check(incoming, token, core) {
             Ok(request) => request,

@@ -17,6 +17,7 @@ impl Channels {
         self.by_number.len()
     }
 
+    #[inline]
     pub fn get(&mut self, id: ChannelId) -> Option<&mut Channel> {
         let slot = match self.last {
             Some((last, slot)) if last == id => slot,
@@ -43,6 +44,10 @@ impl Channels {
         self.remove(channel.id);
         let id = channel.id;
         let slot = self.free.pop().unwrap_or_else(|| {
+            if self.slots.is_empty() {
+                // Most connections have one channel.
+                self.slots.reserve_exact(1);
+            }
             self.slots.push(None);
             self.slots.len() - 1
         });

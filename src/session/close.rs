@@ -19,11 +19,6 @@ const BRAKE: Millis = Millis(3_000);
 const CLOSE_WAIT_MAX: Millis = Millis(30_000);
 
 impl Session {
-    /// Closes the connection with an error not tied to a method.
-    pub fn fail_connection(&mut self, error: ProtocolError) {
-        self.fail_at_once((error, (0, 0)));
-    }
-
     /// Closes the connection with 320 CONNECTION_FORCED and this explanation; at once if it is not open yet.
     pub fn shutdown(&mut self, text: &str) {
         self.fail_at_once((error(ReplyCode::ConnectionForced, text), (0, 0)));

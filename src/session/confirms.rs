@@ -5,6 +5,7 @@
 //! waits, as ranges too, for [`Confirms::flush`], which joins it to as few frames as §15.3 allows.
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Range {
@@ -77,6 +78,15 @@ impl Confirms {
             }
             note(&mut self.acked, first, last);
         }
+    }
+
+    /// These are safe, and no others.
+    pub fn confirm_run(&mut self, numbers: RangeInclusive<u64>) {
+        let oldest = self.outstanding.front().map(|range| range.first);
+        if oldest == Some(*numbers.start()) {
+            return self.confirm(*numbers.end(), true);
+        }
+        numbers.for_each(|number| self.confirm(number, false));
     }
 
     /// `number` was refused.
@@ -303,5 +313,20 @@ mod test {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_run_confirms_nothing_before_it() {
+        let mut confirms = Confirms::default();
+        while confirms.number() < 6 {}
+        let mut after = |run| {
+            let mut sent = Vec::new();
+            confirms.confirm_run(run);
+            confirms.flush(|one| sent.push(one));
+            (sent, confirms.outstanding())
+        };
+        let ack = |number, multiple| Confirmation::Ack { number, multiple };
+        assert_eq!(after(4..=5), (vec![ack(4, false), ack(5, false)], 4));
+        assert_eq!(after(1..=3), (vec![ack(3, true)], 1));
     }
 }

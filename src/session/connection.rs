@@ -9,10 +9,10 @@ use bytes::BytesMut;
 
 use super::channel::{Channel, Stage};
 use super::channels::Channels;
-use super::content::{Assembled, ChannelFrame, Content};
+use super::content::{Assembled, ChannelFrame, Content, Incoming};
 use super::core::{Core, Failure, IntoClass, error, ids, short};
 use super::timers::Timers;
-use super::{Request, SessionConfig};
+use super::{Body, Request, SessionConfig};
 use crate::amqp::{AMQPClass, FieldTable, Frame, FrameDecoder, Method, ReplyCode};
 use crate::base::{ChannelId, Millis};
 
@@ -61,7 +61,7 @@ pub(super) enum AwaitedByConnection {
 /// What the client said of itself.
 #[derive(Debug, Default)]
 pub(super) struct ClientInfo {
-    pub properties: FieldTable,
+    pub properties: Arc<FieldTable>,
     pub name: Option<String>,
     pub blocked_notify: bool,
     pub authentication_failure_close: bool,
@@ -77,7 +77,6 @@ pub struct Session {
     pub(super) asked: VecDeque<AwaitedByConnection>,
     pub(super) timers: Timers,
     pub(super) client: ClientInfo,
-    pub(super) vhost: Option<String>,
     /// By which SASL mechanism the client logs in.
     pub(super) mechanism: String,
     /// Negotiated; 0 = no limit.
@@ -109,7 +108,6 @@ impl Session {
             state: SessionState::Header,
             asked: VecDeque::new(),
             client: ClientInfo::default(),
-            vhost: None,
             mechanism: String::new(),
             channel_max: 0,
             heartbeat: Millis(0),
@@ -139,6 +137,14 @@ impl Session {
                 }
                 continue;
             }
+            match self.whole_publish(input) {
+                Ok(false) => {}
+                Ok(true) => continue,
+                Err(failure) => {
+                    self.fail(failure);
+                    continue;
+                }
+            }
             let before = input.len();
             match self.decoder.decode(input) {
                 Ok(Some(frame)) => {
@@ -156,6 +162,38 @@ impl Session {
                 }
             }
         }
+    }
+
+    /// Takes the three frames of a publish in one step, if they are all there and their channel is free; whether it did. Frame by
+    /// frame the same comes of them.
+    fn whole_publish(&mut self, input: &mut BytesMut) -> Result<bool, Failure> {
+        if !matches!(self.state, SessionState::Running) || self.alarm.is_some() {
+            return Ok(false);
+        }
+        let Some(whole) = self.decoder.whole_publish(input) else {
+            return Ok(false);
+        };
+        let id = whole.channel;
+        let Some(channel) = self.channels.open(id) else {
+            return Ok(false);
+        };
+        if channel.asked.is_some() || !matches!(channel.content, Content::Method) {
+            return Ok(false);
+        }
+        let (publish, properties, body) = whole.take(input);
+        let incoming = Incoming {
+            publish,
+            properties,
+            size: body.len() as u64,
+            body: Body {
+                size: body.len(),
+                parts: [body].into(),
+            },
+        };
+        if let Err(error) = channel.publish(&mut self.core, incoming) {
+            self.soften(id, Err((error, (60, 40))))?;
+        }
+        Ok(true)
     }
 
     /// Whether more input would be taken: not while an answer at connection level is awaited, the alarm blocks a
@@ -351,6 +389,11 @@ impl Session {
         }
     }
 
+    /// Gives back the room for requests, if none waits.
+    pub fn rest(&mut self) {
+        self.core.rest();
+    }
+
     /// Bytes to send; the shell takes from its front.
     pub fn output(&mut self) -> &mut BytesMut {
         &mut self.core.output
@@ -376,7 +419,7 @@ impl Session {
 
     /// The client's properties, as sent.
     #[must_use]
-    pub fn client_properties(&self) -> &FieldTable {
+    pub fn client_properties(&self) -> &Arc<FieldTable> {
         &self.client.properties
     }
 
@@ -392,12 +435,6 @@ impl Session {
         &self.mechanism
     }
 
-    /// The vhost, once open.
-    #[must_use]
-    pub fn vhost(&self) -> Option<&str> {
-        self.vhost.as_deref()
-    }
-
     /// Bytes of a frame, negotiated; 0 = no limit, or not yet tuned.
     #[must_use]
     pub fn frame_max(&self) -> u32 {
@@ -405,7 +442,7 @@ impl Session {
     }
 
     /// Channels open, or waiting for their close-ok.
-    #[must_use]
+    #[cfg(test)]
     pub fn channel_count(&self) -> usize {
         self.channels.len()
     }

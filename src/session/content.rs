@@ -165,7 +165,7 @@ impl Partial {
         let body = &mut self.incoming.body;
         body.size += bytes.len();
         if self.owed == 0 && body.parts.is_empty() && self.small.is_empty() {
-            body.parts = vec![bytes];
+            body.parts.push(bytes);
         } else if bytes.len() < SLICE_BYTES_MIN {
             self.small.extend_from_slice(&bytes);
         } else {

@@ -60,16 +60,19 @@ impl Core {
         encode::method(&mut self.output, channel, method);
     }
 
+    #[inline]
     pub fn ask(&mut self, request: Request) {
         self.request_bytes += cost(&request);
         self.publishes += usize::from(is_publish(&request));
         self.requests.push_back(request);
     }
 
+    #[inline]
     pub fn ask_channel(&mut self, channel: ChannelId, request: ChannelRequest) {
         self.ask(Request::Channel(channel, request));
     }
 
+    #[inline]
     pub fn poll(&mut self) -> Option<Request> {
         let request = self.requests.pop_front()?;
         self.request_bytes -= cost(&request);
@@ -111,6 +114,12 @@ impl Core {
         self.request_bytes -= bytes;
         self.publishes -= publishes;
         awaited
+    }
+
+    pub fn rest(&mut self) {
+        if self.requests.is_empty() {
+            self.requests.shrink_to_fit();
+        }
     }
 
     /// Whether publishes wait to be polled: each may still be refused.

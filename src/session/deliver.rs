@@ -1,5 +1,7 @@
 //! What the broker does to channels unasked: answers, deliveries, returns, confirms, cancels, late errors.
 
+use std::ops::RangeInclusive;
+
 use amq_protocol::protocol::basic::{AMQPMethod as Basic, Cancel};
 
 use super::answer::Life;
@@ -58,50 +60,6 @@ impl Session {
         properties: &[u8],
         body: &[u8],
     ) -> bool {
-        let sent =
-            self.deliver_method(channel, consumer, lease, redelivered, exchange, routing_key);
-        if sent {
-            let core = &mut self.core;
-            let properties = core.config.stamps.on_delivery(properties, core.now);
-            encode::content(&mut core.output, channel, core.frame_max, &properties, body);
-        }
-        sent
-    }
-
-    /// As [`Self::deliver`], but for the body: the caller adds exactly `body_size` bytes of it to the output, in body
-    /// frames of at most `frame_max() - 8` bytes, before anything else.
-    #[expect(clippy::too_many_arguments, reason = "basic.deliver's own")]
-    #[must_use]
-    pub fn deliver_head(
-        &mut self,
-        channel: ChannelId,
-        consumer: ConsumerId,
-        lease: Lease,
-        redelivered: bool,
-        exchange: &[u8],
-        routing_key: &[u8],
-        properties: &[u8],
-        body_size: u64,
-    ) -> bool {
-        let sent =
-            self.deliver_method(channel, consumer, lease, redelivered, exchange, routing_key);
-        if sent {
-            let core = &mut self.core;
-            let properties = core.config.stamps.on_delivery(properties, core.now);
-            encode::content_header(&mut core.output, channel, body_size, &properties);
-        }
-        sent
-    }
-
-    fn deliver_method(
-        &mut self,
-        channel: ChannelId,
-        consumer: ConsumerId,
-        lease: Lease,
-        redelivered: bool,
-        exchange: &[u8],
-        routing_key: &[u8],
-    ) -> bool {
         let Some(open) = self.channels.get(channel) else {
             return false;
         };
@@ -118,6 +76,9 @@ impl Session {
             exchange,
             routing_key,
         );
+        let core = &mut self.core;
+        let properties = core.config.stamps.on_delivery(properties, core.now);
+        encode::content(&mut core.output, channel, core.frame_max, &properties, body);
         true
     }
 
@@ -165,6 +126,11 @@ impl Session {
     /// a number is counted once.
     pub fn confirm(&mut self, channel: ChannelId, number: u64, multiple: bool) {
         self.change_confirms(channel, |confirms| confirms.confirm(number, multiple));
+    }
+
+    /// As [`Self::confirm`], for each of these numbers.
+    pub fn confirm_run(&mut self, channel: ChannelId, numbers: RangeInclusive<u64>) {
+        self.change_confirms(channel, |confirms| confirms.confirm_run(numbers));
     }
 
     /// The publish with this number was refused.

@@ -84,7 +84,6 @@ impl Session {
             (SessionState::Tuning, Class::TuneOk(tune_ok)) => self.tune_ok(&tune_ok),
             (SessionState::Tuned, Class::Open(open)) => {
                 let vhost = String::from(open.virtual_host);
-                self.vhost = Some(vhost.clone());
                 self.state = SessionState::Opening;
                 self.ask(AwaitedByConnection::Open, Request::Open { vhost });
                 Ok(())
@@ -251,7 +250,7 @@ fn client(properties: FieldTable) -> ClientInfo {
         name,
         blocked_notify: capability(&properties, "connection.blocked"),
         authentication_failure_close: capability(&properties, "authentication_failure_close"),
-        properties,
+        properties: properties.into(),
     }
 }
 

@@ -33,6 +33,7 @@ pub(super) enum PublishFault {
 ///
 /// # Errors
 /// 540, or 406 with RabbitMQ's texts.
+#[inline]
 pub(super) fn check(
     incoming: Incoming,
     reply_token: Option<&str>,

@@ -5,6 +5,7 @@
 //! Other channels go on. `Publish` and `Settle` have no answer and never wait.
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::amqp::{FieldTable, ProtocolError, RawProperties};
 use crate::base::{ChannelId, ConsumerId};
@@ -196,7 +197,7 @@ pub struct PublishRequest {
 #[derive(Clone, Debug, Default)]
 pub struct Body {
     /// The slices, in order.
-    pub parts: Vec<Bytes>,
+    pub parts: SmallVec<[Bytes; 1]>,
     /// Their total length, bytes.
     pub size: usize,
 }

@@ -139,7 +139,7 @@ mod test {
             mandatory: false,
             properties: RawProperties::default(),
             body: Body {
-                parts: Vec::new(),
+                parts: Default::default(),
                 size,
             },
             ttl_ms: None,

@@ -276,22 +276,23 @@ impl SetReplica {
         while let Some((chunk, mut items)) = batch.next_chunk()? {
             let mut run: Option<(Source, Enqueue)> = None;
             let mut seq = chunk.first_seq;
-            while let Some(item) = items.next_item()? {
+            loop {
                 let source = Source {
                     pipe: chunk.pipe,
                     seq,
                 };
-                seq += 1;
-                match item {
-                    Item::Publish(publish) => self.publish(index, source, &publish, &mut run),
-                    Item::Command(command) => {
-                        self.flush(&mut run);
-                        self.step(source, command);
+                if let Some(publish) = items.next_publish()? {
+                    self.publish(index, source, &publish, &mut run);
+                } else {
+                    self.flush(&mut run);
+                    match items.next_item()? {
+                        Some(Item::Command(command)) => self.step(source, command),
+                        Some(_) => return Err(BatchError::Unknown),
+                        None => break,
                     }
-                    Item::Opaque(_) => return Err(BatchError::Unknown),
                 }
+                seq += 1;
             }
-            self.flush(&mut run);
             // What was refused for a gap is not applied: it must come again, behind what is missing.
             if self.tells(chunk.pipe) {
                 self.run_effects(index);

@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes};
 
 use crate::base::Millis;
-use crate::base::coding::Reader;
+use crate::base::coding::{Reader, Truncated};
 
 use super::{HEADER_SIZE, MAGIC_SURVIVORS, MAGIC_WHOLE, VERSION};
 
@@ -50,6 +50,39 @@ pub struct Message {
     pub properties: Bytes,
     /// Body.
     pub body: Bytes,
+}
+
+/// A [`Message`] that borrows from its entry's payload: for who only copies it somewhere.
+#[derive(Clone, Debug)]
+pub struct MessageView<'a> {
+    payload: &'a Bytes,
+    blind_keys: Vec<&'a [u8]>,
+    /// Flags.
+    pub flags: MessageFlags,
+    /// Exchange it was published to.
+    pub exchange: &'a [u8],
+    /// Routing key.
+    pub routing_key: &'a [u8],
+    /// Property flags and list as on the wire.
+    pub properties: &'a [u8],
+    /// Body.
+    pub body: &'a [u8],
+}
+
+impl MessageView<'_> {
+    /// With shares in the payload.
+    #[must_use]
+    pub fn shared(&self) -> Message {
+        let share = |part: &[u8]| self.payload.slice_ref(part);
+        Message {
+            flags: self.flags,
+            exchange: share(self.exchange),
+            routing_key: share(self.routing_key),
+            blind_keys: self.blind_keys.iter().copied().map(share).collect(),
+            properties: share(self.properties),
+            body: share(self.body),
+        }
+    }
 }
 
 /// Why a message cannot be read.
@@ -117,35 +150,36 @@ pub fn stamp(payload: &[u8]) -> Option<Millis> {
 /// # Errors
 /// [`MessageError::Missing`] if there is none, [`MessageError::Corrupt`] if its bytes changed.
 pub fn message(payload: &Bytes, slot: u32) -> Result<Message, MessageError> {
+    view(payload, slot).map(|view| view.shared())
+}
+
+/// As [`message`], borrowed.
+///
+/// # Errors
+/// As there.
+#[inline]
+pub fn view(payload: &Bytes, slot: u32) -> Result<MessageView<'_>, MessageError> {
     let offset = find(payload, slot).ok_or(MessageError::Missing(slot))?;
     let corrupt = MessageError::Corrupt(slot);
     let record = record(payload, offset).ok_or(corrupt)?;
-    let base = offset + 8;
-    let mut reader = Reader::new(&record[8..]);
-    let slice = |reader: &mut Reader<'_>, len: usize| {
-        let start = base + reader.offset();
-        reader
-            .bytes(len)
-            .map(|_| payload.slice(start..start + len))
-            .map_err(|_| corrupt)
-    };
-    let flags = reader.u8().map_err(|_| corrupt)?;
-    let len = reader.u8().map_err(|_| corrupt)?;
-    let exchange = slice(&mut reader, usize::from(len))?;
-    let len = reader.u8().map_err(|_| corrupt)?;
-    let routing_key = slice(&mut reader, usize::from(len))?;
+    decode(payload, Reader::new(&record[8..])).map_err(|Truncated| corrupt)
+}
+
+#[inline]
+fn decode<'a>(payload: &'a Bytes, mut reader: Reader<'a>) -> Result<MessageView<'a>, Truncated> {
+    let short = |reader: &mut Reader<'a>| reader.u8().and_then(|len| reader.bytes(len.into()));
+    let long = |reader: &mut Reader<'a>| reader.u32().and_then(|len| reader.bytes(len as usize));
+    let flags = reader.u8()?;
+    let (exchange, routing_key) = (short(&mut reader)?, short(&mut reader)?);
     let mut blind_keys = Vec::new();
     if flags & 2 != 0 {
-        for _ in 0..reader.u32().map_err(|_| corrupt)? {
-            let len = reader.u32().map_err(|_| corrupt)?;
-            blind_keys.push(slice(&mut reader, len as usize)?);
+        for _ in 0..reader.u32()? {
+            blind_keys.push(long(&mut reader)?);
         }
     }
-    let len = reader.u32().map_err(|_| corrupt)?;
-    let properties = slice(&mut reader, len as usize)?;
-    let len = reader.rest().len();
-    let body = slice(&mut reader, len)?;
-    Ok(Message {
+    Ok(MessageView {
+        payload,
+        blind_keys,
         flags: MessageFlags {
             died: flags & 1 != 0,
             rekeyed: flags & 4 != 0,
@@ -153,9 +187,8 @@ pub fn message(payload: &Bytes, slot: u32) -> Result<Message, MessageError> {
         },
         exchange,
         routing_key,
-        blind_keys,
-        properties,
-        body,
+        properties: long(&mut reader)?,
+        body: reader.rest(),
     })
 }
 

@@ -29,7 +29,9 @@ mod message;
 mod reader;
 mod writer;
 
-pub use message::{Message, MessageError, MessageFlags, MessageParts, message, stamp, survivors};
+pub use message::{
+    Message, MessageError, MessageFlags, MessageParts, MessageView, message, stamp, survivors, view,
+};
 pub use reader::{Batch, BatchError, Chunk, Item, Items, PublishItem};
 pub use writer::{BatchBuilder, BufferPool, PooledBuffer, PublishOptions, restamp};
 

@@ -165,6 +165,20 @@ fn wide(reader: &mut Reader<'_>) -> Result<u128, Truncated> {
 }
 
 impl<'a> Items<'_, 'a> {
+    /// The next command if it is a publish, as most are: an [`Item`] is several times its size.
+    ///
+    /// # Errors
+    /// [`BatchError::Truncated`].
+    #[inline]
+    pub fn next_publish(&mut self) -> Result<Option<PublishItem<'a>>, BatchError> {
+        let mut ahead = self.reader;
+        if self.left == 0 || ahead.u8()? != command::PUBLISH {
+            return Ok(None);
+        }
+        (self.left, self.reader) = (self.left - 1, ahead);
+        self.publish().map(Some)
+    }
+
     /// The next command; `None` after the last.
     ///
     /// # Errors
@@ -185,6 +199,7 @@ impl<'a> Items<'_, 'a> {
         }))
     }
 
+    #[inline]
     fn publish(&mut self) -> Result<PublishItem<'a>, BatchError> {
         let reader = &mut self.reader;
         let flags = reader.u8()?;

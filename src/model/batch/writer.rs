@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 #[cfg(doc)]
 use crate::base::ClusterLevel;
 use crate::base::coding::Writer;
+use crate::base::limits::OUTBOX_BYTES_MAX;
 use crate::base::{Millis, PipeId, QueueId};
 use crate::model::set::{Command, Key};
 
@@ -27,7 +28,7 @@ const POOL_FROM: usize = 1 << CLASS_FIRST;
 const CLASS_FIRST: u32 = 12;
 const CLASSES: usize = 11;
 /// Bytes of unused buffers kept in all, and of one power of two, which leaves room for others.
-const KEPT_BYTES_MAX: usize = 32 * 1024 * 1024;
+const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
 const KEPT_OF_A_SIZE_MAX: usize = KEPT_BYTES_MAX / 2;
 
 /// Recycled buffers.
@@ -284,8 +285,8 @@ impl BatchBuilder {
     /// What is finished, in a buffer of its size; the builder is empty again.
     fn give(&mut self) -> PooledBuffer {
         let size = self.buffer.len();
-        let mut given = self.pool.lend(size);
-        if size < COPY_BELOW {
+        let mut given = self.pool.lend(size.min(OUTBOX_BYTES_MAX));
+        if size < COPY_BELOW || size < self.buffer.capacity() / 2 {
             given.buffer.extend_from_slice(&self.buffer);
         } else {
             std::mem::swap(&mut given.buffer, &mut self.buffer);
@@ -325,6 +326,19 @@ const STAMP_AT: usize = 8;
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn a_payload_holds_no_more_than_twice_its_size_whatever_came_before() {
+        let mut builder = BatchBuilder::new(BufferPool::default());
+        for size in [3_000_000, 300_000, 5_000, 1_500_000, 600_000] {
+            builder.opaque(&vec![0; size]);
+            let given = builder.give();
+            assert!(
+                (size..=2 * given.buffer.len()).contains(&given.buffer.capacity()),
+                "{size}"
+            );
+        }
+    }
 
     #[test]
     fn no_more_is_kept_than_stated() {

@@ -35,13 +35,6 @@ impl LiveMap {
             .sum()
     }
 
-    /// First entry index of the lowest bucket with a live message.
-    #[must_use]
-    pub fn lowest_index(&self) -> Option<u64> {
-        let (&bucket, _) = self.buckets.first_key_value()?;
-        Some(bucket * Self::BUCKET_ENTRIES)
-    }
-
     /// All live messages.
     #[must_use]
     pub fn total(&self) -> u64 {

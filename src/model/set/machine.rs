@@ -57,7 +57,8 @@ pub struct SetMachine {
     pub(super) index: u64,
     pub(super) level: ClusterLevel,
     pub(super) pipes: BTreeMap<NodeId, Pipe>,
-    pub(super) queues: BTreeMap<QueueId, Queue>,
+    /// In boxes: ids rise, so the nodes of the map stay half empty.
+    pub(super) queues: BTreeMap<QueueId, Box<Queue>>,
     pub(super) members: BTreeSet<(SessionId, u16, ConsumerId)>,
     pub(super) opened: BTreeSet<(PipeId, SessionId)>,
     /// Queues of which a part was here and was retired.
@@ -255,7 +256,7 @@ impl SetMachine {
             };
             queue.letters_after(0, max)
         };
-        self.queues.values().flat_map(of).collect()
+        self.queues.values().map(Box::as_ref).flat_map(of).collect()
     }
 
     /// The next dead letters of a queue after the one with this id, in order.
@@ -355,7 +356,7 @@ impl SetMachine {
     /// Figures of a queue, O(log queues).
     #[must_use]
     pub fn queue_stats(&self, queue: QueueId) -> Option<QueueStats> {
-        self.queues.get(&queue).map(Queue::stats)
+        self.queues.get(&queue).map(|queue| queue.stats())
     }
 
     /// Figures of the queues whose ids are above `after`, by id: for who reads them in portions.
@@ -371,7 +372,7 @@ impl SetMachine {
     /// The entry by which the ready message came that has waited longest in a queue. A stream's wait for nobody.
     #[must_use]
     pub fn oldest(&self, queue: QueueId) -> Option<u64> {
-        self.queues.get(&queue).and_then(Queue::oldest)
+        self.queues.get(&queue).and_then(|queue| queue.oldest())
     }
 
     /// What a consumer holds unsettled: how many messages, and the entry by which the one came that it was given first. O(log).

@@ -253,7 +253,7 @@ impl SetMachine {
         if !self.queues.contains_key(&id) {
             let mut queue = Queue::new(id, config, self.ground.now);
             queue.touch(&mut self.ground);
-            self.queues.insert(id, queue);
+            self.queues.insert(id, Box::new(queue));
             self.ground.totals.queues += 1;
         }
         Reply::Done

@@ -228,7 +228,7 @@ impl SetMachine {
             let notes = queue.awaited.len() + queue.tracked.len() + queue.early.len();
             queue.config.receive_limit.is_some() || notes + queue.struck() > 0
         };
-        let queues: Vec<_> = self.queues.values().filter(more).collect();
+        let queues: Vec<_> = self.queues.values().map(Box::as_ref).filter(more).collect();
         queues.len().put_len(out);
         for queue in queues {
             queue.id.put(out);
@@ -259,7 +259,12 @@ impl SetMachine {
 
     fn put_grouped(&self, out: &mut Out) {
         let last = |queue: &Queue| Some((queue.id, queue.groups.as_ref()?.last));
-        let grouped: Vec<_> = self.queues.values().filter_map(last).collect();
+        let grouped: Vec<_> = self
+            .queues
+            .values()
+            .map(Box::as_ref)
+            .filter_map(last)
+            .collect();
         grouped.put(out);
         let known = self
             .queues

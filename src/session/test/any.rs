@@ -105,6 +105,26 @@ fn run(
     (log, peer.sent())
 }
 
+#[test]
+fn a_publish_that_comes_at_once_is_taken_as_byte_by_byte_whichever_bit_is_wrong() {
+    let good = publish_with(1, "q", &[0x11, 0, 2, 1, b'7'], "body");
+    for bit in 0..good.len() * 8 {
+        let mut stream = good.clone();
+        stream[bit / 8] ^= 1 << (bit % 8);
+        let at_once = run(&stream, std::iter::empty(), false);
+        assert_eq!(
+            at_once,
+            run(&stream, std::iter::repeat(1), false),
+            "bit {bit}"
+        );
+    }
+    assert!(
+        crate::amqp::FrameDecoder::new(0)
+            .whole_publish(&good)
+            .is_some()
+    );
+}
+
 proptest! {
     /// Served after every piece a client sends, or after every chunk: chunks of 8 bytes never end two frames.
     #[test]

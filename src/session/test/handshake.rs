@@ -47,7 +47,6 @@ fn a_client_that_does_all_right_gets_an_open_connection() {
     peer.expect(&[], &["0 OpenOk"]);
     assert_eq!(peer.session.name(), Some("test"));
     assert_eq!(peer.session.user(), Some("guest"));
-    assert_eq!(peer.session.vhost(), Some("/"));
     assert_eq!(peer.session.frame_max(), 4096);
     assert_eq!(peer.session.poll_timeout(), None, "no heartbeat was wanted");
 }
