@@ -161,6 +161,7 @@ impl Connection {
             }
         }
         self.kick();
+        self.kick_later();
         self.release().await;
         self.leave();
         self.over = true;

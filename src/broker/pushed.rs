@@ -35,10 +35,6 @@ impl Connection {
     /// Appends a command to a set; its number in the pipe.
     pub(super) fn push(&mut self, set: SetId, command: &Command) -> u64 {
         self.touch(set);
-        self.to_pipe(set, command)
-    }
-
-    fn to_pipe(&self, set: SetId, command: &Command) -> u64 {
         let handle = self.node.cluster.set(set);
         handle.map_or(0, |handle| handle.push(command).seq)
     }
@@ -51,7 +47,8 @@ impl Connection {
         self.pushed
             .later_at
             .get_or_insert_with(|| Instant::now() + SETTLE_WITHIN);
-        self.to_pipe(set, command)
+        let handle = self.node.cluster.set(set);
+        handle.map_or(0, |handle| handle.outbox().push_unhurried(command).seq)
     }
 
     pub(super) fn touch(&mut self, set: SetId) {

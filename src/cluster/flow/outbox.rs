@@ -69,6 +69,8 @@ pub struct Outbox<R> {
 #[derive(Debug)]
 struct Inner<R> {
     builder: BatchBuilder,
+    /// Commands in `builder` that are no reason to send it.
+    unhurried: u32,
     first_seq: u64,
     next_seq: u64,
     batch: u64,
@@ -119,6 +121,7 @@ impl<R> Inner<R> {
     fn sealed(&mut self) -> (u64, Vec<Arc<Mailbox>>) {
         self.first_seq = self.next_seq;
         self.batch += 1;
+        self.unhurried = 0;
         (self.next_seq - 1, std::mem::take(&mut self.contributors))
     }
 }
@@ -163,6 +166,7 @@ impl<R> Outbox<R> {
             pool: pool.clone(),
             inner: Mutex::new(Inner {
                 builder: BatchBuilder::new(pool),
+                unhurried: 0,
                 first_seq: 1,
                 next_seq: 1,
                 batch: 0,
@@ -242,6 +246,14 @@ impl<R> Outbox<R> {
         self.pushed(&mut inner, None)
     }
 
+    /// As [`Self::push`]; it stays until another command comes, or [`Self::kick`].
+    pub fn push_unhurried(&self, command: &Command) -> Pushed {
+        let mut inner = self.inner.lock();
+        inner.builder.command(command);
+        inner.unhurried += 1;
+        self.pushed(&mut inner, None)
+    }
+
     /// As [`Self::push`], for a connection that hears how far the pipe is applied, and whether the command was refused.
     pub fn push_from(&self, from: &Arc<Mailbox>, command: &Command) -> Pushed {
         let mut inner = self.inner.lock();
@@ -308,6 +320,7 @@ impl<R> Outbox<R> {
 
     /// Wakes the proposer if something waits.
     pub fn kick(&self) {
+        self.inner.lock().unhurried = 0;
         self.kick.notify_one();
     }
 
@@ -350,7 +363,7 @@ impl<R> Outbox<R> {
                 inner.closed_bytes -= closed.payload.as_ref().len();
                 closed.go(stamp)
             }
-            None if inner.builder.commands() == 0 => return None,
+            None if inner.builder.commands() == inner.unhurried => return None,
             None => inner.seal(self.pipe, stamp),
         };
         let payload = batch.payload.clone();
