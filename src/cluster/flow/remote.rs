@@ -14,7 +14,6 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::base::{HashMap, NodeId, PipeId, Position, SetId};
 use crate::model::set::{Reply, receiver_of};
@@ -48,9 +47,19 @@ pub struct Remote {
     /// A replica that is coming to be here, and whether it has taken over.
     coming: OnceLock<SetHandle>,
     here: AtomicBool,
-    stop_feed: CancellationToken,
-    stop_watch: CancellationToken,
-    watch_ended: CancellationToken,
+    handover: watch::Sender<Handover>,
+}
+
+/// How far the two tasks have left the set to a replica here. It only goes on.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Handover {
+    NotBegun,
+    /// The replica brings the outbox to the leader.
+    FeedEnds,
+    /// It has caught up.
+    WatchEnds,
+    /// Nothing more is heard from elsewhere.
+    WatchEnded,
 }
 
 /// Where a watch stands.
@@ -74,10 +83,17 @@ impl Remote {
             watches: AtomicBool::new(false),
             coming: OnceLock::new(),
             here: AtomicBool::new(false),
-            stop_feed: CancellationToken::new(),
-            stop_watch: CancellationToken::new(),
-            watch_ended: CancellationToken::new(),
+            handover: watch::Sender::new(Handover::NotBegun),
         }
+    }
+
+    fn reach(&self, step: Handover) {
+        self.handover.send_modify(|now| *now = step.max(*now));
+    }
+
+    async fn reached(&self, step: Handover) {
+        // The sender is this one's own, so it is there.
+        drop(self.handover.subscribe().wait_for(|now| *now >= step).await);
     }
 
     /// The message of a get, once.
@@ -108,7 +124,7 @@ impl Remote {
 
     /// A replica comes to be here: it brings the outbox to the leader from now on, and catches up.
     pub fn replica_comes(&self, handle: SetHandle) {
-        self.stop_feed.cancel();
+        self.reach(Handover::FeedEnds);
         // The first stays; there is one caller.
         drop(self.coming.set(handle));
     }
@@ -134,8 +150,8 @@ impl Remote {
                 return false;
             }
         }
-        self.stop_watch.cancel();
-        self.watch_ended.cancelled().await;
+        self.reach(Handover::WatchEnds);
+        self.reached(Handover::WatchEnded).await;
         // What is delivered from here on is read from this node's log.
         self.here.store(true, Ordering::Release);
         let heard = self.heard.load(Ordering::Acquire);
@@ -172,7 +188,7 @@ impl Remote {
                 let watched = self.watch(*node, &mut progress);
                 tokio::select! {
                     heard = watched => if heard { pause = RETRY_MIN },
-                    () = self.stop_watch.cancelled() => return self.watch_ended.cancel(),
+                    () = self.reached(Handover::WatchEnds) => return self.reach(Handover::WatchEnded),
                     () = supervisor.stopping() => return,
                 }
             }
@@ -186,7 +202,7 @@ impl Remote {
             }
             tokio::select! {
                 () = tokio::time::sleep(pause) => pause = (pause * 2).min(RETRY_MAX),
-                () = self.stop_watch.cancelled() => return self.watch_ended.cancel(),
+                () = self.reached(Handover::WatchEnds) => return self.reach(Handover::WatchEnded),
                 () = supervisor.stopping() => return,
             }
         }
@@ -370,7 +386,7 @@ impl Remote {
             };
             tokio::select! {
                 () = fed => {}
-                () = self.stop_feed.cancelled() => return,
+                () = self.reached(Handover::FeedEnds) => return,
                 () = supervisor.stopping() => return,
             }
         }
