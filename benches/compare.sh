@@ -174,7 +174,7 @@ measure '1 KiB, a write each' "$both" --size 1024 --write-each "${lasting[@]}"
 measure '16 B' "$both" --size 16 "${lasting[@]}"
 measure '1 KiB, 10 queues' "$both" --size 1024 --queues 10 --publishers 10 --consumers 10 "${lasting[@]}"
 measure '1 KiB, publish only' 'published_per_s=published/s;broker_cpu_us_per_message=CPU us' --size 1024 --publish-only "${lasting[@]}"
-backlog=10000 measure '1 KiB, prefetch 1' "$cost" --queue-type quorum --ack-every 1 --prefetch 1
+backlog=20000 measure '1 KiB, prefetch 1' "$cost" --queue-type quorum --ack-every 1 --prefetch 1
 for rate in 1000 10000; do
   measure "1 KiB, $rate a second" 'confirm_us.p50=confirm p50 us;consume_us.p50=delivery p50 us;consume_us.p99=delivery p99 us;broker_cpu_us_per_message=CPU us' \
     --size 1024 --write-each --rate "$rate" --queue-type quorum --confirm 1000 --ack-every 1 --prefetch 1000

@@ -1,7 +1,7 @@
 //! Stock clients of other languages against one node, or with `COMPAT_NODES=3` against a follower of three.
 //!
 //! Each suite is a folder of `compat-tests/clients` with its own lock file; a test here gets the tools, installs the client and
-//! lets the suite play on a stage of its own. Which client, which version, how many tests: docs/compatibility.md.
+//! lets the suite play on a stage of its own. Which client, which version: compat-tests/README.md.
 
 use std::process::Command;
 

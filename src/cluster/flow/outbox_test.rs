@@ -120,11 +120,7 @@ fn a_refusal_reaches_every_connection_of_the_batch() {
 
 #[test]
 fn what_is_in_no_hurry_goes_with_another_command_or_when_it_is_told_to() {
-    let pipe = PipeId {
-        node: crate::base::NodeId(1),
-        incarnation: 1,
-    };
-    let outbox = Outbox::<()>::new(SetId(1), pipe, BufferPool::default());
+    let outbox = Outbox::<()>::new(SetId(1), PIPE, BufferPool::default());
     let goes = || outbox.seal(Millis(1)).is_some();
     outbox.push_unhurried(&Command::Tick);
     assert!(!goes());

@@ -85,7 +85,10 @@ fn an_empty_queue_name_is_the_last_declared_queue() {
     let mut peer = Peer::with_channel();
     peer.send(1, declare("", false));
     peer.answer(1, declared("amq.gen-x"));
-    peer.expect(&["DeclareQueue { queue: \"\""], &["queue: \"amq.gen-x\""]);
+    peer.expect(
+        &["DeclareQueue(QueueDeclaration { queue: \"\""],
+        &["queue: \"amq.gen-x\""],
+    );
     for (queue, key, destination, routing_key) in [
         ("", "", "amq.gen-x", "amq.gen-x"),
         ("", "k", "amq.gen-x", "k"),
