@@ -24,9 +24,11 @@ use crate::base::limits::BODY_SIZE_CEILING_BYTES;
 /// Last octet of every frame.
 pub(super) const FRAME_END: u8 = 0xCE;
 /// Octets before the payload.
-const HEADER_BYTES: usize = 7;
+pub(super) const HEADER_BYTES: usize = 7;
+/// Octets around the payload.
+pub(super) const FRAME_BYTES: usize = HEADER_BYTES + 1;
 /// Class, weight and body size of a content header.
-const CONTENT_HEADER_BYTES: usize = 12;
+pub(super) const CONTENT_HEADER_BYTES: usize = 12;
 /// Payload octets worth printing: more would be cut from the reply text anyway.
 const PRINTED_BYTES_MAX: usize = 256;
 
@@ -55,12 +57,21 @@ enum Parts {
 pub struct WholePublish {
     /// Of all three frames.
     pub channel: ChannelId,
-    method: PublishParts,
+    pub(super) method: PublishParts,
     properties: usize,
     body: usize,
 }
 
 impl WholePublish {
+    /// Of its three frames.
+    pub(super) fn bytes(self) -> usize {
+        self.method.frame_bytes()
+            + 2 * FRAME_BYTES
+            + CONTENT_HEADER_BYTES
+            + self.properties
+            + self.body
+    }
+
     /// Takes it off the input in which it was found: method, properties, body.
     #[inline]
     pub fn take(self, input: &mut BytesMut) -> (Publish, RawProperties, Bytes) {
@@ -72,16 +83,25 @@ impl WholePublish {
 
 /// basic.publish, with the lengths of its names.
 #[derive(Clone, Copy, Debug)]
-struct PublishParts {
+pub(super) struct PublishParts {
     exchange: usize,
     routing_key: usize,
     bits: u8,
 }
 
 impl PublishParts {
+    /// Beside the names there are ids, ticket, two lengths and the bits.
+    pub(super) fn frame_bytes(self) -> usize {
+        FRAME_BYTES + 9 + self.exchange + self.routing_key
+    }
+
+    pub(super) fn is_immediate(self) -> bool {
+        self.bits & 2 != 0
+    }
+
     /// Takes its frame off `input`.
     #[inline]
-    fn keep(self, input: &mut BytesMut) -> Publish {
+    pub(super) fn keep(self, input: &mut BytesMut) -> Publish {
         // Ids, ticket and the exchange's length octet come first.
         input.advance(HEADER_BYTES + 7);
         let exchange = keep(input, self.exchange);
@@ -92,7 +112,7 @@ impl PublishParts {
             exchange,
             routing_key,
             mandatory: self.bits & 1 != 0,
-            immediate: self.bits & 2 != 0,
+            immediate: self.is_immediate(),
         }
     }
 }
@@ -134,21 +154,32 @@ impl FrameDecoder {
         let ([], method) = publish(method.strip_prefix(&[0, 60, 0, 40])?).ok()? else {
             return None;
         };
-        let (of_header, header) = self.sound(2, &mut input)?;
-        let (of_body, body) = self.sound(3, &mut input)?;
+        let channel = ChannelId(channel);
+        let (properties, body) = self.whole_content(channel, &mut input)?;
+        self.failed.is_none().then_some(WholePublish {
+            channel,
+            method,
+            properties: properties.len(),
+            body: body.len(),
+        })
+    }
+
+    /// Steps over a sound content header and its one body frame: properties and body.
+    #[inline]
+    pub(super) fn whole_content<'a>(
+        &self,
+        ChannelId(channel): ChannelId,
+        input: &mut &'a [u8],
+    ) -> Option<(&'a [u8], &'a [u8])> {
+        let (of_header, header) = self.sound(2, input)?;
+        let (of_body, body) = self.sound(3, input)?;
         let (size, properties) = header.strip_prefix(&[0, 60, 0, 0])?.split_first_chunk()?;
         let size = u64::from_be_bytes(*size);
         let whole = (of_header, of_body) == (channel, channel)
             && size == body.len() as u64
             && (1..=BODY_SIZE_CEILING_BYTES).contains(&size)
-            && properties::check(properties)
-            && self.failed.is_none();
-        whole.then_some(WholePublish {
-            channel: ChannelId(channel),
-            method,
-            properties: properties.len(),
-            body: body.len(),
-        })
+            && properties::check(properties);
+        whole.then_some((properties, body))
     }
 
     /// Steps over a complete, well-formed frame of this type: its channel and payload.

@@ -44,9 +44,11 @@ pub struct Properties {
 /// Kind of each property from bit 15 down: `s` shortstr, `T` table, `1` octet, `8` u64.
 const KINDS: &[u8; 14] = b"ssT11ssss8ssss";
 const HEADERS: usize = 2;
+const PRIORITY: usize = 4;
 const REPLY_TO: usize = 6;
 const EXPIRATION: usize = 7;
 const TIMESTAMP: usize = 9;
+const USER_ID: usize = 11;
 
 /// The first flags word, whether a continuation says more, and the property list.
 fn split_flags(bytes: &[u8]) -> Option<(u16, bool, &[u8])> {
@@ -126,21 +128,37 @@ fn place(bytes: &[u8], index: usize) -> Option<Place> {
     })
 }
 
+/// A present property's value, tables without their length.
+#[inline]
+fn value(bytes: &[u8], index: usize) -> Option<&[u8]> {
+    let (flags, _, _) = split_flags(bytes)?;
+    if !has(flags, index) {
+        return None;
+    }
+    let place = place(bytes, index)?;
+    let list = bytes.get(place.start..place.end)?;
+    Some(split_property(KINDS[index], list)?.0)
+}
+
+#[inline]
+pub(super) fn priority(bytes: &[u8]) -> Option<u8> {
+    value(bytes, PRIORITY)?.first().copied()
+}
+
+/// Whether there is nothing in them that a broker checks, rewrites or obeys, but for a priority. Headers that mean something to one are
+/// `CC`, `BCC` and those that begin with `x-`.
+#[inline]
+pub(super) fn is_plain(bytes: &[u8]) -> bool {
+    let mut headers = Headers(value(bytes, HEADERS).unwrap_or_default());
+    let absent = |flags| !has(flags, REPLY_TO) && !has(flags, EXPIRATION) && !has(flags, USER_ID);
+    split_flags(bytes).is_some_and(|(flags, ..)| absent(flags))
+        && !headers.any(|(name, _)| matches!(name, b"CC" | b"BCC" | [b'x', b'-', ..]))
+}
+
 impl RawProperties {
-    /// A present property's value, tables without their length.
     #[inline]
     fn value(&self, index: usize) -> Option<&[u8]> {
-        let (flags, _, _) = split_flags(&self.0)?;
-        if !has(flags, index) {
-            return None;
-        }
-        let place = place(&self.0, index)?;
-        let list = self.0.get(place.start..place.end)?;
-        Some(split_property(KINDS[index], list)?.0)
-    }
-
-    fn octet(&self, index: usize) -> Option<u8> {
-        self.value(index)?.first().copied()
+        value(&self.0, index)
     }
 
     fn text(&self, index: usize) -> Option<Bytes> {
@@ -150,13 +168,13 @@ impl RawProperties {
     /// 2 = persistent.
     #[must_use]
     pub fn delivery_mode(&self) -> Option<u8> {
-        self.octet(3)
+        self.value(3)?.first().copied()
     }
 
     /// Priority as sent, 0 to 255.
     #[must_use]
     pub fn priority(&self) -> Option<u8> {
-        self.octet(4)
+        priority(&self.0)
     }
 
     /// Correlation id.
@@ -193,7 +211,7 @@ impl RawProperties {
     /// User id.
     #[must_use]
     pub fn user_id(&self) -> Option<Bytes> {
-        self.text(11)
+        self.text(USER_ID)
     }
 
     /// Whether the headers property is present (an empty table counts).

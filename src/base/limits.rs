@@ -1,7 +1,5 @@
 //! Every bound of the broker in one place, with what happens at it.
 
-/// Bytes of waiting commands at which the proposer is woken without waiting for the end of a connection's turn.
-pub const ENTRY_BYTES_MAX: usize = 512 * 1024;
 /// Bytes at which a batch is closed although the proposer has not asked for it, so that many large messages at once do
 /// not become one entry.
 pub const BATCH_SPLIT_BYTES: usize = 8 * 1024 * 1024;

@@ -57,6 +57,7 @@ impl PendingConfirms {
     }
 
     /// A publish waits for `pushed` in the pipe to `set`.
+    #[inline]
     pub fn wait(
         &mut self,
         set: SetId,

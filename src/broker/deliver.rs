@@ -86,7 +86,7 @@ impl Connection {
         let (main, filter) = (entry.main, entry.filter.clone());
         let queue = entry.queue;
         let (reads, receipts) = (entry.reads, entry.receipts);
-        let rewrites = reads || receipts || delivery.offset.is_some() || delivery.acquired > 0;
+        let rewrites = reads || receipts || is_counted(counts, &delivery);
         let traced = self.is_traced();
         let mut unwanted = 0;
         let known = body.cloned();
@@ -259,13 +259,18 @@ fn with_moment(message: &Message, payload: &Bytes) -> Bytes {
         .0
 }
 
+/// Whether [`with_counts`] adds anything.
+fn is_counted(counts: bool, delivery: &Delivery) -> bool {
+    delivery.offset.is_some() || (counts && delivery.acquired > 0)
+}
+
 /// The properties, with the counts a quorum queue's consumer sees on a message that came back, or a stream's offset.
 pub(super) fn with_counts(message: &Message, counts: bool, delivery: &Delivery) -> Bytes {
+    if !is_counted(counts, delivery) {
+        return message.properties.clone();
+    }
     if let Some(offset) = delivery.offset {
         return with_offset(message, offset);
-    }
-    if !counts || delivery.acquired == 0 {
-        return message.properties.clone();
     }
     let mut headers = vec![(
         "x-acquired-count",

@@ -263,7 +263,7 @@ impl Direct {
     ///
     /// # Errors
     /// As a client would get them.
-    pub fn readable(&self, queue: &str) -> Result<QueueRecord, ProtocolError> {
+    pub fn readable(&self, queue: &str) -> Result<Arc<QueueRecord>, ProtocolError> {
         self.0.find(queue, Permission::Read)
     }
 

@@ -8,7 +8,7 @@ use crate::amqp::{ProtocolError, ReplyCode};
 use crate::base::{ChannelId, Clock as _, HashMap, HashSet, Millis, QueueId, SetId, WallClock};
 use crate::model::batch::{MessageFlags, MessageParts, PublishOptions};
 use crate::model::set::Command;
-use crate::session::{ChannelAnswer, PublishRequest, Settlement};
+use crate::session::{ChannelAnswer, PublishRequest, PublishRun, Settlement};
 
 use super::confirms::PendingConfirms;
 use super::connection::{Connection, Posted};
@@ -19,7 +19,7 @@ use super::routes::{Route, Routed, Routes, with_parts};
 
 use super::wishes::wishes;
 
-pub(super) const PUBLISH_METHOD: (u16, u16) = (60, 40);
+const PUBLISH_METHOD: (u16, u16) = (60, 40);
 
 /// What a connection keeps of its publishes.
 #[derive(Default)]
@@ -42,16 +42,78 @@ pub(super) struct Publisher {
 }
 
 impl Connection {
-    /// basic.publish outside a transaction.
-    pub(super) fn publish(&mut self, channel: ChannelId, publish: &PublishRequest) {
+    /// basic.publish outside a transaction, until one fails the channel.
+    pub(super) fn publish_each(
+        &mut self,
+        channel: ChannelId,
+        publishes: impl IntoIterator<Item = PublishRequest>,
+    ) {
+        if let Err(error) = publishes
+            .into_iter()
+            .try_for_each(|publish| self.publish(channel, &publish))
+        {
+            self.session.fail_channel(channel, error, PUBLISH_METHOD);
+        }
+    }
+
+    fn publish(
+        &mut self,
+        channel: ChannelId,
+        publish: &PublishRequest,
+    ) -> Result<(), ProtocolError> {
         if publish.exchange == EXCHANGE.as_bytes() {
             return self.redeem(channel, publish);
         }
         self.received(channel, publish, publish.confirm.is_some());
-        match self.route(publish) {
-            Ok(route) => self.send(channel, publish, &route, publish.confirm, false),
-            Err(error) => self.session.fail_channel(channel, error, PUBLISH_METHOD),
+        let route = self.route(publish)?;
+        self.send(channel, publish, &route, publish.confirm, false);
+        Ok(())
+    }
+
+    /// As [`Self::publish_each`]. Where there is nothing to do but to store them in one set, they are routed once and appended under one lock.
+    pub(super) fn publish_run(&mut self, channel: ChannelId, run: &PublishRun) {
+        let method = &run.plain.method;
+        let special = method.exchange == EXCHANGE.as_bytes()
+            || method.routing_key.starts_with(ADDRESS_PREFIX)
+            || self.is_traced();
+        let first = run.each().next().filter(|_| !special);
+        let route = first.and_then(|first| self.route(&first).ok());
+        let to = route.as_deref().and_then(|route| {
+            let (set, queues) = route.plain()?;
+            Some((route, set, queues, self.node.cluster.set(set)?))
+        });
+        let Some((route, set, queues, handle)) = to else {
+            return self.publish_each(channel, run.each());
+        };
+        let mut append = handle.outbox().publishing(&self.mailbox);
+        for (content, at) in run.plain.contents().zip(0..) {
+            let options = PublishOptions {
+                priority: content.priority(),
+                ..PublishOptions::default()
+            };
+            let parts = MessageParts {
+                flags: MessageFlags::default(),
+                exchange: &method.exchange,
+                routing_key: &method.routing_key,
+                blind_keys: &[],
+                properties: content.properties,
+                body: &[content.body],
+            };
+            let pushed = append(queues, options, &parts);
+            if let Some(first) = run.confirm {
+                let (shared, tx) = (false, false);
+                self.publisher
+                    .confirms
+                    .wait(set, pushed, channel, first + at, shared, tx);
+            }
+            self.tally
+                .received(channel, content.body.len(), run.confirm.is_some());
+            self.tally.through(&route.meter, route.queues);
         }
+        drop(append);
+        self.publisher.active = true;
+        self.publisher.sent += run.plain.count;
+        self.touch(set);
     }
 
     fn received(&mut self, channel: ChannelId, publish: &PublishRequest, confirmed: bool) {

@@ -57,15 +57,15 @@ impl Asker {
         &self,
         queue: &str,
         permission: Permission,
-    ) -> Result<QueueRecord, ProtocolError> {
+    ) -> Result<Arc<QueueRecord>, ProtocolError> {
         self.node.cluster.topology.read(|topology| {
             let resource = Resource::Queue(queue);
             topology.check_permission(&self.user, &self.vhost, resource, permission)?;
             let record = topology
-                .queue(&self.vhost, queue)
+                .shared_queue(&self.vhost, queue)
                 .ok_or_else(|| no_queue(queue, &self.vhost))?;
             check_owner(record, self.session)?;
-            Ok(record.clone())
+            Ok(Arc::clone(record))
         })
     }
 

@@ -26,7 +26,6 @@ use crate::session::{ChannelAnswer, Lease, PublishRequest};
 use super::connection::Connection;
 use super::direct::Direct;
 use super::node::Node;
-use super::publish::PUBLISH_METHOD;
 use super::queues::soft;
 use super::receive::Redeemed;
 
@@ -147,7 +146,7 @@ pub fn outcome(word: &str, visibility: Option<i64>) -> Result<Outcome, String> {
 }
 
 /// The set a receipt's lease is in, and what ends or extends it. `None`: its queue is gone. A receipt of another queue than
-/// `of` is refused.
+/// `of`, which the user is known to be allowed to read, is refused.
 pub(super) fn redeeming(
     node: &Node,
     user: &str,
@@ -160,15 +159,16 @@ pub(super) fn redeeming(
         let text = "this receipt handle is another queue's".to_owned();
         return Err(soft(ReplyCode::PreconditionFailed, text));
     }
-    let there = node.cluster.topology.read(|topology| {
-        let Some(record) = topology.queue_by_id(receipt.queue) else {
-            return Ok(false);
-        };
-        let queue = Resource::Queue(&record.name);
-        topology
-            .check_permission(user, &record.vhost, queue, Permission::Read)
-            .map(|()| true)
-    })?;
+    let there = of.is_some()
+        || node.cluster.topology.read(|topology| {
+            let Some(record) = topology.queue_by_id(receipt.queue) else {
+                return Ok(false);
+            };
+            let queue = Resource::Queue(&record.name);
+            topology
+                .check_permission(user, &record.vhost, queue, Permission::Read)
+                .map(|()| true)
+        })?;
     let redeem = Command::Redeem {
         consumer: receipt.lease.consumer,
         no: receipt.lease.no,
@@ -204,7 +204,7 @@ impl Direct {
     /// # Errors
     /// As a client would get them: it is no receipt, or the user may not read the queue.
     pub async fn redeem(&self, receipt: &str, outcome: Outcome) -> Result<bool, ProtocolError> {
-        let one = [(receipt.to_owned(), outcome)];
+        let one = [(receipt, outcome)];
         let redeemed = self.redeem_all(None, &one).await;
         let redeemed = redeemed.into_iter().next().transpose()?;
         Ok(redeemed == Some(Redeemed::Done))
@@ -217,12 +217,16 @@ impl Connection {
     }
 
     /// A publish to [`EXCHANGE`].
-    pub(super) fn redeem(&mut self, channel: ChannelId, publish: &PublishRequest) {
-        match self.redeeming(publish) {
-            Ok(Some((set, command))) => {
+    pub(super) fn redeem(
+        &mut self,
+        channel: ChannelId,
+        publish: &PublishRequest,
+    ) -> Result<(), ProtocolError> {
+        match self.redeeming(publish)? {
+            Some((set, command)) => {
                 self.publisher.active = true;
                 let Some(handle) = self.node.cluster.set(set) else {
-                    return;
+                    return Ok(());
                 };
                 let pushed = handle.outbox().push_from(&self.mailbox, &command);
                 if let Some(number) = publish.confirm {
@@ -233,13 +237,13 @@ impl Connection {
                 }
                 self.touch(set);
             }
-            Ok(None) => {
+            None => {
                 if let Some(number) = publish.confirm {
                     self.session.refuse(channel, number);
                 }
             }
-            Err(error) => self.session.fail_channel(channel, error, PUBLISH_METHOD),
         }
+        Ok(())
     }
 
     fn redeeming(

@@ -257,7 +257,7 @@ impl Direct {
         }
     }
 
-    fn receivable(&self, queue: &str) -> Result<QueueRecord, ProtocolError> {
+    fn receivable(&self, queue: &str) -> Result<Arc<QueueRecord>, ProtocolError> {
         let record = self.0.find(queue, Permission::Read)?;
         no_stream(&record, "receiving")?;
         if self.0.node.level() < ClusterLevel::FOURTH {
@@ -277,7 +277,7 @@ impl Direct {
     /// Asks the parts of a queue in turn until there is enough.
     async fn round(
         &self,
-        record: QueueRecord,
+        record: Arc<QueueRecord>,
         wish: &Receive,
         poll: Option<&Poll>,
     ) -> Result<Round, ProtocolError> {
@@ -297,7 +297,7 @@ impl Direct {
                 round.left += 1;
                 continue;
             }
-            let handle = self.0.set(set)?.clone();
+            let handle = self.0.set(set)?;
             let receive = Command::Receive {
                 queue: record.id,
                 wish: Wish {
@@ -307,10 +307,10 @@ impl Direct {
                     wait: poll.is_some(),
                 },
             };
-            let mut reply = Asking::new(node, &handle, &receive).answer().await;
+            let mut reply = Asking::new(node, handle, &receive).answer().await;
             if let Ok(Reply::Late) = reply {
-                node.raise(&handle);
-                reply = Asking::new(node, &handle, &receive).answer().await;
+                node.raise(handle);
+                reply = Asking::new(node, handle, &receive).answer().await;
             }
             let (runs, at, ready) = match reply {
                 Ok(Reply::Received { runs, at, ready }) => (runs, at, ready),
@@ -321,10 +321,10 @@ impl Direct {
                 Err(_) if had > 0 => continue,
                 Err(refusal) => return Err(refusal.into()),
             };
-            round.held.push(UnclaimedLeases::new(&handle, &runs));
+            round.held.push(UnclaimedLeases::new(handle, &runs));
             round.left += ready;
             for run in runs {
-                let place = (set, &handle);
+                let place = (set, handle);
                 round.gift.push((set, at, run));
                 let read = self.read_run(&record, place, &run, at, ready).await;
                 bytes = bytes.saturating_sub(read.iter().map(|one| one.got.body.len()).sum());
@@ -429,32 +429,45 @@ impl Direct {
     pub async fn redeem_all(
         &self,
         queue: Option<&str>,
-        receipts: &[(String, Outcome)],
+        receipts: &[(impl AsRef<str>, Outcome)],
     ) -> Vec<Result<Redeemed, ProtocolError>> {
         let of = queue.map(|queue| self.0.find(queue, Permission::Read));
         let of: Option<QueueId> = match of.transpose() {
             Ok(record) => record.map(|record| record.id),
             Err(error) => return receipts.iter().map(|_| Err(error.clone())).collect(),
         };
-        let ask = |(receipt, outcome): &(String, Outcome)| {
-            let asker = &self.0;
-            let command = redeeming(&asker.node, &asker.user, receipt.as_bytes(), of, *outcome)?;
-            let asking = |(set, command)| Ok(asker.set(set)?.asking(&command));
-            command.map(asking).transpose()
+        let (asker, mut sets) = (&self.0, Vec::new());
+        let mut ask = |receipt: &str, outcome| -> Result<_, ProtocolError> {
+            let Some((set, command)) =
+                redeeming(&asker.node, &asker.user, receipt.as_bytes(), of, outcome)?
+            else {
+                return Ok(None);
+            };
+            if !sets.contains(&set) {
+                sets.push(set);
+            }
+            Ok(Some(asker.set(set)?.outbox().ask_later(&command)))
         };
-        let asked: Vec<Result<Option<PendingReply>, ProtocolError>> =
-            receipts.iter().map(ask).collect();
+        let asked: Vec<_> = receipts
+            .iter()
+            .map(|(receipt, outcome)| ask(receipt.as_ref(), *outcome))
+            .collect();
+        sets.into_iter()
+            .flat_map(|set| asker.set(set))
+            .for_each(SetHandle::kick);
         let mut redeemed = Vec::with_capacity(asked.len());
-        for asked in asked {
+        // When the last has its answer, those before it have theirs: one wake-up.
+        for asked in asked.into_iter().rev() {
             redeemed.push(match asked {
-                Ok(Some(asked)) => match asked.answer_once().await {
-                    Ok(reply) => Ok(Redeemed::of(&reply)),
-                    Err(refusal) => Err(refusal.into()),
-                },
+                Ok(Some(answer)) => answer
+                    .await
+                    .map(|reply| Redeemed::of(&reply))
+                    .map_err(|_| Refusal.into()),
                 Ok(None) => Ok(Redeemed::Gone),
                 Err(error) => Err(error),
             });
         }
+        redeemed.reverse();
         redeemed
     }
 }

@@ -84,7 +84,8 @@ impl Connection {
 
     fn handle_channel(&mut self, channel: ChannelId, request: ChannelRequest) {
         match request {
-            ChannelRequest::Publish(publish) => self.publish(channel, &publish),
+            ChannelRequest::Publish(publish) => self.publish_each(channel, [publish]),
+            ChannelRequest::Publishes(run) => self.publish_run(channel, &run),
             ChannelRequest::CheckPublish(publish) => self.check_publish(channel, &publish),
             ChannelRequest::Settle(settlements) => self.settle(settlements),
             ChannelRequest::Open => {

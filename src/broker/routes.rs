@@ -36,6 +36,8 @@ pub(super) struct Route {
     pub meter: Arc<ExchangeMeter>,
     /// No queue takes it but such as keep the history of an exchange.
     pub nowhere: bool,
+    /// Exchange and key alone decide it.
+    pub steady: bool,
     /// Whether it is traced.
     pub traces: Traces,
     /// Its queues as the trace names them, once that was needed.
@@ -43,6 +45,18 @@ pub(super) struct Route {
 }
 
 impl Route {
+    /// Its one set and the queues there, if every publish with the same exchange and key goes to them, and nobody looks into one that
+    /// asks for nothing.
+    pub fn plain(&self) -> Option<(SetId, &[QueueId])> {
+        let looks = self.once || self.groups || self.traces == Traces::Always;
+        match &self.sets[..] {
+            [(set, queues)] if self.steady && self.spread.is_empty() && !self.nowhere && !looks => {
+                Some((*set, queues))
+            }
+            _ => None,
+        }
+    }
+
     /// The same queues, where they are by now; without those that are gone.
     pub fn again(&self, topology: &SharedTopology) -> Self {
         let queues = self.sets.iter().flat_map(|(_, queues)| queues);
@@ -66,6 +80,7 @@ impl Route {
             queues: self.queues,
             meter: Arc::clone(&self.meter),
             nowhere: self.nowhere,
+            steady: self.steady,
             traces: self.traces,
             told: OnceLock::new(),
         }
@@ -240,6 +255,7 @@ impl Routes {
             delays,
             meter: publish.meters.exchange(publish.vhost, publish.exchange),
             nowhere: found <= result.histories,
+            steady: cacheable && result.cacheable,
             traces,
             told: OnceLock::new(),
         });
@@ -248,7 +264,7 @@ impl Routes {
         if !allowed && self.allowed.len() < 64 {
             self.allowed.push(exchange.clone());
         }
-        if cacheable && result.cacheable {
+        if route.steady {
             if self.known.len() >= ROUTES_MAX {
                 self.known.clear();
             }

@@ -461,7 +461,7 @@ async fn enter(
     if let Some(address) = config.cluster.listener {
         let socket = bind(address, &SocketOptions::default())?;
         tracing::info!(%address, "started the listener for peers");
-        let (hub, own, pool) = (Arc::clone(&hub), Arc::clone(&own), pool.clone());
+        let (hub, own) = (Arc::clone(&hub), Arc::clone(&own));
         let security = security.clone();
         let served = peer::serve(socket, hub, own, security, pool, heard.clone());
         heard.spawn("peers", async move {
@@ -519,7 +519,6 @@ async fn enter(
         patience: config.patience,
         sets_per_node: config.cluster.sets_per_node,
         upgrades: Upgrades::default(),
-        pool,
     })
 }
 

@@ -35,16 +35,22 @@ pub(super) struct Confirms {
 impl Confirms {
     /// The number of the next publish, from 1.
     pub fn number(&mut self) -> u64 {
-        self.last += 1;
-        self.unanswered += 1;
+        self.numbers(1)
+    }
+
+    /// As [`Self::number`] so many times; the first.
+    pub fn numbers(&mut self, count: u64) -> u64 {
+        let first = self.last + 1;
+        self.last += count;
+        self.unanswered += count;
         match self.outstanding.back_mut() {
-            Some(range) if range.last + 1 == self.last => range.last = self.last,
+            Some(range) if range.last + 1 == first => range.last = self.last,
             _ => self.outstanding.push_back(Range {
-                first: self.last,
+                first,
                 last: self.last,
             }),
         }
-        self.last
+        first
     }
 
     /// How many are not answered.

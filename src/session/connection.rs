@@ -7,12 +7,12 @@ use amq_protocol::protocol::channel::AMQPMethod as ChannelClass;
 use amq_protocol::protocol::connection::{AMQPMethod as Class, Blocked, Unblocked};
 use bytes::BytesMut;
 
-use super::channel::{Channel, Stage};
+use super::channel::{Channel, Mode, Stage};
 use super::channels::Channels;
 use super::content::{Assembled, ChannelFrame, Content, Incoming};
 use super::core::{Core, Failure, IntoClass, error, ids, short};
 use super::timers::Timers;
-use super::{Body, Request, SessionConfig};
+use super::{Body, ChannelRequest, PublishRun, Request, SessionConfig};
 use crate::amqp::{AMQPClass, FieldTable, Frame, FrameDecoder, Method, ReplyCode};
 use crate::base::{ChannelId, Millis};
 
@@ -164,8 +164,8 @@ impl Session {
         }
     }
 
-    /// Takes the three frames of a publish in one step, if they are all there and their channel is free; whether it did. Frame by
-    /// frame the same comes of them.
+    /// Takes the three frames of a publish in one step, and those of its like behind it, if they are all there and their channel is
+    /// free; whether it did. Frame by frame the same comes of them.
     fn whole_publish(&mut self, input: &mut BytesMut) -> Result<bool, Failure> {
         if !matches!(self.state, SessionState::Running) || self.alarm.is_some() {
             return Ok(false);
@@ -179,6 +179,21 @@ impl Session {
         };
         if channel.asked.is_some() || !matches!(channel.content, Content::Method) {
             return Ok(false);
+        }
+        let config = &self.core.config;
+        if !matches!(channel.mode, Mode::Tx(_))
+            && !config.stamps.rewrite_publishes()
+            && let Some(plain) = self
+                .decoder
+                .plain_publishes(whole, config.max_message_size, input)
+        {
+            let confirm = match &mut channel.mode {
+                Mode::Confirm(confirms) => Some(confirms.numbers(plain.count)),
+                _ => None,
+            };
+            self.core
+                .ask_channel(id, ChannelRequest::Publishes(PublishRun { plain, confirm }));
+            return Ok(true);
         }
         let (publish, properties, body) = whole.take(input);
         let incoming = Incoming {

@@ -135,7 +135,10 @@ impl Core {
 }
 
 fn is_publish(request: &Request) -> bool {
-    matches!(request, Request::Channel(_, ChannelRequest::Publish(_)))
+    matches!(
+        request,
+        Request::Channel(_, ChannelRequest::Publish(_) | ChannelRequest::Publishes(_))
+    )
 }
 
 fn cost(request: &Request) -> usize {
@@ -146,6 +149,7 @@ fn cost(request: &Request) -> usize {
         Request::Channel(_, ChannelRequest::CheckPublish(publish)) => {
             publish.body.size + publish.properties.0.len()
         }
+        Request::Channel(_, ChannelRequest::Publishes(run)) => run.plain.frames.len(),
         Request::Channel(_, ChannelRequest::Settle(list)) => list.len() * size_of::<Settlement>(),
         _ => 0,
     };

@@ -46,7 +46,7 @@ pub use describe::ChannelState;
 pub use publish::copy_keys;
 pub use request::{
     BindingRequest, Body, ChannelAnswer, ChannelRequest, ConnectionAnswer, ConsumeRequest,
-    Credentials, ExchangeDeclaration, Lease, PublishRequest, QueueDeclaration, Request,
+    Credentials, ExchangeDeclaration, Lease, PublishRequest, PublishRun, QueueDeclaration, Request,
     SettleOutcome, Settlement,
 };
 pub use stamp::Stamps;

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::amqp::{FieldTable, ProtocolError, RawProperties};
+use crate::amqp::{FieldTable, PlainPublishes, ProtocolError, RawProperties};
 use crate::base::{ChannelId, ConsumerId};
 
 /// What the connection, or one of its channels, wants done.
@@ -80,6 +80,8 @@ pub enum ChannelRequest {
     Open,
     /// No answer. In confirm mode the broker later calls `confirm` or `refuse` with `confirm`'s number.
     Publish(PublishRequest),
+    /// As a `Publish` for each. If one fails its channel, those behind it do not count.
+    Publishes(PublishRun),
     /// A publish that goes nowhere, or not yet: only whether its exchange exists and may be published to is asked.
     /// Answer: `Done` or `Failed` (403, 404).
     CheckPublish(Box<PublishRequest>),
@@ -191,6 +193,39 @@ pub struct PublishRequest {
     pub ttl_ms: Option<u64>,
     /// Sequence number on the channel from 1, in confirm mode. In tx mode the index in the commit.
     pub confirm: Option<u64>,
+}
+
+/// Publishes in a row about which there is nothing to check or rewrite.
+#[derive(Clone, Debug)]
+pub struct PublishRun {
+    /// Themselves.
+    pub plain: PlainPublishes,
+    /// The first one's sequence number on the channel, in confirm mode.
+    pub confirm: Option<u64>,
+}
+
+impl PublishRun {
+    /// As if they had come one by one.
+    pub fn each(&self) -> impl Iterator<Item = PublishRequest> {
+        let PlainPublishes { method, frames, .. } = &self.plain;
+        self.plain
+            .contents()
+            .zip(0..)
+            .map(|(content, at)| PublishRequest {
+                exchange: method.exchange.clone(),
+                routing_key: method.routing_key.clone(),
+                more_keys: Vec::new(),
+                blind: 0,
+                mandatory: method.mandatory,
+                properties: RawProperties(frames.slice_ref(content.properties)),
+                body: Body {
+                    parts: [frames.slice_ref(content.body)].into(),
+                    size: content.body.len(),
+                },
+                ttl_ms: None,
+                confirm: self.confirm.map(|first| first + at),
+            })
+    }
 }
 
 /// A body as it arrived: one slice per body frame; empty for a 0-byte body.

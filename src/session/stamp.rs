@@ -31,10 +31,14 @@ fn since_1970(now: Millis) -> AMQPValue {
 }
 
 impl Stamps {
+    pub(super) fn rewrite_publishes(self) -> bool {
+        self.received.is_some() || self.routed_by.is_some()
+    }
+
     /// The properties of a message that came at `now` through `node`.
     #[must_use]
     pub fn on_publish(self, properties: RawProperties, node: &str, now: Millis) -> RawProperties {
-        if self.received.is_none() && self.routed_by.is_none() {
+        if !self.rewrite_publishes() {
             return properties;
         }
         let due = |stamp: Option<bool>, name: &str| {

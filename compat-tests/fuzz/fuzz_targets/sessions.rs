@@ -99,6 +99,12 @@ fn answer(session: &mut Session, id: ChannelId, request: ChannelRequest, consume
             }
             return;
         }
+        ChannelRequest::Publishes(run) => {
+            for publish in run.each() {
+                answer(session, id, ChannelRequest::Publish(publish), consumers);
+            }
+            return;
+        }
         ChannelRequest::Settle(_) => return,
         ChannelRequest::Consume(consume) => {
             *consumers += 1;

@@ -244,7 +244,7 @@ async fn enter(
         Arc::clone(&hub),
         Arc::clone(&own),
         security,
-        pool.clone(),
+        pool,
         supervisor.clone(),
     ));
     let membership = match member {
@@ -307,7 +307,6 @@ async fn enter(
             knows,
             settled: Duration::from_secs(3),
         },
-        pool,
     }))
 }
 

@@ -13,7 +13,6 @@ use super::replica::{SetEffect, SetEffects, SetReplica};
 use super::ring::{PipeEvent, Ring};
 use super::topology_replica::{SharedTopology, TopologyReplica};
 use crate::base::{Millis, NodeId, PipeId, QueueId, SetId};
-use crate::model::batch::BufferPool;
 use crate::model::set::{Command, MemoryPages, Reply, SetMachine};
 use crate::model::topology::TopologyCommand;
 use crate::raft::Machine;
@@ -46,7 +45,7 @@ fn apply_with_gap<R>(
 
 #[test]
 fn a_set_neither_confirms_nor_forgets_a_batch_before_which_one_is_missing() {
-    let outbox = Arc::new(Outbox::new(SetId(1), PIPE, BufferPool::default()));
+    let outbox = Arc::new(Outbox::new(SetId(1), PIPE));
     let (effects, _receiver) = SetEffects::channel(8);
     let mut replica = SetReplica::new(
         SetMachine::new(Box::new(MemoryPages::default())),
@@ -73,7 +72,7 @@ fn a_set_neither_confirms_nor_forgets_a_batch_before_which_one_is_missing() {
 
 #[test]
 fn a_node_without_a_replica_hears_of_the_gap() {
-    let outbox = Outbox::<()>::new(SetId(1), PIPE, BufferPool::default());
+    let outbox = Outbox::<()>::new(SetId(1), PIPE);
     let elsewhere = PipeId {
         node: NodeId(2),
         incarnation: 1,
@@ -82,7 +81,7 @@ fn a_node_without_a_replica_hears_of_the_gap() {
     let (effects, _receiver) = SetEffects::channel(8);
     let mut replica = SetReplica::new(
         SetMachine::new(Box::new(MemoryPages::default())),
-        Arc::new(Outbox::new(SetId(1), elsewhere, BufferPool::default())),
+        Arc::new(Outbox::new(SetId(1), elsewhere)),
         Arc::new(Registry::new(elsewhere)),
         effects,
         Arc::clone(&ring),
@@ -106,7 +105,7 @@ fn a_node_without_a_replica_hears_of_the_gap() {
 
 #[test]
 fn the_topology_answers_a_command_that_was_overtaken() {
-    let outbox = Arc::new(Outbox::new(SetId::TOPOLOGY, PIPE, BufferPool::default()));
+    let outbox = Arc::new(Outbox::new(SetId::TOPOLOGY, PIPE));
     let shared = Arc::new(SharedTopology::default());
     let mut replica = TopologyReplica::new(shared, Arc::clone(&outbox));
     let add = |name: &str| {
@@ -133,7 +132,7 @@ fn the_topology_answers_a_command_that_was_overtaken() {
 type Made = (Arc<Outbox<Reply>>, SetReplica, mpsc::Receiver<SetEffect>);
 
 fn replica(own: NodeId) -> Made {
-    let outbox = Arc::new(Outbox::new(SetId(1), PIPE, BufferPool::default()));
+    let outbox = Arc::new(Outbox::new(SetId(1), PIPE));
     let (effects, receiver) = SetEffects::channel(8);
     let replica = SetReplica::new(
         SetMachine::new(Box::new(MemoryPages::default())),

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::base::{Clock, Millis, SystemClock};
-use crate::model::batch::{PooledBuffer, restamp};
+use crate::model::batch::{PooledBuffer, apart, restamp};
 use crate::model::set::{Command, Reply};
 use crate::rt::Supervisor;
 
@@ -88,7 +88,7 @@ impl LocalSet {
         let inner = &mut *inner;
         inner.last = inner.last.max(SystemClock.now());
         while let Some(payload) = self.outbox.seal(inner.last) {
-            self.apply(inner, payload);
+            self.apply(inner, apart(payload));
         }
     }
 

@@ -12,16 +12,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::base::limits;
 use crate::base::{Millis, PipeId, QueueId, SetId};
-use crate::model::batch::{
-    BatchBuilder, BufferPool, MessageParts, PooledBuffer, PublishOptions, restamp,
-};
+use crate::model::batch::{BatchBuilder, MessageParts, PublishOptions, restamp, restamped};
 use crate::model::set::{Command, First};
 
 use super::latency::Latency;
@@ -46,7 +44,6 @@ pub struct Refusal;
 pub struct Outbox<R> {
     set: SetId,
     pipe: PipeId,
-    pool: BufferPool,
     inner: Mutex<Inner<R>>,
     waiting_bytes: AtomicUsize,
     applied: AtomicU64,
@@ -110,7 +107,7 @@ impl<R> Inner<R> {
     fn close(&mut self, pipe: PipeId) {
         let payload = self.builder.close(pipe, self.first_seq);
         let (last_seq, contributors) = self.sealed();
-        self.closed_bytes += payload.as_ref().len();
+        self.closed_bytes += payload.len();
         self.closed.push_back(ClosedBatch {
             last_seq,
             payload,
@@ -130,13 +127,13 @@ impl<R> Inner<R> {
 #[derive(Debug)]
 struct ClosedBatch {
     last_seq: u64,
-    payload: PooledBuffer,
+    payload: BytesMut,
     contributors: Vec<Arc<Mailbox>>,
 }
 
 impl ClosedBatch {
     fn go(mut self, stamp: Millis) -> SentBatch {
-        let whole = restamp(self.payload.filled(), stamp);
+        let whole = restamp(&mut self.payload, stamp);
         debug_assert!(whole, "a batch was closed");
         SentBatch {
             last_seq: self.last_seq,
@@ -159,13 +156,12 @@ struct SentBatch {
 impl<R> Outbox<R> {
     /// An empty pipe; its first command has sequence number 1.
     #[must_use]
-    pub fn new(set: SetId, pipe: PipeId, pool: BufferPool) -> Self {
+    pub fn new(set: SetId, pipe: PipeId) -> Self {
         Self {
             set,
             pipe,
-            pool: pool.clone(),
             inner: Mutex::new(Inner {
-                builder: BatchBuilder::new(pool),
+                builder: BatchBuilder::default(),
                 unhurried: 0,
                 first_seq: 1,
                 next_seq: 1,
@@ -234,9 +230,22 @@ impl<R> Outbox<R> {
         options: PublishOptions,
         parts: &MessageParts<'_>,
     ) -> Pushed {
+        self.publishing(from)(queues, options, parts)
+    }
+
+    /// As [`Self::publish`], for many. The pipe is locked until this is dropped.
+    pub fn publishing<Part: AsRef<[u8]>>(
+        &self,
+        from: &Arc<Mailbox>,
+    ) -> impl FnMut(&[QueueId], PublishOptions, &MessageParts<'_, Part>) -> Pushed {
         let mut inner = self.inner.lock();
-        inner.builder.publish(queues, options, parts);
-        self.pushed(&mut inner, Some(from))
+        move |queues, options, parts| {
+            if inner.builder.ends_before(parts) {
+                inner.close(self.pipe);
+            }
+            inner.builder.publish(queues, options, parts);
+            self.pushed(&mut inner, Some(from))
+        }
     }
 
     /// Appends a command nobody waits for. The proposer is not woken.
@@ -263,23 +272,29 @@ impl<R> Outbox<R> {
 
     /// Appends a command and wakes the proposer; the answer comes when this node's replica has applied it.
     pub fn ask(&self, command: &Command) -> oneshot::Receiver<R> {
+        let answer = self.ask_later(command);
+        self.kick();
+        answer
+    }
+
+    /// As [`Self::ask`]; [`Self::kick`] follows.
+    pub fn ask_later(&self, command: &Command) -> oneshot::Receiver<R> {
         self.ask_with(|builder| builder.command(command))
     }
 
     /// As [`Self::ask`], for another machine's command.
     pub fn ask_opaque(&self, bytes: &[u8]) -> oneshot::Receiver<R> {
-        self.ask_with(|builder| builder.opaque(bytes))
+        let answer = self.ask_with(|builder| builder.opaque(bytes));
+        self.kick();
+        answer
     }
 
     fn ask_with(&self, write: impl FnOnce(&mut BatchBuilder)) -> oneshot::Receiver<R> {
         let (tx, rx) = oneshot::channel();
-        {
-            let mut inner = self.inner.lock();
-            write(&mut inner.builder);
-            let pushed = self.pushed(&mut inner, None);
-            inner.replies.insert(pushed.seq, tx);
-        }
-        self.kick();
+        let mut inner = self.inner.lock();
+        write(&mut inner.builder);
+        let pushed = self.pushed(&mut inner, None);
+        inner.replies.insert(pushed.seq, tx);
         rx
     }
 
@@ -309,10 +324,6 @@ impl<R> Outbox<R> {
         self.waiting_bytes.store(inner.waiting(), Ordering::Relaxed);
         if let Some(from) = from.filter(|_| !self.has_room()) {
             from.fills(self.set);
-        }
-        if inner.builder.size() >= limits::ENTRY_BYTES_MAX
-            || inner.builder.commands() as usize >= limits::ENTRY_COMMANDS_MAX
-        {
             self.kick.notify_one();
         }
         pushed
@@ -360,7 +371,7 @@ impl<R> Outbox<R> {
         let mut inner = self.inner.lock();
         let mut batch = match inner.closed.pop_front() {
             Some(closed) => {
-                inner.closed_bytes -= closed.payload.as_ref().len();
+                inner.closed_bytes -= closed.payload.len();
                 closed.go(stamp)
             }
             None if inner.builder.commands() == inner.unhurried => return None,
@@ -381,9 +392,7 @@ impl<R> Outbox<R> {
     #[must_use]
     pub fn unapplied_at(&self, stamp: Millis) -> Vec<Bytes> {
         let payloads = self.unapplied().into_iter();
-        payloads
-            .map(|payload| self.pool.restamped(&payload, stamp))
-            .collect()
+        payloads.map(|payload| restamped(&payload, stamp)).collect()
     }
 
     /// Payloads in flight, oldest first, to be sent again after a leader change.

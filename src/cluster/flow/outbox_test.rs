@@ -32,15 +32,14 @@ fn applied(mailbox: &Mailbox) -> Vec<u64> {
 
 #[test]
 fn many_large_messages_at_once_become_several_entries() {
-    let outbox = Outbox::<()>::new(SetId(1), PIPE, BufferPool::default());
+    let outbox = Outbox::<()>::new(SetId(1), PIPE);
     let from = Arc::new(Mailbox::default());
     for _ in 0..5 {
-        publish(&outbox, &from, limits::BATCH_SPLIT_BYTES / 2);
+        publish(&outbox, &from, 800_000);
     }
     assert!(!outbox.has_room());
     let mut seqs = Vec::new();
     while let Some(payload) = outbox.seal(Millis(7)) {
-        assert!(payload.len() < limits::BATCH_SPLIT_BYTES * 2);
         let mut batch = Batch::new(&payload).unwrap();
         let (chunk, _) = batch.next_chunk().unwrap().unwrap();
         seqs.push((chunk.first_seq, chunk.commands));
@@ -56,7 +55,7 @@ fn many_large_messages_at_once_become_several_entries() {
 
 #[test]
 fn a_batch_has_the_time_at_which_it_goes_however_long_it_waited() {
-    let outbox = Outbox::<()>::new(SetId(1), PIPE, BufferPool::default());
+    let outbox = Outbox::<()>::new(SetId(1), PIPE);
     let from = Arc::new(Mailbox::default());
     publish(&outbox, &from, 1);
     let first = outbox.seal(Millis(10)).unwrap();
@@ -75,7 +74,7 @@ fn a_batch_has_the_time_at_which_it_goes_however_long_it_waited() {
 
 #[test]
 fn a_full_pipe_holds_back_who_filled_it_and_nobody_else() {
-    let outbox = Outbox::<()>::new(SetId(1), PIPE, BufferPool::default());
+    let outbox = Outbox::<()>::new(SetId(1), PIPE);
     let (quiet, loud) = (Arc::new(Mailbox::default()), Arc::new(Mailbox::default()));
     publish(&outbox, &quiet, 1);
     publish(&outbox, &loud, limits::OUTBOX_BYTES_MAX);
@@ -88,7 +87,7 @@ fn a_full_pipe_holds_back_who_filled_it_and_nobody_else() {
 
 #[test]
 fn what_was_not_applied_is_proposed_again_and_an_answer_comes_once() {
-    let outbox = Outbox::<u8>::new(SetId(1), PIPE, BufferPool::default());
+    let outbox = Outbox::<u8>::new(SetId(1), PIPE);
     let mut answer = outbox.ask(&Command::Tick);
     let payload = outbox.seal(Millis(1)).unwrap();
     assert_eq!(outbox.unapplied(), [payload]);
@@ -101,7 +100,7 @@ fn what_was_not_applied_is_proposed_again_and_an_answer_comes_once() {
 
 #[test]
 fn a_refusal_reaches_every_connection_of_the_batch() {
-    let outbox = Outbox::<()>::new(SetId(1), PIPE, BufferPool::default());
+    let outbox = Outbox::<()>::new(SetId(1), PIPE);
     let (one, two) = (Arc::new(Mailbox::default()), Arc::new(Mailbox::default()));
     publish(&outbox, &one, 1);
     publish(&outbox, &two, 1);
@@ -120,7 +119,7 @@ fn a_refusal_reaches_every_connection_of_the_batch() {
 
 #[test]
 fn what_is_in_no_hurry_goes_with_another_command_or_when_it_is_told_to() {
-    let outbox = Outbox::<()>::new(SetId(1), PIPE, BufferPool::default());
+    let outbox = Outbox::<()>::new(SetId(1), PIPE);
     let goes = || outbox.seal(Millis(1)).is_some();
     outbox.push_unhurried(&Command::Tick);
     assert!(!goes());

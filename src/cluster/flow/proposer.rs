@@ -307,7 +307,6 @@ async fn sleep(wait: Option<u64>) {
 mod test {
     use super::*;
     use crate::base::{PipeId, SetId};
-    use crate::model::batch::BufferPool;
 
     #[test]
     fn what_is_not_applied_goes_again_in_doubling_times_until_something_is() {
@@ -315,7 +314,7 @@ mod test {
             node: NodeId(1),
             incarnation: 1,
         };
-        let outbox = Outbox::<()>::new(SetId(1), pipe, BufferPool::default());
+        let outbox = Outbox::<()>::new(SetId(1), pipe);
         let begin = Instant::now();
         let mut patience = ResendTimer::new(begin);
         let mut now = begin + PATIENCE * 9;

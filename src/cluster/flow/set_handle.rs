@@ -194,7 +194,7 @@ impl SetHandle {
 
     /// As [`Self::ask`], with the command appended before this returns.
     pub fn asking(&self, command: &Command) -> PendingReply {
-        let answer = self.outbox().ask(command);
+        let answer = self.outbox().ask_later(command);
         self.kick();
         PendingReply {
             handle: self.clone(),

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::base::coding::{Reader, Truncated, Writer};
 use crate::base::{Millis, NodeId, PipeId, SetId};
 use crate::model::Meta;
-use crate::model::batch::{Batch, BatchError, BufferPool, Item};
+use crate::model::batch::{Batch, BatchError, Item};
 use crate::model::topology::{Topology, TopologyCommand, TopologyReply};
 use crate::raft::{Machine, MachineError};
 
@@ -212,7 +212,7 @@ pub(in crate::cluster) fn found_anew(
     (name, address, token): (&str, &str, u64),
 ) -> Result<(Vec<u8>, NodeId), MachineError> {
     let shared = Arc::<SharedTopology>::default();
-    let outbox = Outbox::new(SetId::TOPOLOGY, PipeId::default(), BufferPool::default());
+    let outbox = Outbox::new(SetId::TOPOLOGY, PipeId::default());
     let mut replica = TopologyReplica::new(Arc::clone(&shared), Arc::new(outbox));
     replica.restore(state)?;
     replica.pipes.clear();

@@ -216,14 +216,13 @@ impl Cluster {
 mod test {
     use super::*;
     use crate::base::PipeId;
-    use crate::model::batch::BufferPool;
 
     fn outbox(set: SetId) -> Outbox<()> {
         let pipe = PipeId {
             node: NodeId(1),
             incarnation: 1,
         };
-        Outbox::new(set, pipe, BufferPool::default())
+        Outbox::new(set, pipe)
     }
 
     #[test]

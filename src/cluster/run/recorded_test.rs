@@ -16,7 +16,6 @@ use crate::cluster::flow::registry::Registry;
 use crate::cluster::flow::replica::{SetEffects, SetReplica};
 use crate::cluster::flow::ring::Ring;
 use crate::cluster::flow::topology_replica::{SharedTopology, TopologyReplica};
-use crate::model::batch::BufferPool;
 use crate::model::set::{MemoryPages, SetMachine};
 use crate::raft::Machine;
 use crate::raft::test::recorded;
@@ -35,7 +34,7 @@ const EVERY: usize = 16;
 
 fn topology(dir: &Path, out: &mut String) {
     let shared = Arc::new(SharedTopology::default());
-    let outbox = Outbox::new(SetId::TOPOLOGY, NOBODY, BufferPool::default());
+    let outbox = Outbox::new(SetId::TOPOLOGY, NOBODY);
     let mut replica = TopologyReplica::new(Arc::clone(&shared), Arc::new(outbox));
     replay(dir, "topology", &mut replica, out, |_| {
         shared.read(crate::model::topology::Topology::digest)
@@ -46,7 +45,7 @@ fn set(dir: &Path, name: &str, out: &mut String) {
     let (effects, _receiver) = SetEffects::channel(1);
     let mut replica = SetReplica::new(
         SetMachine::new(Box::new(MemoryPages::default())),
-        Arc::new(Outbox::new(SetId(1), NOBODY, BufferPool::default())),
+        Arc::new(Outbox::new(SetId(1), NOBODY)),
         Arc::new(Registry::new(NOBODY)),
         effects,
         Arc::new(Ring::new(NOBODY.node)),

@@ -15,7 +15,6 @@ use tokio_util::sync::CancellationToken;
 use crate::base::limits::SET_EFFECTS_MAX;
 use crate::base::{NodeId, PipeId, QueueId, SetId};
 use crate::log::LogError;
-use crate::model::batch::BufferPool;
 use crate::model::set::{Command, MemoryPages, Reply, SetMachine};
 use crate::model::topology::{
     MembersCommand, QueueDefaults, QueueRecord, Seed, SetRecord, TopologyCommand, TopologyReply,
@@ -103,8 +102,6 @@ pub struct ClusterOptions {
     pub sets_per_node: usize,
     /// What it knows of levels.
     pub upgrades: Upgrades,
-    /// Recycled buffers.
-    pub pool: BufferPool,
 }
 
 /// Voters of the topology; further nodes follow as learners.
@@ -175,7 +172,7 @@ impl Cluster {
         let registry = Arc::new(Registry::new(pipe));
         let (effects, receiver) = SetEffects::channel(SET_EFFECTS_MAX);
         let topology = Arc::new(SharedTopology::default());
-        let outbox = Outbox::new(SetId::TOPOLOGY, pipe, options.pool.clone());
+        let outbox = Outbox::new(SetId::TOPOLOGY, pipe);
         let topology_outbox = Arc::new(outbox);
         let neighbours = Neighbours::new(&options, Arc::clone(&topology));
         let run = Arc::clone(&neighbours).run(supervisor.clone());
@@ -297,7 +294,7 @@ impl Cluster {
 
     async fn start_local(&self) -> Result<(), Refusal> {
         let own = SetId::local(self.pipe.node);
-        let outbox = Arc::new(Outbox::new(own, self.pipe, self.options.pool.clone()));
+        let outbox = Arc::new(Outbox::new(own, self.pipe));
         let ring = Arc::new(Ring::for_all(self.pipe.node));
         let replica = SetReplica::new(
             SetMachine::new(Box::new(MemoryPages::default())),
@@ -342,7 +339,7 @@ impl Cluster {
     }
 
     pub(in crate::cluster) fn pipe_to(&self, set: SetId) -> Arc<Outbox<Reply>> {
-        let outbox = Outbox::new(set, self.pipe, self.options.pool.clone());
+        let outbox = Outbox::new(set, self.pipe);
         outbox.knows_lapses(self.presence.lapses());
         Arc::new(outbox)
     }

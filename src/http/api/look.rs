@@ -304,7 +304,8 @@ pub async fn rewind(context: &Context, vhost: &str, queue: &str) -> Handled {
     if let (Rewind::Time(since), true) = (to, copies) {
         // Smaller numbers would be read as seconds; nothing is older.
         let since = Millis(since.0.max(TIME_MS_FROM));
-        let kept = kept(context, &direct.readable(queue).map_err(named)?, since).await?;
+        let record = direct.readable(queue).map_err(named)?;
+        let kept = kept(context, &record, since).await?;
         answer["messages_kept"] = json!(kept);
         answer["kept_since"] = json!(since.0);
         let name = shovels::copy(context, (vhost, queue), (since, kept), &body, dry).await?;

@@ -1,5 +1,7 @@
 //! Which queues the APIs know of, for whom.
 
+use std::sync::Arc;
+
 use super::Queues;
 use crate::amqp::ProtocolError;
 use crate::model::topology::{QueueRecord, Resource, Topology};
@@ -29,10 +31,12 @@ impl Queues {
         user: &str,
         vhost: &str,
         name: &str,
-    ) -> Result<Option<QueueRecord>, ProtocolError> {
+    ) -> Result<Option<Arc<QueueRecord>>, ProtocolError> {
         self.node.cluster.topology.read(|topology| {
             topology.check_any_permission(user, vhost, Resource::Queue(name))?;
-            let queue = topology.queue(vhost, name).filter(|queue| is_shown(queue));
+            let queue = topology
+                .shared_queue(vhost, name)
+                .filter(|queue| is_shown(queue));
             Ok(queue.cloned())
         })
     }

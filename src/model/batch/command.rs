@@ -1,6 +1,6 @@
 //! The bytes of one command: an opcode, then its fields. Varints for ids and counts.
 
-use bytes::BufMut;
+use bytes::{BufMut, BytesMut};
 
 use crate::base::coding::{Reader, Truncated, Writer};
 use crate::base::{ClusterLevel, ConsumerId, Millis, NodeId, Position, QueueId, SessionId};
@@ -40,7 +40,7 @@ const AHEAD: u8 = 28;
 const RECALL: u8 = 29;
 
 /// Writes any command but a publish, which the builder writes with its message.
-pub(super) fn encode(out: &mut Vec<u8>, command: &Command) {
+pub(super) fn encode(out: &mut BytesMut, command: &Command) {
     match command {
         Command::Enqueue(_) | Command::EnqueueOnce(_) => {
             unreachable!("publishes are written with their message")
@@ -370,7 +370,7 @@ pub(super) fn small(reader: &mut Reader<'_>) -> Result<u32, Truncated> {
     u32::try_from(reader.varint()?).map_err(|_| Truncated)
 }
 
-fn encode_outcome(out: &mut Vec<u8>, outcome: Outcome) {
+fn encode_outcome(out: &mut BytesMut, outcome: Outcome) {
     match outcome {
         Outcome::Ack => out.put_u8(0),
         Outcome::Requeue { failed: false } => out.put_u8(1),
@@ -399,7 +399,7 @@ fn decode_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Truncated> {
 }
 
 /// An optional number as a varint, one higher, 0 for none.
-pub(super) fn put_option(out: &mut Vec<u8>, value: Option<u64>) {
+pub(super) fn put_option(out: &mut BytesMut, value: Option<u64>) {
     out.put_varint(value.map_or(0, |value| value.saturating_add(1)));
 }
 

@@ -1,6 +1,6 @@
 //! The bytes of how a queue and a consumer are set up, inside a command.
 
-use bytes::BufMut;
+use bytes::{BufMut, BytesMut};
 
 use crate::base::coding::{Reader, Truncated, Writer};
 use crate::base::{Millis, SessionId};
@@ -26,7 +26,7 @@ fn overdue(byte: u8) -> Result<Overdue, Truncated> {
     }
 }
 
-pub(super) fn encode_config(out: &mut Vec<u8>, config: &QueueConfig) {
+pub(super) fn encode_config(out: &mut BytesMut, config: &QueueConfig) {
     let second = config.keeps.is_some() || config.once.is_some();
     let version = match config.receive_limit.is_some() {
         _ if config.groups => CONFIG_VERSION_FIFTH,
@@ -152,7 +152,7 @@ pub(super) fn decode_config(reader: &mut Reader<'_>) -> Result<Box<QueueConfig>,
     Ok(Box::new(config))
 }
 
-pub(super) fn encode_consumer(out: &mut Vec<u8>, config: &ConsumerConfig) {
+pub(super) fn encode_consumer(out: &mut BytesMut, config: &ConsumerConfig) {
     out.put_varint(config.session.0);
     out.put_u16_le(config.channel);
     let (window, credit) = match config.credit {

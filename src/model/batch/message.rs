@@ -1,6 +1,6 @@
 //! One message's record: written once, read by (payload, slot), its crc checked at each read.
 
-use bytes::{BufMut, Bytes};
+use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::base::Millis;
 use crate::base::coding::{Reader, Truncated};
@@ -19,8 +19,8 @@ pub struct MessageFlags {
 }
 
 /// A message to be written; bodies come as the frames' slices.
-#[derive(Clone, Copy, Debug)]
-pub struct MessageParts<'a> {
+#[derive(Debug)]
+pub struct MessageParts<'a, Part = Bytes> {
     /// Flags.
     pub flags: MessageFlags,
     /// Exchange name, at most 255 bytes.
@@ -32,7 +32,13 @@ pub struct MessageParts<'a> {
     /// Property flags and list as on the wire.
     pub properties: &'a [u8],
     /// Body in order.
-    pub body: &'a [Bytes],
+    pub body: &'a [Part],
+}
+
+impl<Part: AsRef<[u8]>> MessageParts<'_, Part> {
+    pub(super) fn body_size(&self) -> usize {
+        self.body.iter().map(|part| part.as_ref().len()).sum()
+    }
 }
 
 /// A message read back: slices of its entry's payload.
@@ -97,7 +103,10 @@ pub enum MessageError {
 }
 
 /// Writes a record at the end of `out`; returns its offset and the size of its body.
-pub(super) fn encode(out: &mut Vec<u8>, parts: &MessageParts<'_>) -> (usize, usize) {
+pub(super) fn encode(
+    out: &mut BytesMut,
+    parts: &MessageParts<'_, impl AsRef<[u8]>>,
+) -> (usize, usize) {
     let start = out.len();
     out.put_u64_le(0);
     let blind = !parts.blind_keys.is_empty();
@@ -122,7 +131,7 @@ pub(super) fn encode(out: &mut Vec<u8>, parts: &MessageParts<'_>) -> (usize, usi
     out.put_slice(parts.properties);
     let body = out.len();
     for part in parts.body {
-        out.put_slice(part);
+        out.put_slice(part.as_ref());
     }
     let end = out.len();
     let length = u32::try_from(end - start - 8).unwrap_or(u32::MAX);
@@ -132,7 +141,7 @@ pub(super) fn encode(out: &mut Vec<u8>, parts: &MessageParts<'_>) -> (usize, usi
     (start, end - body)
 }
 
-fn put_short(out: &mut Vec<u8>, bytes: &[u8]) {
+fn put_short(out: &mut BytesMut, bytes: &[u8]) {
     let len = bytes.len().min(255);
     out.put_u8(len as u8);
     out.put_slice(&bytes[..len]);

@@ -26,14 +26,16 @@
 mod command;
 mod config;
 mod message;
+mod pool;
 mod reader;
 mod writer;
 
 pub use message::{
     Message, MessageError, MessageFlags, MessageParts, MessageView, message, stamp, survivors, view,
 };
+pub use pool::{BufferPool, PooledBuffer};
 pub use reader::{Batch, BatchError, Chunk, Item, Items, PublishItem};
-pub use writer::{BatchBuilder, BufferPool, PooledBuffer, PublishOptions, restamp};
+pub use writer::{BatchBuilder, PublishOptions, apart, restamp, restamped};
 
 const MAGIC_WHOLE: u8 = 0xB1;
 const MAGIC_SURVIVORS: u8 = 0xB2;

@@ -29,7 +29,7 @@ fn parts<'a>(key: &'a [u8], body: &'a [Bytes]) -> MessageParts<'a> {
 }
 
 fn sealed() -> Bytes {
-    let mut builder = BatchBuilder::new(BufferPool::default());
+    let mut builder = BatchBuilder::default();
     let body = [Bytes::from_static(b"hello "), Bytes::from_static(b"world")];
     let options = PublishOptions {
         ttl: Some(Millis(5)),
@@ -101,7 +101,7 @@ fn commands_and_messages_come_back_in_order() {
 
 #[test]
 fn keys_that_the_properties_do_not_show_come_back() {
-    let mut builder = BatchBuilder::new(BufferPool::default());
+    let mut builder = BatchBuilder::default();
     let (body, keys) = (
         [Bytes::from_static(b"x")],
         [Bytes::from_static(b"one"), Bytes::from(vec![b'k'; 300])],
@@ -353,7 +353,7 @@ fn every_command_comes_back() {
         },
         Command::Tick,
     ];
-    let mut builder = BatchBuilder::new(BufferPool::default());
+    let mut builder = BatchBuilder::default();
     commands.iter().for_each(|command| builder.command(command));
     builder.opaque(b"topology");
     let payload = builder.seal(PIPE, 1, Millis(0));
@@ -372,29 +372,22 @@ fn every_command_comes_back() {
 }
 
 #[test]
-fn a_large_payload_gives_its_buffer_back() {
-    let pool = BufferPool::default();
-    let mut builder = BatchBuilder::new(pool);
-    let body = [Bytes::from(vec![1; 300_000])];
-    builder.publish(
-        &[QueueId(1)],
-        PublishOptions::default(),
-        &parts(b"k", &body),
-    );
-    let payload = builder.seal(PIPE, 1, Millis(0));
-    let address = payload.as_ptr();
-    drop(payload);
-    builder.publish(
-        &[QueueId(1)],
-        PublishOptions::default(),
-        &parts(b"k", &body),
-    );
-    let second = builder.seal(PIPE, 2, Millis(0));
-    builder.publish(
-        &[QueueId(1)],
-        PublishOptions::default(),
-        &parts(b"k", &body),
-    );
-    let third = builder.seal(PIPE, 3, Millis(0));
-    assert!(second.as_ptr() == address || third.as_ptr() == address);
+fn payloads_lie_side_by_side_but_for_small_and_huge_ones_and_those_taken_apart() {
+    let mut builder = BatchBuilder::default();
+    let mut sealed = |size| {
+        let body = [Bytes::from(vec![1; size])];
+        builder.publish(
+            &[QueueId(1)],
+            PublishOptions::default(),
+            &parts(b"k", &body),
+        );
+        let payload = builder.seal(PIPE, 1, Millis(0));
+        assert_eq!(message(&payload, 0).unwrap().body, body[0]);
+        payload
+    };
+    let [first, small, second, huge] = [300_000, 100, 5_000, 3_000_000].map(&mut sealed);
+    assert_eq!(first.as_ptr_range().end, second.as_ptr());
+    assert!(small.is_unique() && huge.is_unique() && !first.is_unique());
+    let second = apart(second);
+    assert!(first.is_unique() && second.is_unique());
 }

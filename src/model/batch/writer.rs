@@ -1,126 +1,27 @@
 //! Building an entry: commands of one pipe are appended as they come, and sealed once.
 //!
-//! The buffer is the only copy of a body in user space. Large payloads go out in the buffer itself, which comes back to
-//! the pool when the last `Bytes` of it is dropped: fresh pages cost more than all the rest. Smaller ones are copied into
-//! pooled buffers of their size, so that a cached one-message entry does not hold a batch's buffer.
+//! Batches are built one behind the other in a slab, and a payload is a slice of it: a body is copied once, and what the tail cache counts
+//! is what it takes. Slabs are of one size, so the allocator hands out the same pages again. Who keeps a payload while later ones go
+//! takes it [`apart`].
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-
-use bytes::{BufMut, Bytes};
-use parking_lot::Mutex;
+use bytes::{BufMut, Bytes, BytesMut};
 
 #[cfg(doc)]
 use crate::base::ClusterLevel;
 use crate::base::coding::Writer;
-use crate::base::limits::OUTBOX_BYTES_MAX;
 use crate::base::{Millis, PipeId, QueueId};
 use crate::model::set::{Command, Key};
 
 use super::message::{self, MessageParts};
 use super::{CHUNK_HEADER_SIZE, HEADER_SIZE, MAGIC_WHOLE, VERSION, command};
 
-/// Payloads below this are copied into memory of their own: a cached entry must not hold a much larger buffer.
-const COPY_BELOW: usize = 256 * 1024;
-/// Payloads below this are too small to be worth a pooled buffer.
-const POOL_FROM: usize = 1 << CLASS_FIRST;
-/// Buffers are pooled by powers of two, from 4 KiB to 4 MiB; larger ones go back to the allocator.
-const CLASS_FIRST: u32 = 12;
-const CLASSES: usize = 11;
-/// Bytes of unused buffers kept in all, and of one power of two, which leaves room for others.
-const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
-const KEPT_OF_A_SIZE_MAX: usize = KEPT_BYTES_MAX / 2;
-
-/// Recycled buffers.
-#[derive(Clone, Debug, Default)]
-pub struct BufferPool(Arc<Kept>);
-
-#[derive(Debug, Default)]
-struct Kept {
-    /// By size.
-    free: [Mutex<Vec<Vec<u8>>>; CLASSES],
-    bytes: AtomicUsize,
-}
-
-impl BufferPool {
-    /// An empty buffer of at least `size` bytes, at most twice that.
-    fn take(&self, size: usize) -> Vec<u8> {
-        let class = size.next_power_of_two().ilog2().max(CLASS_FIRST);
-        let pooled = self.class(class).and_then(|free| free.lock().pop());
-        match pooled {
-            Some(buffer) => {
-                self.0.bytes.fetch_sub(1 << class, Ordering::Relaxed);
-                buffer
-            }
-            None => Vec::with_capacity(1 << class),
-        }
-    }
-
-    /// An empty buffer for at least `size` bytes.
-    #[must_use]
-    pub fn lend(&self, size: usize) -> PooledBuffer {
-        PooledBuffer {
-            buffer: self.take(size),
-            pool: self.clone(),
-        }
-    }
-
-    fn give(&self, mut buffer: Vec<u8>) {
-        buffer.clear();
-        let class = buffer.capacity().checked_ilog2().unwrap_or(0);
-        let Some(free) = self.class(class) else {
-            return;
-        };
-        let size = 1 << class;
-        if self.0.bytes.fetch_add(size, Ordering::Relaxed) + size <= KEPT_BYTES_MAX {
-            let mut free = free.lock();
-            if free.len() < KEPT_OF_A_SIZE_MAX >> class {
-                return free.push(buffer);
-            }
-        }
-        self.0.bytes.fetch_sub(size, Ordering::Relaxed);
-    }
-
-    fn class(&self, class: u32) -> Option<&Mutex<Vec<Vec<u8>>>> {
-        self.0.free.get(class.checked_sub(CLASS_FIRST)? as usize)
-    }
-}
-
-/// A recycled buffer that goes back to its pool when the last `Bytes` made of it is dropped.
-#[derive(Debug)]
-pub struct PooledBuffer {
-    buffer: Vec<u8>,
-    pool: BufferPool,
-}
-
-impl PooledBuffer {
-    /// What is in it so far.
-    #[must_use]
-    pub fn filled(&mut self) -> &mut Vec<u8> {
-        &mut self.buffer
-    }
-
-    /// The content for good. A short one is copied, so that it does not hold a page.
-    #[must_use]
-    pub fn freeze(self) -> Bytes {
-        if self.buffer.len() < POOL_FROM {
-            return Bytes::copy_from_slice(&self.buffer);
-        }
-        Bytes::from_owner(self)
-    }
-}
-
-impl AsRef<[u8]> for PooledBuffer {
-    fn as_ref(&self) -> &[u8] {
-        &self.buffer
-    }
-}
-
-impl Drop for PooledBuffer {
-    fn drop(&mut self) {
-        self.pool.give(std::mem::take(&mut self.buffer));
-    }
-}
+const SLAB_BYTES: usize = 2 * 1024 * 1024;
+/// Payloads below this are copied into memory of their own: a set with little to do needs no slab.
+const COPY_BELOW: usize = 4096;
+/// A batch of this size ends with its slab; a smaller one moves on to the next.
+const MOVED_MAX: usize = 64 * 1024;
+/// Left free in a slab for what stands around a message, and for commands behind it. If they need more, the batch moves.
+const SLACK_BYTES: usize = 4096;
 
 /// What a publish says besides its message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -140,26 +41,22 @@ pub struct PublishOptions {
 /// Collects commands of one pipe.
 #[derive(Debug)]
 pub struct BatchBuilder {
-    pool: BufferPool,
-    buffer: Vec<u8>,
+    buffer: BytesMut,
     directory: Vec<u32>,
     commands: u32,
 }
 
-impl BatchBuilder {
-    /// An empty batch.
-    #[must_use]
-    pub fn new(pool: BufferPool) -> Self {
-        let mut builder = Self {
-            buffer: pool.take(COPY_BELOW),
-            pool,
+impl Default for BatchBuilder {
+    fn default() -> Self {
+        Self {
+            buffer: BytesMut::zeroed(HEADER_SIZE + CHUNK_HEADER_SIZE),
             directory: Vec::new(),
             commands: 0,
-        };
-        builder.begin();
-        builder
+        }
     }
+}
 
+impl BatchBuilder {
     fn begin(&mut self) {
         self.buffer.clear();
         self.buffer.resize(HEADER_SIZE + CHUNK_HEADER_SIZE, 0);
@@ -179,14 +76,36 @@ impl BatchBuilder {
         self.buffer.len() + self.directory.len() * 4
     }
 
+    fn has_room(&self, bytes: usize) -> bool {
+        self.size() + bytes + SLACK_BYTES <= self.buffer.capacity()
+    }
+
+    /// Whether the batch had better end before this message.
+    #[must_use]
+    pub fn ends_before(&self, parts: &MessageParts<'_, impl AsRef<[u8]>>) -> bool {
+        self.size() >= MOVED_MAX && !self.has_room(parts.properties.len() + parts.body_size())
+    }
+
+    #[inline]
+    fn make_room(&mut self, bytes: usize) {
+        let wanted = self.size() + bytes;
+        if wanted >= COPY_BELOW && !self.has_room(bytes) {
+            let mut slab = BytesMut::with_capacity(SLAB_BYTES.max(wanted + SLACK_BYTES));
+            slab.extend_from_slice(&self.buffer);
+            self.buffer = slab;
+        }
+    }
+
     /// Appends a publish to at least one queue; its one command has one sequence number.
     pub fn publish(
         &mut self,
         queues: &[QueueId],
         options: PublishOptions,
-        parts: &MessageParts<'_>,
+        parts: &MessageParts<'_, impl AsRef<[u8]>>,
     ) {
         assert!(!queues.is_empty(), "a publish without queues is no command");
+        let size = parts.body_size();
+        self.make_room(parts.properties.len() + size);
         let out = &mut self.buffer;
         out.put_u8(command::PUBLISH);
         let flags = u8::from(options.ttl.is_some())
@@ -220,7 +139,6 @@ impl BatchBuilder {
         if options.group > 0 {
             out.put_u32_le(options.group);
         }
-        let size: usize = parts.body.iter().map(Bytes::len).sum();
         out.put_varint(size as u64);
         let (offset, written) = message::encode(out, parts);
         assert_eq!(size, written, "body size");
@@ -246,16 +164,11 @@ impl BatchBuilder {
     /// first command in `pipe`, `stamp` the leader's clock.
     pub fn seal(&mut self, pipe: PipeId, first_seq: u64, stamp: Millis) -> Bytes {
         self.finish(pipe, first_seq, stamp);
-        if self.buffer.len() < POOL_FROM {
-            let payload = Bytes::copy_from_slice(&self.buffer);
-            self.begin();
-            return payload;
-        }
         self.give().freeze()
     }
 
     /// As [`Self::seal`], but it is not known yet when it goes on its way: [`restamp`] says so then.
-    pub fn close(&mut self, pipe: PipeId, first_seq: u64) -> PooledBuffer {
+    pub fn close(&mut self, pipe: PipeId, first_seq: u64) -> BytesMut {
         self.finish(pipe, first_seq, Millis(0));
         self.give()
     }
@@ -282,31 +195,35 @@ impl BatchBuilder {
         head.put_u32_le(bytes as u32);
     }
 
-    /// What is finished, in a buffer of its size; the builder is empty again.
-    fn give(&mut self) -> PooledBuffer {
-        let size = self.buffer.len();
-        let mut given = self.pool.lend(size.min(OUTBOX_BYTES_MAX));
-        if size < COPY_BELOW || size < self.buffer.capacity() / 2 {
-            given.buffer.extend_from_slice(&self.buffer);
-        } else {
-            std::mem::swap(&mut given.buffer, &mut self.buffer);
-        }
+    /// What is finished; the builder is empty again.
+    fn give(&mut self) -> BytesMut {
+        let given = match self.buffer.len() {
+            ..COPY_BELOW => BytesMut::from(&self.buffer[..]),
+            COPY_BELOW..SLAB_BYTES => self.buffer.split(),
+            // What is left of its buffer would keep all of it.
+            _ => std::mem::take(&mut self.buffer),
+        };
         self.begin();
         given
     }
 }
 
-impl BufferPool {
-    /// A copy of a payload that goes again, with the leader's clock of now.
-    #[must_use]
-    pub fn restamped(&self, payload: &[u8], stamp: Millis) -> Bytes {
-        let mut copy = self.lend(payload.len());
-        copy.buffer.extend_from_slice(payload);
-        if let Some(field) = copy.buffer.get_mut(STAMP_AT..STAMP_AT + 8) {
-            field.copy_from_slice(&stamp.0.to_le_bytes());
-        }
-        copy.freeze()
+/// A sealed payload that keeps no more memory alive than twice its size.
+#[must_use]
+pub fn apart(payload: Bytes) -> Bytes {
+    match (COPY_BELOW..SLAB_BYTES / 2).contains(&payload.len()) {
+        true => Bytes::copy_from_slice(&payload),
+        false => payload,
     }
+}
+
+/// A copy of a payload that goes again, with the leader's clock of now.
+#[must_use]
+pub fn restamped(payload: &[u8], stamp: Millis) -> Bytes {
+    let mut copy = payload.to_vec();
+    let whole = restamp(&mut copy, stamp);
+    debug_assert!(whole, "a batch was sealed");
+    copy.into()
 }
 
 /// Puts the leader's clock into a payload that another node sealed, or that waited. `false`: it is no payload.
@@ -322,45 +239,3 @@ pub fn restamp(payload: &mut [u8], stamp: Millis) -> bool {
 
 /// Where the stamp stands in a payload's header.
 const STAMP_AT: usize = 8;
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn a_payload_holds_no_more_than_twice_its_size_whatever_came_before() {
-        let mut builder = BatchBuilder::new(BufferPool::default());
-        for size in [3_000_000, 300_000, 5_000, 1_500_000, 600_000] {
-            builder.opaque(&vec![0; size]);
-            let given = builder.give();
-            assert!(
-                (size..=2 * given.buffer.len()).contains(&given.buffer.capacity()),
-                "{size}"
-            );
-        }
-    }
-
-    #[test]
-    fn no_more_is_kept_than_stated() {
-        let pool = BufferPool::default();
-        let kept = || -> usize {
-            let free = pool.0.free.iter().enumerate();
-            free.map(|(class, free)| free.lock().len() << (CLASS_FIRST as usize + class))
-                .sum()
-        };
-        let fill = |class: u32| {
-            let count = (2 * KEPT_BYTES_MAX) >> class;
-            let lent: Vec<_> = (0..count).map(|_| pool.lend(1 << class)).collect();
-            drop(lent);
-        };
-        fill(22);
-        assert_eq!(kept(), KEPT_OF_A_SIZE_MAX);
-        fill(18);
-        assert_eq!(kept(), KEPT_BYTES_MAX);
-        // What is kept is used before anything is made.
-        fill(18);
-        fill(CLASS_FIRST);
-        assert_eq!(kept(), KEPT_BYTES_MAX);
-        assert_eq!(pool.0.bytes.load(Ordering::Relaxed), KEPT_BYTES_MAX);
-    }
-}

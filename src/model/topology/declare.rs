@@ -3,6 +3,8 @@
 //! Need: the declare algorithm of AMQP as RabbitMQ runs it, checks in its order. Invariant: a queue that goes takes its
 //! bindings with it, and auto-delete exchanges that lived from them. Not here: counts, and the messages.
 
+use std::sync::Arc;
+
 use super::arguments::{
     check_equivalent, check_like, check_stream, inequivalent, unsupported_type, validate,
 };
@@ -90,7 +92,7 @@ impl Topology {
             exclusive: declare.exclusive.then_some(declare.session),
             auto_delete: declare.auto_delete,
             kind,
-            arguments,
+            arguments: arguments.into(),
             parts,
             node: declare.node,
             incarnation: declare.incarnation,
@@ -134,7 +136,14 @@ impl Topology {
         Ok(())
     }
 
-    pub(super) fn insert_queue(&mut self, record: QueueRecord) {
+    pub(super) fn insert_queue(&mut self, mut record: QueueRecord) {
+        // Most queues have no argument but their type, and a table of one takes more room than the rest of a record.
+        if let Some((_, last)) = self.queues.last_key_value()
+            && record.arguments.inner().len() == 1
+            && record.arguments == last.arguments
+        {
+            record.arguments = Arc::clone(&last.arguments);
+        }
         if let Some(before) = self.queues.get(&record.id).map(|old| old.parts.clone()) {
             self.unload(&before);
         }
@@ -173,7 +182,7 @@ impl Topology {
         if record.is_traced() {
             self.traced.insert(record.id);
         }
-        self.queues.insert(record.id, record);
+        self.queues.insert(record.id, Arc::new(record));
     }
 
     fn unload(&mut self, parts: &[Part]) {
@@ -185,7 +194,7 @@ impl Topology {
     }
 
     pub(super) fn remove_queue(&mut self, id: QueueId, removed: &mut Removed) {
-        let Some(record) = self.queues.remove(&id) else {
+        let Some(record) = self.queues.remove(&id).map(Arc::unwrap_or_clone) else {
             return;
         };
         self.places.remove(&id);

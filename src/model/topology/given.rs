@@ -6,6 +6,7 @@
 //! Not here: what a queue does about size, polling wait and delay: those who send and receive for clients read them here.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use bytes::BufMut;
 
@@ -276,7 +277,7 @@ impl Topology {
 
     /// The queue as it is with what it is given.
     fn put_given(&mut self, id: QueueId, given: Given) -> Option<QueueRecord> {
-        let queue = self.queues.get_mut(&id)?;
+        let queue = Arc::make_mut(self.queues.get_mut(&id)?);
         queue.given = given;
         queue.set_effective(queue.effective.clone());
         match queue.takes_once() {
@@ -301,8 +302,8 @@ impl Topology {
     /// Queues that were given anything, for a snapshot.
     pub(super) fn put_all_given(&self, out: &mut Vec<u8>) {
         let given = |queue: &&QueueRecord| queue.given != Given::default();
-        out.put_varint(self.queues.values().filter(given).count() as u64);
-        for queue in self.queues.values().filter(given) {
+        out.put_varint(self.queues().filter(given).count() as u64);
+        for queue in self.queues().filter(given) {
             let given = &queue.given;
             out.put_varint(queue.id.0);
             put_table(out, &given.settings);

@@ -261,7 +261,7 @@ impl Topology {
     ) -> Result<TopologyReply, ProtocolError> {
         let known = parts.iter().all(|part| self.sets.contains_key(&part.set));
         let active = parts.iter().any(|part| part.state == PartState::Active);
-        let record = self.queues.get(&queue).filter(|record| !record.is_local());
+        let record = self.queue_by_id(queue).filter(|record| !record.is_local());
         let Some(record) = record.filter(|_| known && active) else {
             return Err(precondition(format!("queue {queue} cannot live there")));
         };

@@ -90,7 +90,7 @@ pub struct Topology {
     vhosts: BTreeMap<String, Vhost>,
     /// Vhosts by account number.
     accounts: BTreeMap<u64, String>,
-    queues: BTreeMap<QueueId, QueueRecord>,
+    queues: BTreeMap<QueueId, Arc<QueueRecord>>,
     /// Where each queue takes messages. Lookup only.
     places: HashMap<QueueId, SetId>,
     /// Queues with several such places. Lookup only.
@@ -218,7 +218,7 @@ impl Topology {
 
     /// Queues with a part that drains.
     pub fn draining(&self) -> impl Iterator<Item = &QueueRecord> {
-        self.draining.iter().filter_map(|id| self.queues.get(id))
+        self.draining.iter().filter_map(|id| self.queue_by_id(*id))
     }
 
     /// The sets that take a queue's messages, if they are several.
@@ -271,6 +271,12 @@ impl Topology {
     /// A queue by name.
     #[must_use]
     pub fn queue(&self, vhost: &str, name: &str) -> Option<&QueueRecord> {
+        self.shared_queue(vhost, name).map(Arc::as_ref)
+    }
+
+    /// As [`Self::queue`], for who keeps it as it is now.
+    #[must_use]
+    pub fn shared_queue(&self, vhost: &str, name: &str) -> Option<&Arc<QueueRecord>> {
         let target = self.vhosts.get(vhost)?.names.get(name.as_bytes())?;
         self.queues.get(&target.queue)
     }
@@ -278,7 +284,7 @@ impl Topology {
     /// A queue by id.
     #[must_use]
     pub fn queue_by_id(&self, id: QueueId) -> Option<&QueueRecord> {
-        self.queues.get(&id)
+        self.queues.get(&id).map(Arc::as_ref)
     }
 
     /// An exchange by name.
@@ -297,7 +303,7 @@ impl Topology {
 
     /// All queues, by id.
     pub fn queues(&self) -> impl Iterator<Item = &QueueRecord> {
-        self.queues.values()
+        self.queues.values().map(Arc::as_ref)
     }
 
     /// All exchanges, by vhost and name.

@@ -126,7 +126,7 @@ pub struct QueueRecord {
     /// Its type.
     pub kind: QueueKind,
     /// Arguments, with `x-queue-type`.
-    pub arguments: FieldTable,
+    pub arguments: Arc<FieldTable>,
     /// Where it lives; at least one part.
     pub parts: Vec<Part>,
     /// The node that declared it.

@@ -5,6 +5,8 @@
 //! [`super::command`], its bytes in [`super::settings_codec`]. Invariant: a failed command changes nothing; a change of
 //! policies reaches every queue and exchange of its vhost in the same step. Not here: who may change what, JSON.
 
+use std::sync::Arc;
+
 use super::Topology;
 use super::access::TopicPermissions;
 use super::command::TopologyReply;
@@ -276,7 +278,7 @@ impl Topology {
             let found = matcher.effective(&vhost.policies, Subject::Exchange, &exchange.name);
             exchange.set_effective(found);
         }
-        for queue in self.queues.values_mut() {
+        for queue in self.queues.values_mut().map(Arc::make_mut) {
             if queue.vhost == vhost.name {
                 let subject = Subject::Queue(queue.kind);
                 queue.set_effective(matcher.effective(&vhost.policies, subject, &queue.name));

@@ -437,7 +437,7 @@ fn get_queue(reader: &mut Reader<'_>, topology: &Topology) -> Result<QueueRecord
         exclusive: exclusive.then_some(owner),
         auto_delete,
         kind,
-        arguments,
+        arguments: arguments.into(),
         parts,
         node,
         incarnation,

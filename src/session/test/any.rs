@@ -46,8 +46,14 @@ fn opened() -> Peer {
 
 /// Answers everything as a willing broker would, and delivers one message to each new consumer.
 fn serve(peer: &mut Peer, log: &mut Vec<String>) {
+    let mut polled = Vec::new().into_iter();
     loop {
-        let Some(request) = peer.session.poll_request() else {
+        if polled.len() == 0
+            && let Some(request) = peer.session.poll_request()
+        {
+            polled = one_by_one(request).into_iter();
+        }
+        let Some(request) = polled.next() else {
             let before = peer.input.len();
             peer.bytes(b"");
             if peer.input.len() == before {
@@ -123,6 +129,45 @@ fn a_publish_that_comes_at_once_is_taken_as_byte_by_byte_whichever_bit_is_wrong(
             .whole_publish(&good)
             .is_some()
     );
+}
+
+#[test]
+fn publishes_in_a_row_are_one_request_that_stands_for_the_same_whichever_bit_is_wrong() {
+    // The second has a priority, and a header that is one bit away from CC.
+    let properties: [&[u8]; 3] = [
+        &[0, 0],
+        &[0x28, 0, 0, 0, 0, 4, 2, b'C', b'B', b'V', 3],
+        &[0x04, 0, 1, b'7'],
+    ];
+    let good = properties
+        .map(|properties| publish_with(1, "q", properties, "body"))
+        .concat();
+    let mut peer = opened();
+    peer.bytes(&good);
+    let request = peer.session.poll_request();
+    assert!(
+        matches!(request, Some(Request::Channel(_, ChannelRequest::Publishes(run))) if run.plain.count == 3)
+    );
+    let select = frame(
+        1,
+        confirm::AMQPMethod::Select(confirm::Select { nowait: true }),
+    );
+    for bit in 0..good.len() * 8 {
+        let mut stream = [&select[..], &good].concat();
+        stream[select.len() + bit / 8] ^= 1 << (bit % 8);
+        assert_eq!(
+            run(&stream, std::iter::empty(), false),
+            run(&stream, std::iter::repeat(1), false),
+            "bit {bit}"
+        );
+    }
+    // Reply-to, expiration, user-id.
+    for [high, low] in [[2, 0], [1, 0], [0, 0x10]] {
+        let mut peer = opened();
+        peer.bytes(&publish_with(1, "q", &[high, low, 1, b'7'], "body").repeat(2));
+        let request = peer.session.poll_request().unwrap();
+        assert_eq!(one_by_one(request).len(), 1, "{high} {low}");
+    }
 }
 
 proptest! {

@@ -77,6 +77,17 @@ fn publish_with(channel: u16, key: &str, properties: &[u8], body: &str) -> Vec<u
     out
 }
 
+/// What a request stands for.
+fn one_by_one(request: Request) -> Vec<Request> {
+    match request {
+        Request::Channel(id, ChannelRequest::Publishes(run)) => run
+            .each()
+            .map(|publish| Request::Channel(id, ChannelRequest::Publish(publish)))
+            .collect(),
+        request => vec![request],
+    }
+}
+
 fn channel_open() -> class::AMQPMethod {
     class::AMQPMethod::Open(class::Open {})
 }
@@ -233,12 +244,16 @@ impl Peer {
     fn requests(&mut self) -> Vec<String> {
         let mut lines = Vec::new();
         while let Some(request) = self.session.poll_request() {
-            lines.push(match request {
-                Request::Channel(channel, request) => {
-                    format!("{channel} {}", plain(&format!("{request:?}")))
-                }
-                request => plain(&format!("{request:?}")),
-            });
+            lines.extend(
+                one_by_one(request)
+                    .into_iter()
+                    .map(|request| match request {
+                        Request::Channel(channel, request) => {
+                            format!("{channel} {}", plain(&format!("{request:?}")))
+                        }
+                        request => plain(&format!("{request:?}")),
+                    }),
+            );
         }
         lines
     }

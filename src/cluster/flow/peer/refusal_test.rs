@@ -21,7 +21,7 @@ use crate::cluster::flow::outbox::Outbox;
 use crate::cluster::flow::proposer::Proposer;
 use crate::cluster::flow::ring::Ring;
 use crate::log::OsDisk;
-use crate::model::batch::{BufferPool, stamp};
+use crate::model::batch::{BufferPool, restamped, stamp};
 use crate::model::set::Command;
 use crate::raft::{Group, GroupOptions, Lane, Machine, MachineError, Peer, PeerFrame, Transport};
 use crate::rt::Supervisor;
@@ -80,7 +80,7 @@ async fn a_leader_proposes_again_what_its_own_core_refused() {
         node: NodeId(1),
         incarnation: 1,
     };
-    let outbox = Arc::new(Outbox::<()>::new(SetId(1), pipe, BufferPool::default()));
+    let outbox = Arc::new(Outbox::<()>::new(SetId(1), pipe));
     let links = Links::new(
         Arc::new(Own::default()),
         PeerSecurity::new("secret", None),
@@ -113,7 +113,7 @@ async fn a_leader_proposes_again_what_its_own_core_refused() {
     // The same at a later time.
     let times: Vec<Millis> = all.iter().filter_map(|payload| stamp(payload)).collect();
     assert!(Millis(1) < times[0] && times[0] <= times[1], "{times:?}");
-    assert_eq!(BufferPool::default().restamped(&all[0], times[1]), all[1]);
+    assert_eq!(restamped(&all[0], times[1]), all[1]);
     running.abort();
     group.shutdown().await.unwrap();
 }

@@ -1,5 +1,7 @@
 //! Queues are made, listed, emptied, taken back in time and deleted.
 
+use std::sync::Arc;
+
 use serde_json::{Value, json};
 
 use super::fault::{self, Fault};
@@ -38,13 +40,13 @@ fn refused(error: ProtocolError) -> Fault {
 
 impl Call {
     /// A queue that the user may know of.
-    pub fn queue_named(&self, name: &str) -> Result<QueueRecord, Fault> {
+    pub fn queue_named(&self, name: &str) -> Result<Arc<QueueRecord>, Fault> {
         let queue = self.queues.look_up(&self.user, &self.vhost, name)?;
         queue.ok_or_else(Fault::no_queue)
     }
 
     /// The queue that `queueName` names.
-    pub fn queue(&self) -> Result<QueueRecord, Fault> {
+    pub fn queue(&self) -> Result<Arc<QueueRecord>, Fault> {
         self.queue_named(self.parameters.need("queueName")?)
     }
 

@@ -3,6 +3,8 @@
 //! Shape: a task is the shovel `redrive QUEUE`, as `leveret redrive` makes it; what is answered about those that are over stands in
 //! a setting of the queue they moved from. Limits: one at a time for each queue; the last [`KEPT_MAX`] are known.
 
+use std::sync::Arc;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Map, Value, json};
@@ -37,7 +39,7 @@ fn not_found(what: &str) -> Fault {
 
 impl Call {
     /// A queue by a member that is its ARN.
-    fn place(&self, member: &str, arn: &str) -> Result<QueueRecord, Fault> {
+    fn place(&self, member: &str, arn: &str) -> Result<Arc<QueueRecord>, Fault> {
         self.queue_of(arn).map_err(|fault| match fault.kind {
             fault::NO_QUEUE => not_found(&format!(
                 "The resource that you specified for the {member} parameter doesn't exist."
@@ -58,7 +60,7 @@ impl Call {
     }
 
     /// The queue that `SourceArn` names, if the user may move its messages.
-    fn source_of_move(&self, arn: &str) -> Result<QueueRecord, Fault> {
+    fn source_of_move(&self, arn: &str) -> Result<Arc<QueueRecord>, Fault> {
         let queue = self.place("SourceArn", arn)?;
         let topology = &self.queues.node.cluster.topology;
         topology.read(|topology| {

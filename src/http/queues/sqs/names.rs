@@ -3,6 +3,8 @@
 //! Clients echo URLs, and make them by hand: a queue is the last part of the path, whatever stands before it, but for an account
 //! that is a vhost's. Any queue of the broker is reached by its name; only new ones have SQS's rules.
 
+use std::sync::Arc;
+
 use super::fault::{self, Fault};
 use super::{Call, Fields};
 use crate::base::text::escaped;
@@ -71,20 +73,20 @@ impl Call {
     }
 
     /// A queue that the user may know of.
-    pub fn look_up(&self, vhost: &str, name: &str) -> Result<QueueRecord, Fault> {
+    pub fn look_up(&self, vhost: &str, name: &str) -> Result<Arc<QueueRecord>, Fault> {
         let found = self.queues.look_up(&self.user, vhost, name)?;
         found.ok_or_else(Fault::no_queue)
     }
 
     /// The queue that `QueueUrl` names.
-    pub fn queue(&self) -> Result<QueueRecord, Fault> {
+    pub fn queue(&self) -> Result<Arc<QueueRecord>, Fault> {
         let url = self.fields().need("QueueUrl")?;
         let (account, name) = read_url(url).ok_or_else(Fault::no_queue)?;
         self.look_up(&self.vhost_named(account), &name)
     }
 
     /// The queue that an ARN names.
-    pub fn queue_of(&self, arn: &str) -> Result<QueueRecord, Fault> {
+    pub fn queue_of(&self, arn: &str) -> Result<Arc<QueueRecord>, Fault> {
         let (account, name) = read_arn(arn).ok_or_else(Fault::no_queue)?;
         self.look_up(&self.vhost_named(account), name)
     }

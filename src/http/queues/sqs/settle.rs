@@ -19,15 +19,15 @@ const ENTRIES_MAX: usize = 10;
 const VISIBILITY_MAX_S: u64 = 43_200;
 
 /// What a handle is to be used for.
-type Wish = Result<(String, Outcome), Fault>;
+type Wish<'a> = Result<(&'a str, Outcome), Fault>;
 type Settled = Result<(), Fault>;
 
-fn deletion(fields: Fields<'_>) -> Wish {
-    Ok((fields.need("ReceiptHandle")?.to_owned(), Outcome::Delete))
+fn deletion(fields: Fields<'_>) -> Wish<'_> {
+    Ok((fields.need("ReceiptHandle")?, Outcome::Delete))
 }
 
-fn change(fields: Fields<'_>) -> Wish {
-    let handle = fields.need("ReceiptHandle")?.to_owned();
+fn change(fields: Fields<'_>) -> Wish<'_> {
+    let handle = fields.need("ReceiptHandle")?;
     let seconds = fields.number("VisibilityTimeout", 0..=VISIBILITY_MAX_S)?;
     let outcome = match seconds.ok_or_else(|| Fault::missing("VisibilityTimeout"))? {
         0 => Outcome::Requeue { failed: false },
@@ -50,7 +50,7 @@ fn refused(handle: &str, error: ProtocolError) -> Fault {
     }
 }
 
-fn settled(fifo: bool, (handle, outcome): &(String, Outcome), redeemed: Redeemed) -> Settled {
+fn settled(fifo: bool, (handle, outcome): &(&str, Outcome), redeemed: Redeemed) -> Settled {
     let wrong = |reason: &str| Err(Fault::value(handle, "ReceiptHandle", reason));
     match (outcome, redeemed) {
         (_, Redeemed::Done) => Ok(()),
@@ -73,29 +73,29 @@ fn settled(fifo: bool, (handle, outcome): &(String, Outcome), redeemed: Redeemed
 
 impl Call {
     /// All at once; the results in their order.
-    async fn settle(&self, queue: &QueueRecord, wishes: Vec<Wish>) -> Vec<Settled> {
+    async fn settle(&self, queue: &QueueRecord, wishes: Vec<Wish<'_>>) -> Vec<Settled> {
         let fifo = is_fifo(queue);
-        let ask = |(handle, outcome): &(String, Outcome)| match outcome {
+        let ask = |&(handle, outcome)| match outcome {
             // Once its lease has ended, a message of a FIFO queue is not this receiver's any more.
-            Outcome::Delete if fifo => (handle.clone(), Outcome::Ack),
-            outcome => (handle.clone(), *outcome),
+            Outcome::Delete if fifo => (handle, Outcome::Ack),
+            outcome => (handle, outcome),
         };
         let receipts: Vec<_> = wishes.iter().flatten().map(ask).collect();
         let direct = self.direct(&queue.vhost);
         let redeemed = direct.redeem_all(Some(&queue.name), &receipts).await;
         let mut redeemed = redeemed.into_iter();
-        let result = |wish: Wish| {
+        let result = |wish: Wish<'_>| {
             let wish = wish?;
             match redeemed.next() {
                 Some(Ok(redeemed)) => settled(fifo, &wish, redeemed),
-                Some(Err(error)) => Err(refused(&wish.0, error)),
+                Some(Err(error)) => Err(refused(wish.0, error)),
                 None => Err(Fault::new(fault::INTERNAL, "There is no answer.")),
             }
         };
         wishes.into_iter().map(result).collect()
     }
 
-    async fn settle_one(&self, wish: Wish) -> Answer {
+    async fn settle_one(&self, wish: Wish<'_>) -> Answer {
         let (queue, wish) = (self.queue()?, wish?);
         let settled = self.settle(&queue, vec![Ok(wish)]).await;
         let settled = settled.into_iter().collect::<Settled>();
@@ -107,7 +107,7 @@ impl Call {
         settled.map(|()| None).map_err(named)
     }
 
-    async fn settle_batch(&self, read: fn(Fields<'_>) -> Wish) -> Answer {
+    async fn settle_batch(&self, read: fn(Fields<'_>) -> Wish<'_>) -> Answer {
         let queue = self.queue()?;
         let entries = self.fields().entries(self.action, ENTRIES_MAX)?;
         let wishes = entries.iter().map(|(_, fields)| read(*fields)).collect();
@@ -139,9 +139,9 @@ mod test {
 
     #[test]
     fn what_comes_late_is_refused_of_fifo_queues_and_a_change_if_nobody_has_the_message() {
-        let delete = ("h".to_owned(), Outcome::Delete);
+        let delete = ("h", Outcome::Delete);
         let extend = (
-            "h".to_owned(),
+            "h",
             Outcome::Extend {
                 visibility: Millis(1),
             },
