@@ -84,7 +84,7 @@ fn bench(options: &Options) -> Result<(), Error> {
         for number in 0..options.consumers {
             let (options, shared) = (options.clone(), shared.clone());
             consumers.push(std::thread::spawn(move || match options.sqs {
-                true => sqs::consume(&options, &shared, number),
+                true => sqs::wait_for(sqs::consume(options, shared, number)),
                 false => run::consume(&options, &shared, number),
             }));
         }
@@ -93,7 +93,7 @@ fn bench(options: &Options) -> Result<(), Error> {
         for number in 0..options.publishers {
             let (options, shared, quota) = (options.clone(), shared.clone(), quota(number));
             let work = move || match options.sqs {
-                true => sqs::publish(&options, &shared, number, quota),
+                true => sqs::wait_for(sqs::publish(options, shared, number, quota)),
                 false => run::publish(&options, &shared, number, quota),
             };
             publishers.push(std::thread::spawn(work));
@@ -161,7 +161,7 @@ fn bench(options: &Options) -> Result<(), Error> {
         report.gaps += gaps;
     }
     if options.delete && options.sqs {
-        sqs::delete(options)?;
+        sqs::wait_for(sqs::delete(options.clone()))?;
     } else if options.delete {
         each_queue(options, |connection, queue| {
             connection.out.method(CHANNEL, 50, 40, |out| {
@@ -195,7 +195,7 @@ fn each_queue(
 
 fn prepare(options: &Options) -> Result<(), Error> {
     if options.sqs {
-        return sqs::prepare(options);
+        return sqs::wait_for(sqs::prepare(options.clone()));
     }
     each_queue(options, |connection, queue| {
         run::declare(connection, options, queue)?;

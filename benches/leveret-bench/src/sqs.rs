@@ -1,12 +1,11 @@
 //! Amazon SQS in its JSON form, over connections that are kept alive, each request signed by AWS Signature Version 4.
 //!
 //! Publishers send batches of ten and wait for the answer; consumers receive as many and delete them at once. Like `wire` it trusts the
-//! server's answers to be well-formed.
+//! server's answers to be well-formed. All connections share few threads: one for each would spend the machine on waking up.
 
-use std::io::{self, Read, Write};
-use std::net::TcpStream;
-use std::sync::Arc;
+use std::io;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use chrono::{DateTime, Utc};
@@ -15,16 +14,37 @@ use hdrhistogram::Histogram;
 use memchr::memmem;
 use ring::digest::{SHA256, digest};
 use ring::hmac::{HMAC_SHA256, Key, sign};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::runtime::{Builder, Runtime};
 
 use crate::connection::Error;
 use crate::options::Options;
 use crate::run::{Consumed, QUIET, Shared, histogram};
 
 const BATCH: u64 = 10;
+const READ_BYTES: usize = 32 * 1024;
 const REGION: &str = "us-east-1";
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A time stamp at the begin of a body.
 const STAMP: usize = 20;
+
+/// Does the work on the threads that all connections share, and waits for it.
+pub fn wait_for<T: Send + 'static>(
+    work: impl Future<Output = Result<T, Error>> + Send + 'static,
+) -> Result<T, Error> {
+    static RUNTIME: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
+        let threads = std::thread::available_parallelism()?.get().div_ceil(4);
+        Builder::new_multi_thread()
+            .worker_threads(threads)
+            .enable_all()
+            .build()
+    });
+    let runtime = RUNTIME.as_ref().map_err(io::Error::other)?;
+    runtime
+        .block_on(runtime.spawn(work))
+        .map_err(io::Error::other)?
+}
 
 fn sha256(text: &str) -> String {
     HEXLOWER.encode(digest(&SHA256, text.as_bytes()).as_ref())
@@ -54,23 +74,21 @@ struct Client {
     time: (i64, String),
     /// The day's key.
     key: (String, Vec<u8>),
+    /// The request, then its answer.
     buffer: Vec<u8>,
-    /// What is read at once.
-    part: Vec<u8>,
 }
 
 impl Client {
-    fn open(options: &Options) -> Result<Self, Error> {
+    async fn open(options: &Options) -> Result<Self, Error> {
         let address = format!("{}:{}", options.host, options.port);
         Ok(Self {
-            socket: connect(&address)?,
+            socket: connect(&address).await?,
             address,
             id: options.user.clone(),
             secret: options.pass.clone(),
             time: Default::default(),
             key: Default::default(),
             buffer: Vec::new(),
-            part: vec![0; 64 * 1024],
         })
     }
 
@@ -103,70 +121,83 @@ impl Client {
     }
 
     /// What the server answers to an action.
-    fn ask(&mut self, action: &str, body: &str) -> Result<String, Error> {
-        let target = format!("AmazonSQS.{action}");
+    async fn ask(&mut self, action: &str, body: &str) -> Result<&str, Error> {
+        let target = ["AmazonSQS.", action].concat();
         let signature = self.signature(&target, body);
-        let request = format!(
-            "POST / HTTP/1.1\r\nHost: {}\r\nContent-Type: application/x-amz-json-1.0\r\nX-Amz-Target: {target}\r\n{signature}\r\n\
-             Content-Length: {}\r\n\r\n{body}",
-            self.address,
-            body.len()
-        );
-        self.socket.write_all(request.as_bytes())?;
-        let (status, answer, stays) = self.answer()?;
-        if !stays {
-            self.socket = connect(&self.address)?;
+        self.buffer.clear();
+        for part in [
+            "POST / HTTP/1.1\r\nContent-Type: application/x-amz-json-1.0\r\nHost: ",
+            &self.address,
+            "\r\nX-Amz-Target: ",
+            &target,
+            "\r\n",
+            &signature,
+            "\r\nContent-Length: ",
+            &body.len().to_string(),
+            "\r\n\r\n",
+            body,
+        ] {
+            self.buffer.extend_from_slice(part.as_bytes());
         }
-        match status {
-            200 => Ok(answer),
-            _ => Err(Error::Answer(status, answer)),
+        let head = tokio::time::timeout(REPLY_TIMEOUT, self.exchange())
+            .await
+            .map_err(io::Error::from)??;
+        let (head, answer) = std::str::from_utf8(&self.buffer)
+            .map_err(io::Error::other)?
+            .split_at(head);
+        if head.contains("connection: close") {
+            self.socket = connect(&self.address).await?;
+        }
+        match head.split(' ').nth(1).and_then(|word| word.parse().ok()) {
+            Some(200) => Ok(answer),
+            status => Err(Error::Answer(status.unwrap_or(0), answer.to_owned())),
         }
     }
 
-    /// Status and body of an answer, and whether the connection stays.
-    fn answer(&mut self) -> Result<(u16, String, bool), Error> {
+    /// Sends the buffer and reads the answer into it; the length of its head, which is in small letters then.
+    async fn exchange(&mut self) -> io::Result<usize> {
+        self.socket.write_all(&self.buffer).await?;
         self.buffer.clear();
         let mut end = None;
         loop {
+            self.buffer.reserve(READ_BYTES);
+            if self.socket.read_buf(&mut self.buffer).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            if end.is_none()
+                && let Some(at) = memmem::find(&self.buffer, b"\r\n\r\n")
+            {
+                self.buffer[..at].make_ascii_lowercase();
+                end = Some((at + 4, length(&self.buffer[..at])));
+            }
             if let Some((head, length)) = end
                 && self.buffer.len() >= head + length
             {
-                let text = std::str::from_utf8(&self.buffer).map_err(io::Error::other)?;
-                let status = text.split(' ').nth(1).and_then(|word| word.parse().ok());
-                let stays = !text[..head].to_lowercase().contains("connection: close");
-                return Ok((status.unwrap_or(0), text[head..].to_owned(), stays));
-            }
-            let read = self.socket.read(&mut self.part)?;
-            if read == 0 {
-                return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
-            }
-            self.buffer.extend_from_slice(&self.part[..read]);
-            if end.is_none() {
-                let four = memmem::find(&self.buffer, b"\r\n\r\n");
-                end = four.map(|at| (at + 4, length(&self.buffer[..at])));
+                return Ok(head);
             }
         }
     }
 
     /// The URL of a queue, which is made if it is not there.
-    fn queue(&mut self, name: &str) -> Result<String, Error> {
-        let answer = self.ask("CreateQueue", &format!("{{\"QueueName\":\"{name}\"}}"))?;
-        let url = texts(&answer, "QueueUrl")
+    async fn queue(&mut self, name: &str) -> Result<String, Error> {
+        let answer = self
+            .ask("CreateQueue", &format!("{{\"QueueName\":\"{name}\"}}"))
+            .await?;
+        let url = texts(answer, "QueueUrl")
             .first()
             .map(|url| (*url).to_owned());
-        url.ok_or(Error::Answer(200, answer))
+        url.ok_or(Error::Answer(200, answer.to_owned()))
     }
 }
 
-fn connect(address: &str) -> Result<TcpStream, Error> {
-    let socket = TcpStream::connect(address)?;
+async fn connect(address: &str) -> Result<TcpStream, Error> {
+    let socket = TcpStream::connect(address).await?;
     socket.set_nodelay(true)?;
-    socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
     Ok(socket)
 }
 
 fn length(head: &[u8]) -> usize {
-    let head = String::from_utf8_lossy(head).to_lowercase();
+    let head = String::from_utf8_lossy(head);
     let mut lines = head.lines();
     let length = lines.find_map(|line| line.strip_prefix("content-length:"));
     length
@@ -174,25 +205,27 @@ fn length(head: &[u8]) -> usize {
         .unwrap_or(0)
 }
 
-fn each_queue(options: &Options, action: Option<&str>) -> Result<(), Error> {
-    let mut client = Client::open(options)?;
+async fn each_queue(options: &Options, action: Option<&str>) -> Result<(), Error> {
+    let mut client = Client::open(options).await?;
     for number in 0..options.queues {
-        let url = client.queue(&options.queue(number))?;
+        let url = client.queue(&options.queue(number)).await?;
         if let Some(action) = action {
-            client.ask(action, &format!("{{\"QueueUrl\":\"{url}\"}}"))?;
+            client
+                .ask(action, &format!("{{\"QueueUrl\":\"{url}\"}}"))
+                .await?;
         }
     }
     Ok(())
 }
 
 /// Makes the queues, empty if that is wanted.
-pub fn prepare(options: &Options) -> Result<(), Error> {
-    each_queue(options, options.purge.then_some("PurgeQueue"))
+pub async fn prepare(options: Options) -> Result<(), Error> {
+    each_queue(&options, options.purge.then_some("PurgeQueue")).await
 }
 
 /// Deletes the queues.
-pub fn delete(options: &Options) -> Result<(), Error> {
-    each_queue(options, Some("DeleteQueue"))
+pub async fn delete(options: Options) -> Result<(), Error> {
+    each_queue(&options, Some("DeleteQueue")).await
 }
 
 /// A batch of at most ten entries, each with one text of this name.
@@ -217,28 +250,30 @@ fn batch(url: &str, name: &str, texts: &[&str]) -> String {
 }
 
 /// Sends until told to stop; how long answers took.
-pub fn publish(
-    options: &Options,
-    shared: &Arc<Shared>,
+pub async fn publish(
+    options: Options,
+    shared: Arc<Shared>,
     number: u32,
     quota: Option<u64>,
 ) -> Result<Histogram<u64>, Error> {
-    let mut client = Client::open(options)?;
-    let url = client.queue(&options.queue(number))?;
+    let mut client = Client::open(&options).await?;
+    let url = client.queue(&options.queue(number)).await?;
     let (mut histogram, begin, mut sent) = (histogram(), Instant::now(), 0);
     let filler = "x".repeat(options.size.saturating_sub(STAMP));
     while !shared.stopped() && quota.is_none_or(|quota| sent < quota) {
         let due = (begin.elapsed().as_secs_f64() * options.rate as f64) as u64;
         if options.rate > 0 && due < sent + BATCH {
-            std::thread::sleep(Duration::from_micros(200));
+            tokio::time::sleep(Duration::from_millis(1)).await;
             continue;
         }
         let now = shared.now_us();
         let count = quota.map_or(BATCH, |quota| BATCH.min(quota - sent));
         let body = format!("{now:0STAMP$}{filler}");
         let bodies = vec![body.as_str(); count as usize];
-        let answer = client.ask("SendMessageBatch", &batch(&url, "MessageBody", &bodies))?;
-        let good = texts(&answer, "MD5OfMessageBody").len() as u64;
+        let answer = client
+            .ask("SendMessageBatch", &batch(&url, "MessageBody", &bodies))
+            .await?;
+        let good = texts(answer, "MD5OfMessageBody").len() as u64;
         sent += count;
         shared.published.fetch_add(count, Ordering::Relaxed);
         shared.confirmed.fetch_add(good, Ordering::Relaxed);
@@ -253,16 +288,20 @@ pub fn publish(
 }
 
 /// Receives and deletes until told to stop, or, alone, until the queue is empty.
-pub fn consume(options: &Options, shared: &Arc<Shared>, number: u32) -> Result<Consumed, Error> {
-    let mut client = Client::open(options)?;
-    let url = client.queue(&options.queue(number))?;
+pub async fn consume(
+    options: Options,
+    shared: Arc<Shared>,
+    number: u32,
+) -> Result<Consumed, Error> {
+    let mut client = Client::open(&options).await?;
+    let url = client.queue(&options.queue(number)).await?;
     let wish =
         format!("{{\"QueueUrl\":\"{url}\",\"MaxNumberOfMessages\":{BATCH},\"WaitTimeSeconds\":1}}");
     let (mut latency, mut quiet) = (histogram(), Instant::now());
     while !shared.stopped() {
-        let answer = client.ask("ReceiveMessage", &wish)?;
+        let answer = client.ask("ReceiveMessage", &wish).await?;
         let now = shared.now_us();
-        let handles = texts(&answer, "ReceiptHandle");
+        let handles = texts(answer, "ReceiptHandle");
         if handles.is_empty() {
             if options.consume_only && quiet.elapsed() > QUIET {
                 break;
@@ -271,18 +310,15 @@ pub fn consume(options: &Options, shared: &Arc<Shared>, number: u32) -> Result<C
         }
         quiet = Instant::now();
         if shared.measuring.load(Ordering::Relaxed) {
-            for body in texts(&answer, "Body") {
+            for body in texts(answer, "Body") {
                 let sent = body
                     .get(..STAMP)
                     .and_then(|stamp| stamp.parse::<u64>().ok());
                 latency.saturating_record(now.saturating_sub(sent.unwrap_or(now)).max(1));
             }
         }
-        client.ask(
-            "DeleteMessageBatch",
-            &batch(&url, "ReceiptHandle", &handles),
-        )?;
-        let count = handles.len() as u64;
+        let (count, deletion) = (handles.len() as u64, batch(&url, "ReceiptHandle", &handles));
+        client.ask("DeleteMessageBatch", &deletion).await?;
         let consumed = shared.consumed.fetch_add(count, Ordering::Relaxed) + count;
         if options.consume_only && options.count > 0 && consumed >= options.count {
             break;
