@@ -52,9 +52,9 @@ impl Supervisor {
         self.stop.cancelled().await;
     }
 
-    /// As [`Self::stopping`], for who outlives this handle.
+    /// As [`Self::stopping`], for who outlives this handle, or polls often: that takes no lock which others share.
     pub fn stopped(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.stop.clone().cancelled_owned()
+        self.stop.child_token().cancelled_owned()
     }
 
     /// Whether the node was asked to stop.

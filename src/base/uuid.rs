@@ -17,7 +17,8 @@ pub fn uuid_of(bytes: &[u8]) -> String {
 }
 
 fn written(bytes: [u8; 16]) -> String {
-    Builder::from_random_bytes(bytes).into_uuid().to_string()
+    let uuid = Builder::from_random_bytes(bytes).into_uuid();
+    uuid.hyphenated().encode_lower(&mut [0; 36]).to_owned()
 }
 
 #[cfg(test)]

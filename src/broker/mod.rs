@@ -93,7 +93,7 @@ pub use pick::{MOVED_COUNT, PickAction, Picked, Place};
 pub use receipt::outcome;
 pub use receive::{Receive, Received, Redeemed};
 pub use relay::run as run_relay;
-pub use send::{PATIENT_WAIT, Publication};
+pub use send::{PATIENT_WAIT, Publication, Sending};
 pub use stats::{QueueType, Stats, Typed};
 pub use wire::TlsView;
 pub use wishes::fifo;

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::amqp::{ProtocolError, RawProperties, ReplyCode};
 use crate::base::uuid::uuid_of;
-use crate::base::{ClusterLevel, Millis, Position, QueueId, SetId};
+use crate::base::{ClusterLevel, Millis, Position, SetId};
 use crate::cluster::{PendingReply, Refusal, SetHandle};
 use crate::model::batch;
 use crate::model::set::{Claim, Command, Delivery, Ended, Outcome, ReceivedRun, Reply, Wish};
@@ -425,21 +425,23 @@ impl Direct {
     }
 
     /// Ends or extends leases for who has their receipts, all at once; the answers in their order. With a `queue`, a receipt of
-    /// another one is refused.
-    pub async fn redeem_all(
+    /// another one is refused. They are on their way when this returns.
+    pub fn redeem_all(
         &self,
         queue: Option<&str>,
-        receipts: &[(impl AsRef<str>, Outcome)],
-    ) -> Vec<Result<Redeemed, ProtocolError>> {
+        receipts: &[(&str, Outcome)],
+    ) -> impl Future<Output = Vec<Result<Redeemed, ProtocolError>>> + use<> {
         let of = queue.map(|queue| self.0.find(queue, Permission::Read));
-        let of: Option<QueueId> = match of.transpose() {
-            Ok(record) => record.map(|record| record.id),
-            Err(error) => return receipts.iter().map(|_| Err(error.clone())).collect(),
-        };
+        let of = of.map(|found| found.map(|record| record.id)).transpose();
         let (asker, mut sets) = (&self.0, Vec::new());
         let mut ask = |receipt: &str, outcome| -> Result<_, ProtocolError> {
-            let Some((set, command)) =
-                redeeming(&asker.node, &asker.user, receipt.as_bytes(), of, outcome)?
+            let Some((set, command)) = redeeming(
+                &asker.node,
+                &asker.user,
+                receipt.as_bytes(),
+                of.clone()?,
+                outcome,
+            )?
             else {
                 return Ok(None);
             };
@@ -450,25 +452,27 @@ impl Direct {
         };
         let asked: Vec<_> = receipts
             .iter()
-            .map(|(receipt, outcome)| ask(receipt.as_ref(), *outcome))
+            .map(|(receipt, outcome)| ask(receipt, *outcome))
             .collect();
         sets.into_iter()
             .flat_map(|set| asker.set(set))
             .for_each(SetHandle::kick);
-        let mut redeemed = Vec::with_capacity(asked.len());
-        // When the last has its answer, those before it have theirs: one wake-up.
-        for asked in asked.into_iter().rev() {
-            redeemed.push(match asked {
-                Ok(Some(answer)) => answer
-                    .await
-                    .map(|reply| Redeemed::of(&reply))
-                    .map_err(|_| Refusal.into()),
-                Ok(None) => Ok(Redeemed::Gone),
-                Err(error) => Err(error),
-            });
+        async move {
+            let mut redeemed = Vec::with_capacity(asked.len());
+            // When the last has its answer, those before it have theirs: one wake-up.
+            for asked in asked.into_iter().rev() {
+                redeemed.push(match asked {
+                    Ok(Some(answer)) => answer
+                        .await
+                        .map(|reply| Redeemed::of(&reply))
+                        .map_err(|_| Refusal.into()),
+                    Ok(None) => Ok(Redeemed::Gone),
+                    Err(error) => Err(error),
+                });
+            }
+            redeemed.reverse();
+            redeemed
         }
-        redeemed.reverse();
-        redeemed
     }
 }
 

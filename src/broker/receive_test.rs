@@ -60,7 +60,7 @@ async fn what_is_received_is_settled_by_its_receipt_wherever_the_queue_lives() {
         let received = direct.receive(queue, &wish(2, LONG)).await.unwrap();
         assert_eq!(bodies(&received), ["a", "b"]);
         assert!(received.iter().all(|one| one.receives == 1));
-        let receipt = |at: usize| received[at].receipt.clone();
+        let receipt = |at: usize| received[at].receipt.as_str();
         let wrong = other
             .redeem_all(Some("other"), &[(receipt(0), Outcome::Delete)])
             .await;
@@ -68,7 +68,7 @@ async fn what_is_received_is_settled_by_its_receipt_wherever_the_queue_lives() {
         let back = Outcome::Requeue { failed: false };
         let all = [
             (receipt(0), Outcome::Delete),
-            ("nonsense".to_owned(), Outcome::Delete),
+            ("nonsense", Outcome::Delete),
             (receipt(1), back),
             (receipt(1), Outcome::Ack),
             (receipt(0), Outcome::Delete),

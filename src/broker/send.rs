@@ -45,6 +45,37 @@ struct Sent {
     seq: u64,
 }
 
+/// Publications whose confirms are still to come.
+#[must_use]
+pub struct Sending {
+    mailbox: Arc<Mailbox>,
+    sent: Vec<Sent>,
+    answers: Vec<Result<bool, Refused>>,
+}
+
+impl Sending {
+    /// Waits at most so long; of each, whether it was routed. `repeats` hears which of them a queue with message groups had taken before,
+    /// and as what.
+    pub async fn confirmed(
+        mut self,
+        wait: Duration,
+        mut repeats: impl FnMut(usize, First) + Send,
+    ) -> Vec<Result<bool, Refused>> {
+        let confirmed = confirmed(
+            &self.mailbox,
+            &mut self.sent,
+            &mut self.answers,
+            &mut repeats,
+        );
+        if tokio::time::timeout(wait, confirmed).await.is_err() {
+            for Sent { of, .. } in self.sent {
+                self.answers[of] = Err(Refused::Timeout);
+            }
+        }
+        self.answers
+    }
+}
+
 impl Direct {
     /// Publishes and waits for the confirm; whether it was routed.
     ///
@@ -74,18 +105,16 @@ impl Direct {
         publications: &[Publication],
         wait: Duration,
     ) -> Vec<Result<bool, Refused>> {
-        self.publish_told(publications, wait, |_, _| {}).await
+        self.send(publications).confirmed(wait, |_, _| {}).await
     }
 
-    /// As [`Self::publish_all`]; `repeats` hears which of them a queue with message groups had taken before, and as what.
-    pub async fn publish_told(
-        &self,
-        publications: &[Publication],
-        wait: Duration,
-        mut repeats: impl FnMut(usize, First) + Send,
-    ) -> Vec<Result<bool, Refused>> {
+    /// The first half of [`Self::publish_all`]: they are on their way when this returns, and need not be kept.
+    pub fn send(&self, publications: &[Publication]) -> Sending {
         let (mailbox, mut routes) = (Arc::<Mailbox>::default(), Routes::default());
-        let (mut sent, mut answers) = (Vec::new(), Vec::with_capacity(publications.len()));
+        let (mut sent, mut answers) = (
+            Vec::with_capacity(publications.len()),
+            Vec::with_capacity(publications.len()),
+        );
         for (of, publication) in publications.iter().enumerate() {
             let pushed = self.push(&mut routes, &mailbox, publication, |set, seq| {
                 sent.push(Sent { of, set, seq });
@@ -100,13 +129,16 @@ impl Direct {
                 handle.kick();
             }
         }
-        let confirmed = confirmed(&mailbox, &mut sent, &mut answers, &mut repeats);
-        if tokio::time::timeout(wait, confirmed).await.is_err() {
-            for Sent { of, .. } in sent {
-                answers[of] = Err(Refused::Timeout);
-            }
+        let routed = publications
+            .iter()
+            .zip(&answers)
+            .filter(|(_, answer)| answer.is_ok());
+        self.count_received(routed.map(|(publication, _)| publication.body.len()));
+        Sending {
+            mailbox,
+            sent,
+            answers,
         }
-        answers
     }
 
     /// Appends one to the pipes of its sets, and tells `sent` of each; whether it was routed.
@@ -139,7 +171,7 @@ impl Direct {
             meters: &self.0.node.meters,
         };
         let route = routes.find(&self.0.node.cluster.topology, &routed)?;
-        self.count_publish(&route, body.len());
+        self.count_routed(&route);
         let uid = self.note_publish(&route, (exchange, routing_key), properties, body.len());
         if route.sets.is_empty() && route.spread.is_empty() {
             return Ok(false);
@@ -155,7 +187,6 @@ impl Direct {
         let turn = options
             .key
             .map_or_else(rand::random::<u64>, |key| key.name as u64);
-        let body = [body.clone()];
         let parts = MessageParts {
             flags: MessageFlags {
                 traced: uid.is_some(),
@@ -165,7 +196,7 @@ impl Direct {
             routing_key,
             blind_keys,
             properties,
-            body: &body,
+            body: std::slice::from_ref(body),
         };
         for (set, queues) in &*with_parts(&route.sets, &route.spread, turn) {
             let pushed = self.0.set(*set)?.publish(mailbox, queues, options, &parts);
@@ -174,13 +205,22 @@ impl Direct {
         Ok(!route.nowhere)
     }
 
-    fn count_publish(&self, route: &Route, size: usize) {
-        let (stats, meters) = (&self.0.node.stats, &self.0.node.meters);
-        stats.received.inc();
-        stats.message_size.observe(size as f64);
-        let mut counts = Counts::default();
-        counts.add(Count::Publish, 1);
-        meters.vhost(&self.0.vhost).counts.add(&counts);
+    fn count_received(&self, sizes: impl Iterator<Item = usize>) {
+        let (node, mut counts) = (&self.0.node, Counts::default());
+        // Added to the node's when it is dropped.
+        let observed = node.stats.message_size.local();
+        for size in sizes {
+            observed.observe(size as f64);
+            counts.add(Count::Publish, 1);
+        }
+        if !counts.is_zero() {
+            node.stats.received.inc_by(counts.get(Count::Publish));
+            node.meters.vhost(&self.0.vhost).counts.add(&counts);
+        }
+    }
+
+    fn count_routed(&self, route: &Route) {
+        let stats = &self.0.node.stats;
         route.meter.add([1, route.queues, 0, 0]);
         if route.queues > 0 {
             stats.routed.inc();

@@ -472,6 +472,10 @@ impl Ends for Post {
     }
 
     async fn settle(&self, receipts: Vec<(String, Outcome)>) {
+        let receipts: Vec<_> = receipts
+            .iter()
+            .map(|(receipt, outcome)| (receipt.as_str(), *outcome))
+            .collect();
         for redeemed in self.direct().redeem_all(None, &receipts).await {
             if let Err(error) = redeemed {
                 // Its lease ends, and it comes again.

@@ -215,8 +215,7 @@ impl Desk {
             }
         });
         let publications: Vec<Publication> = publications.collect();
-        let direct = self.direct();
-        let sent = direct.publish_told(&publications, PATIENT_WAIT, repeats);
-        Ok(sent.await)
+        let sending = self.direct().send(&publications);
+        Ok(sending.confirmed(PATIENT_WAIT, repeats).await)
     }
 }

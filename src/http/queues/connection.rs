@@ -140,6 +140,20 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Line<S> {
         Pin::new(&mut line.stream).poll_write(context, from)
     }
 
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        from: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let line = self.get_mut();
+        line.desk.unsent.store(true, Ordering::Relaxed);
+        Pin::new(&mut line.stream).poll_write_vectored(context, from)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let line = self.get_mut();
         let flushed = Pin::new(&mut line.stream).poll_flush(context);
@@ -198,7 +212,7 @@ impl Caller {
         });
         let connection = http1::Builder::new().serve_connection(TokioIo::new(line), service);
         let mut connection = Box::new(connection);
-        let (mut stopping, mut last) = (pin!(self.queues.node.supervisor.stopping()), false);
+        let (mut stopping, mut last) = (pin!(self.queues.node.supervisor.stopped()), false);
         let pause = poll_fn(|context| {
             // A client that breaks off is nobody's fault.
             let mut ended = Pin::new(&mut *connection).poll(context).is_ready();

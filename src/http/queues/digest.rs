@@ -7,13 +7,14 @@ use md5::{Digest, Md5};
 
 use super::attributes::Attribute;
 
-fn hex(digest: Md5) -> String {
-    HEXLOWER.encode(&digest.finalize())
+/// As clients get it.
+pub fn hex(digest: [u8; 16]) -> String {
+    HEXLOWER.encode(&digest)
 }
 
 /// Of a body.
-pub fn of_body(body: &str) -> String {
-    hex(Md5::new_with_prefix(body.as_bytes()))
+pub fn of_body(body: &str) -> [u8; 16] {
+    Md5::digest(body).into()
 }
 
 /// Of attributes, in the order of their names; `None` without any. Each part stands behind its length: name, type, one byte for
@@ -31,7 +32,7 @@ pub fn of_attributes(attributes: &BTreeMap<String, Attribute>) -> Option<String>
         digest.update([if attribute.binary { 2 } else { 1 }]);
         part(&mut digest, &attribute.value);
     }
-    (!attributes.is_empty()).then(|| hex(digest))
+    (!attributes.is_empty()).then(|| hex(digest.finalize().into()))
 }
 
 #[cfg(test)]
@@ -48,7 +49,10 @@ mod test {
 
     #[test]
     fn the_digests_are_those_that_clients_make() {
-        assert_eq!(of_body("hello world"), "5eb63bbbe01eeed093cb22bb8f5acdc3");
+        assert_eq!(
+            hex(of_body("hello world")),
+            "5eb63bbbe01eeed093cb22bb8f5acdc3"
+        );
         let mut attributes = BTreeMap::new();
         assert_eq!(of_attributes(&attributes), None);
         attributes.insert("n".to_owned(), one("Number.int", b"42"));

@@ -53,6 +53,9 @@ impl Pattern {
     /// Whether it is found in `name`.
     #[must_use]
     pub fn search(&self, name: &str) -> bool {
+        if self.source == ".*" {
+            return true;
+        }
         let regex = self.regex.get_or_init(|| compile(&self.source).ok());
         let found = regex.as_ref().map(|regex| regex.is_match(name));
         matches!(found, Some(Ok(true)))

@@ -175,9 +175,7 @@ impl Call {
     async fn redeem(&self, handles: &[&str]) -> Result<Vec<Result<(), Fault>>, Fault> {
         let queue = self.queue()?;
         let wishes = handles.iter();
-        let wishes: Vec<_> = wishes
-            .map(|handle| ((*handle).to_owned(), Outcome::Delete))
-            .collect();
+        let wishes: Vec<_> = wishes.map(|handle| (*handle, Outcome::Delete)).collect();
         let direct = self.direct();
         let redeemed = direct.redeem_all(Some(&queue.name), &wishes).await;
         Ok(redeemed.into_iter().map(deleted).collect())

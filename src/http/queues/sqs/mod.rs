@@ -174,7 +174,7 @@ impl Call {
 
     /// What is done to messages needs no task: it is in its pipe before anything is waited for. In boxes, so that who waits for
     /// messages does not keep the room for it.
-    async fn perform(self) -> Answer {
+    async fn perform(mut self) -> Answer {
         match self.action {
             // Nobody is to hold messages for a client that has left.
             "ReceiveMessage" => self.receive().await,
@@ -238,28 +238,44 @@ fn said(members: Value) -> Answer {
     }
 }
 
-/// What became of a batch: each entry by itself.
-fn batch<'a>(results: impl Iterator<Item = (&'a str, Result<Said, Fault>)>) -> Answer {
-    let (mut successful, mut failed) = (Vec::with_capacity(results.size_hint().0), Vec::new());
-    for (id, result) in results {
-        let (list, mut item) = match result {
-            Ok(item) => (&mut successful, item),
-            Err(fault) => {
-                let mut item = Said::default();
-                item.set("SenderFault", fault.is_senders());
-                item.set("Code", fault.kind.code);
-                item.set("Message", fault.text);
-                (&mut failed, item)
-            }
-        };
-        item.set("Id", id);
-        list.push(item);
+/// The ids of a batch's entries, none of which has a space. The request is not kept for them while the disk is waited for: its memory
+/// serves the next one, on the same core.
+struct BatchIds(String);
+
+impl BatchIds {
+    fn of(entries: &[(&str, Fields<'_>)]) -> Self {
+        Self(
+            entries
+                .iter()
+                .map(|(id, _)| *id)
+                .collect::<Vec<_>>()
+                .join(" "),
+        )
     }
-    // Some SDKs want both, others neither when it is empty; those who do not look do not mind.
-    Ok(Some(Said::lists([
-        ("Failed", failed),
-        ("Successful", successful),
-    ])))
+
+    /// What became of the batch: each entry by itself.
+    fn answer(&self, results: impl Iterator<Item = Result<Said, Fault>>) -> Answer {
+        let (mut successful, mut failed) = (Vec::with_capacity(results.size_hint().0), Vec::new());
+        for (id, result) in self.0.split(' ').zip(results) {
+            let (list, mut item) = match result {
+                Ok(item) => (&mut successful, item),
+                Err(fault) => {
+                    let mut item = Said::default();
+                    item.set("SenderFault", fault.is_senders());
+                    item.set("Code", fault.kind.code);
+                    item.set("Message", fault.text);
+                    (&mut failed, item)
+                }
+            };
+            item.set("Id", id);
+            list.push(item);
+        }
+        // Some SDKs want both, others neither when it is empty; those who do not look do not mind.
+        Ok(Some(Said::lists([
+            ("Failed", failed),
+            ("Successful", successful),
+        ])))
+    }
 }
 
 fn response(status: u16, kind: &'static str, id: String, body: impl Into<Body>) -> Response<Body> {

@@ -46,7 +46,7 @@ struct Wanted {
 }
 
 impl Call {
-    pub async fn receive(&self) -> Answer {
+    pub async fn receive(&mut self) -> Answer {
         let (queue, fields) = (self.queue()?, self.fields());
         let count = fields.number("MaxNumberOfMessages", 1..=10)?.unwrap_or(1);
         let visibility = fields.number("VisibilityTimeout", 0..=43_200)?;
@@ -77,8 +77,10 @@ impl Call {
             bytes_max: RECEIVED_BYTES_MAX,
         };
         let attempt = id(fields, "ReceiveRequestAttemptId")?.filter(|_| is_fifo(&queue));
+        let attempt = attempt.map(str::to_owned);
+        self.members.clear();
         let direct = self.direct(&queue.vhost);
-        let received = match attempt {
+        let received = match attempt.as_deref() {
             Some(attempt) => {
                 let tell = |given| api::tell_attempt(&self.queues.api, queue.id, attempt, given);
                 direct.receive_as(attempt, &queue, &wish, tell).await?
@@ -108,7 +110,7 @@ impl Call {
         let mut message = Said::default();
         message.set("MessageId", received.id());
         message.set("ReceiptHandle", received.receipt.as_str());
-        message.set("MD5OfBody", digest::of_body(&body));
+        message.set("MD5OfBody", digest::hex(digest::of_body(&body)));
         message.set("Body", body);
         let system = self.system(queue, received, &wanted.system);
         if !system.is_empty() {

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use super::fault::{self, Fault};
 use super::fields::Fields;
 use super::settings::{SIZE_BYTES, is_fifo};
-use super::{Answer, Call, Said, batch};
+use super::{Answer, BatchIds, Call, Said};
 use crate::amqp::{AMQPValue, FieldTable, LongString, PERSISTENT, Properties};
 use crate::base::{Clock, WallClock};
 use crate::broker::fifo::{DEDUPLICATION, GROUP, SCOPE, SEQUENCE};
-use crate::broker::{PATIENT_WAIT, Publication, Refused};
+use crate::broker::{PATIENT_WAIT, Publication, Sending};
 use crate::http::queues::attributes::{self, Attributes, TRACE};
-use crate::http::queues::error::{uuid, uuid_of};
+use crate::http::queues::error::uuid_of;
 use crate::http::queues::given::{number, word};
 use crate::http::queues::messages::SENDER;
 use crate::http::queues::sigv4::sha256;
@@ -31,7 +31,23 @@ const ID_MAX: usize = 128;
 struct Outgoing {
     publication: Publication,
     size: usize,
-    answer: Said,
+    answer: Taken,
+}
+
+/// What is answered for a message. Mostly without memory of its own: it waits for the disk, and may go on at another core.
+struct Taken {
+    id: [u8; 16],
+    digest: [u8; 16],
+    more: Said,
+}
+
+impl Taken {
+    fn said(self) -> Said {
+        let mut said = self.more;
+        said.set("MessageId", uuid_of(&self.id));
+        said.set("MD5OfMessageBody", digest::hex(self.digest));
+        said
+    }
 }
 
 fn text(value: &str) -> AMQPValue {
@@ -96,7 +112,7 @@ impl Call {
         if let Some(trace) = system.get(TRACE_ATTRIBUTE) {
             headers.insert(TRACE.into(), text(&String::from_utf8_lossy(&trace.value)));
         }
-        let (message, mut answer) = (uuid(), Said::default());
+        let (message, mut answer) = (rand::random::<[u8; 16]>(), Said::default());
         let delay = fields.number("DelaySeconds", 0..=900)?;
         if let Some(group) = id(fields, "MessageGroupId")? {
             headers.insert(GROUP.into(), text(group));
@@ -116,8 +132,6 @@ impl Call {
             let delay = i64::try_from(delay).unwrap_or(i64::MAX);
             headers.insert("x-delay".into(), AMQPValue::LongLongInt(delay));
         }
-        answer.set("MessageId", message.as_str());
-        answer.set("MD5OfMessageBody", digest::of_body(body));
         for (name, attributes) in [
             ("MD5OfMessageAttributes", &given),
             ("MD5OfMessageSystemAttributes", &system),
@@ -129,7 +143,7 @@ impl Call {
         let properties = Properties {
             headers: Some(headers),
             delivery_mode: Some(PERSISTENT),
-            message_id: Some(message.into()),
+            message_id: Some(uuid_of(&message).into()),
             ..Properties::default()
         };
         Ok(Outgoing {
@@ -140,7 +154,11 @@ impl Call {
                 body: Bytes::copy_from_slice(body.as_bytes()),
             },
             size,
-            answer,
+            answer: Taken {
+                id: message,
+                digest: digest::of_body(body),
+                more: answer,
+            },
         })
     }
 
@@ -194,44 +212,24 @@ impl Call {
         }
     }
 
-    /// Publishes what is to go, of which `answers` are those that are good; a repeat is answered as the first was.
-    async fn publish(
-        &self,
-        queue: &QueueRecord,
-        publications: &[Publication],
-        answers: &mut [Result<Said, Fault>],
-    ) -> Vec<Result<bool, Refused>> {
-        let mut good: Vec<_> = answers.iter_mut().flatten().collect();
-        let repeats = |of: usize, first: First| {
-            if let Some(answer) = good.get_mut(of) {
-                let id = uuid_of(&first.id.to_be_bytes());
-                answer.set("MessageId", id);
-                let number = written(first.number);
-                answer.set("SequenceNumber", number);
-            }
-        };
-        let direct = self.direct(&queue.vhost);
-        direct
-            .publish_told(publications, PATIENT_WAIT, repeats)
-            .await
-    }
-
-    pub async fn send(&self) -> Answer {
+    pub async fn send(self) -> Answer {
         let queue = self.queue()?;
         let outgoing = self.outgoing(&queue, self.fields())?;
         self.check_alarm()?;
-        let (publication, mut answers) = ([outgoing.publication], [Ok(outgoing.answer)]);
-        let sent = self.publish(&queue, &publication, &mut answers).await;
-        let [answer] = answers;
-        match sent.into_iter().next() {
-            Some(Ok(true)) => answer.map(Some),
-            Some(Err(refused)) => Err(refused.into()),
-            // It was deleted just now.
-            Some(Ok(false)) | None => Err(Fault::no_queue()),
-        }
+        let sending = self.direct(&queue.vhost).send(&[outgoing.publication]);
+        drop(self);
+        confirmed(sending, vec![Ok(outgoing.answer)])
+            .await
+            .next()
+            .transpose()
     }
 
-    pub async fn send_batch(&self) -> Answer {
+    pub async fn send_batch(self) -> Answer {
+        let (ids, sending, answers) = self.batch_on_its_way()?;
+        ids.answer(confirmed(sending, answers).await)
+    }
+
+    fn batch_on_its_way(self) -> Result<(BatchIds, Sending, Vec<Result<Taken, Fault>>), Fault> {
         let queue = self.queue()?;
         let entries = self.fields().entries(self.action, ENTRIES_MAX)?;
         let size = |fields: &Fields<'_>| -> Result<usize, Fault> {
@@ -257,9 +255,9 @@ impl Call {
                 .map(|(_, fields)| self.outgoing(&queue, *fields)),
         );
         // Without these a FIFO queue takes nothing of a batch, as at Amazon.
-        let needed = [Fault::missing("MessageGroupId"), unknown()];
+        let needed = || [Fault::missing("MessageGroupId"), unknown()];
         let mut faults = ready.iter().filter_map(|one| one.as_ref().err());
-        if let Some(fault) = faults.find(|fault| needed.contains(fault)) {
+        if let Some(fault) = faults.find(|fault| needed().contains(fault)) {
             return Err(fault.clone());
         }
         let all: usize = ready.iter().flatten().map(|outgoing| outgoing.size).sum();
@@ -267,25 +265,45 @@ impl Call {
             return too_long(all);
         }
         self.check_alarm()?;
-        let (mut publications, mut answers) = (Vec::new(), Vec::new());
+        let (mut publications, mut answers) = (
+            Vec::with_capacity(ready.len()),
+            Vec::with_capacity(ready.len()),
+        );
         for one in ready {
             answers.push(one.map(|outgoing| {
                 publications.push(outgoing.publication);
                 outgoing.answer
             }));
         }
-        let sent = self.publish(&queue, &publications, &mut answers).await;
-        let mut sent = sent.into_iter();
-        let results = answers.into_iter().map(|answer| {
-            let answer = answer?;
-            match sent.next() {
-                Some(Ok(true)) => Ok(answer),
-                Some(Err(refused)) => Err(refused.into()),
-                Some(Ok(false)) | None => Err(Fault::no_queue()),
-            }
-        });
-        batch(entries.iter().map(|(id, _)| *id).zip(results))
+        Ok((
+            BatchIds::of(&entries),
+            self.direct(&queue.vhost).send(&publications),
+            answers,
+        ))
     }
+}
+
+/// Waits for what was sent, which is what is good of `answers`; a repeat is answered as the first was.
+async fn confirmed(
+    sending: Sending,
+    mut answers: Vec<Result<Taken, Fault>>,
+) -> impl Iterator<Item = Result<Said, Fault>> {
+    let repeats = |of: usize, first: First| {
+        if let Some(answer) = answers.iter_mut().flatten().nth(of) {
+            answer.id = first.id.to_be_bytes();
+            answer.more.set("SequenceNumber", written(first.number));
+        }
+    };
+    let mut sent = sending.confirmed(PATIENT_WAIT, repeats).await.into_iter();
+    answers.into_iter().map(move |answer| {
+        let answer = answer?;
+        match sent.next() {
+            Some(Ok(true)) => Ok(answer.said()),
+            Some(Err(refused)) => Err(refused.into()),
+            // It was deleted just now.
+            Some(Ok(false)) | None => Err(Fault::no_queue()),
+        }
+    })
 }
 
 /// What a message is known by that has no id for it.

@@ -8,7 +8,7 @@
 use super::fault::{self, Fault};
 use super::fields::Fields;
 use super::settings::is_fifo;
-use super::{Answer, Call, Said, batch};
+use super::{Answer, BatchIds, Call, Said};
 use crate::amqp::{ProtocolError, ReplyCode};
 use crate::base::Millis;
 use crate::broker::Redeemed;
@@ -72,8 +72,12 @@ fn settled(fifo: bool, (handle, outcome): &(&str, Outcome), redeemed: Redeemed) 
 }
 
 impl Call {
-    /// All at once; the results in their order.
-    async fn settle(&self, queue: &QueueRecord, wishes: Vec<Wish<'_>>) -> Vec<Settled> {
+    /// All at once; the results in their order. They are on their way when this returns.
+    fn settle(
+        &self,
+        queue: &QueueRecord,
+        wishes: Vec<Wish<'_>>,
+    ) -> impl Future<Output = Vec<Settled>> + use<> {
         let fifo = is_fifo(queue);
         let ask = |&(handle, outcome)| match outcome {
             // Once its lease has ended, a message of a FIFO queue is not this receiver's any more.
@@ -82,17 +86,27 @@ impl Call {
         };
         let receipts: Vec<_> = wishes.iter().flatten().map(ask).collect();
         let direct = self.direct(&queue.vhost);
-        let redeemed = direct.redeem_all(Some(&queue.name), &receipts).await;
-        let mut redeemed = redeemed.into_iter();
-        let result = |wish: Wish<'_>| {
-            let wish = wish?;
-            match redeemed.next() {
-                Some(Ok(redeemed)) => settled(fifo, &wish, redeemed),
-                Some(Err(error)) => Err(refused(wish.0, error)),
-                None => Err(Fault::new(fault::INTERNAL, "There is no answer.")),
-            }
+        let redeemed = direct.redeem_all(Some(&queue.name), &receipts);
+        // Faults name their handles: all are kept in one text.
+        let mut handles =
+            String::with_capacity(receipts.iter().map(|(handle, _)| handle.len()).sum());
+        let mut keep = |(handle, outcome): (&str, Outcome)| {
+            handles.push_str(handle);
+            (handles.len() - handle.len()..handles.len(), outcome)
         };
-        wishes.into_iter().map(result).collect()
+        let wishes: Vec<_> = wishes.into_iter().map(|wish| wish.map(&mut keep)).collect();
+        async move {
+            let mut redeemed = redeemed.await.into_iter();
+            let results = wishes.into_iter().map(|wish| {
+                let wish = wish.map(|(place, outcome)| (&handles[place], outcome))?;
+                match redeemed.next() {
+                    Some(Ok(redeemed)) => settled(fifo, &wish, redeemed),
+                    Some(Err(error)) => Err(refused(wish.0, error)),
+                    None => Err(Fault::new(fault::INTERNAL, "There is no answer.")),
+                }
+            });
+            results.collect()
+        }
     }
 
     async fn settle_one(&self, wish: Wish<'_>) -> Answer {
@@ -107,20 +121,26 @@ impl Call {
         settled.map(|()| None).map_err(named)
     }
 
-    async fn settle_batch(&self, read: fn(Fields<'_>) -> Wish<'_>) -> Answer {
+    async fn settle_batch(self, read: fn(Fields<'_>) -> Wish<'_>) -> Answer {
         let queue = self.queue()?;
         let entries = self.fields().entries(self.action, ENTRIES_MAX)?;
         let wishes = entries.iter().map(|(_, fields)| read(*fields)).collect();
-        let settled = self.settle(&queue, wishes).await.into_iter();
-        let results = settled.map(|settled| settled.map(|()| Said::default()));
-        batch(entries.iter().map(|(id, _)| *id).zip(results))
+        let (ids, settled) = (BatchIds::of(&entries), self.settle(&queue, wishes));
+        drop(entries);
+        drop(self);
+        ids.answer(
+            settled
+                .await
+                .into_iter()
+                .map(|settled| settled.map(|()| Said::default())),
+        )
     }
 
     pub async fn delete_message(&self) -> Answer {
         self.settle_one(deletion(self.fields())).await
     }
 
-    pub async fn delete_messages(&self) -> Answer {
+    pub async fn delete_messages(self) -> Answer {
         self.settle_batch(deletion).await
     }
 
@@ -128,7 +148,7 @@ impl Call {
         self.settle_one(change(self.fields())).await
     }
 
-    pub async fn change_visibilities(&self) -> Answer {
+    pub async fn change_visibilities(self) -> Answer {
         self.settle_batch(change).await
     }
 }
