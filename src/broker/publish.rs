@@ -70,7 +70,8 @@ impl Connection {
         Ok(())
     }
 
-    /// As [`Self::publish_each`]. Where there is nothing to do but to store them in one set, they are routed once and appended under one lock.
+    /// As [`Self::publish_each`]. Where there is nothing to do but to store them in one set, they are routed once and appended under
+    /// one lock.
     pub(super) fn publish_run(&mut self, channel: ChannelId, run: &PublishRun) {
         let method = &run.plain.method;
         let special = method.exchange == EXCHANGE.as_bytes()

@@ -451,3 +451,13 @@ def test_a_full_queue_refuses_what_is_sent(aws, channel, name):
     sent = aws.send_message_batch(QueueUrl=url, Entries=[{"Id": str(n), "MessageBody": "x"} for n in range(3)])
     assert len(sent["Successful"]) == 1 and {entry["Code"] for entry in sent["Failed"]} == {"OverLimit"}
     channel.queue_delete(name)
+
+
+def test_each_message_of_a_batch_has_the_digest_of_its_own_body(aws, url):
+    bodies = {str(at): "é" * (100 + 7 * at) if at != 3 else "" for at in range(10)}
+    sent = aws.send_message_batch(QueueUrl=url, Entries=[{"Id": at, "MessageBody": body} for at, body in bodies.items()])
+    want = {at: sqs.hashlib.md5(body.encode()).hexdigest() for at, body in bodies.items() if body}
+    assert {one["Id"]: one["MD5OfMessageBody"] for one in sent["Successful"]} == want
+    assert [one["Id"] for one in sent["Failed"]] == ["3"]
+    got = aws.receive_message(QueueUrl=url, MaxNumberOfMessages=10)["Messages"]
+    assert {one["Body"]: one["MD5OfBody"] for one in got} == {bodies[at]: digest for at, digest in want.items()}

@@ -6,6 +6,7 @@ use data_encoding::HEXLOWER;
 use md5::{Digest, Md5};
 
 use super::attributes::Attribute;
+use super::md5_lanes::{LANES, digests, is_worth};
 
 /// As clients get it.
 pub fn hex(digest: [u8; 16]) -> String {
@@ -15,6 +16,15 @@ pub fn hex(digest: [u8; 16]) -> String {
 /// Of a body.
 pub fn of_body(body: &str) -> [u8; 16] {
     Md5::digest(body).into()
+}
+
+/// Of the bodies of a batch, in their order.
+pub fn of_bodies<'a>(bodies: impl Iterator<Item = &'a str>) -> Vec<[u8; 16]> {
+    let bodies: Vec<_> = bodies.map(str::as_bytes).collect();
+    match bodies.len() <= LANES && is_worth(&bodies) {
+        true => digests(&bodies).collect(),
+        false => bodies.iter().map(|body| Md5::digest(body).into()).collect(),
+    }
 }
 
 /// Of attributes, in the order of their names; `None` without any. Each part stands behind its length: name, type, one byte for

@@ -12,6 +12,7 @@ mod digest;
 mod error;
 mod given;
 mod listener;
+mod md5_lanes;
 mod messages;
 mod seen;
 mod sigv4;

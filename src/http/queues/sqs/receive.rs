@@ -1,5 +1,6 @@
 //! Messages come out, each leased to whoever has its receipt handle.
 
+use std::borrow::Cow;
 use std::cell::LazyCell;
 use std::time::Duration;
 
@@ -43,6 +44,14 @@ const SYSTEM: [&str; 10] = [
 struct Wanted {
     system: Vec<String>,
     attributes: Vec<String>,
+}
+
+/// A body itself, or its base64 if it is no text that XML has.
+fn as_text(body: &[u8]) -> Cow<'_, str> {
+    let text = std::str::from_utf8(body)
+        .ok()
+        .filter(|text| xml::can_say(text));
+    text.map_or_else(|| STANDARD.encode(body).into(), Cow::Borrowed)
 }
 
 impl Call {
@@ -90,27 +99,29 @@ impl Call {
         if received.is_empty() {
             return Ok(Some(Said::default()));
         }
-        let messages = received
-            .iter()
-            .map(|one| self.message(&queue, one, &wanted));
+        let bodies: Vec<_> = received.iter().map(|one| as_text(&one.got.body)).collect();
+        let digests = digest::of_bodies(bodies.iter().map(|body| &**body));
+        let messages = received.iter().zip(bodies.into_iter().zip(digests));
+        let messages = messages.map(|(one, body)| self.message(&queue, one, body, &wanted));
         Ok(Some(Said::lists([("Messages", messages.collect())])))
     }
 
-    fn message(&self, queue: &QueueRecord, received: &Received, wanted: &Wanted) -> Said {
+    fn message(
+        &self,
+        queue: &QueueRecord,
+        received: &Received,
+        (body, md5): (Cow<'_, str>, [u8; 16]),
+        wanted: &Wanted,
+    ) -> Said {
         let properties = &received.got.properties;
         let mut attributes = attributes::of(properties, &wanted.attributes);
-        let body = std::str::from_utf8(&received.got.body).ok();
-        let body = match body.filter(|body| xml::can_say(body)) {
-            Some(body) => body.to_owned(),
-            None => {
-                attributes.insert(ENCODING.to_owned(), Attribute::string("base64"));
-                STANDARD.encode(&received.got.body)
-            }
-        };
+        if let Cow::Owned(_) = body {
+            attributes.insert(ENCODING.to_owned(), Attribute::string("base64"));
+        }
         let mut message = Said::default();
         message.set("MessageId", received.id());
         message.set("ReceiptHandle", received.receipt.as_str());
-        message.set("MD5OfBody", digest::hex(digest::of_body(&body)));
+        message.set("MD5OfBody", digest::hex(md5));
         message.set("Body", body);
         let system = self.system(queue, received, &wanted.system);
         if !system.is_empty() {

@@ -54,6 +54,15 @@ fn text(value: &str) -> AMQPValue {
     AMQPValue::LongString(LongString::from(value))
 }
 
+/// Empty if there is none, which is a fault of its message.
+fn body_of(fields: Fields<'_>) -> &str {
+    fields
+        .text("MessageBody")
+        .ok()
+        .flatten()
+        .unwrap_or_default()
+}
+
 /// An id that a client gives a message of a FIFO queue, or a receive from one.
 pub fn id<'a>(fields: Fields<'a>, name: &str) -> Result<Option<&'a str>, Fault> {
     let Some(id) = fields.text(name)? else {
@@ -79,8 +88,13 @@ fn unknown() -> Fault {
 }
 
 impl Call {
-    /// One message, checked and ready.
-    fn outgoing(&self, queue: &QueueRecord, fields: Fields<'_>) -> Result<Outgoing, Fault> {
+    /// One message, checked and ready; `digest` is that of its body.
+    fn outgoing(
+        &self,
+        queue: &QueueRecord,
+        fields: Fields<'_>,
+        digest: [u8; 16],
+    ) -> Result<Outgoing, Fault> {
         let body = fields.text("MessageBody")?.filter(|body| !body.is_empty());
         let body = body.ok_or_else(|| Fault::missing("MessageBody"))?;
         if !xml::can_say(body) {
@@ -156,7 +170,7 @@ impl Call {
             size,
             answer: Taken {
                 id: message,
-                digest: digest::of_body(body),
+                digest,
                 more: answer,
             },
         })
@@ -214,7 +228,11 @@ impl Call {
 
     pub async fn send(self) -> Answer {
         let queue = self.queue()?;
-        let outgoing = self.outgoing(&queue, self.fields())?;
+        let outgoing = self.outgoing(
+            &queue,
+            self.fields(),
+            digest::of_body(body_of(self.fields())),
+        )?;
         self.check_alarm()?;
         let sending = self.direct(&queue.vhost).send(&[outgoing.publication]);
         drop(self);
@@ -232,28 +250,21 @@ impl Call {
     fn batch_on_its_way(self) -> Result<(BatchIds, Sending, Vec<Result<Taken, Fault>>), Fault> {
         let queue = self.queue()?;
         let entries = self.fields().entries(self.action, ENTRIES_MAX)?;
-        let size = |fields: &Fields<'_>| -> Result<usize, Fault> {
-            Ok(fields.text("MessageBody")?.map_or(0, str::len))
-        };
-        let bodies: usize = entries
-            .iter()
-            .filter_map(|(_, fields)| size(fields).ok())
-            .sum();
-        let mut ready: Vec<Result<Outgoing, Fault>> = Vec::with_capacity(entries.len());
+        let bodies = || entries.iter().map(|(_, fields)| body_of(*fields));
+        let size: usize = bodies().map(str::len).sum();
         let too_long = |size: usize| {
             let text = format!(
                 "Batch requests cannot be longer than {SIZE_BYTES} bytes. You have sent {size} bytes."
             );
             Err(Fault::new(fault::BATCH_TOO_LONG, text))
         };
-        if bodies as u64 > SIZE_BYTES {
-            return too_long(bodies);
+        if size as u64 > SIZE_BYTES {
+            return too_long(size);
         }
-        ready.extend(
-            entries
-                .iter()
-                .map(|(_, fields)| self.outgoing(&queue, *fields)),
-        );
+        let digests = entries.iter().zip(digest::of_bodies(bodies()));
+        let ready: Vec<_> = digests
+            .map(|((_, fields), digest)| self.outgoing(&queue, *fields, digest))
+            .collect();
         // Without these a FIFO queue takes nothing of a batch, as at Amazon.
         let needed = || [Fault::missing("MessageGroupId"), unknown()];
         let mut faults = ready.iter().filter_map(|one| one.as_ref().err());
