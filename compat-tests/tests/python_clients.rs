@@ -1,6 +1,8 @@
 //! pika and aio-pika: pytest does the asking, this makes its environment and reads its verdict.
 
-use compat_tests::suite::pytest;
+use std::process::Command;
+
+use compat_tests::suite::{folder, installed, pytest, python, run};
 use compat_tests::{Settings, Stage};
 
 const SETTINGS: Settings<'static> = &[
@@ -17,4 +19,17 @@ const SETTINGS: Settings<'static> = &[
 #[test]
 fn every_python_client_test_passes() {
     pytest(&Stage::start(SETTINGS), "python", &[]);
+}
+
+#[test]
+fn the_python_of_all_suites_passes_its_lints() {
+    let Some(python) = python("python") else {
+        return;
+    };
+    let mut ruff = Command::new(python);
+    // A fixture that is imported looks unused, and redefined by who asks for it.
+    let words = "-m ruff check --no-cache --isolated --select E9,F --ignore F401,F541,F811";
+    ruff.args(words.split(' ')).arg(folder("clients"));
+    let (good, text) = run(&installed("python"), ruff);
+    assert!(good, "{text}");
 }
