@@ -1,9 +1,9 @@
 //! Where the binary is, and how it comes to be there.
 //!
-//! Need: the tests run the release binary that people run, not a library.
-//! Shape: `LEVERET_BIN` names it, or one `cargo build --release` per process makes it current.
-//! Invariants: the same target folder and the same selection of packages as `cargo test --release --workspace`, hence the same
-//! features, so that nothing is compiled twice.
+//! Need: the tests run the binary that people run, not a library.
+//! Shape: `LEVERET_BIN` names it, or one call of cargo per process makes it current.
+//! Invariants: the same target folder, profile and selection of packages as the test command, hence the same features, so that
+//! nothing is compiled twice.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -47,7 +47,7 @@ pub fn cargo() -> Command {
     cargo
 }
 
-/// The release binary, built at most once per process.
+/// The binary, built at most once per process.
 ///
 /// # Panics
 /// When it does not build.
@@ -62,7 +62,8 @@ pub fn binary() -> &'static Path {
             .args([
                 "test",
                 "--quiet",
-                "--release",
+                "--profile",
+                profile(),
                 "--workspace",
                 "--no-run",
                 // This test of the broker's own package is why its binary is built.
@@ -74,9 +75,18 @@ pub fn binary() -> &'static Path {
             .current_dir(workspace_dir())
             .status()
             .expect("cargo runs");
-        assert!(status.success(), "the release binary does not build");
-        target.join("release").join("leveret")
+        assert!(status.success(), "the binary does not build");
+        target.join(profile()).join("leveret")
     })
+}
+
+/// What the broker is built with: `release` for tests that are built so, or else `quick`.
+#[must_use]
+pub fn profile() -> &'static str {
+    match std::env::current_exe() {
+        Ok(test) if test.starts_with(target_dir().join("release")) => "release",
+        _ => "quick",
+    }
 }
 
 /// The target folder of the running test.

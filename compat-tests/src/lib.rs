@@ -23,7 +23,7 @@ mod wait;
 
 pub use alone::alone;
 pub use broker::{Broker, Refused, Settings, free_port};
-pub use build::{binary, cargo, suite_dir, target_dir, workspace_dir};
+pub use build::{binary, cargo, profile, suite_dir, target_dir, workspace_dir};
 pub use certs::Certificates;
 pub use disk::SmallDisk;
 pub use stage::Stage;

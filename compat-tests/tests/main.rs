@@ -1,6 +1,6 @@
 //! Every suite of this folder in one binary: it is linked once, and a suite that waits leaves the machine to another.
 //!
-//! `cargo test --release -p compat-tests --test suites doors::` runs one of them.
+//! `cargo test --profile quick --workspace --test suites doors::` runs one of them.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
 mod common;

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use compat_tests::{cargo, suite_dir, target_dir, workspace_dir};
+use compat_tests::{cargo, profile, suite_dir, target_dir, workspace_dir};
 
 #[test]
 fn the_simulated_cluster_is_sound_for_its_fixed_seeds() {
     let output = cargo()
-        .args(["test", "--release", "--locked", "--target-dir"])
+        .args(["test", "--profile", profile(), "--locked", "--target-dir"])
         .arg(target_dir())
         .current_dir(suite_dir().join("sim"))
         .output()
