@@ -1,0 +1,384 @@
+//! How consumers and receivers come, settle and go, in the twin.
+
+use super::*;
+
+impl Twin {
+    /// Takes a consumer off its queue; the queue, if it lived for its consumers and this was the last.
+    pub(super) fn detach(&mut self, id: ConsumerId) -> Option<QueueId> {
+        let consumer = self.consumers.get_mut(&id).filter(|c| c.attached)?;
+        consumer.attached = false;
+        let queue = consumer.queue;
+        if consumer.read.is_some() {
+            return None;
+        }
+        let q = self.queues.get_mut(&queue)?;
+        q.attached.retain(|other| *other != id);
+        q.ring
+            .values_mut()
+            .for_each(|ring| ring.retain(|other| *other != id));
+        if q.active == Some(id) {
+            q.active = None;
+        }
+        q.exclusive = q.exclusive.filter(|other| *other != id);
+        q.last_used = self.now;
+        let last = q.config.auto_delete && q.attached.is_empty();
+        if self.queues[&queue].active.is_none() {
+            self.elect(queue);
+        }
+        last.then_some(queue)
+    }
+
+    pub(super) fn close_all(&mut self, which: impl Fn(&PipeId) -> bool, tell: bool) {
+        let opened = self.opened.iter().filter(|(pipe, _)| which(pipe));
+        let sessions: BTreeSet<SessionId> = opened.map(|(_, session)| *session).collect();
+        for session in sessions {
+            if tell {
+                let ended = self.members(session, None);
+                self.seen.cancelled.extend(ended);
+            }
+            self.close(session, None);
+        }
+    }
+
+    pub(super) fn close(&mut self, session: SessionId, channel: Option<u16>) -> Vec<QueueId> {
+        let members = self.members(session, channel);
+        let deleted: Vec<_> = members.iter().filter_map(|id| self.detach(*id)).collect();
+        // Before anything is deleted: that forgets consumers that hold nothing any more.
+        let mut touched: BTreeSet<QueueId> = members
+            .iter()
+            .filter_map(|id| Some(self.consumers.get(id)?.queue))
+            .collect();
+        for queue in &deleted {
+            self.delete(*queue);
+            self.seen.gone.insert(*queue);
+        }
+        let mut members = members;
+        members.retain(|id| {
+            let outlived = self.leases.iter().any(|lease| lease.consumer == *id);
+            let mut consumer = self.consumers.get_mut(id);
+            let consumer = consumer.as_mut().filter(|c| c.config.outlived && outlived);
+            // It belongs to nobody any more.
+            consumer.map(|c| c.config.session = SessionId(0)).is_none()
+        });
+        let (ended, stay): (Vec<_>, Vec<_>) = std::mem::take(&mut self.leases)
+            .into_iter()
+            .partition(|l| members.contains(&l.consumer));
+        let ended: Vec<_> = ended
+            .into_iter()
+            .filter(|lease| !self.reads(lease.consumer))
+            .collect();
+        self.leases = stay;
+        // Only what a consumer was at is blamed: the first it has not settled.
+        let mut first: BTreeMap<ConsumerId, u64> = BTreeMap::new();
+        for lease in &ended {
+            let least = first.entry(lease.consumer).or_insert(lease.no);
+            *least = lease.no.min(*least);
+        }
+        for lease in ended {
+            touched.insert(lease.queue);
+            let getter = self.consumers[&lease.consumer].getter;
+            let blamed = !self.keeps || getter || first[&lease.consumer] == lease.no;
+            self.give_back(lease, blamed);
+        }
+        let keeps = self.keeps;
+        let ended = members.iter().filter(|_| keeps);
+        for id in ended {
+            let Some(consumer) = self.consumers.get_mut(id) else {
+                continue;
+            };
+            let queue = consumer.queue;
+            for message in std::mem::take(&mut consumer.on_way) {
+                let lease = TwinLease {
+                    consumer: *id,
+                    no: 0,
+                    queue,
+                    message,
+                    deadline: 0,
+                };
+                self.give_back(lease, false);
+            }
+        }
+        self.consumers.retain(|id, _| !members.contains(id));
+        self.limits
+            .retain(|(s, c), _| *s != session || channel.is_some_and(|n| n != *c));
+        if channel.is_none() {
+            self.opened.retain(|(_, other)| *other != session);
+        }
+        self.serve_all(touched.into_iter().collect());
+        deleted
+    }
+
+    pub(super) fn subscribe(
+        &mut self,
+        source: Source,
+        id: ConsumerId,
+        queue: QueueId,
+        config: ConsumerConfig,
+    ) -> Reply {
+        let (now, third) = (self.now, self.third);
+        let Some(q) = self.queues.get_mut(&queue) else {
+            return Reply::NoQueue;
+        };
+        if self.consumers.contains_key(&id) {
+            return Reply::Subscribed;
+        }
+        let reads = config.reads && !q.is_stream();
+        if !third && (reads || config.outlived) {
+            return Reply::Late;
+        }
+        let from = match config.start {
+            StreamStart::Time(time) => Some(time.0),
+            StreamStart::Ago(span) => Some(now.saturating_sub(span.0)),
+            _ => None,
+        };
+        if let Some(from) = from.filter(|_| reads) {
+            let older = q.kept.iter().filter(|m| m.since < from);
+            let consumer = TwinConsumer {
+                queue,
+                config: ConsumerConfig {
+                    outlived: false,
+                    ..config
+                },
+                attached: true,
+                getter: false,
+                next_no: 1,
+                cursor: None,
+                on_way: Vec::new(),
+                read: Some(older.map(|m| m.position).collect()),
+                ahead: 0,
+            };
+            self.opened.insert((source.pipe, config.session));
+            self.consumers.insert(id, consumer);
+            self.serve(queue);
+            return Reply::Subscribed;
+        }
+        let alone = q.attached.is_empty() && !q.config.single_active;
+        if q.exclusive.is_some() || config.exclusive && !alone {
+            return Reply::ExclusiveUse;
+        }
+        q.attached.push(id);
+        q.ring
+            .entry(Reverse(config.priority))
+            .or_default()
+            .push_back(id);
+        q.exclusive = config.exclusive.then_some(id);
+        self.opened.insert((source.pipe, config.session));
+        let cursor = q.is_stream().then(|| q.seek(config.start, self.now));
+        let consumer = TwinConsumer {
+            queue,
+            config: ConsumerConfig {
+                outlived: config.outlived && !q.is_stream(),
+                ..config
+            },
+            attached: true,
+            getter: false,
+            next_no: 1,
+            cursor,
+            on_way: Vec::new(),
+            read: None,
+            ahead: 0,
+        };
+        self.consumers.insert(id, consumer);
+        self.elect(queue);
+        self.serve(queue);
+        Reply::Subscribed
+    }
+
+    pub(super) fn get(
+        &mut self,
+        source: Source,
+        queue: QueueId,
+        holder: ConsumerId,
+        session: SessionId,
+        channel: u16,
+        no_ack: bool,
+    ) -> Reply {
+        let now = self.now;
+        let Some(q) = self.queues.get_mut(&queue) else {
+            return Reply::NoQueue;
+        };
+        q.last_used = now;
+        self.opened.insert((source.pipe, session));
+        let fresh = TwinConsumer::getter(queue, session, channel);
+        self.consumers.entry(holder).or_insert(fresh).config.no_ack = no_ack;
+        let Some(spot) = self.alive(queue) else {
+            return Reply::GotNothing;
+        };
+        let message = self.take(queue, spot);
+        let delivery = self.lease(queue, holder, message);
+        self.alive(queue);
+        self.serve(queue);
+        Reply::Got {
+            delivery,
+            ready: self.queues[&queue].ready.len() as u64,
+        }
+    }
+
+    pub(super) fn receive(&mut self, source: Source, queue: QueueId, wish: Wish) -> Reply {
+        if !self.fourth {
+            return Reply::Late;
+        }
+        let (now, holder) = (self.now, receiver_of(queue));
+        let Some(q) = self.queues.get_mut(&queue).filter(|q| !q.is_stream()) else {
+            return Reply::NoQueue;
+        };
+        q.last_used = now;
+        let own = self.consumers.entry(holder);
+        let own = own.or_insert_with(|| TwinConsumer::getter(queue, SessionId(0), 0));
+        own.config.visibility = wish.visibility.or(Some(q.config.visibility));
+        own.config.overdue = Some(Overdue::Nothing);
+        let (mut runs, mut bytes) = (Vec::new(), 0);
+        while let Some(spot) = self.alive(queue) {
+            let q = &self.queues[&queue];
+            let (next, limit) = (&q.ready[spot], q.config.receive_limit);
+            let more = runs.len() < wish.count as usize;
+            if more && limit.is_some_and(|limit| next.receives >= limit) {
+                let message = self.take(queue, spot);
+                self.retire(queue, message, DeathReason::DeliveryLimit);
+                continue;
+            }
+            bytes += u64::from(next.size);
+            if !more || !runs.is_empty() && next.size > 0 && bytes > wish.bytes {
+                break;
+            }
+            let mut message = self.take(queue, spot);
+            if message.receives == 0 {
+                message.received = now;
+            }
+            message.receives += 1;
+            let (receives, first) = (message.receives, Millis(message.received));
+            self.queues.get_mut(&queue).unwrap().open = Some(message.group);
+            let delivery = self.lease(queue, holder, message);
+            runs.push(ReceivedRun {
+                delivery,
+                receives,
+                first,
+            });
+        }
+        self.queues.get_mut(&queue).unwrap().open = None;
+        self.serve(queue);
+        let left = self.left(queue);
+        let q = self.queues.get_mut(&queue).unwrap();
+        if wish.wait && (runs.is_empty() || left == 0) {
+            q.awaited.insert(source.pipe.node, source.pipe);
+        }
+        Reply::Received {
+            runs,
+            at: Millis(now),
+            ready: left,
+        }
+    }
+
+    pub(super) fn pick_out(
+        &mut self,
+        source: Source,
+        queue: QueueId,
+        (holder, session): (ConsumerId, SessionId),
+        take: bool,
+        places: &[Position],
+    ) -> Reply {
+        if !self.fourth {
+            return Reply::Late;
+        }
+        let Some(q) = self.queues.get_mut(&queue).filter(|q| !q.is_stream()) else {
+            return Reply::NoQueue;
+        };
+        q.delayed.sort_by_key(|(due, m)| (*due, m.position));
+        let mut levels = q.ready.clone();
+        levels.sort_by_key(|m| Reverse(m.level));
+        let delayed = q.delayed.iter().map(|(due, m)| Message {
+            due: Some(*due),
+            ..m.clone()
+        });
+        let mut found: Vec<Message> = levels.into_iter().chain(delayed).collect();
+        found.retain(|m| places.contains(&m.position));
+        if take {
+            q.ready.retain(|m| !places.contains(&m.position));
+            q.delayed.retain(|(_, m)| !places.contains(&m.position));
+            self.opened.insert((source.pipe, session));
+            let own = self.consumers.entry(holder);
+            let own = own.or_insert_with(|| TwinConsumer::getter(queue, session, 1));
+            own.config.no_ack = false;
+        }
+        let mut picked = Vec::new();
+        for mut message in found {
+            message.again = false;
+            picked.push(match take {
+                true => self.lease(queue, holder, message),
+                false => Delivery {
+                    consumer: holder,
+                    first_no: 0,
+                    first: message.position,
+                    count: 1,
+                    size: message.size,
+                    redelivered: message.acquired > 0,
+                    acquired: message.acquired,
+                    failed: message.failed,
+                    ahead: false,
+                    offset: None,
+                },
+            });
+        }
+        if take {
+            self.serve(queue);
+        }
+        Reply::Picked(picked)
+    }
+
+    /// What a receipt still does whose lease has ended.
+    pub(super) fn redeem_late(
+        &mut self,
+        holder: ConsumerId,
+        no: u64,
+        outcome: Outcome,
+        at: Position,
+    ) -> Reply {
+        let queue = self.queues.keys().find(|id| receiver_of(**id) == holder);
+        let Some(queue) = queue.copied() else {
+            return Reply::Ended(Ended::Gone);
+        };
+        let held = self.taken(queue).map(|lease| &lease.message);
+        let q = &self.queues[&queue];
+        let delayed = q.delayed.iter().map(|(_, message)| message);
+        let all: Vec<&Message> = held.chain(&q.ready).chain(delayed).collect();
+        let mut same = all.iter().filter(|message| message.position == at);
+        let found = same.find_map(|message| message.tracked);
+        match found {
+            None => Reply::Ended(Ended::Gone),
+            Some(by) if by != no => Reply::Ended(Ended::Taken),
+            Some(_) if outcome != Outcome::Delete => Reply::Ended(Ended::Free),
+            Some(_) => {
+                let q = self.queues.get_mut(&queue).unwrap();
+                q.ready.retain(|m| m.position != at);
+                q.delayed.retain(|(_, m)| m.position != at);
+                self.serve(queue);
+                Reply::Done
+            }
+        }
+    }
+
+    pub(super) fn stop_waiting(&mut self, gone: impl Fn(&PipeId) -> bool, tell: bool) {
+        for (id, q) in &mut self.queues {
+            let told = q.awaited.values().filter(|pipe| tell && gone(pipe));
+            let told = told.map(|pipe| (pipe.node, pipe.incarnation, *id));
+            self.seen.available.extend(told);
+            q.awaited.retain(|_, pipe| !gone(pipe));
+        }
+    }
+
+    pub(super) fn settle(&mut self, consumer: ConsumerId, first: u64, last: u64, outcome: Outcome) {
+        let mine = |l: &TwinLease| l.consumer == consumer && (first..=last).contains(&l.no);
+        if let (Outcome::Extend { visibility }, false) = (outcome, self.reads(consumer)) {
+            let deadline = self.now + visibility.0;
+            let leases = self.leases.iter_mut();
+            return leases
+                .filter(|l| mine(l))
+                .for_each(|l| l.deadline = deadline);
+        }
+        self.end(consumer, mine, |twin, lease| match outcome {
+            Outcome::Requeue { failed } => twin.give_back(lease, failed),
+            Outcome::Reject => twin.retire(lease.queue, lease.message, DeathReason::Rejected),
+            Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } => {}
+        });
+    }
+}
