@@ -8,7 +8,6 @@ use serde_json::Value;
 use leveret::cluster::peer::control::{Ask, Told};
 use leveret::cluster::peer::{Links, Own, PeerSecurity};
 use leveret::config::Config;
-use leveret::model::batch::BufferPool;
 use leveret::node::peer_tls;
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
@@ -33,7 +32,7 @@ pub fn ask(
         .build()
         .map_err(|error| error.to_string())?;
     let answer = runtime.block_on(async {
-        let links = Links::new(Arc::<Own>::default(), security, BufferPool::default());
+        let links = Links::new(Arc::<Own>::default(), security);
         let asked = links.control(&address, question.encode());
         match tokio::time::timeout(ANSWER_LIMIT, asked).await {
             Ok(answer) => answer.map_err(|error| format!("{address}: {error}")),

@@ -90,3 +90,31 @@ fn a_segment_that_grew_nearly_to_its_size_is_used_whole_in_its_next_life() {
     append(&log, 1..150);
     assert_eq!(log.segments().len(), 2, "{:?}", log.segments());
 }
+
+#[test]
+fn a_log_at_rest_keeps_only_its_newest_records_in_memory() {
+    #[derive(Default)]
+    struct Host(std::sync::OnceLock<Arc<Turns>>);
+    impl std::fmt::Debug for Host {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("Host")
+        }
+    }
+    impl WriterHost for Host {
+        fn host(&self, turns: Arc<Turns>) -> Wake {
+            self.0.get_or_init(|| turns);
+            Arc::new(|| {})
+        }
+    }
+    let (dir, host) = (tempfile::tempdir().unwrap(), Arc::new(Host::default()));
+    let options = LogOptions {
+        host: Some(host.clone()),
+        ..LogOptions::default()
+    };
+    let (log, _) = Log::open(Arc::new(OsDisk), dir.path(), options).unwrap();
+    append(&log, 1..5_001);
+    assert!(log.cached(1).is_some());
+    host.0.get().unwrap().idle();
+    assert!(log.cached(3_000).is_none() && log.cached(4_000).is_some());
+    assert_eq!(log.get(3_000).unwrap(), record(3_000));
+}

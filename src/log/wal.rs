@@ -109,7 +109,12 @@ impl TailCache {
         if epoch == self.epoch {
             self.written = next;
         }
-        while self.bytes > self.bytes_max
+        self.trim(self.bytes_max);
+    }
+
+    /// Forgets the oldest of what is on disk, down to so many bytes.
+    pub(super) fn trim(&mut self, bytes: usize) {
+        while self.bytes > bytes
             && let Some(first) = self.records.front()
             && first.index < self.written
         {

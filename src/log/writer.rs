@@ -33,6 +33,9 @@ const LARGE_WRITE_BYTES: u64 = 48 * 1024;
 /// How long nothing is asked before the last write is vouched for.
 const VOUCH_AFTER: Duration = Duration::from_secs(1);
 
+/// What the tail cache keeps from then on: a node has many logs, and few are busy.
+const IDLE_CACHE_BYTES: usize = 1024 * 1024;
+
 /// One wish, in the order of its caller.
 pub(super) enum Job {
     Append {
@@ -198,6 +201,7 @@ impl LogWriter {
 
     /// Nothing was asked for [`VOUCH_AFTER`].
     pub(super) fn idle(&mut self) {
+        self.shared.tail.write().trim(IDLE_CACHE_BYTES);
         if self.vouched || self.poison_check().is_err() {
             return;
         }

@@ -32,7 +32,6 @@ use crate::http::api::{self, Api};
 use crate::http::control::{Control, SOCKET};
 use crate::http::{MetricsState, Names, Queues};
 use crate::log::OsDisk;
-use crate::model::batch::BufferPool;
 use crate::push::{self, PushOptions, Trust};
 use crate::rt::Supervisor;
 use crate::shovel::{self, Shovels};
@@ -408,7 +407,7 @@ pub async fn leave(config: &Config, standing: &Standing, limit: Duration) -> Res
 fn stranger(config: &Config) -> Result<Links, String> {
     let tls = peer_tls(&config.cluster.tls).map_err(|error| error.to_string())?;
     let security = PeerSecurity::new(&config.cluster.secret, tls);
-    Ok(Links::new(Arc::default(), security, BufferPool::default()))
+    Ok(Links::new(Arc::default(), security))
 }
 
 fn unread(dir: &Path, error: io::Error) -> NodeError {
@@ -453,8 +452,8 @@ async fn enter(
     heard: &Supervisor,
 ) -> Result<ClusterOptions, NodeError> {
     let own = Arc::new(Own::default());
-    let (hub, pool) = (Arc::new(Hub::default()), BufferPool::default());
-    let links = Links::new(Arc::clone(&own), security.clone(), pool.clone());
+    let hub = Arc::new(Hub::default());
+    let links = Links::new(Arc::clone(&own), security.clone());
     if let Some(membership) = &identity.membership {
         own.set(membership, identity.incarnation);
     }
@@ -463,7 +462,7 @@ async fn enter(
         tracing::info!(%address, "started the listener for peers");
         let (hub, own) = (Arc::clone(&hub), Arc::clone(&own));
         let security = security.clone();
-        let served = peer::serve(socket, hub, own, security, pool, heard.clone());
+        let served = peer::serve(socket, hub, own, security, heard.clone());
         heard.spawn("peers", async move {
             if let Err(error) = served.await {
                 tracing::error!(%error, "peers are no longer served");

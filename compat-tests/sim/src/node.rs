@@ -15,7 +15,6 @@ use leveret::cluster::peer::{self, Hub, Links, Own, PeerSecurity};
 use leveret::cluster::{self, Candidate, Cluster, ClusterOptions, Membership, Patience, Upgrades};
 use leveret::log::LogOptions;
 use leveret::log::faulty_disk::FaultyDisk;
-use leveret::model::batch::BufferPool;
 use leveret::model::set::Rewind;
 use leveret::model::topology::{
     ApplyTo, Formation, NodeRecord, NodeState, Pattern, Policy, PolicyScope, QueueDefaults, Seed,
@@ -233,8 +232,8 @@ async fn enter(
         (node.token, node.membership.clone())
     });
     let (own, security) = (Arc::new(Own::default()), PeerSecurity::new("sim", None));
-    let (hub, pool) = (Arc::new(Hub::default()), BufferPool::default());
-    let links = Links::new(Arc::clone(&own), security.clone(), pool.clone());
+    let hub = Arc::new(Hub::default());
+    let links = Links::new(Arc::clone(&own), security.clone());
     if let Some(membership) = &member {
         own.set(membership, incarnation);
     }
@@ -244,7 +243,6 @@ async fn enter(
         Arc::clone(&hub),
         Arc::clone(&own),
         security,
-        pool,
         supervisor.clone(),
     ));
     let membership = match member {

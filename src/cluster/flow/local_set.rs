@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::base::{Clock, Millis, SystemClock};
-use crate::model::batch::{PooledBuffer, apart, restamp};
+use crate::model::batch::{apart, restamp};
 use crate::model::set::{Command, Reply};
 use crate::rt::Supervisor;
 
@@ -93,15 +93,15 @@ impl LocalSet {
     }
 
     /// Applies a batch that another node sealed.
-    pub fn take_batch(&self, mut batch: PooledBuffer) {
+    pub fn take_batch(&self, mut batch: Vec<u8>) {
         let mut inner = self.inner.lock();
         let inner = &mut *inner;
         inner.last = inner.last.max(SystemClock.now());
-        if !restamp(batch.filled(), inner.last) {
+        if !restamp(&mut batch, inner.last) {
             tracing::warn!("a peer sent what is no batch");
             return;
         }
-        let payload = batch.freeze();
+        let payload = Bytes::from(batch);
         if inner.replica.check_entry(&payload) {
             self.apply(inner, payload);
         }

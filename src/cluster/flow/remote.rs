@@ -395,5 +395,5 @@ impl Remote {
 
 async fn next(messages: &mut Messages) -> Option<Bytes> {
     let message = messages.next().await.ok().flatten();
-    message.map(crate::model::batch::PooledBuffer::freeze)
+    message.map(Bytes::from)
 }

@@ -26,14 +26,12 @@
 mod command;
 mod config;
 mod message;
-mod pool;
 mod reader;
 mod writer;
 
 pub use message::{
     Message, MessageError, MessageFlags, MessageParts, MessageView, message, stamp, survivors, view,
 };
-pub use pool::{BufferPool, PooledBuffer};
 pub use reader::{Batch, BatchError, Chunk, Item, Items, PublishItem};
 pub use writer::{BatchBuilder, PublishOptions, apart, restamp, restamped};
 

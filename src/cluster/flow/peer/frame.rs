@@ -1,6 +1,6 @@
 //! gRPC's messages on an HTTP/2 body: one byte of flags, four of length, the message.
 //!
-//! Need: a payload of megabytes goes to the socket as it is, and arrives in a recycled buffer. tonic's own codec copies
+//! Need: a payload of megabytes goes to the socket as it is, and arrives in a buffer of its size. tonic's own codec copies
 //! into a buffer that grows, so framing is done here; connections, flow control and TLS are tonic's.
 //! Limits: a message is at most [`MESSAGE_BYTES_MAX`]; longer is an error of the stream.
 //! Not here: what messages mean.
@@ -12,7 +12,6 @@ use http_body_util::{BodyExt, StreamBody};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::model::batch::{BufferPool, PooledBuffer};
 use crate::raft::PeerFrame;
 
 /// Longest message: an entry of one publish of the largest body to which a batch was added, and a snapshot's chunk.
@@ -65,16 +64,14 @@ where
 pub struct Messages {
     body: Body,
     chunk: Bytes,
-    pool: BufferPool,
 }
 
 impl Messages {
-    /// Reads `body` into buffers of `pool`.
-    pub fn new(body: Body, pool: BufferPool) -> Self {
+    /// Reads `body`.
+    pub fn new(body: Body) -> Self {
         Self {
             body,
             chunk: Bytes::new(),
-            pool,
         }
     }
 
@@ -82,7 +79,7 @@ impl Messages {
     ///
     /// # Errors
     /// The stream broke, or a message is too long or cut off.
-    pub async fn next(&mut self) -> Result<Option<PooledBuffer>, Status> {
+    pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Status> {
         let mut prefix = [0; PREFIX];
         let mut have = 0;
         while have < PREFIX {
@@ -101,15 +98,13 @@ impl Messages {
             return Err(Status::resource_exhausted("message too long or compressed"));
         }
         // Memory follows what has arrived, not what was announced.
-        let mut message = self.pool.lend(len.min(4 << 20));
-        while message.as_ref().len() < len {
+        let mut message = Vec::with_capacity(len.min(4 << 20));
+        while message.len() < len {
             if self.chunk.is_empty() && !self.fill().await? {
                 return Err(cut_off());
             }
-            let take = (len - message.as_ref().len()).min(self.chunk.len());
-            message
-                .filled()
-                .extend_from_slice(&self.chunk.split_to(take));
+            let take = (len - message.len()).min(self.chunk.len());
+            message.extend_from_slice(&self.chunk.split_to(take));
         }
         Ok(Some(message))
     }
@@ -139,7 +134,7 @@ impl Messages {
         futures_util::stream::unfold(Some(self), |messages| async move {
             let mut messages = messages?;
             match messages.next().await {
-                Ok(Some(message)) => Some((Ok(message.freeze()), Some(messages))),
+                Ok(Some(message)) => Some((Ok(message.into()), Some(messages))),
                 Ok(None) => None,
                 Err(error) => Some((Err(error), None)),
             }
@@ -166,7 +161,7 @@ mod test {
 
     fn sent(messages: Vec<PeerFrame>) -> Messages {
         let stream = futures_util::stream::iter(messages.into_iter().map(Ok::<_, Status>));
-        Messages::new(body(stream), BufferPool::default())
+        Messages::new(body(stream))
     }
 
     #[tokio::test]
@@ -177,11 +172,11 @@ mod test {
             vec![],
             vec![big.clone()],
         ]);
-        let first = messages.next().await.unwrap().unwrap().freeze();
+        let first = messages.next().await.unwrap().unwrap();
         assert_eq!(&first[..4], b"head");
         assert_eq!(first[4..], big[..]);
-        assert!(messages.next().await.unwrap().unwrap().freeze().is_empty());
-        assert_eq!(messages.next().await.unwrap().unwrap().freeze(), big);
+        assert!(messages.next().await.unwrap().unwrap().is_empty());
+        assert_eq!(messages.next().await.unwrap().unwrap(), big);
         assert!(messages.next().await.unwrap().is_none());
     }
 
@@ -200,10 +195,10 @@ mod test {
                     .map(|part| Ok(BodyFrame::data(Bytes::copy_from_slice(part))))
                     .collect();
                 let body = Body::new(StreamBody::new(futures_util::stream::iter(frames)));
-                let mut messages = Messages::new(body, BufferPool::default());
+                let mut messages = Messages::new(body);
                 match messages.next().await {
                     Ok(Some(message)) => {
-                        assert_eq!((message.as_ref(), end), (&b"abcdefg"[..], whole.len()))
+                        assert_eq!((&message[..], end), (&b"abcdefg"[..], whole.len()))
                     }
                     Ok(None) => assert_eq!(end, 0),
                     Err(_) => assert!(end > 0 && end < whole.len()),

@@ -24,7 +24,6 @@ use super::{AUTH, CLUSTER, NODE, PeerSecurity, PeerTls, SET, TO};
 use crate::base::{HashMap, NodeId, PipeId, SetId};
 use crate::cluster::flow::vault::Vault;
 use crate::cluster::run::formation::Membership;
-use crate::model::batch::BufferPool;
 use crate::raft::{BoxFuture, BoxStream, Lane, Peer, PeerFrame, Transport, TransportError};
 
 /// Flow-control windows: a stream's, and a connection's. Several batches of the largest size fit.
@@ -95,7 +94,6 @@ struct Channels {
 struct Inner {
     own: Arc<Own>,
     security: PeerSecurity,
-    pool: BufferPool,
     channels: Mutex<Channels>,
     /// Where nodes are, as the topology says; a member's own record may be older.
     addresses: RwLock<HashMap<NodeId, String>>,
@@ -124,7 +122,7 @@ fn unreached(error: &dyn std::error::Error) -> TransportError {
 impl Links {
     /// No connection yet.
     #[must_use]
-    pub fn new(own: Arc<Own>, security: PeerSecurity, pool: BufferPool) -> Self {
+    pub fn new(own: Arc<Own>, security: PeerSecurity) -> Self {
         let channels = Channels {
             made: HashMap::default(),
             tls: security.tls.subscribe(),
@@ -132,7 +130,6 @@ impl Links {
         Self(Arc::new(Inner {
             own,
             security,
-            pool,
             channels: Mutex::new(channels),
             addresses: RwLock::default(),
         }))
@@ -141,8 +138,7 @@ impl Links {
     /// The same secret and certificates, but of no cluster: for a first word to another cluster's member.
     #[must_use]
     pub fn stranger(&self) -> Self {
-        let (security, pool) = (self.0.security.clone(), self.0.pool.clone());
-        Self::new(Arc::default(), security, pool)
+        Self::new(Arc::default(), self.0.security.clone())
     }
 
     /// What only a member of this cluster can have made of these bytes.
@@ -268,7 +264,7 @@ impl Links {
         let response = channel.call(request).await;
         let response = response.map_err(|error| unreached(&error))?;
         frame::ended(response.headers()).map_err(|status| refused(&status))?;
-        Ok(Messages::new(response.into_body(), self.0.pool.clone()))
+        Ok(Messages::new(response.into_body()))
     }
 
     async fn ask(
@@ -282,7 +278,7 @@ impl Links {
         let once = futures_util::stream::once(async { Ok::<_, tonic::Status>(frame) });
         let mut answer = self.call(to, way, method, set, frame::body(once)).await?;
         match answer.next().await.map_err(failed)? {
-            Some(message) => Ok(message.freeze()),
+            Some(message) => Ok(Bytes::from(message)),
             None => Err(failed("the peer gave no answer")),
         }
     }
@@ -420,7 +416,7 @@ impl Transport for Links {
             let body = frame::body(frames.map(Ok::<_, tonic::Status>));
             let call = links.call(&to, Way::Snapshot, super::SNAPSHOT, set, body);
             match call.await?.next().await.map_err(failed)? {
-                Some(message) => Ok(message.freeze()),
+                Some(message) => Ok(Bytes::from(message)),
                 None => Err(failed("the peer gave no answer")),
             }
         })

@@ -21,7 +21,7 @@ use crate::cluster::flow::outbox::Outbox;
 use crate::cluster::flow::proposer::Proposer;
 use crate::cluster::flow::ring::Ring;
 use crate::log::OsDisk;
-use crate::model::batch::{BufferPool, restamped, stamp};
+use crate::model::batch::{restamped, stamp};
 use crate::model::set::Command;
 use crate::raft::{Group, GroupOptions, Lane, Machine, MachineError, Peer, PeerFrame, Transport};
 use crate::rt::Supervisor;
@@ -63,7 +63,7 @@ async fn the_stream_of_a_peer_that_waits_for_what_was_refused_ends() {
     let stamp = Stamp::default();
     stamp.lead(Some(Millis(1)));
     let waiting = frame::body(stream::pending::<Result<PeerFrame, Status>>());
-    let messages = Messages::new(waiting, BufferPool::default());
+    let messages = Messages::new(waiting);
     let pipe = propose_batches(&group, &stamp, messages);
     let refusal = async { group.refuse() };
     let both = async { tokio::join!(biased; pipe, refusal) };
@@ -81,11 +81,7 @@ async fn a_leader_proposes_again_what_its_own_core_refused() {
         incarnation: 1,
     };
     let outbox = Arc::new(Outbox::<()>::new(SetId(1), pipe));
-    let links = Links::new(
-        Arc::new(Own::default()),
-        PeerSecurity::new("secret", None),
-        BufferPool::default(),
-    );
+    let links = Links::new(Arc::new(Own::default()), PeerSecurity::new("secret", None));
     let proposer = Proposer {
         outbox: Arc::clone(&outbox),
         group: group.clone(),
@@ -140,16 +136,9 @@ async fn a_node_does_not_answer_for_the_one_that_was_at_its_address_before() {
     hub.host(set, hosted);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let (security, pool) = (PeerSecurity::new("secret", None), BufferPool::default());
-    let links = Links::new(member(NodeId(3)), security.clone(), pool.clone());
-    let serving = serve(
-        listener,
-        hub,
-        member(now),
-        security,
-        pool,
-        Supervisor::default(),
-    );
+    let security = PeerSecurity::new("secret", None);
+    let links = Links::new(member(NodeId(3)), security.clone());
+    let serving = serve(listener, hub, member(now), security, Supervisor::default());
     let serving = tokio::spawn(serving);
     let ask = |node| {
         let address = address.clone();

@@ -40,7 +40,7 @@ use crate::base::SetId;
 use crate::cluster::flow::clock::Stamp;
 use crate::cluster::flow::local_set::LocalSet;
 use crate::cluster::flow::set_handle::SetHandle;
-use crate::model::batch::{BufferPool, restamp};
+use crate::model::batch::restamp;
 use crate::raft::{BoxStream, Group, PeerFrame, ProposalReceipt, ProposeError};
 use crate::rt::Supervisor;
 
@@ -61,7 +61,6 @@ struct Peers {
     hub: Arc<Hub>,
     own: Arc<Own>,
     security: PeerSecurity,
-    pool: BufferPool,
     strangers: Arc<Seldom>,
     foreigners: Arc<Seldom>,
 }
@@ -102,11 +101,10 @@ pub async fn serve(
     hub: Arc<Hub>,
     own: Arc<Own>,
     security: PeerSecurity,
-    pool: BufferPool,
     supervisor: Supervisor,
 ) -> io::Result<()> {
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-    serve_incoming(incoming, hub, own, security, pool, supervisor).await
+    serve_incoming(incoming, hub, own, security, supervisor).await
 }
 
 /// As [`serve`], for connections that are already accepted.
@@ -118,7 +116,6 @@ pub async fn serve_incoming<IO>(
     hub: Arc<Hub>,
     own: Arc<Own>,
     security: PeerSecurity,
-    pool: BufferPool,
     supervisor: Supervisor,
 ) -> io::Result<()>
 where
@@ -129,7 +126,6 @@ where
         hub,
         own,
         security,
-        pool,
         strangers: Arc::default(),
         foreigners: Arc::default(),
     };
@@ -259,7 +255,7 @@ impl Peers {
         let (head, body) = request.into_parts();
         let from = Caller(head.extensions.get::<TcpConnectInfo>().cloned());
         self.admit(&head.headers, &from)?;
-        let mut messages = Messages::new(body, self.pool.clone());
+        let mut messages = Messages::new(body);
         match head.uri.path() {
             super::REQUEST => {
                 let hosted = self.hosted(&head.headers)?;
@@ -318,9 +314,9 @@ impl Peers {
     }
 }
 
-fn wanted(message: Option<crate::model::batch::PooledBuffer>) -> Result<Bytes, Status> {
+fn wanted(message: Option<Vec<u8>>) -> Result<Bytes, Status> {
     let message = message.ok_or_else(|| Status::invalid_argument("no message"))?;
-    Ok(message.freeze())
+    Ok(Bytes::from(message))
 }
 
 /// The messages until the stream breaks: what follows a break never arrives.
@@ -391,10 +387,10 @@ pub(super) async fn propose_batches(
         let Some(now) = stamp.now() else {
             return Status::unavailable("not the leader");
         };
-        if !restamp(message.filled(), now) {
+        if !restamp(&mut message, now) {
             return Status::invalid_argument("no batch");
         }
-        let payload = message.freeze();
+        let payload = Bytes::from(message);
         loop {
             match group.propose_in(term, payload.clone()) {
                 Ok(receipt) => {
