@@ -43,7 +43,8 @@ def test_the_refusal_of_a_publish_comes_before_the_answers_to_later_methods(name
 
 @ours_only
 def test_a_consumer_that_does_not_read_ends_by_an_operators_wish(channel, queue):
-    put(channel, queue, *[b"x" * (1 << 20)] * 16, delivery_mode=2)
+    # One is more than sockets hold.
+    put(channel, queue, *[b"x" * (15 << 20)] * 2, delivery_mode=2)
 
     def counts():
         now = management.get(f"queues/%2F/{queue}")
@@ -52,10 +53,12 @@ def test_a_consumer_that_does_not_read_ends_by_an_operators_wish(channel, queue)
     with Wire(receive_buffer=4096).open() as wire:
         wire.channel()
         wire.send(method(1, spec.Basic.Consume(queue=queue)))
-        management.eventually(lambda: counts() == (0, 16))
+        # Output waits from here on. A client for whom none waits has 30 s for its close-ok.
+        wire.expect(spec.Basic.Deliver)
+        management.eventually(lambda: counts() == (0, 2))
         own = "%s:%d -> " % wire.socket.getsockname()
         names = [one["name"] for one in management.get("connections")]
         [name] = [one for one in names if one.startswith(own)]
         management.done("DELETE", "connections/" + management.quote(name))
-        management.eventually(lambda: counts() == (16, 0))
+        management.eventually(lambda: counts() == (2, 0))
         management.eventually(lambda: name not in [one["name"] for one in management.get("connections")])
