@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 use leveret::base::{ChannelId, ConsumerId, Millis};
 use leveret::session::{
-    ChannelAnswer, ChannelRequest, ConnectionAnswer, Request, Session, SessionConfig,
+    ChannelAnswer, ChannelRequest, ConnectionAnswer, Lease, Request, Session, SessionConfig,
 };
 use libfuzzer_sys::fuzz_target;
 
@@ -121,7 +121,16 @@ fn answer(session: &mut Session, id: ChannelId, request: ChannelRequest, consume
                 },
             );
             for no in 0..3 {
-                session.deliver(id, consumer, no, false, b"e", b"k", b"\0\0", b"body");
+                let _taken = session.deliver(
+                    id,
+                    consumer,
+                    Lease { consumer, no },
+                    false,
+                    b"e",
+                    b"k",
+                    b"\0\0",
+                    b"body",
+                );
             }
             return;
         }
