@@ -112,8 +112,14 @@ impl TailCache {
         self.trim(self.bytes_max);
     }
 
+    /// Keeps so many bytes, and no room for more: that of many small records takes half as much as they did.
+    pub(super) fn rest(&mut self, bytes: usize) {
+        self.trim(bytes);
+        self.records.shrink_to(2 * self.records.len());
+    }
+
     /// Forgets the oldest of what is on disk, down to so many bytes.
-    pub(super) fn trim(&mut self, bytes: usize) {
+    fn trim(&mut self, bytes: usize) {
         while self.bytes > bytes
             && let Some(first) = self.records.front()
             && first.index < self.written

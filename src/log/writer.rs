@@ -201,7 +201,7 @@ impl LogWriter {
 
     /// Nothing was asked for [`VOUCH_AFTER`].
     pub(super) fn idle(&mut self) {
-        self.shared.tail.write().trim(IDLE_CACHE_BYTES);
+        self.shared.tail.write().rest(IDLE_CACHE_BYTES);
         if self.vouched || self.poison_check().is_err() {
             return;
         }

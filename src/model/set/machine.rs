@@ -391,7 +391,7 @@ impl SetMachine {
     /// What a queue is told to do.
     #[must_use]
     pub fn queue_config(&self, queue: QueueId) -> Option<&QueueConfig> {
-        self.queues.get(&queue).map(|queue| &queue.config)
+        self.queues.get(&queue).map(|queue| &*queue.config)
     }
 
     /// Every queue with its figures, by id.

@@ -53,11 +53,6 @@ impl Known {
         self.keys.remove(&name);
         self.firsts.remove(&name);
     }
-
-    /// Forgets all.
-    pub fn clear(&mut self) {
-        *self = Self::default();
-    }
 }
 
 #[cfg(test)]

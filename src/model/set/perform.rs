@@ -2,6 +2,8 @@
 //!
 //! Every command ends with `settle_down` of the queues it touched, which keeps the machine's main invariant.
 
+use std::sync::Arc;
+
 use super::command::QueueConfig;
 use super::effect::{Effect, Effects, Reply};
 use super::lease::{Consumer, Leases, OnWay, Timer};
@@ -177,7 +179,10 @@ impl SetMachine {
         let Some(window) = queue.config.once else {
             return false;
         };
-        let repeats = queue.known.repeats(key, window, self.ground.now);
+        let repeats = queue
+            .known
+            .get_or_insert_default()
+            .repeats(key, window, self.ground.now);
         queue.flow.repeats += u64::from(repeats);
         repeats
     }
@@ -188,6 +193,7 @@ impl SetMachine {
         self.queues
             .get(&queue)?
             .known
+            .as_ref()?
             .firsts
             .get(&key.name)
             .copied()
@@ -247,11 +253,19 @@ impl SetMachine {
         self.forget_if_idle(id);
     }
 
+    /// Queues that are declared one after another mostly have the same rules, and keep them once.
+    fn shared(&self, id: QueueId, config: QueueConfig) -> Arc<QueueConfig> {
+        match self.queues.range(..id).next_back() {
+            Some((_, before)) if *before.config == config => Arc::clone(&before.config),
+            _ => Arc::new(config),
+        }
+    }
+
     pub(super) fn create(&mut self, id: QueueId, config: QueueConfig) -> Reply {
         self.moved.remove(&id);
         let config = self.known_rules(config);
         if !self.queues.contains_key(&id) {
-            let mut queue = Queue::new(id, config, self.ground.now);
+            let mut queue = Queue::new(id, self.shared(id, config), self.ground.now);
             queue.touch(&mut self.ground);
             self.queues.insert(id, Box::new(queue));
             self.ground.totals.queues += 1;
@@ -266,21 +280,28 @@ impl SetMachine {
         effects: &mut Effects,
     ) -> Reply {
         let config = self.known_rules(config);
-        let Some(queue) = self.queues.get_mut(&id) else {
+        let config = self.queues.get(&id).map(|queue| {
+            let stream = queue.is_stream().then(|| config.stream.unwrap_or_default());
+            let groups = queue.config.groups;
+            self.shared(
+                id,
+                QueueConfig {
+                    stream,
+                    groups,
+                    ..config
+                }
+                .consistent(),
+            )
+        });
+        let Some((queue, config)) = self.queues.get_mut(&id).zip(config) else {
             return Reply::NoQueue;
         };
-        let kept = queue.is_stream().then(|| config.stream.unwrap_or_default());
-        queue.config = QueueConfig {
-            stream: kept,
-            groups: queue.config.groups,
-            ..config
-        }
-        .consistent();
+        queue.config = config;
         if queue.config.keeps.is_none() {
             queue.forget_past(&mut self.ground);
         }
         if queue.config.once.is_none() {
-            queue.known.clear();
+            queue.known = None;
         }
         queue.arm_past(false, &mut self.ground);
         queue.elect(&self.ground);

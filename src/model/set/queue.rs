@@ -5,6 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
@@ -79,7 +80,8 @@ impl Ground {
 /// See the module.
 pub(super) struct Queue {
     pub id: QueueId,
-    pub config: QueueConfig,
+    /// Mostly that of the queue before it too.
+    pub config: Arc<QueueConfig>,
     pub levels: Vec<Level>,
     /// What it holds instead of levels, if it is a stream.
     pub stream: Option<Box<Stream>>,
@@ -114,7 +116,7 @@ pub(super) struct Queue {
     /// The last place that was used in what it kept before.
     pub places: u64,
     pub past_armed: Option<Millis>,
-    pub known: Known,
+    pub known: Option<Box<Known>>,
     pub readers: Readers,
     /// Nodes that are told when a message is ready, with their incarnation.
     pub awaited: BTreeMap<NodeId, u64>,
@@ -129,7 +131,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    pub fn new(id: QueueId, config: QueueConfig, now: Millis) -> Self {
+    pub fn new(id: QueueId, config: Arc<QueueConfig>, now: Millis) -> Self {
         Self {
             id,
             levels: Vec::new(),
@@ -161,7 +163,7 @@ impl Queue {
             again_bytes: 0,
             places: 0,
             past_armed: None,
-            known: Known::default(),
+            known: None,
             readers: Readers::default(),
             awaited: BTreeMap::new(),
             tracked: BTreeMap::new(),

@@ -16,9 +16,12 @@
 //! Timers are not stored: they follow from what is armed. Not here: each value's own bytes (stored.rs), the contents of pages
 //! (pages.rs).
 
+use std::sync::Arc;
+
 use super::LiveMap;
 use super::lease::{OnWay, Piece, Timer};
 use super::machine::{SetMachine, SnapshotError};
+use super::once::Known;
 use super::pages::Pages;
 use super::queue::Queue;
 use super::stored::{In, Out, PutLen, Stored};
@@ -145,10 +148,21 @@ impl SetMachine {
             ahead.map_err(|_| SnapshotError::Damaged)?;
         }
         machine.rearm();
+        machine.share_configs();
         if from.is_empty() {
             Ok(machine)
         } else {
             Err(SnapshotError::Damaged)
+        }
+    }
+
+    fn share_configs(&mut self) {
+        let mut before: Option<&Arc<_>> = None;
+        for queue in self.queues.values_mut() {
+            match before {
+                Some(before) if *before == queue.config => queue.config = Arc::clone(before),
+                _ => before = Some(&queue.config),
+            }
         }
     }
 
@@ -246,7 +260,7 @@ impl SetMachine {
         for _ in 0..from.varint()? {
             let queue = self.queues.get_mut(&QueueId::get(from)?);
             let queue = queue.ok_or(Truncated)?;
-            queue.config.receive_limit = Stored::get(from)?;
+            Arc::make_mut(&mut queue.config).receive_limit = Stored::get(from)?;
             queue.awaited = Stored::get(from)?;
             queue.tracked = Stored::get(from)?;
             queue.early = Stored::get(from)?;
@@ -269,12 +283,12 @@ impl SetMachine {
         let known = self
             .queues
             .values()
-            .filter(|queue| !queue.known.firsts.is_empty());
-        let known: Vec<_> = known.collect();
+            .filter_map(|queue| Some((queue.id, &queue.known.as_ref()?.firsts)));
+        let known: Vec<_> = known.filter(|(_, firsts)| !firsts.is_empty()).collect();
         known.len().put_len(out);
-        for queue in known {
-            queue.id.put(out);
-            queue.known.firsts.put(out);
+        for (queue, firsts) in known {
+            queue.put(out);
+            firsts.put(out);
         }
     }
 
@@ -282,7 +296,7 @@ impl SetMachine {
         let grouped: Vec<(QueueId, Position)> = Stored::get(from)?;
         for (id, last) in grouped {
             let queue = self.queues.get_mut(&id).ok_or(Truncated)?;
-            queue.config.groups = true;
+            Arc::make_mut(&mut queue.config).groups = true;
             let holders = queue.holders.iter();
             let holders = holders.filter_map(|id| self.ground.consumers.get(id));
             let leases = holders
@@ -294,7 +308,7 @@ impl SetMachine {
         }
         for _ in 0..from.varint()? {
             let queue = self.queues.get_mut(&QueueId::get(from)?);
-            queue.ok_or(Truncated)?.known.firsts = Stored::get(from)?;
+            queue.ok_or(Truncated)?.known.get_or_insert_default().firsts = Stored::get(from)?;
         }
         Ok(())
     }
@@ -350,18 +364,18 @@ impl Queue {
         self.config.once.put(out);
         self.places.put(out);
         self.past_armed.put(out);
-        self.known.put(out);
+        self.known.as_deref().unwrap_or(&Known::default()).put(out);
         for level in &self.levels {
             level.past.put(out);
         }
     }
 
     fn get_more(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
-        self.config.keeps = Stored::get(from)?;
-        self.config.once = Stored::get(from)?;
+        Arc::make_mut(&mut self.config).keeps = Stored::get(from)?;
+        Arc::make_mut(&mut self.config).once = Stored::get(from)?;
         self.places = Stored::get(from)?;
         self.past_armed = Stored::get(from)?;
-        self.known = Stored::get(from)?;
+        self.known = Some(Stored::get(from)?);
         for level in &mut self.levels {
             level.past = Stored::get(from)?;
             let again = level.past.as_ref().and_then(|past| past.again.as_ref());

@@ -4,6 +4,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use super::command::{
     Credit, DelayedRetry, First, Keeps, Overdue, Overflow, QueueConfig, StreamRules,
@@ -267,14 +268,15 @@ impl<T: Stored> Stored for Option<T> {
     }
 }
 
-impl<T: Stored> Stored for Box<T> {
-    fn put(&self, out: &mut Out) {
-        (**self).put(out);
-    }
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        T::get(from).map(Self::new)
-    }
+macro_rules! pointer {
+    ($($type:ident),*) => {$(
+        impl<T: Stored> Stored for $type<T> {
+            fn put(&self, out: &mut Out) { (**self).put(out); }
+            fn get(from: In<'_, '_>) -> Result<Self, Truncated> { T::get(from).map(Self::new) }
+        }
+    )*};
 }
+pointer!(Box, Arc);
 
 impl<A: Stored, B: Stored> Stored for (A, B) {
     fn put(&self, out: &mut Out) {
