@@ -47,6 +47,7 @@ const HEADERS: usize = 2;
 const PRIORITY: usize = 4;
 const REPLY_TO: usize = 6;
 const EXPIRATION: usize = 7;
+const MESSAGE_ID: usize = 8;
 const TIMESTAMP: usize = 9;
 const USER_ID: usize = 11;
 
@@ -198,7 +199,7 @@ impl RawProperties {
     /// Message id.
     #[must_use]
     pub fn message_id(&self) -> Option<Bytes> {
-        self.text(8)
+        self.text(MESSAGE_ID)
     }
 
     /// Seconds since 1970, by convention.
@@ -290,9 +291,20 @@ impl RawProperties {
     /// With this reply-to, cut at 255 octets.
     #[must_use]
     pub fn with_reply_to(&self, reply_to: &[u8]) -> Self {
-        let mut wire = Vec::with_capacity(reply_to.len() + 1);
-        put_shortstr(&mut wire, reply_to);
-        self.edited(REPLY_TO, Some(&wire))
+        self.with_text(REPLY_TO, reply_to)
+    }
+
+    /// With this message id, cut at 255 octets.
+    #[must_use]
+    pub fn with_message_id(&self, id: &str) -> Self {
+        self.with_text(MESSAGE_ID, id.as_bytes())
+    }
+
+    fn with_text(&self, index: usize, text: &[u8]) -> Self {
+        let size = text.len().min(255);
+        let mut wire = [size as u8; 256];
+        wire[1..=size].copy_from_slice(&text[..size]);
+        self.edited(index, Some(&wire[..=size]))
     }
 
     /// With this timestamp: seconds since 1970, by convention.

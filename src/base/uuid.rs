@@ -5,7 +5,7 @@ use uuid::Builder;
 /// An id for a request, and for a message: a random UUID.
 #[must_use]
 pub fn uuid() -> String {
-    written(rand::random())
+    uuid_in(rand::random(), &mut [0; 36]).to_owned()
 }
 
 /// The same id for the same bytes: their first sixteen, or fewer.
@@ -13,12 +13,13 @@ pub fn uuid() -> String {
 pub fn uuid_of(bytes: &[u8]) -> String {
     let first = bytes.iter().take(16);
     let first = first.fold(0, |all, byte| all << 8 | u128::from(*byte));
-    written(first.to_be_bytes())
+    uuid_in(first.to_be_bytes(), &mut [0; 36]).to_owned()
 }
 
-fn written(bytes: [u8; 16]) -> String {
+/// As [`uuid_of`], without memory of its own.
+pub fn uuid_in(bytes: [u8; 16], room: &mut [u8; 36]) -> &str {
     let uuid = Builder::from_random_bytes(bytes).into_uuid();
-    uuid.hyphenated().encode_lower(&mut [0; 36]).to_owned()
+    uuid.hyphenated().encode_lower(room)
 }
 
 #[cfg(test)]

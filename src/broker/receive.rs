@@ -264,7 +264,7 @@ impl Direct {
             let text = "messages are received without a connection once every node runs a release that knows how";
             return Err(soft(ReplyCode::PreconditionFailed, text.to_owned()));
         }
-        if self.0.node.cluster.config_of(&record).single_active {
+        if record.has_single_active() {
             let text = format!(
                 "{} has a single active consumer: nothing is received beside it",
                 record.title()

@@ -27,7 +27,7 @@ pub const PATIENT_WAIT: Duration = Duration::from_secs(20);
 
 /// A message that is to be published.
 #[derive(Clone, Debug, Default)]
-pub struct Publication {
+pub struct Publication<Body = Bytes> {
     /// Where.
     pub exchange: Bytes,
     /// With which key.
@@ -35,7 +35,7 @@ pub struct Publication {
     /// Its properties.
     pub properties: RawProperties,
     /// Its body.
-    pub body: Bytes,
+    pub body: Body,
 }
 
 /// A command under way: of which publication, to which set, as which of its pipe.
@@ -109,7 +109,7 @@ impl Direct {
     }
 
     /// The first half of [`Self::publish_all`]: they are on their way when this returns, and need not be kept.
-    pub fn send(&self, publications: &[Publication]) -> Sending {
+    pub fn send(&self, publications: &[Publication<impl AsRef<[u8]>>]) -> Sending {
         let (mailbox, mut routes) = (Arc::<Mailbox>::default(), Routes::default());
         let (mut sent, mut answers) = (
             Vec::with_capacity(publications.len()),
@@ -133,7 +133,7 @@ impl Direct {
             .iter()
             .zip(&answers)
             .filter(|(_, answer)| answer.is_ok());
-        self.count_received(routed.map(|(publication, _)| publication.body.len()));
+        self.count_received(routed.map(|(publication, _)| publication.body.as_ref().len()));
         Sending {
             mailbox,
             sent,
@@ -146,7 +146,7 @@ impl Direct {
         &self,
         routes: &mut Routes,
         mailbox: &Arc<Mailbox>,
-        publication: &Publication,
+        publication: &Publication<impl AsRef<[u8]>>,
         mut sent: impl FnMut(SetId, u64),
     ) -> Result<bool, ProtocolError> {
         let Publication {
@@ -172,7 +172,12 @@ impl Direct {
         };
         let route = routes.find(&self.0.node.cluster.topology, &routed)?;
         self.count_routed(&route);
-        let uid = self.note_publish(&route, (exchange, routing_key), properties, body.len());
+        let uid = self.note_publish(
+            &route,
+            (exchange, routing_key),
+            properties,
+            body.as_ref().len(),
+        );
         if route.sets.is_empty() && route.spread.is_empty() {
             return Ok(false);
         }

@@ -435,6 +435,18 @@ def test_a_key_has_the_rights_of_its_user(aws, key, url, name):
     done("DELETE", f"users/{name}")
 
 
+def test_a_key_in_use_is_good_only_with_its_secret_of_now_and_while_it_has_a_user(name):
+    done("PUT", f"users/{name}", body={"password": name, "tags": ""})
+    old, new = sqs.client(name, "old"), sqs.client(name, "new")
+    for secret, good, bad in [("old", old, new), ("new", new, old)]:
+        done("PUT", f"leveret/keys/{name}", body={"user": name, "secret": secret})
+        for _ in range(2):
+            assert code(bad.list_queues) == ("SignatureDoesNotMatch", 403)
+            assert good.list_queues()["ResponseMetadata"]["HTTPStatusCode"] == 200
+    done("DELETE", f"users/{name}")
+    assert code(new.list_queues) == ("InvalidClientTokenId", 403)
+
+
 def test_names_that_only_amqp_allows_are_reached(aws, channel, name):
     queue = f"{name} ü/1"
     channel.queue_declare(queue, durable=True)

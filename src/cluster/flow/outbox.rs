@@ -228,7 +228,7 @@ impl<R> Outbox<R> {
         from: &Arc<Mailbox>,
         queues: &[QueueId],
         options: PublishOptions,
-        parts: &MessageParts<'_>,
+        parts: &MessageParts<'_, impl AsRef<[u8]>>,
     ) -> Pushed {
         self.publishing(from)(queues, options, parts)
     }

@@ -166,7 +166,7 @@ impl SetHandle {
         from: &Arc<Mailbox>,
         queues: &[QueueId],
         options: PublishOptions,
-        parts: &MessageParts<'_>,
+        parts: &MessageParts<'_, impl AsRef<[u8]>>,
     ) -> Pushed {
         self.outbox().publish(from, queues, options, parts)
     }

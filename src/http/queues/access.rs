@@ -2,34 +2,57 @@
 //!
 //! An account is a vhost's number of twelve digits; a vhost without one is account 0.
 
+use std::sync::LazyLock;
+
+use ring::hmac::{HMAC_SHA256, Key};
+
 use super::Queues;
+use super::signers::KeyHolder;
 use super::sigv4::{Signed, Unsigned};
 use super::wire::QueueRequest;
 use crate::base::{Clock, WallClock};
 use crate::cluster::OpenKey;
 use crate::model::topology::{account_of, account_text};
 
+static NO_KEY: LazyLock<Key> = LazyLock::new(|| Key::new(HMAC_SHA256, &[]));
+
 impl Queues {
     /// The user and vhost behind a request that is signed by AWS Signature Version 4.
     ///
     /// # Errors
     /// [`Unsigned`].
-    pub(super) fn signer(&self, asked: &QueueRequest) -> Result<OpenKey, Unsigned> {
+    pub(super) fn signer(&self, asked: &QueueRequest) -> Result<KeyHolder, Unsigned> {
         let signed = Signed::read(asked);
         if let Err(Unsigned::Missing) = signed {
             // Nobody has tried to log in.
             return Err(Unsigned::Missing);
         }
-        let signer = signed.and_then(|signed| {
-            let key = self.key(&signed.key);
-            // The work is the same for a key that there is not.
-            let secret = key.as_ref().map_or("", |key| key.secret.as_str());
-            let checked = signed.check(asked, secret, WallClock.now());
-            key.ok_or(Unsigned::UnknownKey)
-                .and_then(|key| checked.map(|()| key))
-        });
+        let signer = signed.and_then(|signed| self.checked(asked, &signed));
         self.count_login(asked, signer.is_ok());
         signer
+    }
+
+    fn checked(&self, asked: &QueueRequest, signed: &Signed<'_>) -> Result<KeyHolder, Unsigned> {
+        let (version, now) = (self.node.cluster.topology.version(), WallClock.now());
+        // A refusal takes the same work, whether its key was used lately, only exists, or does not.
+        let known = self.signers.get(signed.credential, version);
+        let quick = signed.check(
+            asked,
+            known.as_ref().map_or(&NO_KEY, |holder| &holder.key),
+            now,
+        );
+        if let (Some(holder), Ok(())) = (known, quick) {
+            return Ok(holder);
+        }
+        let open = self.key(signed.key);
+        let key = signed.signing_key(open.as_ref().map_or("", |open| &open.secret));
+        let checked = signed.check(asked, &key, now);
+        let OpenKey { user, vhost, .. } = open.ok_or(Unsigned::UnknownKey)?;
+        checked?;
+        let holder = KeyHolder { user, vhost, key };
+        self.signers
+            .keep(signed.credential, version, holder.clone());
+        Ok(holder)
     }
 
     /// A key that is known.
@@ -67,7 +90,7 @@ impl Queues {
     pub(super) fn base(&self, asked: &QueueRequest) -> String {
         match &self.options.public_url {
             Some(url) => url.clone(),
-            None => format!("{}://{}", asked.scheme, asked.host),
+            None => [asked.scheme, "://", &asked.host].concat(),
         }
     }
 }

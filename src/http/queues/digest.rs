@@ -9,8 +9,8 @@ use super::attributes::Attribute;
 use super::md5_lanes::{LANES, digests, is_worth};
 
 /// As clients get it.
-pub fn hex(digest: [u8; 16]) -> String {
-    HEXLOWER.encode(&digest)
+pub fn hex(digest: [u8; 16], room: &mut [u8; 32]) -> &str {
+    HEXLOWER.encode_mut_str(&digest, room)
 }
 
 /// Of a body.
@@ -42,7 +42,7 @@ pub fn of_attributes(attributes: &BTreeMap<String, Attribute>) -> Option<String>
         digest.update([if attribute.binary { 2 } else { 1 }]);
         part(&mut digest, &attribute.value);
     }
-    (!attributes.is_empty()).then(|| hex(digest.finalize().into()))
+    (!attributes.is_empty()).then(|| HEXLOWER.encode(&digest.finalize()))
 }
 
 #[cfg(test)]
@@ -60,7 +60,7 @@ mod test {
     #[test]
     fn the_digests_are_those_that_clients_make() {
         assert_eq!(
-            hex(of_body("hello world")),
+            hex(of_body("hello world"), &mut [0; 32]),
             "5eb63bbbe01eeed093cb22bb8f5acdc3"
         );
         let mut attributes = BTreeMap::new();

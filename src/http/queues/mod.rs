@@ -15,6 +15,7 @@ mod listener;
 mod md5_lanes;
 mod messages;
 mod seen;
+mod signers;
 mod sigv4;
 mod sns;
 mod sqs;
@@ -69,6 +70,7 @@ pub struct Queues {
     creations: [Mutex<()>; CREATED_AT_ONCE],
     /// See [`connection::STAYING_MAX`].
     staying: Semaphore,
+    signers: signers::Signers,
 }
 
 impl Queues {
@@ -87,6 +89,7 @@ impl Queues {
             api,
             options,
             creations: Default::default(),
+            signers: Default::default(),
             staying: Semaphore::new(connection::STAYING_MAX),
         })
     }

@@ -6,8 +6,6 @@
 //! Invariant: signatures are compared in constant time. Limits: a clock may be [`SKEW_S`] off; a presigned request is good for as
 //! long as it says, at most [`EXPIRES_MAX_S`]. Not here: keys, and how each service words an error.
 
-use std::borrow::Cow;
-
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use ring::digest::{SHA256, digest};
 use ring::hmac::{HMAC_SHA256, Key, sign, verify};
@@ -41,13 +39,15 @@ pub enum Unsigned {
 /// A signature and what it says about itself.
 #[derive(Debug)]
 pub struct Signed<'a> {
+    /// `KEY/DATE/REGION/SERVICE/aws4_request`.
+    pub credential: &'a str,
     /// The id of the key.
-    pub key: Cow<'a, str>,
-    /// `DATE/REGION/SERVICE/aws4_request`.
-    scope: Cow<'a, str>,
-    date: Cow<'a, str>,
-    headers: Cow<'a, str>,
-    signature: Cow<'a, str>,
+    pub key: &'a str,
+    /// The credential behind that.
+    scope: &'a str,
+    date: &'a str,
+    headers: &'a str,
+    signature: &'a str,
     /// Presigned: for how long it is good, in seconds.
     expires: Option<i64>,
 }
@@ -92,22 +92,29 @@ impl<'a> Signed<'a> {
             )
         };
         let parts = header.strip_prefix(ALGORITHM).ok_or_else(malformed)?;
-        let part = |name: &str| {
-            let mut parts = parts
-                .split(',')
-                .filter_map(|part| part.trim().split_once('='));
-            let found = parts.find(|(known, _)| *known == name);
-            found.map(|(_, value)| value).ok_or_else(malformed)
+        let mut found = [None; 3];
+        for part in parts.split(',').map(str::trim_ascii) {
+            for (found, name) in
+                found
+                    .iter_mut()
+                    .zip(["Credential=", "SignedHeaders=", "Signature="])
+            {
+                *found = found.or(part.strip_prefix(name));
+            }
+        }
+        let [Some(credential), Some(headers), Some(signature)] = found else {
+            return Err(malformed());
         };
-        let (key, scope) = part("Credential")?.split_once('/').ok_or_else(malformed)?;
+        let (key, scope) = credential.split_once('/').ok_or_else(malformed)?;
         let date = asked.header("x-amz-date");
         let date = date.ok_or(Unsigned::Malformed("there is no X-Amz-Date header"))?;
         Ok(Self {
-            key: key.into(),
-            scope: scope.into(),
-            date: date.into(),
-            headers: part("SignedHeaders")?.into(),
-            signature: part("Signature")?.into(),
+            credential,
+            key,
+            scope,
+            date,
+            headers,
+            signature,
             expires: None,
         })
     }
@@ -123,12 +130,21 @@ impl<'a> Signed<'a> {
         let (key, scope) = credential.split_once('/').ok_or_else(malformed)?;
         let expires = part("X-Amz-Expires")?.parse().map_err(|_| malformed())?;
         Ok(Self {
-            key: key.into(),
-            scope: scope.into(),
-            date: part("X-Amz-Date")?.into(),
-            headers: part("X-Amz-SignedHeaders")?.into(),
-            signature: part("X-Amz-Signature")?.into(),
+            credential,
+            key,
+            scope,
+            date: part("X-Amz-Date")?,
+            headers: part("X-Amz-SignedHeaders")?,
+            signature: part("X-Amz-Signature")?,
             expires: Some(expires),
+        })
+    }
+
+    /// What a secret signs with in this scope.
+    pub fn signing_key(&self, secret: &str) -> Key {
+        let key = Key::new(HMAC_SHA256, format!("AWS4{secret}").as_bytes());
+        self.scope.splitn(4, '/').fold(key, |key, part| {
+            Key::new(HMAC_SHA256, sign(&key, part.as_bytes()).as_ref())
         })
     }
 
@@ -136,9 +152,9 @@ impl<'a> Signed<'a> {
     ///
     /// # Errors
     /// [`Unsigned`], but for an unknown key.
-    pub fn check(&self, asked: &QueueRequest, secret: &str, now: Millis) -> Result<(), Unsigned> {
+    pub fn check(&self, asked: &QueueRequest, key: &Key, now: Millis) -> Result<(), Unsigned> {
         let scope: Vec<&str> = self.scope.split('/').collect();
-        let [day, region, service, "aws4_request"] = scope[..] else {
+        let [day, _region, service, "aws4_request"] = scope[..] else {
             return Err(Unsigned::Malformed(
                 "the credential's scope is not DATE/REGION/SERVICE/aws4_request",
             ));
@@ -148,7 +164,7 @@ impl<'a> Signed<'a> {
                 "the credential is scoped to another service",
             ));
         }
-        let at = moment(&self.date).filter(|_| self.date.starts_with(day));
+        let at = moment(self.date).filter(|_| self.date.starts_with(day));
         let at = at.ok_or(Unsigned::Malformed(
             "the date is not that of the credential's scope",
         ))?;
@@ -157,31 +173,44 @@ impl<'a> Signed<'a> {
         if now < at - SKEW_S || now > at + good_for {
             return Err(Unsigned::Expired);
         }
-        let mut key = Key::new(HMAC_SHA256, format!("AWS4{secret}").as_bytes());
-        for part in [day, region, service, "aws4_request"] {
-            key = Key::new(HMAC_SHA256, sign(&key, part.as_bytes()).as_ref());
-        }
         let given = HEXLOWER_PERMISSIVE.decode(self.signature.as_bytes()).ok();
         let given = given
             .filter(|given| given.len() == SHA256.output_len())
             .ok_or(Unsigned::Malformed(
                 "the signature is not 64 hexadecimal digits",
             ))?;
-        let mut good = false;
-        for request in self.canonical(asked)? {
-            let digest = sha256(request.as_bytes());
-            let text = [ALGORITHM, &self.date, &self.scope, &digest].join("\n");
-            good |= verify(&key, text.as_bytes(), &given).is_ok();
+        let rest = self.headers_and_body(asked)?;
+        let is_signed = |path: &str, query: &str| {
+            let request = [asked.method.as_str(), path, query, &rest].join("\n");
+            let text = [
+                ALGORITHM,
+                self.date,
+                self.scope,
+                &sha256(request.as_bytes()),
+            ]
+            .join("\n");
+            verify(key, text.as_bytes(), &given).is_ok()
+        };
+        let as_written = self.query(asked, false);
+        if is_signed(&asked.path, &as_written) {
+            return Ok(());
         }
+        let (path, ruled) = (
+            escaped(&asked.path).replace("%2F", "/"),
+            self.query(asked, true),
+        );
+        let good = is_signed(&asked.path, &ruled)
+            || is_signed(&path, &as_written)
+            || is_signed(&path, &ruled);
         good.then_some(()).ok_or(Unsigned::Mismatch)
     }
 
-    /// What the client may have signed.
-    fn canonical(&self, asked: &QueueRequest) -> Result<Vec<String>, Unsigned> {
+    /// What the client has signed behind the query.
+    fn headers_and_body(&self, asked: &QueueRequest) -> Result<String, Unsigned> {
         if !self.headers.split(';').any(|name| name == "host") {
             return Err(Unsigned::Malformed("the Host header is not signed"));
         }
-        let mut headers = String::with_capacity(256);
+        let mut headers = String::with_capacity(512);
         for name in self.headers.split(';') {
             if name == "host" {
                 headers.extend(["host:", &asked.host, "\n"]);
@@ -198,28 +227,9 @@ impl<'a> Signed<'a> {
             }
             headers.push('\n');
         }
-        let body = sha256(&asked.body);
-        let mut paths = vec![escaped(&asked.path).replace("%2F", "/"), asked.path.clone()];
-        let mut queries = vec![self.query(asked, true), self.query(asked, false)];
-        paths.dedup();
-        queries.dedup();
-        let mut all = Vec::new();
-        for path in &paths {
-            for query in &queries {
-                all.push(
-                    [
-                        asked.method.as_str(),
-                        path,
-                        query,
-                        &headers,
-                        &self.headers,
-                        &body,
-                    ]
-                    .join("\n"),
-                );
-            }
-        }
-        Ok(all)
+        headers.extend(["\n", self.headers, "\n"]);
+        HEXLOWER.encode_append(digest(&SHA256, &asked.body).as_ref(), &mut headers);
+        Ok(headers)
     }
 
     /// The query string in order, escaped by the rules or as the client wrote it.
@@ -271,7 +281,7 @@ mod test {
         let check = |asked: &QueueRequest, secret: &str, now| {
             let signed = Signed::read(asked)?;
             assert_eq!(signed.key, "AKIDEXAMPLE");
-            signed.check(asked, secret, now)
+            signed.check(asked, &signed.signing_key(secret), now)
         };
         let good = request(GOOD, "{}");
         assert_eq!(check(&good, SECRET, NOW), Ok(()));

@@ -289,6 +289,12 @@ impl QueueRecord {
         config.consistent()
     }
 
+    /// Whether it was declared with a single active consumer.
+    #[must_use]
+    pub fn has_single_active(&self) -> bool {
+        lookup(&self.arguments, "x-single-active-consumer") == Some(&AMQPValue::Boolean(true))
+    }
+
     fn config_of_newest(&self, defaults: &QueueDefaults) -> QueueConfig {
         let retention = self.least("retention").map(Millis);
         let ttl = self.least("message-ttl").map(Millis);
@@ -313,8 +319,7 @@ impl QueueRecord {
             at_least_once: self.retains_dead_letters(),
             max_priority,
             default_priority: if quorum { 4 } else { 0 },
-            single_active: lookup(&self.arguments, "x-single-active-consumer")
-                == Some(&AMQPValue::Boolean(true)),
+            single_active: self.has_single_active(),
             active_by_priority: quorum,
             delivery_limit: self.delivery_limit(defaults),
             receive_limit: self.receive_limit(),

@@ -25,7 +25,6 @@ use serde_json::{Map, Value};
 use self::fault::Fault;
 use super::error::uuid;
 use super::{QueueRequest, Queues};
-use crate::cluster::OpenKey;
 use crate::model::topology::OPERATOR;
 use crate::topics::Desk;
 
@@ -135,13 +134,9 @@ async fn perform(
         return Err(Fault::new("InvalidAction", 400, text));
     };
     let linked = asked.is_unsigned() && [CONFIRM, UNSUBSCRIBE].contains(&action);
-    let key = match linked {
-        true => OpenKey {
-            user: OPERATOR.to_owned(),
-            vhost: "/".to_owned(),
-            secret: String::new(),
-        },
-        false => queues.signer(asked)?,
+    let (user, vhost) = match linked {
+        true => (OPERATOR.to_owned(), "/".to_owned()),
+        false => queues.signer(asked).map(|key| (key.user, key.vhost))?,
     };
     if asked.malformed {
         let text = "The parameters are not URL-encoded UTF-8.";
@@ -152,8 +147,8 @@ async fn perform(
         action,
         members: form::members(&asked.parameters),
         base: queues.base(asked),
-        user: key.user,
-        vhost: key.vhost,
+        user,
+        vhost,
         linked,
     };
     // What was begun is ended, also if its client leaves.

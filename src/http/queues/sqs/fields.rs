@@ -2,11 +2,12 @@
 //!
 //! Numbers and switches may be texts: in the query form all are.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Map, Value};
+use serde_json_borrow::{KeyStrType, Map, Value};
 
 use super::fault::{self, Fault};
 use crate::http::queues::attributes::{self, Attribute, Attributes};
@@ -17,23 +18,31 @@ const ATTRIBUTES_MAX: usize = 10;
 const KIND_BYTES_MAX: usize = 256;
 
 /// The members of a request, or of an entry of its batch.
-#[derive(Clone, Copy, Debug)]
-pub struct Fields<'a>(pub &'a Map<String, Value>);
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Fields<'a>(&'a [(KeyStrType<'a>, Value<'a>)]);
+
+impl<'a> From<&'a Map<'a>> for Fields<'a> {
+    fn from(members: &'a Map<'a>) -> Self {
+        Self(members.as_vec())
+    }
+}
 
 fn not(value: &Value, name: &str, what: &str) -> Fault {
     Fault::value(&value.to_string(), name, what)
 }
 
 impl<'a> Fields<'a> {
-    fn get(self, name: &str) -> Option<&'a Value> {
-        self.0.get(name).filter(|value| !value.is_null())
+    fn get(self, name: &str) -> Option<&'a Value<'a>> {
+        let last = self.0.iter().rfind(|(known, _)| **known == *name);
+        last.map(|(_, value)| value)
+            .filter(|value| !value.is_null())
     }
 
     /// A text.
     pub fn text(self, name: &str) -> Result<Option<&'a str>, Fault> {
         match self.get(name) {
             None => Ok(None),
-            Some(Value::String(text)) => Ok(Some(text)),
+            Some(Value::Str(text)) => Ok(Some(text)),
             Some(other) => Err(not(other, name, "Must be a string.")),
         }
     }
@@ -46,11 +55,10 @@ impl<'a> Fields<'a> {
 
     /// A whole number.
     pub fn number(self, name: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, Fault> {
-        let (shown, read) = match self.get(name) {
-            None => return Ok(None),
-            Some(Value::String(text)) => (text.clone(), text.parse().ok()),
-            Some(other) => (other.to_string(), other.as_u64()),
+        let Some(given) = self.get(name) else {
+            return Ok(None);
         };
+        let read = given.as_u64().or_else(|| given.as_str()?.parse().ok());
         match read.filter(|number| range.contains(number)) {
             Some(number) => Ok(Some(number)),
             None => {
@@ -62,6 +70,9 @@ impl<'a> Fields<'a> {
                     }
                     _ => format!("{name} must be >= {least} and <= {most}."),
                 };
+                let shown = given
+                    .as_str()
+                    .map_or_else(|| given.to_string(), str::to_owned);
                 Err(Fault::value(&shown, name, &reason))
             }
         }
@@ -73,7 +84,7 @@ impl<'a> Fields<'a> {
             None => Ok(Vec::new()),
             Some(Value::Array(items)) => {
                 let text = |item: &Value| match item {
-                    Value::String(text) => Ok(text.clone()),
+                    Value::Str(text) => Ok(text.to_string()),
                     other => Err(not(other, name, "Must be a string.")),
                 };
                 items.iter().map(text).collect()
@@ -82,10 +93,10 @@ impl<'a> Fields<'a> {
         }
     }
 
-    fn object(self, name: &str) -> Result<Option<&'a Map<String, Value>>, Fault> {
+    fn object(self, name: &str) -> Result<Option<BTreeMap<&'a str, &'a Value<'a>>>, Fault> {
         match self.get(name) {
             None => Ok(None),
-            Some(Value::Object(object)) => Ok(Some(object)),
+            Some(Value::Object(object)) => Ok(Some(object.iter().collect())),
             Some(other) => Err(not(other, name, "Must be a map.")),
         }
     }
@@ -93,8 +104,8 @@ impl<'a> Fields<'a> {
     /// Names and texts.
     pub fn map(self, name: &str) -> Result<Vec<(&'a str, &'a str)>, Fault> {
         let pairs = self.object(name)?.into_iter().flatten();
-        let pair = |(key, value): (&'a String, &'a Value)| match value {
-            Value::String(text) => Ok((key.as_str(), text.as_str())),
+        let pair = |(key, value): (&'a str, &'a Value)| match value {
+            Value::Str(text) => Ok((key, &**text)),
             other => Err(not(other, key, "Must be a string.")),
         };
         pairs.map(pair).collect()
@@ -123,7 +134,7 @@ impl<'a> Fields<'a> {
             let Value::Object(entry) = entry else {
                 return Err(not(entry, "Entries", "Must be a list of structures."));
             };
-            let id = Self(entry).text("Id")?.unwrap_or_default();
+            let id = Self::from(entry).text("Id")?.unwrap_or_default();
             let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
             if !(1..=80).contains(&id.len()) || !id.chars().all(plain) {
                 let text = "A batch entry id can only contain alphanumeric characters, hyphens and underscores. It can be at most 80 \
@@ -136,7 +147,7 @@ impl<'a> Fields<'a> {
                     format!("Id {id} repeated."),
                 ));
             }
-            all.push((id, Self(entry)));
+            all.push((id, Self::from(entry)));
         }
         Ok(all)
     }
@@ -155,7 +166,7 @@ impl<'a> Fields<'a> {
             return Err(Fault::new(fault::VALUE, text));
         }
         for (name, value) in given {
-            all.insert(name.clone(), attribute(name, value)?);
+            all.insert(name.to_owned(), attribute(name, value)?);
         }
         Ok(all)
     }
@@ -173,7 +184,7 @@ pub fn attribute(name: &str, value: &Value) -> Result<Attribute, Fault> {
         return Err(Fault::new(fault::VALUE, text));
     }
     match value {
-        Value::Object(value) => typed(name, Fields(value)),
+        Value::Object(value) => typed(name, value.into()),
         _ => Err(not(value, name, "Must be a structure.")),
     }
 }
@@ -234,7 +245,7 @@ fn typed(name: &str, given: Fields<'_>) -> Result<Attribute, Fault> {
 }
 
 /// Attributes as they are answered.
-pub fn shown(attributes: &Attributes) -> Value {
+pub fn shown(attributes: &Attributes) -> serde_json::Value {
     let one = |attribute: &Attribute| {
         let (member, text) = match attribute.binary {
             true => ("BinaryValue", STANDARD.encode(&attribute.value)),
@@ -248,34 +259,42 @@ pub fn shown(attributes: &Attributes) -> Value {
     let pairs = attributes
         .iter()
         .map(|(name, attribute)| (name.clone(), one(attribute)));
-    Value::Object(pairs.collect())
+    pairs.collect()
 }
 
 #[cfg(test)]
 mod test {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::http::queues::sqs::Members;
+    use crate::http::queues::wire::test::asked;
 
-    fn fields(value: Value) -> Map<String, Value> {
-        value.as_object().unwrap().clone()
+    fn fields(value: Value) -> Members {
+        Members::of(asked(
+            "POST",
+            "/",
+            &[("x-amz-target", "")],
+            &value.to_string(),
+        ))
+        .unwrap()
     }
 
     #[test]
     fn a_number_may_be_a_text_and_has_a_range() {
         let map =
             fields(json!({"DelaySeconds": "901", "a": 5, "b": "5", "c": -1, "d": 1.5, "e": []}));
-        let fault = Fields(&map).number("DelaySeconds", 0..=900).unwrap_err();
+        let fault = map.fields().number("DelaySeconds", 0..=900).unwrap_err();
         assert_eq!(
             fault.text,
             "Value 901 for parameter DelaySeconds is invalid. Reason: DelaySeconds must be >= 0 and <= 900."
         );
         for (name, want) in [("a", Ok(Some(5))), ("b", Ok(Some(5))), ("none", Ok(None))] {
-            assert_eq!(Fields(&map).number(name, 0..=9), want);
+            assert_eq!(map.fields().number(name, 0..=9), want);
         }
         for name in ["c", "d", "e"] {
             assert_eq!(
-                Fields(&map).number(name, 0..=9).unwrap_err().kind,
+                map.fields().number(name, 0..=9).unwrap_err().kind,
                 fault::VALUE
             );
         }
@@ -285,7 +304,7 @@ mod test {
     fn an_attribute_is_of_a_known_type_with_a_value_that_fits() {
         let read = |value: Value| {
             let map = fields(json!({"MessageAttributes": {"n": value}}));
-            Fields(&map).attributes("MessageAttributes")
+            map.fields().attributes("MessageAttributes")
         };
         let good = json!({"DataType": "Number.int", "StringValue": "42"});
         assert_eq!(read(good.clone()).unwrap()["n"].value, b"42");
@@ -314,7 +333,7 @@ mod test {
     fn a_batch_has_entries_with_ids_of_their_own() {
         let kind = |entries: Value| {
             let map = fields(json!({"Entries": entries}));
-            let read = Fields(&map).entries("SendMessageBatch", 2);
+            let read = map.fields().entries("SendMessageBatch", 2);
             read.map(|entries| entries.len())
                 .map_err(|fault| fault.kind)
         };

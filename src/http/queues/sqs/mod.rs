@@ -1,6 +1,6 @@
 //! Amazon SQS: its 23 actions in both of its wire forms, JSON and query, over the broker's queues.
 //!
-//! Shape: whichever form a request has, its members are read from one JSON object ([`query`] makes it of parameters, [`fields`]
+//! Shape: whichever form a request has, its members are read from one JSON object ([`members`] makes it, [`fields`]
 //! reads it) and its answer is a [`Said`]; an action is a function between the two. What SQS knows of a queue and AMQP does not is in
 //! the queue's settings ([`settings`]).
 //! Invariants: a message is answered for when it is confirmed; what changes queues goes on when its client leaves.
@@ -8,6 +8,7 @@
 
 mod fault;
 mod fields;
+mod members;
 mod moves;
 mod names;
 mod policy;
@@ -24,11 +25,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::body::Body;
-use axum::http::{HeaderValue, Response, header};
+use axum::http::{HeaderName, HeaderValue, Response, header};
 use serde_json::{Map, Value, json};
 
 pub use self::fault::Fault;
 use self::fields::Fields;
+use self::members::Members;
 use self::said::Said;
 pub use self::send::{known_by, sequence_number, written};
 use super::attributes::Attribute;
@@ -43,11 +45,14 @@ use crate::broker::Direct;
 /// # Errors
 /// What is wrong with it.
 pub fn attribute(name: &str, value: &Value) -> Result<Attribute, Fault> {
-    fields::attribute(name, value)
+    fields::attribute(name, &value.into())
 }
 
 /// What an action answers; nothing where there is nothing to say.
-type Answer = Result<Option<Said>, Fault>;
+type Answer<T = Map<String, Value>> = Result<Option<T>, Fault>;
+
+/// About what an answer takes for a message, beside its body.
+const ITEM_BYTES: usize = 192;
 
 const TARGET: &str = "AmazonSQS.";
 
@@ -82,7 +87,9 @@ const ACTIONS: [&str; 23] = [
 struct Call {
     queues: Arc<Queues>,
     action: &'static str,
-    members: Map<String, Value>,
+    form: Form,
+    /// Until it waits for messages: thousands do, and none keeps the buffer that its request came in.
+    members: Option<Members>,
     /// What URLs in the answer begin with.
     base: String,
     user: String,
@@ -92,21 +99,18 @@ struct Call {
 
 /// Answers a request.
 pub async fn answer(queues: Arc<Queues>, asked: QueueRequest) -> Response<Body> {
-    let (begun, id, form) = (Instant::now(), uuid(), asked.form());
+    let (begun, form) = (Instant::now(), asked.form());
     let named = named(&asked);
     let action = ACTIONS.into_iter().find(|known| named == Some(*known));
-    let call = Call::read(&queues, &asked, action);
-    // Thousands wait for messages: none keeps the buffer that its request came in.
-    drop(asked);
-    let answer = match call {
+    let answer = match Call::read(&queues, asked, action) {
         Ok(call) => call.perform().await,
         Err(fault) => Err(fault),
     };
     let stats = &queues.node.stats;
     stats.queue_request("sqs", action, answer.is_ok(), begun.elapsed());
     match form {
-        Form::SqsJson => in_json(&answer, id),
-        _ => in_xml(&answer, action.unwrap_or_default(), id),
+        Form::SqsJson => in_json(answer, &uuid()),
+        _ => in_xml(answer, action.unwrap_or_default(), &uuid()),
     }
 }
 
@@ -118,41 +122,15 @@ fn named(asked: &QueueRequest) -> Option<&str> {
     }
 }
 
-/// The members of a request, whatever its form.
-fn members(asked: &QueueRequest) -> Result<Map<String, Value>, Fault> {
-    let malformed = |what: &str| Fault::new(fault::MALFORMED, what);
-    let mut members = match asked.form() {
-        Form::SqsJson if asked.body.trim_ascii().is_empty() => Map::new(),
-        Form::SqsJson => match serde_json::from_slice(&asked.body) {
-            Ok(Value::Object(members)) => members,
-            Ok(_) => return Err(malformed("The body is not an object of JSON.")),
-            Err(_) => return Err(malformed("The body is not JSON.")),
-        },
-        _ if asked.malformed => return Err(malformed("The parameters are not URL-encoded UTF-8.")),
-        _ => {
-            let pairs = asked.parameters.iter();
-            let pairs: Vec<_> = pairs
-                .map(|(name, value)| (name.as_str(), value.as_str()))
-                .collect();
-            query::members(&pairs)
-        }
-    };
-    // A request may come to a queue's own address, and then not name it again.
-    if asked.path.len() > 1 && !members.contains_key("QueueUrl") {
-        members.insert("QueueUrl".to_owned(), Value::from(asked.path.as_str()));
-    }
-    Ok(members)
-}
-
 impl Call {
     /// What is asked, by whom.
     fn read(
         queues: &Arc<Queues>,
-        asked: &QueueRequest,
+        asked: QueueRequest,
         action: Option<&'static str>,
     ) -> Result<Self, Fault> {
         let Some(action) = action else {
-            let text = match named(asked) {
+            let text = match named(&asked) {
                 Some(name) => format!(
                     "The action {} is not valid for this web service.",
                     name.chars().take(80).collect::<String>()
@@ -161,12 +139,13 @@ impl Call {
             };
             return Err(Fault::new(fault::ACTION, text));
         };
-        let key = queues.signer(asked)?;
+        let key = queues.signer(&asked)?;
         Ok(Self {
             queues: Arc::clone(queues),
             action,
-            members: members(asked)?,
-            base: queues.base(asked),
+            form: asked.form(),
+            base: queues.base(&asked),
+            members: Some(Members::of(asked)?),
             user: key.user,
             vhost: key.vhost,
         })
@@ -174,7 +153,7 @@ impl Call {
 
     /// What is done to messages needs no task: it is in its pipe before anything is waited for. In boxes, so that who waits for
     /// messages does not keep the room for it.
-    async fn perform(mut self) -> Answer {
+    async fn perform(mut self) -> Answer<Said> {
         match self.action {
             // Nobody is to hold messages for a client that has left.
             "ReceiveMessage" => self.receive().await,
@@ -189,15 +168,24 @@ impl Call {
     }
 
     /// Also when the client leaves.
-    async fn act_to_the_end(self) -> Answer {
+    async fn act_to_the_end(self) -> Answer<Said> {
         let supervisor = self.queues.node.supervisor.clone();
-        let doing = supervisor.spawn("queue request", async move { self.act().await });
+        let doing = supervisor.spawn("queue request", async move {
+            Ok(self.act().await?.map(|members| self.say(0).with(&members)))
+        });
         let stopped = |_| Fault::new(fault::UNAVAILABLE, "The node is stopping.");
         doing.await.map_err(stopped)?
     }
 
     fn fields(&self) -> Fields<'_> {
-        Fields(&self.members)
+        self.members
+            .as_ref()
+            .map(Members::fields)
+            .unwrap_or_default()
+    }
+
+    fn say(&self, bytes: usize) -> Said {
+        Said::new(self.form, self.action, bytes)
     }
 
     fn direct(&self, vhost: &str) -> Direct {
@@ -233,63 +221,64 @@ impl Call {
 /// An answer with these members.
 fn said(members: Value) -> Answer {
     match members {
-        Value::Object(members) => Ok(Some(members.into())),
+        Value::Object(members) => Ok(Some(members)),
         _ => Ok(None),
     }
 }
 
-/// The ids of a batch's entries, none of which has a space. The request is not kept for them while the disk is waited for: its memory
-/// serves the next one, on the same core.
-struct BatchIds(String);
+/// What the answer to a batch needs of its request. That is not kept while the disk is waited for: its memory serves the next one, on
+/// the same core.
+struct BatchIds {
+    /// Each before a space; none has one.
+    ids: String,
+    form: Form,
+    action: &'static str,
+}
 
 impl BatchIds {
-    fn of(entries: &[(&str, Fields<'_>)]) -> Self {
-        Self(
-            entries
-                .iter()
-                .map(|(id, _)| *id)
-                .collect::<Vec<_>>()
-                .join(" "),
-        )
+    fn of(call: &Call, entries: &[(&str, Fields<'_>)]) -> Self {
+        let mut ids = String::with_capacity(entries.iter().map(|(id, _)| id.len() + 1).sum());
+        ids.extend(entries.iter().flat_map(|(id, _)| [id, " "]));
+        Self {
+            ids,
+            form: call.form,
+            action: call.action,
+        }
     }
 
     /// What became of the batch: each entry by itself.
-    fn answer(&self, results: impl Iterator<Item = Result<Said, Fault>>) -> Answer {
-        let (mut successful, mut failed) = (Vec::with_capacity(results.size_hint().0), Vec::new());
-        for (id, result) in self.0.split(' ').zip(results) {
-            let (list, mut item) = match result {
-                Ok(item) => (&mut successful, item),
-                Err(fault) => {
-                    let mut item = Said::default();
-                    item.set("SenderFault", fault.is_senders());
-                    item.set("Code", fault.kind.code);
-                    item.set("Message", fault.text);
-                    (&mut failed, item)
-                }
-            };
-            item.set("Id", id);
-            list.push(item);
-        }
-        // Some SDKs want both, others neither when it is empty; those who do not look do not mind.
-        Ok(Some(Said::lists([
-            ("Failed", failed),
-            ("Successful", successful),
-        ])))
+    fn answer<T>(&self, results: &[Result<T, Fault>], say: impl Fn(&T, &mut Said)) -> Said {
+        let mut said = Said::new(self.form, self.action, results.len() * ITEM_BYTES);
+        let all = || self.ids.split_ascii_whitespace().zip(results);
+        // Some SDKs want both lists, others neither when it is empty; those who do not look do not mind.
+        let failed = all().filter_map(|(id, result)| Some((id, result.as_ref().err()?)));
+        said.list("Failed", failed, |said, (id, fault)| {
+            said.value("SenderFault", &fault.is_senders().into());
+            said.text("Code", fault.kind.code);
+            said.text("Message", &fault.text);
+            said.text("Id", id);
+        });
+        let successful = all().filter_map(|(id, result)| Some((id, result.as_ref().ok()?)));
+        said.list("Successful", successful, |said, (id, good)| {
+            say(good, said);
+            said.text("Id", id);
+        });
+        said
     }
 }
 
-fn response(status: u16, kind: &'static str, id: String, body: impl Into<Body>) -> Response<Body> {
+fn response(status: u16, kind: &'static str, id: &str, body: impl Into<Body>) -> Response<Body> {
     let response = Response::builder().status(status);
-    let response = response.header(header::CONTENT_TYPE, kind);
-    let response = response.header("x-amzn-RequestId", id);
+    let response = response.header(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    let response = response.header(const { HeaderName::from_static("x-amzn-requestid") }, id);
     response.body(body.into()).unwrap_or_default()
 }
 
-fn in_json(answer: &Answer, id: String) -> Response<Body> {
+fn in_json(answer: Answer<Said>, id: &str) -> Response<Body> {
     const KIND: &str = "application/x-amz-json-1.0";
     match answer {
-        Ok(None) => response(200, KIND, id, "{}".to_owned()),
-        Ok(Some(said)) => response(200, KIND, id, said.json()),
+        Ok(None) => response(200, KIND, id, "{}"),
+        Ok(Some(said)) => response(200, KIND, id, said.body(id)),
         Err(fault) => {
             let name = format!("com.amazonaws.sqs#{}", fault.kind.name);
             let body = json!({"__type": name, "message": fault.text});
@@ -308,15 +297,13 @@ fn in_json(answer: &Answer, id: String) -> Response<Body> {
     }
 }
 
-fn in_xml(answer: &Answer, action: &str, id: String) -> Response<Body> {
+fn in_xml(answer: Answer<Said>, action: &str, id: &str) -> Response<Body> {
     const KIND: &str = "text/xml";
     match answer {
-        Ok(members) => {
-            let body = query::answer(action, members.as_ref(), &id);
-            response(200, KIND, id, body)
-        }
+        Ok(None) => response(200, KIND, id, query::answer(action, None, id)),
+        Ok(Some(said)) => response(200, KIND, id, said.body(id)),
         Err(fault) => {
-            let body = query::fault(fault.is_senders(), fault.kind.code, &fault.text, &id);
+            let body = query::fault(fault.is_senders(), fault.kind.code, &fault.text, id);
             response(fault.kind.status, KIND, id, body)
         }
     }

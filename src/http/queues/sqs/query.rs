@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use super::said::{Said, SaidValue};
 use crate::http::queues::xml::{element, text};
 
 /// How a numbered parameter is written.
@@ -113,7 +112,7 @@ fn gathered(shape: &Shape, items: &BTreeMap<u32, Vec<Pair<'_>>>) -> Value {
 }
 
 /// A member's element, where it is not called as the member.
-fn element_of<'a>(
+pub fn element_of<'a>(
     member: &'a str,
     action: &str,
 ) -> (std::borrow::Cow<'a, str>, &'static str, &'static str) {
@@ -131,7 +130,8 @@ fn element_of<'a>(
     (name.into(), key, "Value")
 }
 
-fn write(out: &mut String, member: &str, value: &Value, action: &str) {
+/// A member as XML.
+pub fn write(out: &mut String, member: &str, value: &Value, action: &str) {
     let (name, key, inner) = element_of(member, action);
     match value {
         Value::Array(items) => {
@@ -163,28 +163,14 @@ fn write_one(out: &mut String, name: &str, value: &Value, action: &str) {
     }
 }
 
-fn write_said(out: &mut String, said: &Said, action: &str) {
-    for (member, value) in &said.0 {
-        match value {
-            SaidValue::One(value) => write(out, member, value, action),
-            SaidValue::Items(items) => {
-                let (name, ..) = element_of(member, action);
-                for item in items {
-                    element(out, &name, |out| write_said(out, item, action));
-                }
-            }
-        }
-    }
-}
-
 const NAMESPACE: &str = "http://queue.amazonaws.com/doc/2012-11-05/";
 
 /// A good answer; one that says nothing has no result.
-pub fn answer(action: &str, members: Option<&Said>, request: &str) -> String {
+pub fn answer(action: &str, result: Option<&str>, request: &str) -> String {
     let mut out = format!("<?xml version=\"1.0\"?><{action}Response xmlns=\"{NAMESPACE}\">");
-    if let Some(members) = members {
+    if let Some(result) = result {
         element(&mut out, &format!("{action}Result"), |out| {
-            write_said(out, members, action)
+            out.push_str(result)
         });
     }
     element(&mut out, "ResponseMetadata", |out| {
@@ -213,6 +199,7 @@ mod test {
     use serde_json::json;
 
     use super::*;
+    use crate::http::queues::sqs::{Form, Said};
 
     #[test]
     fn parameters_are_the_members_of_the_other_form() {
@@ -260,16 +247,22 @@ mod test {
             "Attributes": {"SentTimestamp": "1"},
             "MessageAttributes": {"n": {"DataType": "Number", "StringValue": "42"}},
         }]});
-        let said = |value: &Value| Said::from(value.as_object().unwrap().clone());
-        let members = Said::lists([("Messages", vec![said(&members["Messages"][0])])]);
-        let out = answer("ReceiveMessage", Some(&members), "r");
+        let mut said = Said::new(Form::SqsQuery, "ReceiveMessage", 0);
+        said.list("Messages", [&members["Messages"][0]], |said, one| {
+            said.value("Attributes", &one["Attributes"]);
+            said.text("Body", one["Body"].as_str().unwrap());
+            said.value("MessageAttributes", &one["MessageAttributes"]);
+        });
+        let out = String::from_utf8(said.body("r")).unwrap();
         let want = "<ReceiveMessageResult><Message><Attribute><Name>SentTimestamp</Name><Value>1</Value></Attribute><Body>a&lt;b</Body>\
                     <MessageAttribute><Name>n</Name><Value><DataType>Number</DataType><StringValue>42</StringValue></Value>\
                     </MessageAttribute></Message></ReceiveMessageResult><ResponseMetadata><RequestId>r</RequestId></ResponseMetadata>";
         assert!(out.contains(want), "{out}");
         let failed =
             json!({"Successful": [{"Id": "a"}], "Failed": [{"Id": "b", "SenderFault": true}]});
-        let out = answer("DeleteMessageBatch", Some(&said(&failed)), "r");
+        let said =
+            Said::new(Form::SqsQuery, "DeleteMessageBatch", 0).with(failed.as_object().unwrap());
+        let out = String::from_utf8(said.body("r")).unwrap();
         let want = "<BatchResultErrorEntry><Id>b</Id><SenderFault>true</SenderFault></BatchResultErrorEntry>\
                     <DeleteMessageBatchResultEntry><Id>a</Id></DeleteMessageBatchResultEntry>";
         assert!(out.contains(want), "{out}");

@@ -155,7 +155,7 @@ impl Call {
         if let Some(next) = next {
             members.insert("NextToken".to_owned(), json!(next));
         }
-        Ok(Some(members.into()))
+        Ok(Some(members))
     }
 
     pub fn list_sources(&self) -> Answer {
@@ -166,7 +166,7 @@ impl Call {
         if let Some(next) = next {
             members.insert("NextToken".to_owned(), json!(next));
         }
-        Ok(Some(members.into()))
+        Ok(Some(members))
     }
 }
 

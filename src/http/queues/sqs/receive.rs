@@ -12,7 +12,7 @@ use super::fault::{self, Fault};
 use super::fields::shown;
 use super::send::id;
 use super::settings::is_fifo;
-use super::{Answer, Call, Said};
+use super::{Answer, Call, ITEM_BYTES, Said};
 use crate::amqp::FieldTable;
 use crate::base::Millis;
 use crate::broker::fifo::{DEDUPLICATION, GROUP, SEQUENCE};
@@ -55,7 +55,7 @@ fn as_text(body: &[u8]) -> Cow<'_, str> {
 }
 
 impl Call {
-    pub async fn receive(&mut self) -> Answer {
+    pub async fn receive(&mut self) -> Answer<Said> {
         let (queue, fields) = (self.queue()?, self.fields());
         let count = fields.number("MaxNumberOfMessages", 1..=10)?.unwrap_or(1);
         let visibility = fields.number("VisibilityTimeout", 0..=43_200)?;
@@ -87,7 +87,7 @@ impl Call {
         };
         let attempt = id(fields, "ReceiveRequestAttemptId")?.filter(|_| is_fifo(&queue));
         let attempt = attempt.map(str::to_owned);
-        self.members.clear();
+        self.members = None;
         let direct = self.direct(&queue.vhost);
         let received = match attempt.as_deref() {
             Some(attempt) => {
@@ -97,41 +97,49 @@ impl Call {
             None => direct.receive(&queue.name, &wish).await?,
         };
         if received.is_empty() {
-            return Ok(Some(Said::default()));
+            return Ok(Some(self.say(0)));
         }
         let bodies: Vec<_> = received.iter().map(|one| as_text(&one.got.body)).collect();
         let digests = digest::of_bodies(bodies.iter().map(|body| &**body));
+        // A text asks for room for more than it mostly needs.
+        let mut said = self.say(
+            bodies
+                .iter()
+                .map(|body| 2 * (body.len() + ITEM_BYTES))
+                .sum(),
+        );
         let messages = received.iter().zip(bodies.into_iter().zip(digests));
-        let messages = messages.map(|(one, body)| self.message(&queue, one, body, &wanted));
-        Ok(Some(Said::lists([("Messages", messages.collect())])))
+        said.list("Messages", messages, |said, (one, body)| {
+            self.message(said, &queue, one, body, &wanted)
+        });
+        Ok(Some(said))
     }
 
     fn message(
         &self,
+        said: &mut Said,
         queue: &QueueRecord,
         received: &Received,
         (body, md5): (Cow<'_, str>, [u8; 16]),
         wanted: &Wanted,
-    ) -> Said {
+    ) {
         let properties = &received.got.properties;
         let mut attributes = attributes::of(properties, &wanted.attributes);
         if let Cow::Owned(_) = body {
             attributes.insert(ENCODING.to_owned(), Attribute::string("base64"));
         }
-        let mut message = Said::default();
-        message.set("MessageId", received.id());
-        message.set("ReceiptHandle", received.receipt.as_str());
-        message.set("MD5OfBody", digest::hex(md5));
-        message.set("Body", body);
+        said.text("MessageId", &received.id());
+        said.text("ReceiptHandle", &received.receipt);
+        said.text("MD5OfBody", digest::hex(md5, &mut [0; 32]));
+        said.text("Body", &body);
         let system = self.system(queue, received, &wanted.system);
         if !system.is_empty() {
-            message.set("Attributes", system);
+            said.value("Attributes", &system.into());
         }
         if let Some(digest) = digest::of_attributes(&attributes) {
-            message.set("MD5OfMessageAttributes", digest);
-            message.set("MessageAttributes", shown(&attributes));
+            said.text("MD5OfMessageAttributes", &digest);
+            said.value("MessageAttributes", &shown(&attributes));
         }
-        message
     }
 
     fn system(

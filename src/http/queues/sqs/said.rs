@@ -1,93 +1,121 @@
-//! What an action answers, before it is known in which form, and its JSON.
+//! What an action answers, written member by member in the form that it was asked in.
 //!
-//! Shape: members in the order in which they were added. Rare answers are made of a JSON object; those with an item for each message are
-//! put together here, without a map or a copy of any name or text. Not here: XML ([`super::query`]).
-
-use std::borrow::Cow;
+//! Shape: a text goes from where it is into the answer, with no map and no copy between. Not here: what XML calls things
+//! ([`super::query`]).
 
 use json_escape_simd::escape_into;
 use serde_json::{Map, Value};
 
-/// The members of an answer, or of an item in it.
-#[derive(Debug, Default)]
-pub struct Said(pub Vec<(Cow<'static, str>, SaidValue)>);
+use super::query;
+use crate::http::queues::wire::Form;
+use crate::http::queues::xml;
 
-/// The value of a member.
+/// The members of an answer so far.
 #[derive(Debug)]
-pub enum SaidValue {
-    One(Value),
-    Items(Vec<Said>),
+pub enum Said {
+    /// An object that is not closed yet.
+    Json(Vec<u8>),
+    /// What is inside the result of this action.
+    Xml(String, &'static str),
 }
 
-impl From<Map<String, Value>> for Said {
-    fn from(members: Map<String, Value>) -> Self {
-        let member = |(name, value)| (Cow::Owned(name), SaidValue::One(value));
-        Self(members.into_iter().map(member).collect())
+/// Names are ours, and need no escapes.
+fn member(out: &mut Vec<u8>, name: &str) {
+    if out.last() != Some(&b'{') {
+        out.push(b',');
     }
+    out.push(b'"');
+    out.extend_from_slice(name.as_bytes());
+    out.extend_from_slice(b"\":");
 }
 
 impl Said {
-    /// Of nothing but lists.
-    pub fn lists<const N: usize>(lists: [(&'static str, Vec<Self>); N]) -> Self {
-        Self(
-            lists
-                .map(|(name, items)| (name.into(), SaidValue::Items(items)))
-                .into(),
-        )
-    }
-
-    /// Adds a member, or gives it another value.
-    pub fn set(&mut self, name: &'static str, value: impl Into<Value>) {
-        let value = SaidValue::One(value.into());
-        match self.0.iter_mut().find(|(known, _)| known == name) {
-            Some((_, known)) => *known = value,
-            None => self.0.push((name.into(), value)),
+    /// No member yet, and room for so many bytes.
+    pub fn new(form: Form, action: &'static str, bytes: usize) -> Self {
+        if form != Form::SqsJson {
+            return Self::Xml(String::with_capacity(bytes), action);
         }
+        let mut out = Vec::with_capacity(bytes);
+        out.push(b'{');
+        Self::Json(out)
     }
 
-    /// As an object of JSON.
-    pub fn json(&self) -> Vec<u8> {
-        // A text asks for room for more than it mostly needs.
-        let mut out = Vec::with_capacity(self.text_bytes() * 2 + 1024);
-        self.write(&mut out);
-        out
-    }
-
-    fn text_bytes(&self) -> usize {
-        let sizes = self.0.iter().map(|(_, value)| match value {
-            SaidValue::One(value) => value.as_str().map_or(0, str::len),
-            SaidValue::Items(items) => items.iter().map(Self::text_bytes).sum(),
-        });
-        sizes.sum()
-    }
-
-    fn write(&self, out: &mut Vec<u8>) {
-        joined(out, *b"{}", &self.0, |(name, value), out| {
-            escape_into(name, out);
-            out.push(b':');
-            match value {
-                SaidValue::One(Value::String(text)) => escape_into(text, out),
-                SaidValue::One(other) => out.extend_from_slice(other.to_string().as_bytes()),
-                SaidValue::Items(items) => joined(out, *b"[]", items, Self::write),
+    pub fn text(&mut self, name: &'static str, text: &str) {
+        match self {
+            Self::Json(out) => {
+                member(out, name);
+                escape_into(text, out);
             }
-        });
-    }
-}
-
-fn joined<T>(
-    out: &mut Vec<u8>,
-    [open, close]: [u8; 2],
-    all: &[T],
-    write: impl Fn(&T, &mut Vec<u8>),
-) {
-    out.push(open);
-    for (at, one) in all.iter().enumerate() {
-        if at > 0 {
-            out.push(b',');
+            Self::Xml(out, _) => xml::text(out, name, text),
         }
-        write(one, out);
     }
-    out.push(close);
+
+    pub fn value(&mut self, name: &str, value: &Value) {
+        match self {
+            Self::Json(out) => {
+                member(out, name);
+                out.extend_from_slice(value.to_string().as_bytes());
+            }
+            Self::Xml(out, action) => query::write(out, name, value, action),
+        }
+    }
+
+    pub fn with(mut self, members: &Map<String, Value>) -> Self {
+        members
+            .iter()
+            .for_each(|(name, value)| self.value(name, value));
+        self
+    }
+
+    /// A list; `say` gives each item its members.
+    pub fn list<T>(
+        &mut self,
+        name: &'static str,
+        items: impl IntoIterator<Item = T>,
+        mut say: impl FnMut(&mut Self, T),
+    ) {
+        match self {
+            Self::Json(out) => {
+                member(out, name);
+                out.push(b'[');
+                for (at, item) in items.into_iter().enumerate() {
+                    self.marks(&[if at == 0 { "{" } else { ",{" }]);
+                    say(self, item);
+                    self.marks(&["}"]);
+                }
+                self.marks(&["]"]);
+            }
+            Self::Xml(_, action) => {
+                let (name, ..) = query::element_of(name, action);
+                for item in items {
+                    self.marks(&["<", &name, ">"]);
+                    say(self, item);
+                    self.marks(&["</", &name, ">"]);
+                }
+            }
+        }
+    }
+
+    #[inline]
+    fn marks(&mut self, marks: &[&str]) {
+        for mark in marks {
+            match self {
+                Self::Json(out) => out.extend_from_slice(mark.as_bytes()),
+                Self::Xml(out, _) => out.push_str(mark),
+            }
+        }
+    }
+
+    /// The whole answer to the request of this id.
+    pub fn body(self, request: &str) -> Vec<u8> {
+        match self {
+            Self::Json(mut out) => {
+                out.push(b'}');
+                out
+            }
+            Self::Xml(result, action) => query::answer(action, Some(&result), request).into(),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -99,14 +127,15 @@ mod test {
 
     proptest! {
         #[test]
-        fn any_text_is_read_back_from_the_json(text in r#"(?s)(.|["\\\x00-\x1f]|x{40}){0,60}"#) {
-            let mut item = Said::default();
-            item.set("Body", "replaced");
-            item.set("Attributes", json!({"a": [1, true]}));
-            item.set("Body", text.as_str());
-            let said = Said::lists([("Messages", vec![item, Said::default()]), ("Failed", Vec::new())]);
+        fn any_text_is_read_back_from_the_json(text in r#"(?s)(.|["{\\\x00-\x1f]|x{40}){0,60}"#) {
+            let mut said = Said::new(Form::SqsJson, "ReceiveMessage", 0);
+            said.list("Messages", [true, false], |said, full| if full {
+                said.text("Body", &text);
+                said.value("Attributes", &json!({"a": [1, true]}));
+            });
+            said.list("Failed", 0..0, |_, _| {});
             let want = json!({"Messages": [{"Body": text, "Attributes": {"a": [1, true]}}, {}], "Failed": []});
-            prop_assert_eq!(serde_json::from_slice::<Value>(&said.json()).unwrap(), want);
+            prop_assert_eq!(serde_json::from_slice::<Value>(&said.body("r")).unwrap(), want);
         }
     }
 }

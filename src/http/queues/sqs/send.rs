@@ -9,13 +9,13 @@ use bytes::Bytes;
 use super::fault::{self, Fault};
 use super::fields::Fields;
 use super::settings::{SIZE_BYTES, is_fifo};
-use super::{Answer, BatchIds, Call, Said};
-use crate::amqp::{AMQPValue, FieldTable, LongString, PERSISTENT, Properties};
+use super::{Answer, BatchIds, Call, ITEM_BYTES, Said};
+use crate::amqp::{AMQPValue, FieldTable, LongString, PERSISTENT, Properties, RawProperties};
+use crate::base::uuid::uuid_in;
 use crate::base::{Clock, WallClock};
 use crate::broker::fifo::{DEDUPLICATION, GROUP, SCOPE, SEQUENCE};
 use crate::broker::{PATIENT_WAIT, Publication, Sending};
 use crate::http::queues::attributes::{self, Attributes, TRACE};
-use crate::http::queues::error::uuid_of;
 use crate::http::queues::given::{number, word};
 use crate::http::queues::messages::SENDER;
 use crate::http::queues::sigv4::sha256;
@@ -27,9 +27,20 @@ const TRACE_ATTRIBUTE: &str = "AWSTraceHeader";
 const ENTRIES_MAX: usize = 10;
 const ID_MAX: usize = 128;
 
+/// What is the same for all messages of a request.
+struct Destination<'a> {
+    queue: &'a QueueRecord,
+    routing_key: Bytes,
+    size_max: u64,
+    delay: Option<u64>,
+    fifo: bool,
+    /// Of a message that is nothing but a body; without an id.
+    plain: RawProperties,
+}
+
 /// A message on its way, and what is answered when it is there.
-struct Outgoing {
-    publication: Publication,
+struct Outgoing<'a> {
+    publication: Publication<&'a str>,
     size: usize,
     answer: Taken,
 }
@@ -38,15 +49,20 @@ struct Outgoing {
 struct Taken {
     id: [u8; 16],
     digest: [u8; 16],
-    more: Said,
+    number: Option<String>,
+    more: Vec<(&'static str, String)>,
 }
 
 impl Taken {
-    fn said(self) -> Said {
-        let mut said = self.more;
-        said.set("MessageId", uuid_of(&self.id));
-        said.set("MD5OfMessageBody", digest::hex(self.digest));
-        said
+    fn say(&self, said: &mut Said) {
+        if let Some(number) = &self.number {
+            said.text("SequenceNumber", number);
+        }
+        for (name, text) in &self.more {
+            said.text(name, text);
+        }
+        said.text("MessageId", uuid_in(self.id, &mut [0; 36]));
+        said.text("MD5OfMessageBody", digest::hex(self.digest, &mut [0; 32]));
     }
 }
 
@@ -88,13 +104,35 @@ fn unknown() -> Fault {
 }
 
 impl Call {
+    fn destination<'a>(&self, queue: &'a QueueRecord) -> Destination<'a> {
+        let size_max = number(queue, "max-message-size").unwrap_or(SIZE_BYTES);
+        Destination {
+            queue,
+            routing_key: queue.name.clone().into(),
+            size_max: size_max.min(self.queues.node.access.load().session.max_message_size),
+            delay: number(queue, "delay"),
+            fifo: is_fifo(queue),
+            plain: self.properties(FieldTable::default()),
+        }
+    }
+
+    fn properties(&self, mut headers: FieldTable) -> RawProperties {
+        headers.insert(SENDER.into(), text(&self.user));
+        let properties = Properties {
+            headers: Some(headers),
+            delivery_mode: Some(PERSISTENT),
+            ..Properties::default()
+        };
+        properties.encode()
+    }
+
     /// One message, checked and ready; `digest` is that of its body.
-    fn outgoing(
+    fn outgoing<'a>(
         &self,
-        queue: &QueueRecord,
-        fields: Fields<'_>,
+        to: &Destination<'_>,
+        fields: Fields<'a>,
         digest: [u8; 16],
-    ) -> Result<Outgoing, Fault> {
+    ) -> Result<Outgoing<'a>, Fault> {
         let body = fields.text("MessageBody")?.filter(|body| !body.is_empty());
         let body = body.ok_or_else(|| Fault::missing("MessageBody"))?;
         if !xml::can_say(body) {
@@ -111,9 +149,7 @@ impl Call {
                 "Only AWSTraceHeader can be sent.",
             ));
         }
-        let size = body.len() + size_of(&given);
-        let size_max = number(queue, "max-message-size").unwrap_or(SIZE_BYTES);
-        let size_max = size_max.min(self.queues.node.access.load().session.max_message_size);
+        let (size, size_max) = (body.len() + size_of(&given), to.size_max);
         if size as u64 > size_max {
             let text = format!(
                 "One or more parameters are invalid. Reason: Message must be shorter than {size_max} bytes."
@@ -121,27 +157,30 @@ impl Call {
             return Err(Fault::new(fault::VALUE, text));
         }
         let mut headers = FieldTable::default();
-        headers.insert(SENDER.into(), text(&self.user));
         attributes::add_to(&mut headers, &given);
         if let Some(trace) = system.get(TRACE_ATTRIBUTE) {
             headers.insert(TRACE.into(), text(&String::from_utf8_lossy(&trace.value)));
         }
-        let (message, mut answer) = (rand::random::<[u8; 16]>(), Said::default());
+        let mut answer = Taken {
+            id: rand::random::<u128>().to_be_bytes(),
+            digest,
+            number: None,
+            more: Vec::new(),
+        };
         let delay = fields.number("DelaySeconds", 0..=900)?;
         if let Some(group) = id(fields, "MessageGroupId")? {
             headers.insert(GROUP.into(), text(group));
         }
-        if is_fifo(queue) {
-            let number = self.in_order(queue, fields, body, &mut headers)?;
-            answer.set("SequenceNumber", number);
+        if to.fifo {
+            answer.number = Some(self.in_order(to.queue, fields, body, &mut headers)?);
         } else if let Some(known) = id(fields, "MessageDeduplicationId")? {
             // Kept and given back: only FIFO queues drop repeats.
             headers.insert(DEDUPLICATION.into(), text(known));
         }
         // That of a FIFO queue counts, always.
-        let delay = delay.filter(|_| !is_fifo(queue));
+        let delay = delay.filter(|_| !to.fifo);
         let delay = delay.map(|seconds| seconds * 1000);
-        let delay = delay.or_else(|| number(queue, "delay"));
+        let delay = delay.or(to.delay);
         if let Some(delay) = delay.filter(|delay| *delay > 0) {
             let delay = i64::try_from(delay).unwrap_or(i64::MAX);
             headers.insert("x-delay".into(), AMQPValue::LongLongInt(delay));
@@ -151,28 +190,21 @@ impl Call {
             ("MD5OfMessageSystemAttributes", &system),
         ] {
             if let Some(digest) = digest::of_attributes(attributes) {
-                answer.set(name, digest);
+                answer.more.push((name, digest));
             }
         }
-        let properties = Properties {
-            headers: Some(headers),
-            delivery_mode: Some(PERSISTENT),
-            message_id: Some(uuid_of(&message).into()),
-            ..Properties::default()
+        let own = (!headers.inner().is_empty()).then(|| self.properties(headers));
+        let properties = own.as_ref().unwrap_or(&to.plain);
+        let publication = Publication {
+            exchange: Bytes::new(),
+            routing_key: to.routing_key.clone(),
+            properties: properties.with_message_id(uuid_in(answer.id, &mut [0; 36])),
+            body,
         };
         Ok(Outgoing {
-            publication: Publication {
-                exchange: Bytes::new(),
-                routing_key: queue.name.clone().into(),
-                properties: properties.encode(),
-                body: Bytes::copy_from_slice(body.as_bytes()),
-            },
+            publication,
             size,
-            answer: Taken {
-                id: message,
-                digest,
-                more: answer,
-            },
+            answer,
         })
     }
 
@@ -226,25 +258,29 @@ impl Call {
         }
     }
 
-    pub async fn send(self) -> Answer {
-        let queue = self.queue()?;
-        let outgoing = self.outgoing(
-            &queue,
-            self.fields(),
-            digest::of_body(body_of(self.fields())),
-        )?;
+    pub async fn send(self) -> Answer<Said> {
+        let (queue, fields) = (self.queue()?, self.fields());
+        let digest = digest::of_body(body_of(fields));
+        let Outgoing {
+            publication,
+            answer,
+            ..
+        } = self.outgoing(&self.destination(&queue), fields, digest)?;
         self.check_alarm()?;
-        let sending = self.direct(&queue.vhost).send(&[outgoing.publication]);
+        let sending = self.direct(&queue.vhost).send(&[publication]);
+        let mut said = self.say(2 * ITEM_BYTES);
         drop(self);
-        confirmed(sending, vec![Ok(outgoing.answer)])
-            .await
-            .next()
-            .transpose()
+        for taken in confirmed(sending, vec![Ok(answer)]).await {
+            taken?.say(&mut said);
+        }
+        Ok(Some(said))
     }
 
-    pub async fn send_batch(self) -> Answer {
+    pub async fn send_batch(self) -> Answer<Said> {
         let (ids, sending, answers) = self.batch_on_its_way()?;
-        ids.answer(confirmed(sending, answers).await)
+        Ok(Some(
+            ids.answer(&confirmed(sending, answers).await, Taken::say),
+        ))
     }
 
     fn batch_on_its_way(self) -> Result<(BatchIds, Sending, Vec<Result<Taken, Fault>>), Fault> {
@@ -261,9 +297,10 @@ impl Call {
         if size as u64 > SIZE_BYTES {
             return too_long(size);
         }
+        let to = self.destination(&queue);
         let digests = entries.iter().zip(digest::of_bodies(bodies()));
         let ready: Vec<_> = digests
-            .map(|((_, fields), digest)| self.outgoing(&queue, *fields, digest))
+            .map(|((_, fields), digest)| self.outgoing(&to, *fields, digest))
             .collect();
         // Without these a FIFO queue takes nothing of a batch, as at Amazon.
         let needed = || [Fault::missing("MessageGroupId"), unknown()];
@@ -287,7 +324,7 @@ impl Call {
             }));
         }
         Ok((
-            BatchIds::of(&entries),
+            BatchIds::of(&self, &entries),
             self.direct(&queue.vhost).send(&publications),
             answers,
         ))
@@ -298,23 +335,23 @@ impl Call {
 async fn confirmed(
     sending: Sending,
     mut answers: Vec<Result<Taken, Fault>>,
-) -> impl Iterator<Item = Result<Said, Fault>> {
+) -> Vec<Result<Taken, Fault>> {
     let repeats = |of: usize, first: First| {
         if let Some(answer) = answers.iter_mut().flatten().nth(of) {
             answer.id = first.id.to_be_bytes();
-            answer.more.set("SequenceNumber", written(first.number));
+            answer.number = Some(written(first.number));
         }
     };
-    let mut sent = sending.confirmed(PATIENT_WAIT, repeats).await.into_iter();
-    answers.into_iter().map(move |answer| {
-        let answer = answer?;
-        match sent.next() {
-            Some(Ok(true)) => Ok(answer.said()),
-            Some(Err(refused)) => Err(refused.into()),
+    let sent = sending.confirmed(PATIENT_WAIT, repeats).await;
+    for (answer, sent) in answers.iter_mut().filter(|answer| answer.is_ok()).zip(sent) {
+        match sent {
+            Ok(true) => {}
             // It was deleted just now.
-            Some(Ok(false)) | None => Err(Fault::no_queue()),
+            Ok(false) => *answer = Err(Fault::no_queue()),
+            Err(refused) => *answer = Err(refused.into()),
         }
-    })
+    }
+    answers
 }
 
 /// What a message is known by that has no id for it.

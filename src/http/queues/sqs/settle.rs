@@ -109,7 +109,7 @@ impl Call {
         }
     }
 
-    async fn settle_one(&self, wish: Wish<'_>) -> Answer {
+    async fn settle_one(&self, wish: Wish<'_>) -> Answer<Said> {
         let (queue, wish) = (self.queue()?, wish?);
         let settled = self.settle(&queue, vec![Ok(wish)]).await;
         let settled = settled.into_iter().collect::<Settled>();
@@ -121,34 +121,29 @@ impl Call {
         settled.map(|()| None).map_err(named)
     }
 
-    async fn settle_batch(self, read: fn(Fields<'_>) -> Wish<'_>) -> Answer {
+    async fn settle_batch(self, read: fn(Fields<'_>) -> Wish<'_>) -> Answer<Said> {
         let queue = self.queue()?;
         let entries = self.fields().entries(self.action, ENTRIES_MAX)?;
         let wishes = entries.iter().map(|(_, fields)| read(*fields)).collect();
-        let (ids, settled) = (BatchIds::of(&entries), self.settle(&queue, wishes));
+        let (ids, settled) = (BatchIds::of(&self, &entries), self.settle(&queue, wishes));
         drop(entries);
         drop(self);
-        ids.answer(
-            settled
-                .await
-                .into_iter()
-                .map(|settled| settled.map(|()| Said::default())),
-        )
+        Ok(Some(ids.answer(&settled.await, |(), _| {})))
     }
 
-    pub async fn delete_message(&self) -> Answer {
+    pub async fn delete_message(&self) -> Answer<Said> {
         self.settle_one(deletion(self.fields())).await
     }
 
-    pub async fn delete_messages(self) -> Answer {
+    pub async fn delete_messages(self) -> Answer<Said> {
         self.settle_batch(deletion).await
     }
 
-    pub async fn change_visibility(&self) -> Answer {
+    pub async fn change_visibility(&self) -> Answer<Said> {
         self.settle_one(change(self.fields())).await
     }
 
-    pub async fn change_visibilities(self) -> Answer {
+    pub async fn change_visibilities(self) -> Answer<Said> {
         self.settle_batch(change).await
     }
 }
