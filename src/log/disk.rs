@@ -68,6 +68,13 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     /// # Errors
     /// What the disk says.
     fn remove(&self, path: &Path) -> io::Result<()>;
+    /// Frees the last `bytes` of a file that is about to be removed; how many are left to free. None where removing costs nothing.
+    ///
+    /// # Errors
+    /// What the disk says.
+    fn shorten(&self, _path: &Path, _bytes: u64) -> io::Result<u64> {
+        Ok(0)
+    }
     /// Names of the files in a directory, sorted.
     ///
     /// # Errors

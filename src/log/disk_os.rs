@@ -112,6 +112,12 @@ impl Disk for OsDisk {
         fs::remove_file(path)
     }
 
+    fn shorten(&self, path: &Path, bytes: u64) -> io::Result<u64> {
+        let file = OpenOptions::new().write(true).open(path)?;
+        let left = file.metadata()?.len().saturating_sub(bytes);
+        file.set_len(left).map(|()| left)
+    }
+
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(dir)? {

@@ -4,7 +4,8 @@
 //! A thread makes them, slowly, while the writer says that it has many small writes: a fresh or an idle log
 //! costs nothing. A segment that was deleted becomes a spare as it is, with its old bytes: its next life has another
 //! salt. Segments die several at a time, when a snapshot is done, so as many are kept as were used since the last time: a
-//! log that is written evenly fills none with zeros.
+//! log that is written evenly fills none with zeros. The others are freed bit by bit while writes are small: a disk that discards
+//! takes no write for as long as it frees a file, 40 ms for a segment.
 //! Invariants: at most `wanted` spares are kept, or [`KEPT_MAX`] while they are used, and for [`REST`] after that; a spare
 //! that could not be made is only missing, never an error.
 //! Not here: when the writer leaves one segment for the next.
@@ -29,6 +30,10 @@ const ALIGN: usize = 4096;
 const KEPT_MAX: usize = 6;
 /// How long they are kept while none is used.
 const REST: Duration = Duration::from_secs(60);
+/// Freed at once.
+const FREED_BYTES: u64 = 1024 * 1024;
+/// Files that wait to be freed; more go at once.
+const LEAVING_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 struct Ready {
@@ -44,6 +49,10 @@ struct Wish {
     hurry: bool,
     needless: bool,
     stop: bool,
+    /// There is a thread.
+    served: bool,
+    /// Files that it is to free. Their names are those of unfinished spares.
+    leaving: Vec<PathBuf>,
 }
 
 pub(super) struct Spares {
@@ -121,8 +130,8 @@ impl Spares {
         spare.map_or(Ok(()), |spare| self.disk.rename(&spare, path))
     }
 
-    /// Makes a spare of a dead segment, or removes it if there are enough.
-    pub(super) fn give(&self, path: &Path) -> io::Result<()> {
+    /// Makes a spare of a dead segment, or, if there are enough, a file for [`Self::free`].
+    pub(super) fn give(&self, path: &Path) -> io::Result<Option<PathBuf>> {
         let mut ready = self.ready.lock();
         ready.died = true;
         let wanted = match self.wanted {
@@ -130,7 +139,7 @@ impl Spares {
             wanted => wanted.max(ready.begun.min(KEPT_MAX)),
         };
         if ready.files.len() >= wanted {
-            return self.disk.remove(path);
+            return self.put_aside(path).map(Some);
         }
         let spare = self.name();
         self.disk.rename(path, &spare)?;
@@ -143,20 +152,58 @@ impl Spares {
             drop(self.wish.lock());
             self.wished.notify_one();
         }
+        Ok(None)
+    }
+
+    fn put_aside(&self, path: &Path) -> io::Result<PathBuf> {
+        let aside = aside(&self.name());
+        self.disk.rename(path, &aside).map(|()| aside)
+    }
+
+    /// Removes a file that was put aside, or has the thread do it.
+    pub(super) fn free(&self, path: PathBuf) -> io::Result<()> {
+        let mut wish = self.wish.lock();
+        if wish.served
+            && !wish.needless
+            && self.size > FREED_BYTES
+            && wish.leaving.len() < LEAVING_MAX
+        {
+            wish.leaving.push(path);
+            self.wished.notify_one();
+            return Ok(());
+        }
+        drop(wish);
+        self.disk.remove(&path)
+    }
+
+    /// Frees a part of a file that waits for it, and then leaves the disk to the writer for a while.
+    fn free_some(&self) -> io::Result<()> {
+        let Some(path) = self.wish.lock().leaving.pop() else {
+            return Ok(());
+        };
+        let begun = Instant::now();
+        if !matches!(self.disk.shorten(&path, FREED_BYTES), Ok(1..)) {
+            return self.disk.remove(&path);
+        }
+        let mut wish = self.wish.lock();
+        wish.leaving.push(path);
+        let pause = begun.elapsed() * PAUSE_FACTOR;
+        self.wished
+            .wait_while_for(&mut wish, |wish| !wish.stop && !wish.needless, pause);
         Ok(())
     }
 
-    /// Removes what is kept beyond `wanted`.
+    /// Frees what is kept beyond `wanted`, the oldest.
     fn shrink(&self) -> io::Result<()> {
         let mut ready = self.ready.lock();
         ready.begun = 0;
-        while ready.files.len() > self.wanted
-            && let Some(spare) = ready.files.pop()
-        {
-            self.disk.remove(&spare)?;
-        }
+        let surplus = ready.files.len().saturating_sub(self.wanted);
+        let surplus: Vec<_> = ready.files.drain(..surplus).collect();
         self.ready_count.store(ready.files.len(), Relaxed);
-        Ok(())
+        drop(ready);
+        surplus
+            .iter()
+            .try_for_each(|spare| self.free(self.put_aside(spare)?))
     }
 
     /// Makes one spare, if one is missing.
@@ -202,12 +249,29 @@ impl Spares {
 
     /// Waits so long, or a hundred times as long while the writer can do without spares; whether to go on.
     fn pause(&self, time: Duration) -> bool {
-        let mut wish = self.wish.lock();
         self.wished
-            .wait_while_for(&mut wish, |wish| !wish.stop, time);
-        self.wished
-            .wait_while_for(&mut wish, |wish| !wish.stop && wish.needless, time * 100);
-        !wish.stop
+            .wait_while_for(&mut self.wish.lock(), |wish| !wish.stop, time);
+        self.wait_while(|wish| wish.needless, time * 100)
+    }
+
+    /// The thread waits, at most so long, but frees what is to be freed: the disk may be full. Whether to go on.
+    fn wait_while(&self, waits: impl Fn(&Wish) -> bool, time: Duration) -> bool {
+        let end = Instant::now() + time;
+        loop {
+            let mut wish = self.wish.lock();
+            self.wished.wait_while_until(
+                &mut wish,
+                |wish| waits(wish) && !wish.stop && wish.leaving.is_empty(),
+                end,
+            );
+            if wish.stop || wish.leaving.is_empty() {
+                return !wish.stop;
+            }
+            drop(wish);
+            if let Err(error) = self.free_some() {
+                tracing::warn!(dir = %self.dir.display(), %error, "a dead segment cannot be removed");
+            }
+        }
     }
 
     /// Says whether spares are worth making now; if so, the thread makes what is missing.
@@ -221,19 +285,18 @@ impl Spares {
     }
 
     fn work(&self) {
-        loop {
-            let mut wish = self.wish.lock();
-            while !wish.hurry && !wish.stop {
+        while self.wait_while(|_| false, Duration::ZERO) {
+            let (mut wish, mut rested) = (self.wish.lock(), false);
+            while !wish.hurry && !wish.stop && !rested && wish.leaving.is_empty() {
                 if self.ready_count.load(Relaxed) <= self.wanted {
                     self.wished.wait(&mut wish);
-                } else if self.wished.wait_for(&mut wish, REST).timed_out() {
-                    break;
+                } else {
+                    rested = self.wished.wait_for(&mut wish, REST).timed_out();
                 }
             }
-            if wish.stop {
-                return;
+            if wish.stop || !(std::mem::take(&mut wish.hurry) || rested) {
+                continue;
             }
-            let rested = !std::mem::take(&mut wish.hurry);
             drop(wish);
             if rested && let Err(error) = self.shrink() {
                 tracing::warn!(dir = %self.dir.display(), %error, "a spare segment cannot be removed");
@@ -242,8 +305,7 @@ impl Spares {
                 if let Err(error) = self.fill() {
                     tracing::warn!(dir = %self.dir.display(), %error, "no spare segment");
                     // The writer asks again and again, and the disk is probably full.
-                    self.wished
-                        .wait_while_for(&mut self.wish.lock(), |wish| !wish.stop, REST);
+                    self.wait_while(|_| true, REST);
                     break;
                 }
             }
@@ -262,6 +324,7 @@ impl Filler {
     pub(super) fn start(spares: &Arc<Spares>) -> io::Result<Self> {
         let mut thread = None;
         if spares.wanted > 0 {
+            spares.wish.lock().served = true;
             let spares = Arc::clone(spares);
             let builder = std::thread::Builder::new().name("log-spare".into());
             thread = Some(builder.spawn(move || spares.work())?);
@@ -286,7 +349,76 @@ impl Drop for Filler {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::log::OsDisk;
     use crate::log::faulty_disk::FaultyDisk;
+
+    fn give(spares: &Spares, path: &Path) {
+        if let Some(surplus) = spares.give(path).unwrap() {
+            spares.free(surplus).unwrap();
+        }
+    }
+
+    /// Of segments that take three steps to free, of which one is kept.
+    fn spares_in(dir: &Path) -> Arc<Spares> {
+        Arc::new(Spares::open(Arc::new(OsDisk), dir.to_owned(), 3 * FREED_BYTES, 1).unwrap())
+    }
+
+    fn let_die(spares: &Spares, count: usize) {
+        let path = spares.dir.join("1.seg");
+        for _ in 0..count {
+            std::fs::File::create(&path)
+                .unwrap()
+                .set_len(spares.size)
+                .unwrap();
+            give(spares, &path);
+        }
+    }
+
+    fn sizes(dir: &Path) -> Vec<u64> {
+        let size = |name: String| Some(dir.join(name).metadata().ok()?.len() / FREED_BYTES);
+        OsDisk
+            .list(dir)
+            .unwrap()
+            .into_iter()
+            .filter_map(size)
+            .collect()
+    }
+
+    #[test]
+    fn beside_small_writes_some_dead_segments_are_freed_bit_by_bit_or_at_the_next_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, spares) = (dir.path(), spares_in(dir.path()));
+        spares.wish.lock().served = true;
+        let_die(&spares, 2);
+        for want in [&[3, 3][..], &[3, 2], &[3, 1], &[3]] {
+            assert_eq!(sizes(dir), want);
+            spares.free_some().unwrap();
+        }
+        spares.want(false);
+        let_die(&spares, 2);
+        assert_eq!(sizes(dir), [3], "large writes");
+        spares.want(true);
+        let_die(&spares, 2 * LEAVING_MAX);
+        assert_eq!(sizes(dir).len(), 1 + LEAVING_MAX);
+        spares.free_some().unwrap();
+        assert!(spares_in(dir).any());
+        assert_eq!(sizes(dir), [3]);
+    }
+
+    #[test]
+    fn the_thread_frees_all_that_it_is_given() {
+        let dir = tempfile::tempdir().unwrap();
+        let spares = spares_in(dir.path());
+        let _thread = Filler::start(&spares).unwrap();
+        let end = Instant::now() + Duration::from_secs(120);
+        for _ in 0..3 {
+            let_die(&spares, 5);
+            while sizes(dir.path()) != [3] {
+                assert!(Instant::now() < end, "{:?}", sizes(dir.path()));
+                std::thread::yield_now();
+            }
+        }
+    }
 
     #[test]
     fn as_many_dead_segments_are_kept_as_were_begun_since_the_last_died_until_the_log_rests() {
@@ -298,14 +430,15 @@ mod test {
             spares.take(&path(number)).unwrap();
             disk.open(&path(number), OpenMode::Write).unwrap();
         };
+        let die = |number| give(&spares, &path(number));
         (0..4).for_each(begin);
-        (0..4).for_each(|number| spares.give(&path(number)).unwrap());
+        (0..4).for_each(die);
         assert_eq!((count(), spares.ready_count.load(Relaxed)), (4, 4));
         (4..6).for_each(begin);
-        (4..6).for_each(|number| spares.give(&path(number)).unwrap());
+        (4..6).for_each(die);
         assert_eq!(count(), 2, "two were begun");
         (6..20).for_each(begin);
-        (6..20).for_each(|number| spares.give(&path(number)).unwrap());
+        (6..20).for_each(die);
         assert_eq!(count(), KEPT_MAX);
         spares.shrink().unwrap();
         assert_eq!((count(), spares.any()), (1, true));
