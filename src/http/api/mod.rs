@@ -36,6 +36,7 @@ mod log;
 mod look;
 mod messages;
 mod moment;
+mod movement;
 mod nodes;
 mod operator;
 mod overview;

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::Api;
 use super::history::{BASIC, EVERY_S, GLOBAL, History, Range, Ranges, details};
+use super::movement::Movement;
 use crate::base::{Clock, HashMap, QueueId, SessionId, SetId, SystemClock};
 use crate::broker::{Client, Count, Counts, Stats, alarm};
 use crate::cluster::SetHandle;
@@ -169,14 +170,6 @@ pub fn bytes(client: &Client) -> [u64; 2] {
     ]
 }
 
-/// Empty while all values have been 0.
-#[derive(Debug, Default)]
-struct Track {
-    last: Box<[u64]>,
-    rates: Box<[f32]>,
-    tick: u64,
-}
-
 #[derive(Debug)]
 struct Watched {
     history: History,
@@ -187,7 +180,7 @@ struct Watched {
 #[derive(Debug, Default)]
 struct Kept {
     tick: u64,
-    tracks: HashMap<Object, Track>,
+    tracks: HashMap<Object, Movement>,
     watched: HashMap<Object, Watched>,
     /// The tick in which as many as can be watched were asked for.
     crowded: u64,
@@ -202,28 +195,10 @@ impl Kept {
         if let Some(watched) = self.watched.get_mut(&object) {
             watched.history.push(at, values);
         }
-        let mut new = false;
-        let track = self.tracks.entry(object).or_insert_with(|| {
-            new = true;
-            Track::default()
-        });
-        track.tick = self.tick;
-        if track.last.is_empty() {
-            if values.iter().all(|value| *value == 0) {
-                return;
-            }
-            track.rates = vec![0.0; values.len()].into();
-            // Of one that is new it is not known since when it counts.
-            track.last = if new {
-                values.into()
-            } else {
-                vec![0; values.len()].into()
-            };
-        }
-        for (at, value) in values.iter().enumerate() {
-            track.rates[at] = ((*value as f64 - track.last[at] as f64) / seconds) as f32;
-        }
-        track.last.copy_from_slice(values);
+        let movement = self.tracks.entry(object);
+        movement
+            .or_insert_with(|| Movement::new(values))
+            .take(values, seconds, self.tick);
     }
 }
 
@@ -594,22 +569,5 @@ mod test {
         assert!(kept.watched.contains_key(&queue(WATCHED_MAX)));
         assert!(!kept.watched.contains_key(&queue(0)));
         assert_eq!(kept.watched.len(), WATCHED_MAX);
-    }
-
-    #[test]
-    fn an_object_without_traffic_keeps_no_values_and_has_a_rate_with_its_first() {
-        let (mut kept, idle, busy) = (
-            Kept::default(),
-            Object::Queue(QueueId(1)),
-            Object::Queue(QueueId(2)),
-        );
-        kept.take(idle.clone(), &[0, 0], (0, 5.0));
-        assert!(kept.tracks[&idle].last.is_empty());
-        for (object, rates) in [(&idle, [2.0, 0.0]), (&busy, [0.0, 0.0])] {
-            kept.take(object.clone(), &[10, 0], (5_000, 5.0));
-            assert_eq!(*kept.tracks[object].rates, rates);
-        }
-        kept.take(idle.clone(), &[0, 0], (10_000, 5.0));
-        assert_eq!(*kept.tracks[&idle].rates, [-2.0, 0.0]);
     }
 }
