@@ -1,9 +1,12 @@
 //! The only place that spawns tasks: named, counted, and awaited at shutdown; and pairs of sockets, which tokio has none of.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -33,6 +36,7 @@ pub async fn socket_pair() -> io::Result<(TcpStream, TcpStream)> {
 #[derive(Clone, Debug, Default)]
 pub struct Supervisor {
     tracker: TaskTracker,
+    by_name: Arc<Mutex<BTreeMap<&'static str, TaskTracker>>>,
     stop: CancellationToken,
 }
 
@@ -44,7 +48,34 @@ impl Supervisor {
         F::Output: Send + 'static,
     {
         tracing::trace!(task = name, "task starts");
+        let task = self
+            .by_name
+            .lock()
+            .entry(name)
+            .or_default()
+            .track_future(task);
         self.tracker.spawn(task)
+    }
+
+    /// Spawns a task that is dropped wherever it waits when the node is asked to stop. For all that asks sets and can be done later
+    /// as well: from then on, pipes that are empty take nothing more, and sets elsewhere are not heard.
+    pub fn spawn_chore<F>(&self, name: &'static str, task: F) -> JoinHandle<Option<F::Output>>
+    where
+        F: Future + Send + 'static,
+        F::Output: Send + 'static,
+    {
+        self.spawn(
+            name,
+            self.stop.child_token().run_until_cancelled_owned(task),
+        )
+    }
+
+    /// The names of the tasks that have not ended.
+    #[must_use]
+    pub fn running(&self) -> Vec<&'static str> {
+        let all = self.by_name.lock();
+        let running = all.iter().filter(|(_, tasks)| !tasks.is_empty());
+        running.map(|(name, _)| *name).collect()
     }
 
     /// Completes when the node is asked to stop.
@@ -70,5 +101,28 @@ impl Supervisor {
         tokio::time::timeout(limit, self.tracker.wait())
             .await
             .is_ok()
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use std::future::pending;
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_chore_ends_with_the_stop_and_a_task_that_does_not_is_named() {
+        let supervisor = Supervisor::default();
+        let chore = supervisor.spawn_chore("chore", pending::<()>());
+        supervisor.spawn("stuck", pending::<()>());
+        assert_eq!(
+            supervisor.spawn_chore("done", async { 7 }).await.unwrap(),
+            Some(7)
+        );
+        assert_eq!(supervisor.running(), ["chore", "stuck"]);
+        assert!(!supervisor.stop(Duration::ZERO).await);
+        assert_eq!(chore.await.unwrap(), None);
+        assert_eq!(supervisor.running(), ["stuck"]);
     }
 }

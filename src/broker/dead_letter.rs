@@ -21,8 +21,6 @@ use crate::model::route::{QueueTarget, RouteInput};
 use crate::model::set::{Command, DeadLetter, DeathReason};
 use crate::model::topology::{QueueRecord, TopologyCommand, Traces};
 
-use crate::rt::Supervisor;
-
 use super::death::{Death, Obituary, routing_keys};
 use super::node::Node;
 use super::parts::drop_parts;
@@ -42,7 +40,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 const READ_AFTER: Duration = Duration::from_secs(15);
 
 /// Runs until the node stops.
-pub async fn run(node: Arc<Node>, effects: mpsc::Receiver<SetEffect>, supervisor: Supervisor) {
+pub async fn run(node: Arc<Node>, effects: mpsc::Receiver<SetEffect>) {
     let worker = Worker {
         node,
         mailbox: Arc::default(),
@@ -53,7 +51,7 @@ pub async fn run(node: Arc<Node>, effects: mpsc::Receiver<SetEffect>, supervisor
         held: BTreeMap::new(),
         events: Vec::new(),
     };
-    worker.run(effects, supervisor).await;
+    worker.run(effects).await;
 }
 
 /// One publish of a dead letter.
@@ -117,7 +115,7 @@ enum Prepared {
 }
 
 impl Worker {
-    async fn run(mut self, mut effects: mpsc::Receiver<SetEffect>, supervisor: Supervisor) {
+    async fn run(mut self, mut effects: mpsc::Receiver<SetEffect>) {
         loop {
             while let Some((set, letter)) = self.ready.pop_front() {
                 self.send(set, letter).await;
@@ -134,7 +132,6 @@ impl Worker {
                 },
                 () = self.mailbox.ready() => self.settle(),
                 () = until(due) => self.try_again(),
-                () = supervisor.stopping() => return,
             }
             if effects.is_empty() && self.node.cluster.effects.take_missed() {
                 self.ask_again();

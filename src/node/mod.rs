@@ -171,8 +171,8 @@ impl Running {
             "moves of traced queues",
             broker::watch_moves(Arc::clone(&node)),
         );
-        let letters = broker::run_set_effects(Arc::clone(&node), effects, core.clone());
-        core.spawn("dead letters", letters);
+        let letters = broker::run_set_effects(Arc::clone(&node), effects);
+        core.spawn_chore("dead letters", letters);
         core.spawn(
             "replies",
             broker::run_relay(Arc::clone(&node), core.clone()),
@@ -304,7 +304,7 @@ impl Running {
         tokio::select! {
             biased;
             ended = tasks.stop(STOP_LIMIT) => if !ended {
-                tracing::warn!("{late}");
+                tracing::warn!(tasks = ?tasks.running(), "{late}");
             },
             () = self.cluster.forsaken() => {
                 tracing::warn!("what is under way is given up: too few other nodes are there to do it");

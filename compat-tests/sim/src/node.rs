@@ -105,8 +105,8 @@ pub async fn live(world: World, at: usize, shape: Shape) -> turmoil::Result {
         }
     };
     let node = broker(at, &cluster, &supervisor);
-    let letters = broker::run_set_effects(Arc::clone(&node), effects, supervisor.clone());
-    supervisor.spawn("dead letters", letters);
+    let letters = broker::run_set_effects(Arc::clone(&node), effects);
+    supervisor.spawn_chore("dead letters", letters);
     let direct = Direct::operator(&node, "/");
     let kinds = world.with(|state| state.kinds);
     for (queue, kind) in QUEUES.into_iter().zip(kinds) {

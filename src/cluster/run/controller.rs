@@ -20,7 +20,6 @@ use tokio::time::Instant;
 use crate::base::{NodeId, SetId};
 use crate::model::set::{Command, Reply};
 use crate::model::topology::{MembersCommand, NodeRecord, NodeState, SetRecord, TopologyCommand};
-use crate::rt::Supervisor;
 
 use super::elections;
 use super::start::Cluster;
@@ -237,7 +236,7 @@ impl Load {
 /// How far a set is with ending what an incarnation of a silent node held there.
 enum Closing {
     /// It was told, or asked how often the node came back.
-    Asked(JoinHandle<Option<Reply>>),
+    Asked(JoinHandle<Option<Option<Reply>>>),
     Done,
 }
 
@@ -275,7 +274,7 @@ impl Seen {
 }
 
 /// Runs until the node stops; acts while this node leads the topology.
-pub async fn run(cluster: Arc<Cluster>, patience: Patience, supervisor: Supervisor) {
+pub async fn run(cluster: Arc<Cluster>, patience: Patience) {
     let mut seen = Seen::default();
     // A set has answered: it is gone on with at once.
     let answered = Arc::new(Notify::new());
@@ -283,7 +282,6 @@ pub async fn run(cluster: Arc<Cluster>, patience: Patience, supervisor: Supervis
         tokio::select! {
             () = tokio::time::sleep(LOOK_EVERY) => {}
             () = answered.notified() => {}
-            () = supervisor.stopping() => return,
         }
         let group = cluster.topology_group();
         if !group.is_leader() {
@@ -382,13 +380,13 @@ impl Cluster {
             let returns = match seen.closing.remove(&key) {
                 None => 0,
                 Some(Closing::Asked(answer)) if answer.is_finished() => match answer.await {
-                    Ok(Some(Reply::Returned(times))) => times,
-                    Ok(Some(_)) => {
+                    Ok(Some(Some(Reply::Returned(times)))) => times,
+                    Ok(Some(Some(_))) => {
                         seen.closing.insert(key, Closing::Done);
                         continue;
                     }
                     // Not known: from the beginning.
-                    Ok(None) | Err(_) => 0,
+                    _ => 0,
                 },
                 Some(closing) => {
                     seen.closing.insert(key, closing);
@@ -405,7 +403,7 @@ impl Cluster {
                 returns,
             });
             let answered = Arc::clone(answered);
-            let answer = self.supervisor.spawn("close node", async move {
+            let answer = self.supervisor.spawn_chore("close node", async move {
                 let answer = asked.answer_once().await.ok();
                 answered.notify_one();
                 answer

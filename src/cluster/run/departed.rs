@@ -15,7 +15,6 @@ use super::start::Cluster;
 use crate::base::{ClusterLevel, HashMap, NodeId, SetId};
 use crate::model::set::Command;
 use crate::model::topology::Topology;
-use crate::rt::Supervisor;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const FORGET_EVERY: Duration = Duration::from_secs(60);
@@ -24,7 +23,7 @@ const FORGET_EVERY: Duration = Duration::from_secs(60);
 type Strangers = HashMap<(SetId, NodeId), Instant>;
 
 /// Runs until the node stops.
-pub async fn run(cluster: Arc<Cluster>, patience: Duration, supervisor: Supervisor) {
+pub async fn run(cluster: Arc<Cluster>, patience: Duration) {
     let mut strangers = Strangers::default();
     let mut forgot = Instant::now();
     loop {
@@ -33,10 +32,7 @@ pub async fn run(cluster: Arc<Cluster>, patience: Duration, supervisor: Supervis
             forgot = Instant::now();
             cluster.forget_moved();
         }
-        tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
-            () = supervisor.stopping() => return,
-        }
+        tokio::time::sleep(LOOK_EVERY).await;
     }
 }
 

@@ -15,7 +15,6 @@ use super::start::Cluster;
 use crate::base::{NodeId, SetId};
 use crate::cluster::flow::set_handle::SetHandle;
 use crate::raft::Group;
-use crate::rt::Supervisor;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Longest time that changes are gathered while more of them come.
@@ -108,15 +107,12 @@ pub(super) fn shown(sets: &[SetId]) -> String {
 }
 
 /// Runs until the node stops.
-pub async fn run(cluster: Arc<Cluster>, supervisor: Supervisor) {
+pub async fn run(cluster: Arc<Cluster>) {
     let mut watch = Watch::default();
     loop {
         let news = watch.look(Instant::now(), &cluster.leaders());
         cluster.tell_elections(&news);
-        tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
-            () = supervisor.stopping() => return,
-        }
+        tokio::time::sleep(LOOK_EVERY).await;
     }
 }
 

@@ -1,13 +1,12 @@
 //! Access keys with their secrets: for who checks the signatures of requests, and for who makes keys.
 //!
-//! Shape: the topology's record, opened by the `vault`: a look-up and one decryption of a few bytes, so nothing is cached
-//! and a key that is gone is gone at once. When a node starts, it seals anew what was sealed with another secret than the present.
+//! Shape: the topology's record, opened by the `vault` at each call: who keeps a secret watches the topology's version.
+//! When a node starts, it seals anew what was sealed with another secret than the present.
 
 use std::sync::Arc;
 
 use super::start::Cluster;
 use crate::model::topology::{AccessKey, KeyCommand, TopologyCommand};
-use crate::rt::Supervisor;
 
 /// An access key whose secret is known: not to be shown or logged.
 #[derive(Clone, PartialEq, Eq)]
@@ -48,7 +47,7 @@ impl Cluster {
 }
 
 /// Seals with the present secret what was sealed with the one before; says which keys nobody can use.
-pub(super) async fn reseal(cluster: Arc<Cluster>, supervisor: Supervisor) {
+pub(super) async fn reseal(cluster: Arc<Cluster>) {
     let keys: Vec<AccessKey> = cluster
         .topology
         .read(|topology| topology.keys().cloned().collect());
@@ -69,9 +68,8 @@ pub(super) async fn reseal(cluster: Arc<Cluster>, supervisor: Supervisor) {
             from: key.sealed,
             to,
         });
-        tokio::select! {
-            answer = cluster.ask_topology(&command) => if answer.is_err() { return },
-            () = supervisor.stopping() => return,
+        if cluster.ask_topology(&command).await.is_err() {
+            return;
         }
         renewed += 1;
     }

@@ -17,7 +17,6 @@ use crate::cluster::flow::peer::control::{Ask, Told};
 use crate::cluster::flow::set_handle::SetHandle;
 use crate::model::set::Command;
 use crate::model::topology::{MembersCommand, NodeRecord, TopologyCommand};
-use crate::rt::Supervisor;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
@@ -43,7 +42,7 @@ impl Default for Upgrades {
 }
 
 /// Runs until the node stops.
-pub async fn run(cluster: Arc<Cluster>, supervisor: Supervisor) {
+pub async fn run(cluster: Arc<Cluster>) {
     let mut since = None;
     let knows = cluster.options.upgrades.knows;
     loop {
@@ -54,10 +53,7 @@ pub async fn run(cluster: Arc<Cluster>, supervisor: Supervisor) {
             cluster.agree(level, &mut since).await;
         }
         cluster.raise_sets();
-        tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
-            () = supervisor.stopping() => return,
-        }
+        tokio::time::sleep(LOOK_EVERY).await;
     }
 }
 

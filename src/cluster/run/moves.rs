@@ -21,7 +21,6 @@ use crate::cluster::flow::set_handle::SetHandle;
 use crate::model::set::{Command, Reply};
 use crate::model::topology::{MembersCommand, Part, PartState, QueueRecord, TopologyCommand};
 use crate::raft::Group;
-use crate::rt::Supervisor;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// How long a part drains at least: until then those who did not know that it takes no more sent what they had.
@@ -62,15 +61,11 @@ struct Drain {
 }
 
 /// Wakes the connections whenever queues came to live elsewhere, until the node stops.
-pub async fn tell(cluster: Arc<Cluster>, supervisor: Supervisor) {
+pub async fn tell(cluster: Arc<Cluster>) {
     let topology = &cluster.topology;
     let mut changed = topology.changes();
     let mut known = topology.parts_version();
-    loop {
-        tokio::select! {
-            seen = changed.changed() => if seen.is_err() { return },
-            () = supervisor.stopping() => return,
-        }
+    while changed.changed().await.is_ok() {
         let now = topology.parts_version();
         if std::mem::replace(&mut known, now) != now {
             for mailbox in cluster.registry.mailboxes() {
@@ -81,14 +76,11 @@ pub async fn tell(cluster: Arc<Cluster>, supervisor: Supervisor) {
 }
 
 /// Ends parts that have drained, until the node stops.
-pub async fn run(cluster: Arc<Cluster>, supervisor: Supervisor) {
+pub async fn run(cluster: Arc<Cluster>) {
     let mut drains = HashMap::default();
     loop {
-        cluster.end_drained(&mut drains, &supervisor).await;
-        tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
-            () = supervisor.stopping() => return,
-        }
+        cluster.end_drained(&mut drains).await;
+        tokio::time::sleep(LOOK_EVERY).await;
     }
 }
 
@@ -106,11 +98,7 @@ fn holds(handle: &SetHandle, queue: QueueId) -> Option<bool> {
 }
 
 impl Cluster {
-    async fn end_drained(
-        self: &Arc<Self>,
-        drains: &mut HashMap<(QueueId, SetId), Drain>,
-        supervisor: &Supervisor,
-    ) {
+    async fn end_drained(self: &Arc<Self>, drains: &mut HashMap<(QueueId, SetId), Drain>) {
         let found: Vec<(QueueId, SetId)> = self.topology.read(|topology| {
             let records = topology.draining();
             let parts = records.flat_map(|record| {
@@ -158,14 +146,11 @@ impl Cluster {
             let Ok(one) = lock.try_lock_owned() else {
                 continue;
             };
-            let (cluster, stops) = (Arc::clone(self), supervisor.clone());
-            supervisor.spawn("end part", async move {
+            let cluster = Arc::clone(self);
+            self.supervisor.spawn_chore("end part", async move {
                 let _one = one;
-                tokio::select! {
-                    ended = cluster.end_part(queue, set) => if let Err(error) = ended {
-                        tracing::warn!(%queue, %set, %error, "a drained part stays in the records");
-                    },
-                    () = stops.stopping() => {}
+                if let Err(error) = cluster.end_part(queue, set).await {
+                    tracing::warn!(%queue, %set, %error, "a drained part stays in the records");
                 }
             });
         }

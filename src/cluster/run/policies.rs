@@ -13,7 +13,6 @@ use std::time::Duration;
 use crate::base::{ClusterLevel, HashMap, QueueId, SetId};
 use crate::model::set::{Command, QueueConfig};
 use crate::model::topology::QueueRecord;
-use crate::rt::Supervisor;
 
 use super::start::Cluster;
 use crate::cluster::flow::set_handle::SetHandle;
@@ -35,7 +34,7 @@ struct Done {
 }
 
 /// Runs until the node stops.
-pub async fn run(cluster: Arc<Cluster>, supervisor: Supervisor) {
+pub async fn run(cluster: Arc<Cluster>) {
     let mut changed = cluster.topology.changes();
     let mut done: HashMap<SetId, Done> = HashMap::default();
     loop {
@@ -70,7 +69,6 @@ pub async fn run(cluster: Arc<Cluster>, supervisor: Supervisor) {
         tokio::select! {
             more = changed.changed() => if more.is_err() { return },
             () = tokio::time::sleep(LOOK_EVERY) => {}
-            () = supervisor.stopping() => return,
         }
     }
 }

@@ -28,7 +28,6 @@ use crate::base::{NodeId, SetId};
 use crate::cluster::flow::outbox::Outbox;
 use crate::cluster::flow::peer::control::{Ask, Told};
 use crate::model::set::{Command, Reply};
-use crate::rt::Supervisor;
 
 /// Times the controller is asked while one answer holds.
 const ASKS: u32 = 4;
@@ -122,7 +121,7 @@ fn millis(span: Duration) -> u64 {
 }
 
 /// Keeps this node sure until it stops.
-pub async fn run(cluster: Arc<Cluster>, supervisor: Supervisor) {
+pub async fn run(cluster: Arc<Cluster>) {
     let every = cluster.presence.holds / ASKS;
     let every = every.clamp(ASK_EVERY_MIN, ASK_EVERY_MAX);
     let mut told = None;
@@ -145,10 +144,7 @@ pub async fn run(cluster: Arc<Cluster>, supervisor: Supervisor) {
             told = Some(lapses);
             tracing::info!(lapses, "all sets have been asked: deliveries go on");
         }
-        tokio::select! {
-            () = tokio::time::sleep(every) => {}
-            () = supervisor.stopping() => return,
-        }
+        tokio::time::sleep(every).await;
     }
 }
 
@@ -197,7 +193,7 @@ impl Cluster {
         }
         let answer = outbox.ask(&Command::Return);
         let (outbox, registry) = (Arc::clone(outbox), Arc::clone(&self.registry));
-        self.supervisor.spawn("presence", async move {
+        self.supervisor.spawn_chore("presence", async move {
             match answer.await {
                 Ok(_) => {
                     outbox.knows_lapses(lapses);

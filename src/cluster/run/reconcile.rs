@@ -170,7 +170,11 @@ impl Cluster {
             return;
         }
         let led = leads.entry(set).or_insert_with(Instant::now).elapsed();
-        if let Err(error) = self.step(group, wanted, led).await {
+        let step = tokio::select! {
+            step = self.step(group, wanted, led) => step,
+            () = self.supervisor.stopping() => return,
+        };
+        if let Err(error) = step {
             tracing::debug!(%set, %error, "members not changed yet");
         }
     }

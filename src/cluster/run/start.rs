@@ -233,27 +233,16 @@ impl Cluster {
         cluster.serves.store(true, Ordering::Release);
         let run = reconcile::run(Arc::clone(&cluster), supervisor.clone());
         supervisor.spawn("reconcile", run);
-        let run = moves::run(Arc::clone(&cluster), supervisor.clone());
-        supervisor.spawn("moves", run);
-        let run = moves::tell(Arc::clone(&cluster), supervisor.clone());
-        supervisor.spawn("tell of moves", run);
-        let run = policies::run(Arc::clone(&cluster), supervisor.clone());
-        supervisor.spawn("policies", run);
-        let patience = cluster.options.patience;
-        let run = keys::reseal(Arc::clone(&cluster), supervisor.clone());
-        supervisor.spawn("access keys", run);
-        let run = controller::run(Arc::clone(&cluster), patience, supervisor.clone());
-        supervisor.spawn("controller", run);
-        let run = presence::run(Arc::clone(&cluster), supervisor.clone());
-        supervisor.spawn("presence", run);
-        let run = elections::run(Arc::clone(&cluster), supervisor.clone());
-        supervisor.spawn("elections", run);
-        let run = departed::run(Arc::clone(&cluster), patience.leases, supervisor.clone());
-        supervisor.spawn("departed", run);
-        supervisor.spawn(
-            "level",
-            level::run(Arc::clone(&cluster), supervisor.clone()),
-        );
+        let (patience, it) = (cluster.options.patience, || Arc::clone(&cluster));
+        supervisor.spawn_chore("moves", moves::run(it()));
+        supervisor.spawn_chore("tell of moves", moves::tell(it()));
+        supervisor.spawn_chore("policies", policies::run(it()));
+        supervisor.spawn_chore("access keys", keys::reseal(it()));
+        supervisor.spawn_chore("controller", controller::run(it(), patience));
+        supervisor.spawn_chore("presence", presence::run(it()));
+        supervisor.spawn_chore("elections", elections::run(it()));
+        supervisor.spawn_chore("departed", departed::run(it(), patience.leases));
+        supervisor.spawn_chore("level", level::run(it()));
         Ok((cluster, receiver))
     }
 

@@ -115,7 +115,7 @@ pub fn gave_up(cluster: &TestCluster, node: usize) -> String {
     let log = cluster.log(node);
     let end = log.rsplit("the node is asked to stop").next();
     let lines = end.unwrap_or_default().lines();
-    let late = lines.filter(|line| line.ends_with("in time"));
+    let late = lines.filter(|line| line.contains(" in time"));
     late.map(|line| format!("\n  {node}: {line}")).collect()
 }
 
