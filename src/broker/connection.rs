@@ -340,6 +340,7 @@ impl Connection {
 
     /// Does all that can be done without waiting.
     fn step(&mut self) {
+        self.session.note_time(SystemClock.now());
         self.take_events();
         let parts = self.node.cluster.topology.parts_version();
         if parts != self.consumers.parts_version {

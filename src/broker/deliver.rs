@@ -7,7 +7,7 @@
 use bytes::Bytes;
 
 use crate::amqp::{AMQPValue, RawProperties};
-use crate::base::{Clock, Position, SetId, SystemClock};
+use crate::base::{Position, SetId};
 use crate::cluster::ReadError;
 use crate::model::batch::{self, Message, MessageView};
 use crate::model::set::Delivery;
@@ -24,7 +24,6 @@ use super::stream::{wanted, with_offset};
 impl Connection {
     /// Works off the line as far as it goes.
     pub(super) fn do_work(&mut self) {
-        self.session.note_time(|| SystemClock.now());
         while self.output_low() {
             match self.work.pop_front() {
                 None => return,

@@ -211,11 +211,9 @@ impl Session {
         self.timers.unsent(waits, clock);
     }
 
-    /// Before deliveries, for the clients whose deliveries say when they were sent; the clock is asked only then.
-    pub fn note_time(&mut self, clock: impl FnOnce() -> Millis) {
-        if self.core.config.stamps.sent {
-            self.core.now = clock();
-        }
+    /// Before whatever the broker does by itself: deliveries may say when they were sent, and the wait for close-ok counts from here.
+    pub fn note_time(&mut self, now: Millis) {
+        self.core.now = now;
     }
 
     /// Bytes were read from the socket.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::PATIENCE;
 
+pub const CLOSE: (u16, u16) = (10, 50);
 pub const BLOCKED: (u16, u16) = (10, 60);
 pub const UNBLOCKED: (u16, u16) = (10, 61);
 pub const ACK: (u16, u16) = (60, 80);
