@@ -75,6 +75,13 @@ impl Figures {
         all.repeats += flow.repeats;
     }
 
+    fn add_rates(&mut self, more: &[f32]) {
+        self.rates.resize(more.len().max(self.rates.len()), 0.0);
+        for (all, one) in self.rates.iter_mut().zip(more) {
+            *all += one;
+        }
+    }
+
     /// In the order of [`QUEUE`] and [`LENGTHS`].
     pub fn values(&self) -> [u64; 11] {
         queue_values(&self.flow, &self.stats)
@@ -178,7 +185,7 @@ async fn ask(
             match known {
                 Some((stats, flow, rates)) => {
                     all[*at].join(&stats, &flow);
-                    all[*at].rates = rates;
+                    all[*at].add_rates(&rates);
                 }
                 None => all[*at].silent = true,
             }
@@ -192,7 +199,11 @@ pub fn own(api: &Api, rows: &[Value], _: Ranges) -> Value {
         let queue = QueueId(row.get(0)?.as_u64()?);
         let set = SetId(u32::try_from(row.get(1)?.as_u64()?).ok()?);
         let (stats, flow) = here(api, set, &[queue])?.pop()?;
-        let rates = api.samples.rates(&Object::Queue(queue));
+        let several = api.node.cluster.topology.read(|all| all.has_parts(queue));
+        let rates = api.samples.rates(&match several {
+            true => Object::Part(queue, set),
+            false => Object::Queue(queue),
+        });
         Some(json!([
             [
                 stats.ready,

@@ -36,6 +36,8 @@ pub enum Object {
     Node,
     /// A queue.
     Queue(QueueId),
+    /// One of several parts of a queue, for nodes that have others of them.
+    Part(QueueId, SetId),
     /// An exchange: vhost, name.
     Exchange(Arc<str>, Bytes),
     /// A connection.
@@ -311,6 +313,7 @@ impl Samples {
                 for ((queue, stats, flow), several) in some.iter().zip(several) {
                     let values = queue_values(flow, stats);
                     if several {
+                        kept.take(Object::Part(*queue, set), &values, time);
                         let sum = spread.entry(*queue).or_default();
                         sum.iter_mut()
                             .zip(values)
