@@ -6,6 +6,9 @@
 # BROKER is the path of a Leveret binary, or `rabbitmq` for the installed one: both are started on ports of their own; or HOST:PORT,PID
 # of a broker that runs here, LavinMQ for example. Settings by environment: ROUNDS, SECONDS_EACH, WARMUP, BENCH, PORT, CASES (a pattern
 # of titles), KEEP=1; NODES=3 starts each Leveret binary as a cluster, and counts the CPU and memory of all its nodes.
+# BROKER_CORES and BENCH_CORES, lists as `taskset -c` takes them, say where the brokers that are started and the load generator run.
+# SQS=1 measures Amazon SQS in the place of AMQP; BROKER may then be `elasticmq`, which Maven fetches and which first gets JVM_WARMUP
+# seconds of load.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -18,7 +21,13 @@ warmup=${WARMUP:-1}
 bench=${BENCH:-target/release/leveret-bench}
 first_port=${PORT:-26672}
 cases=${CASES:-}
-[ $# -gt 0 ] || set -- rabbitmq=rabbitmq leveret="${LEVERET:-target/release/leveret}"
+sqs=${SQS:-}
+key=(AKIDbench secret-of-the-benchmark)
+on_broker_cores=(${BROKER_CORES:+taskset -c "$BROKER_CORES"})
+on_bench_cores=(${BENCH_CORES:+taskset -c "$BENCH_CORES"})
+peer=rabbitmq
+[ -z "$sqs" ] || peer=elasticmq
+[ $# -gt 0 ] || set -- $peer=$peer leveret="${LEVERET:-target/release/leveret}"
 
 dir=$(mktemp -d)
 names=()
@@ -46,7 +55,8 @@ bench() { # name options...
   local to=${address[$1]} one pids=()
   for one in ${pid[$1]:-}; do pids+=(--pid "$one"); done
   shift
-  timeout 300 "$bench" --host "${to%:*}" --port "${to##*:}" --json "${pids[@]}" "$@" 2>>"$dir/progress"
+  [ -z "$sqs" ] || set -- --sqs --user "${key[0]}" --pass "${key[1]}" "$@"
+  timeout 900 "${on_bench_cores[@]}" "$bench" --host "${to%:*}" --port "${to##*:}" --json "${pids[@]}" "$@" 2>>"$dir/progress"
 }
 
 start_rabbitmq() { # name port
@@ -58,7 +68,7 @@ start_rabbitmq() { # name port
   HOME="$home" RABBITMQ_NODENAME="$node" RABBITMQ_NODE_PORT="$2" RABBITMQ_NODE_IP_ADDRESS=127.0.0.1 \
     RABBITMQ_DIST_PORT=$(($2 + 20000 > 65000 ? $2 - 5000 : $2 + 20000)) RABBITMQ_MNESIA_BASE="$home/mnesia" \
     RABBITMQ_LOG_BASE="$home/log" RABBITMQ_CONFIG_FILE="$home/empty" RABBITMQ_ENABLED_PLUGINS_FILE="$home/plugins" \
-    RABBITMQ_ENABLED_PLUGINS=NONE "$server" > "$home/out" 2>&1 &
+    RABBITMQ_ENABLED_PLUGINS=NONE "${on_broker_cores[@]}" "$server" > "$home/out" 2>&1 &
   started+=($!)
   ready "$1"
   # The node's name is in the process's environment, not among its arguments.
@@ -73,14 +83,34 @@ start_leveret() { # name port binary
     "management.tcp.ip = 127.0.0.1" "management.tcp.port = $(($2 + 2))" > "$home/conf"
   # Releases without queues over HTTP refuse the key.
   if grep -aq 'leveret\.http\.tcp' "$3"; then echo "leveret.http.tcp.port = $(($2 + 3))" >> "$home/conf"; fi
-  "$3" --data-dir "$home/data" --config "$home/conf" > "$home/out" 2>&1 &
+  "${on_broker_cores[@]}" "$3" --data-dir "$home/data" --config "$home/conf" > "$home/out" 2>&1 &
+  pid[$1]=$!
+  started+=($!)
+  sqs='' ready "$1"
+  if [ -n "$sqs" ]; then
+    "$3" --data-dir "$home/data" keys import guest "${key[@]}" > /dev/null || fail "$1 takes no access key"
+    address[$1]=127.0.0.1:$(($2 + 3))
+  fi
+}
+
+start_elasticmq() { # name port
+  local home=$dir/$1
+  echo '<project><modelVersion>4.0.0</modelVersion><groupId>leveret</groupId><artifactId>peer</artifactId><version>1</version>
+    <dependencies><dependency><groupId>org.elasticmq</groupId><artifactId>elasticmq-server_2.13</artifactId><version>1.6.12</version>
+    </dependency></dependencies></project>' > "$home/pom.xml"
+  mvn -q -f "$home/pom.xml" dependency:copy-dependencies -DoutputDirectory=lib > "$home/out" 2>&1 || fail 'Maven did not fetch ElasticMQ'
+  printf '%s\n' 'include classpath("application.conf")' "node-address { host = \"127.0.0.1\", port = $2 }" \
+    "rest-sqs { bind-hostname = \"127.0.0.1\", bind-port = $2 }" 'rest-stats.enabled = false' > "$home/conf"
+  "${on_broker_cores[@]}" java -Dconfig.file="$home/conf" -cp "$home/lib/*" org.elasticmq.server.Main > "$home/out" 2>&1 &
   pid[$1]=$!
   started+=($!)
   ready "$1"
+  bench "$1" --publishers 32 --consumers 64 --seconds "${JVM_WARMUP:-240}" --delete > /dev/null || fail "$1 failed while it warmed up"
 }
 
 start_cluster() { # name port binary
   local leveret=$3 one
+  [ -z "$sqs${BROKER_CORES:-}" ] || fail 'NODES=3 goes with neither SQS nor BROKER_CORES'
   leveret_start "$dir/$1" $(($2 - 1))
   pid[$1]=$(cat "$dir/$1"/*/pid)
   for one in ${pid[$1]}; do started+=("$one"); done
@@ -104,6 +134,7 @@ for given; do
   address[$name]=127.0.0.1:$port
   case $broker in
     rabbitmq) start_rabbitmq "$name" "$port" ;;
+    elasticmq) start_elasticmq "$name" "$port" ;;
     *:*,*) address[$name]=${broker%,*} pid[$name]=${broker##*,} ;;
     *) if [ "${NODES:-1}" = 3 ]; then start_cluster "$name" "$port" "$broker"; else start_leveret "$name" "$port" "$broker"; fi ;;
   esac
@@ -162,11 +193,19 @@ memory() { # title, line of /proc/PID/status
 printf '%-46s' "medians of $rounds"
 for name in "${names[@]}"; do printf ' %12s %6s' "$name" ratio; done
 echo
+cost='consumed_per_s=consumed/s;broker_cpu_us_per_message=CPU us'
+if [ -n "$sqs" ]; then
+  for size in 1024 100; do
+    for senders in 8 32 128; do
+      measure "$size B, $((3 * senders)) connections" "$cost" --size $size --publishers $senders --consumers $((2 * senders))
+    done
+  done
+  exit
+fi
 memory 'idle: MB' VmRSS
 # Once, and first: later there is room that was freed.
 rounds=1 measure '1,000 durable queues' 'broker_grew_mb=MB more' --queues 1000 --rate 1
 rounds=1 measure '1,000 idle connections' 'broker_grew_mb=MB more' --idle 1000 --rate 1
-cost='consumed_per_s=consumed/s;broker_cpu_us_per_message=CPU us'
 both="published_per_s=published/s;$cost"
 lasting=(--queue-type quorum --confirm 1000 --ack-every 100 --prefetch 1000)
 measure '1 KiB' "$both" --size 1024 "${lasting[@]}"
@@ -176,7 +215,7 @@ measure '1 KiB, 10 queues' "$both" --size 1024 --queues 10 --publishers 10 --con
 measure '1 KiB, publish only' 'published_per_s=published/s;broker_cpu_us_per_message=CPU us' --size 1024 --publish-only "${lasting[@]}"
 backlog=20000 measure '1 KiB, prefetch 1' "$cost" --queue-type quorum --ack-every 1 --prefetch 1
 for rate in 1000 10000; do
-  measure "1 KiB, $rate a second" 'confirm_us.p50=confirm p50 us;consume_us.p50=delivery p50 us;consume_us.p99=delivery p99 us;broker_cpu_us_per_message=CPU us' \
+  measure "1 KiB, $rate a second" 'confirm_us.p50=confirm p50 us;consume_us.p50=delivery p50 us;consume_us.p99=delivery p99 us;stolen_ms_per_s=stolen ms/s;broker_cpu_us_per_message=CPU us' \
     --size 1024 --write-each --rate "$rate" --queue-type quorum --confirm 1000 --ack-every 1 --prefetch 1000
 done
 # A publisher without confirms outruns any consumer: only a fixed count, all consumed, is a fair measure.

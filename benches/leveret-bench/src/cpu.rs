@@ -16,6 +16,16 @@ pub fn own() -> f64 {
     ticks("/proc/self/stat").unwrap_or(0.0) / TICKS_PER_SECOND
 }
 
+/// Seconds for which the host of a virtual machine did not let its cores run, all added up.
+pub fn stolen() -> f64 {
+    let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+    let ticks = stat
+        .split_whitespace()
+        .nth(8)
+        .and_then(|ticks| ticks.parse().ok());
+    ticks.unwrap_or(0.0) / TICKS_PER_SECOND
+}
+
 /// Fields 14 and 15, counted behind the command's closing parenthesis.
 fn ticks(path: &str) -> Option<f64> {
     let stat = std::fs::read_to_string(path).ok()?;

@@ -43,6 +43,8 @@ struct Report {
     consumed: u64,
     broker_us: f64,
     own_us: f64,
+    /// See [`cpu::stolen`]. From about 10 on, a p99 says more of the host than of the broker.
+    stolen_ms_per_s: f64,
     /// What the broker has more at the end than before the first queue was declared.
     broker_grew_mb: f64,
     confirm: Histogram<u64>,
@@ -115,7 +117,7 @@ fn bench(options: &Options) -> Result<(), Error> {
     watch(options, &shared, Duration::from_secs(warmup), true, &done);
     shared.measuring.store(true, Ordering::Relaxed);
     let (start, before) = (Instant::now(), counts(&shared));
-    let (broker, own) = (cpu::of(&options.pids), cpu::own());
+    let (broker, own, stolen) = (cpu::of(&options.pids), cpu::own(), cpu::stolen());
     let limit = if by_count {
         Duration::MAX
     } else {
@@ -134,6 +136,7 @@ fn bench(options: &Options) -> Result<(), Error> {
         consumed: after.consumed - before.consumed,
         broker_us: 0.0,
         own_us: 0.0,
+        stolen_ms_per_s: (cpu::stolen() - stolen) * 1e3 / seconds,
         broker_grew_mb: cpu::resident_mb(&options.pids) - resident,
         confirm: histogram(),
         consume: histogram(),
@@ -257,7 +260,7 @@ fn print(options: &Options, report: &Report) {
         println!(
             "{{\"seconds\":{:.3},\"published_per_s\":{:.0},\"confirmed_per_s\":{:.0},\"consumed_per_s\":{:.0},\
              \"refused\":{},\"broker_cpu_us_per_message\":{:.3},\"own_cpu_us_per_message\":{:.3},\"broker_grew_mb\":{:.1},\
-             \"confirm_us\":{},\"consume_us\":{},\"disorder\":{},\"repeats\":{},\"gaps\":{}}}",
+             \"confirm_us\":{},\"consume_us\":{},\"disorder\":{},\"repeats\":{},\"gaps\":{},\"stolen_ms_per_s\":{:.0}}}",
             report.seconds,
             rate(report.published),
             rate(report.confirmed),
@@ -271,6 +274,7 @@ fn print(options: &Options, report: &Report) {
             report.disorder,
             report.repeats,
             report.gaps,
+            report.stolen_ms_per_s,
         );
         return;
     }
@@ -298,6 +302,12 @@ fn print(options: &Options, report: &Report) {
         println!("broker CPU {:.2} us per message", report.broker_us);
     }
     println!("own CPU {:.2} us per message", report.own_us);
+    if report.stolen_ms_per_s > 0.0 {
+        println!(
+            "the host held cores back for {:.0} ms a second",
+            report.stolen_ms_per_s
+        );
+    }
     if options.verify {
         println!(
             "{} out of order, {} repeated, {} missing",

@@ -1,7 +1,8 @@
 //! Amazon SQS in its JSON form, over connections that are kept alive, each request signed by AWS Signature Version 4.
 //!
 //! Publishers send batches of ten and wait for the answer; consumers receive as many and delete them at once. Like `wire` it trusts the
-//! server's answers to be well-formed. All connections share few threads: one for each would spend the machine on waking up.
+//! server's answers to be well-formed. It leaves as much of the machine to the server as it can: all connections share few threads, and
+//! a publisher's requests differ only at their end, so that most of their digest is made once.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -12,7 +13,7 @@ use chrono::{DateTime, Utc};
 use data_encoding::HEXLOWER;
 use hdrhistogram::Histogram;
 use memchr::memmem;
-use ring::digest::{SHA256, digest};
+use ring::digest::{Context, Digest, SHA256, digest};
 use ring::hmac::{HMAC_SHA256, Key, sign};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -25,8 +26,9 @@ use crate::run::{Consumed, QUIET, Shared, histogram};
 const BATCH: u64 = 10;
 const READ_BYTES: usize = 32 * 1024;
 const REGION: &str = "us-east-1";
+const SIGNED_HEADERS: &str = "host;x-amz-date;x-amz-target";
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
-/// A time stamp at the begin of a body.
+/// A time stamp at the end of the last body of a batch.
 const STAMP: usize = 20;
 
 /// Does the work on the threads that all connections share, and waits for it.
@@ -46,13 +48,21 @@ pub fn wait_for<T: Send + 'static>(
         .map_err(io::Error::other)?
 }
 
-fn sha256(text: &str) -> String {
-    HEXLOWER.encode(digest(&SHA256, text.as_bytes()).as_ref())
+fn sha256(text: &str) -> Digest {
+    digest(&SHA256, text.as_bytes())
 }
 
-fn signed(key: &[u8], text: &str) -> Vec<u8> {
-    let key = Key::new(HMAC_SHA256, key);
-    sign(&key, text.as_bytes()).as_ref().to_vec()
+fn hex(bytes: impl AsRef<[u8]>) -> String {
+    HEXLOWER.encode(bytes.as_ref())
+}
+
+/// What a secret signs with on a day.
+fn signing_key(secret: &str, date: &str) -> Key {
+    let key = Key::new(HMAC_SHA256, format!("AWS4{secret}").as_bytes());
+    let parts = [date, REGION, "sqs", "aws4_request"].into_iter();
+    parts.fold(key, |key, part| {
+        Key::new(HMAC_SHA256, sign(&key, part.as_bytes()).as_ref())
+    })
 }
 
 /// The texts that stand behind a name in an answer of JSON; none of them has an escape.
@@ -70,12 +80,30 @@ struct Client {
     address: String,
     id: String,
     secret: String,
-    /// The second of the last request, and how it is written.
-    time: (i64, String),
-    /// The day's key.
-    key: (String, Vec<u8>),
+    moment: Moment,
     /// The request, then its answer.
     buffer: Vec<u8>,
+}
+
+/// What all requests of one second are signed with.
+struct Moment {
+    second: i64,
+    time: String,
+    scope: String,
+    key: Key,
+}
+
+impl Moment {
+    fn new(now: DateTime<Utc>, secret: &str) -> Self {
+        let time = now.format("%Y%m%dT%H%M%SZ").to_string();
+        let date = &time[..8];
+        Self {
+            second: now.timestamp(),
+            scope: format!("{date}/{REGION}/sqs/aws4_request"),
+            key: signing_key(secret, date),
+            time,
+        }
+    }
 }
 
 impl Client {
@@ -86,51 +114,64 @@ impl Client {
             address,
             id: options.user.clone(),
             secret: options.pass.clone(),
-            time: Default::default(),
-            key: Default::default(),
+            moment: Moment::new(SystemTime::now().into(), &options.pass),
             buffer: Vec::new(),
         })
     }
 
-    /// The headers that say who asks.
-    fn signature(&mut self, target: &str, body: &str) -> String {
+    /// Of a request whose body has this digest.
+    fn signature(&mut self, action: &str, body: Digest) -> String {
         let now = DateTime::<Utc>::from(SystemTime::now());
-        if self.time.0 != now.timestamp() {
-            self.time = (now.timestamp(), now.format("%Y%m%dT%H%M%SZ").to_string());
+        if self.moment.second != now.timestamp() {
+            self.moment = Moment::new(now, &self.secret);
         }
-        let (time, date) = (&self.time.1, &self.time.1[..8]);
-        if self.key.0 != date {
-            let key = signed(format!("AWS4{}", self.secret).as_bytes(), date);
-            let key = signed(&signed(&key, REGION), "sqs");
-            self.key = (date.to_owned(), signed(&key, "aws4_request"));
-        }
-        let names = "host;x-amz-date;x-amz-target";
-        let canonical = format!(
-            "POST\n/\n\nhost:{}\nx-amz-date:{time}\nx-amz-target:{target}\n\n{names}\n{}",
-            self.address,
-            sha256(body)
-        );
-        let scope = format!("{date}/{REGION}/sqs/aws4_request");
-        let digest = sha256(&canonical);
-        let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{digest}");
-        let signature = HEXLOWER.encode(&signed(&self.key.1, &text));
-        format!(
-            "X-Amz-Date: {time}\r\nAuthorization: AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={signature}",
-            self.id
-        )
+        let Moment {
+            time, scope, key, ..
+        } = &self.moment;
+        let canonical = [
+            "POST\n/\n\nhost:",
+            &self.address,
+            "\nx-amz-date:",
+            time,
+            "\nx-amz-target:AmazonSQS.",
+            action,
+            "\n\n",
+            SIGNED_HEADERS,
+            "\n",
+            &hex(body),
+        ];
+        let canonical = hex(sha256(&canonical.concat()));
+        let text = ["AWS4-HMAC-SHA256", time, scope, &canonical].join("\n");
+        hex(sign(key, text.as_bytes()))
     }
 
     /// What the server answers to an action.
     async fn ask(&mut self, action: &str, body: &str) -> Result<&str, Error> {
-        let target = ["AmazonSQS.", action].concat();
-        let signature = self.signature(&target, body);
+        self.ask_digested(action, body, sha256(body)).await
+    }
+
+    async fn ask_digested(
+        &mut self,
+        action: &str,
+        body: &str,
+        digest: Digest,
+    ) -> Result<&str, Error> {
+        let signature = self.signature(action, digest);
         self.buffer.clear();
         for part in [
             "POST / HTTP/1.1\r\nContent-Type: application/x-amz-json-1.0\r\nHost: ",
             &self.address,
-            "\r\nX-Amz-Target: ",
-            &target,
-            "\r\n",
+            "\r\nX-Amz-Target: AmazonSQS.",
+            action,
+            "\r\nX-Amz-Date: ",
+            &self.moment.time,
+            "\r\nAuthorization: AWS4-HMAC-SHA256 Credential=",
+            &self.id,
+            "/",
+            &self.moment.scope,
+            ", SignedHeaders=",
+            SIGNED_HEADERS,
+            ", Signature=",
             &signature,
             "\r\nContent-Length: ",
             &body.len().to_string(),
@@ -249,6 +290,45 @@ fn batch(url: &str, name: &str, texts: &[&str]) -> String {
     parts.concat()
 }
 
+/// The request for a batch of messages, which is used again and again.
+struct Stamped {
+    count: u64,
+    text: String,
+    /// Where the stamp stands, and the digest of all before it.
+    at: usize,
+    before: Context,
+}
+
+impl Stamped {
+    fn new(url: &str, count: u64, size: usize) -> Self {
+        let body = "x".repeat(size.max(STAMP));
+        let text = batch(url, "MessageBody", &vec![body.as_str(); count as usize]);
+        let at = text.len() - r#""}]}"#.len() - STAMP;
+        let mut before = Context::new(&SHA256);
+        before.update(&text.as_bytes()[..at]);
+        Self {
+            count,
+            text,
+            at,
+            before,
+        }
+    }
+
+    /// Puts the time in; the digest of the whole.
+    fn stamp(&mut self, now: u64) -> Digest {
+        let place = self.at..self.at + STAMP;
+        self.text.replace_range(place, &format!("{now:0STAMP$}"));
+        let mut whole = self.before.clone();
+        whole.update(&self.text.as_bytes()[self.at..]);
+        whole.finish()
+    }
+}
+
+/// When a body was sent, if it says so.
+fn stamp_of(body: &str) -> Option<u64> {
+    body.get(body.len().checked_sub(STAMP)?..)?.parse().ok()
+}
+
 /// Sends until told to stop; how long answers took.
 pub async fn publish(
     options: Options,
@@ -259,7 +339,7 @@ pub async fn publish(
     let mut client = Client::open(&options).await?;
     let url = client.queue(&options.queue(number)).await?;
     let (mut histogram, begin, mut sent) = (histogram(), Instant::now(), 0);
-    let filler = "x".repeat(options.size.saturating_sub(STAMP));
+    let mut request = Stamped::new(&url, BATCH, options.size);
     while !shared.stopped() && quota.is_none_or(|quota| sent < quota) {
         let due = (begin.elapsed().as_secs_f64() * options.rate as f64) as u64;
         if options.rate > 0 && due < sent + BATCH {
@@ -268,10 +348,12 @@ pub async fn publish(
         }
         let now = shared.now_us();
         let count = quota.map_or(BATCH, |quota| BATCH.min(quota - sent));
-        let body = format!("{now:0STAMP$}{filler}");
-        let bodies = vec![body.as_str(); count as usize];
+        if count != request.count {
+            request = Stamped::new(&url, count, options.size);
+        }
+        let digest = request.stamp(now);
         let answer = client
-            .ask("SendMessageBatch", &batch(&url, "MessageBody", &bodies))
+            .ask_digested("SendMessageBatch", &request.text, digest)
             .await?;
         let good = texts(answer, "MD5OfMessageBody").len() as u64;
         sent += count;
@@ -310,11 +392,8 @@ pub async fn consume(
         }
         quiet = Instant::now();
         if shared.measuring.load(Ordering::Relaxed) {
-            for body in texts(answer, "Body") {
-                let sent = body
-                    .get(..STAMP)
-                    .and_then(|stamp| stamp.parse::<u64>().ok());
-                latency.saturating_record(now.saturating_sub(sent.unwrap_or(now)).max(1));
+            for sent in texts(answer, "Body").into_iter().filter_map(stamp_of) {
+                latency.saturating_record(now.saturating_sub(sent).max(1));
             }
         }
         let (count, deletion) = (handles.len() as u64, batch(&url, "ReceiptHandle", &handles));
@@ -335,6 +414,18 @@ pub async fn consume(
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn a_request_that_is_used_again_has_its_own_digest_and_time() {
+        let mut request = Stamped::new("url", 3, 100);
+        for now in [123_456_789, 7] {
+            let digest = request.stamp(now);
+            assert_eq!(digest.as_ref(), sha256(&request.text).as_ref());
+            let bodies = texts(&request.text, "MessageBody").into_iter();
+            let bodies: Vec<_> = bodies.map(|body| (body.len(), stamp_of(body))).collect();
+            assert_eq!(bodies, [(100, None), (100, None), (100, Some(now))]);
+        }
+    }
 
     #[test]
     fn texts_are_found_with_and_without_spaces() {
