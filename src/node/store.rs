@@ -9,12 +9,14 @@ use parking_lot::Mutex;
 use crate::base::{NodeId, SetId};
 use crate::cluster::KnownToPeers;
 use crate::config::Config;
-use crate::log::{LogOptions, OsDisk};
+use crate::log::OsDisk;
 use crate::model::topology::{Hashing, Seed, hash_password};
 use crate::raft::GroupOptions;
 
 /// The topology's log is small: its segments are too.
 const TOPOLOGY_SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
+/// Its entries are read once, and by followers that lag.
+const TOPOLOGY_CACHE_BYTES: usize = 128 * 1024;
 
 /// What an empty store begins with: nothing, if definitions are to say it.
 pub fn seed(config: &Config) -> Option<Seed> {
@@ -45,15 +47,11 @@ pub fn group_options(config: &Config, node: NodeId, known: KnownToPeers) -> SetO
         let options = GroupOptions::new(set, node, dir, Arc::new(OsDisk));
         let mut options = options.with_heartbeat(heartbeat);
         options.acknowledged = known.lock().remove(&set);
-        let topology = set == SetId::TOPOLOGY;
-        options.log = LogOptions {
-            segment_size_bytes: if topology {
-                segment.min(TOPOLOGY_SEGMENT_BYTES)
-            } else {
-                segment
-            },
-            ..LogOptions::default()
-        };
+        options.log.segment_size_bytes = segment;
+        if set == SetId::TOPOLOGY {
+            options.log.segment_size_bytes = segment.min(TOPOLOGY_SEGMENT_BYTES);
+            options.log.cache_bytes = TOPOLOGY_CACHE_BYTES;
+        }
         options.snapshot_every_bytes = snapshot;
         options.on_fatal = Arc::new(|set, reason| {
             // What was acknowledged is on disk; going on could acknowledge what is not.

@@ -176,7 +176,7 @@ impl NetSnapshot<Types> for MemberLine {
             return Err(StreamingError::Network(error));
         };
         let progress = Arc::new(ShippingProgress::default());
-        let frames = shipping::frames(&self.shared, held, vote, &progress);
+        let frames = shipping::frames(&self.shared, *held, vote, &progress);
         let sent = self.transport.snapshot(&self.peer(), frames);
         let answer = tokio::select! {
             answer = sent => answer,

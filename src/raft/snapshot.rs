@@ -71,9 +71,12 @@ pub(super) fn decode(bytes: &Bytes) -> Result<(SnapshotMeta, Bytes), SnapshotFil
 /// A snapshot on its way: either the newest file of this replica, or one that came from a peer with all it leans on.
 pub struct SnapshotHandle(pub(super) SnapshotSource);
 
-/// Where a snapshot comes from.
+/// Where a snapshot comes from. In boxes: openraft's largest command holds one, and each replica has room for 4,096 commands.
 pub(super) enum SnapshotSource {
-    File { log: Log, held: DurableSnapshot },
+    File {
+        log: Log,
+        held: Box<DurableSnapshot>,
+    },
     Received(Box<Arrived>),
 }
 
@@ -149,7 +152,7 @@ impl DurableSnapshot {
             meta: self.meta.clone(),
             snapshot: SnapshotHandle(SnapshotSource::File {
                 log: log.clone(),
-                held: self.clone(),
+                held: Box::new(self.clone()),
             }),
         }
     }
