@@ -202,6 +202,12 @@ impl RawProperties {
         self.text(MESSAGE_ID)
     }
 
+    /// The same, for who does not keep it.
+    #[must_use]
+    pub fn message_id_in_place(&self) -> Option<&[u8]> {
+        self.value(MESSAGE_ID)
+    }
+
     /// Seconds since 1970, by convention.
     #[must_use]
     pub fn timestamp(&self) -> Option<u64> {

@@ -36,6 +36,8 @@ const VERSION: u8 = 1;
 /// With a claim.
 const VERSION_CLAIMED: u8 = 2;
 const SEAL_BYTES: usize = 16;
+/// Its version, six numbers, the seal.
+const RECEIPT_BYTES_MAX: usize = 1 + 6 * 10 + SEAL_BYTES;
 const REDEEMED_MAX: usize = 10_000;
 
 /// What a receipt names.
@@ -85,8 +87,11 @@ impl Receipt {
 
     /// What a text names; `None` if it is no receipt of this cluster.
     fn read(text: &[u8], seal: impl Fn(&[u8]) -> [u8; SEAL_BYTES]) -> Option<Self> {
-        let bytes = URL_SAFE_NO_PAD.decode(text.trim_ascii()).ok()?;
-        let (bytes, given) = bytes.split_last_chunk::<SEAL_BYTES>()?;
+        let mut bytes = [0; RECEIPT_BYTES_MAX];
+        let size = URL_SAFE_NO_PAD
+            .decode_slice(text.trim_ascii(), &mut bytes)
+            .ok()?;
+        let (bytes, given) = bytes[..size].split_last_chunk::<SEAL_BYTES>()?;
         let pairs = seal(bytes).into_iter().zip(given);
         if pairs.fold(0, |differs, (a, b)| differs | (a ^ b)) != 0 {
             return None;

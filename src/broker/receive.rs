@@ -5,6 +5,7 @@
 //! the [`Poll`]s of its queue. Invariant: no lease stays with somebody who is gone: until the messages are handed over, dropping
 //! the future gives them back, also those of a command that is still under way. Not here: receipts (receipt.rs).
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,13 +65,13 @@ pub struct Received {
 impl Received {
     /// What it is called: as its publisher says, or by its place, which is the same each time it is received.
     #[must_use]
-    pub fn id(&self) -> String {
-        let id = self.got.properties.message_id();
+    pub fn id(&self) -> Cow<'_, str> {
+        let id = self.got.properties.message_id_in_place();
         match id.filter(|id| !id.is_empty()) {
-            Some(id) => String::from_utf8_lossy(&id).into_owned(),
+            Some(id) => str::from_utf8(id).map_or_else(|_| String::from_utf8_lossy(id), Cow::from),
             None => {
                 let (set, position) = self.place;
-                uuid_of(&[u64::from(set.0).to_be_bytes(), position.0.to_be_bytes()].concat())
+                uuid_of(&[u64::from(set.0).to_be_bytes(), position.0.to_be_bytes()].concat()).into()
             }
         }
     }
@@ -328,7 +329,10 @@ impl Direct {
                 round.gift.push((set, at, run));
                 let read = self.read_run(&record, place, &run, at, ready).await;
                 bytes = bytes.saturating_sub(read.iter().map(|one| one.got.body.len()).sum());
-                round.received.extend(read);
+                match round.received.is_empty() {
+                    true => round.received = read,
+                    false => round.received.extend(read),
+                }
             }
         }
         if round.received.is_empty() {

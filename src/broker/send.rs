@@ -13,7 +13,7 @@ use crate::base::{Clock, Millis, SetId, WallClock};
 use crate::cluster::{Event, Mailbox};
 use crate::model::batch::{MessageFlags, MessageParts};
 use crate::model::set::First;
-use crate::session::copy_keys;
+use crate::session::{SessionConfig, copy_keys};
 
 use super::direct::{Direct, Refused};
 use super::meters::{Count, Counts};
@@ -115,10 +115,17 @@ impl Direct {
             Vec::with_capacity(publications.len()),
             Vec::with_capacity(publications.len()),
         );
+        let access = self.0.node.access.load();
         for (of, publication) in publications.iter().enumerate() {
-            let pushed = self.push(&mut routes, &mailbox, publication, |set, seq| {
-                sent.push(Sent { of, set, seq });
-            });
+            let pushed = self.push(
+                &access.session,
+                &mut routes,
+                &mailbox,
+                publication,
+                |set, seq| {
+                    sent.push(Sent { of, set, seq });
+                },
+            );
             answers.push(pushed.map_err(Refused::from));
         }
         let mut sets: Vec<SetId> = sent.iter().map(|sent| sent.set).collect();
@@ -144,6 +151,7 @@ impl Direct {
     /// Appends one to the pipes of its sets, and tells `sent` of each; whether it was routed.
     fn push(
         &self,
+        session: &SessionConfig,
         routes: &mut Routes,
         mailbox: &Arc<Mailbox>,
         publication: &Publication<impl AsRef<[u8]>>,
@@ -157,10 +165,11 @@ impl Direct {
         } = publication;
         let (more_keys, blind) = copy_keys(properties)?;
         let blind_keys = &more_keys[more_keys.len() - blind..];
-        let visible = properties.without_header(b"BCC");
-        let access = self.0.node.access.load();
-        let (stamps, node) = (access.session.stamps, &access.session.node_name);
-        let properties = &stamps.on_publish(visible, node, WallClock.now());
+        let (stamps, node) = (session.stamps, &session.node_name);
+        let rewritten = stamps.rewrite_publishes() || properties.header(b"BCC").is_some();
+        let rewritten = rewritten
+            .then(|| stamps.on_publish(properties.without_header(b"BCC"), node, WallClock.now()));
+        let properties = rewritten.as_ref().unwrap_or(properties);
         let routed = Routed {
             vhost: &self.0.vhost,
             user: &self.0.user,
@@ -189,9 +198,11 @@ impl Direct {
             Some(uid) => named(&stored, uid, &mut made),
             None => &stored.0,
         };
-        let turn = options
-            .key
-            .map_or_else(rand::random::<u64>, |key| key.name as u64);
+        let turn = match options.key {
+            Some(key) => key.name as u64,
+            None if route.spread.is_empty() => 0,
+            None => rand::random(),
+        };
         let parts = MessageParts {
             flags: MessageFlags {
                 traced: uid.is_some(),

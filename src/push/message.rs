@@ -42,7 +42,7 @@ impl Message {
             .then(|| word(&headers, header::TOKEN));
         Self {
             left: headers.inner().contains_key(header::LEFT),
-            id: received.id(),
+            id: received.id().into_owned(),
             published: received.published,
             properties: got.properties.clone(),
             headers,

@@ -31,7 +31,8 @@ fn since_1970(now: Millis) -> AMQPValue {
 }
 
 impl Stamps {
-    pub(super) fn rewrite_publishes(self) -> bool {
+    #[must_use]
+    pub fn rewrite_publishes(self) -> bool {
         self.received.is_some() || self.routed_by.is_some()
     }
 

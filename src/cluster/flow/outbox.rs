@@ -8,7 +8,7 @@
 //!   applied < first of `sent` ≤ … < first of `builder` ≤ next
 //!   the machine ignores a repeat, so a batch may be proposed again whenever its fate is unknown
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
@@ -76,7 +76,8 @@ struct Inner<R> {
     closed: VecDeque<ClosedBatch>,
     closed_bytes: usize,
     sent: VecDeque<SentBatch>,
-    replies: BTreeMap<u64, oneshot::Sender<R>>,
+    /// By rising sequence number, as they are answered.
+    replies: VecDeque<(u64, oneshot::Sender<R>)>,
     latency: Latency,
 }
 
@@ -170,7 +171,7 @@ impl<R> Outbox<R> {
                 closed: VecDeque::new(),
                 closed_bytes: 0,
                 sent: VecDeque::new(),
-                replies: BTreeMap::new(),
+                replies: VecDeque::new(),
                 latency: Latency::default(),
             }),
             waiting_bytes: AtomicUsize::new(0),
@@ -294,7 +295,7 @@ impl<R> Outbox<R> {
         let mut inner = self.inner.lock();
         write(&mut inner.builder);
         let pushed = self.pushed(&mut inner, None);
-        inner.replies.insert(pushed.seq, tx);
+        inner.replies.push_back((pushed.seq, tx));
         rx
     }
 
@@ -418,8 +419,12 @@ impl<R> Outbox<R> {
 
     /// The answer to the command `seq`, from this node's replica.
     pub fn reply(&self, seq: u64, reply: R) {
-        let waiting = self.inner.lock().replies.remove(&seq);
-        if let Some(tx) = waiting {
+        let waiting = {
+            let replies = &mut self.inner.lock().replies;
+            let at = replies.binary_search_by_key(&seq, |(asked, _)| *asked);
+            at.ok().and_then(|at| replies.remove(at))
+        };
+        if let Some((_, tx)) = waiting {
             // The asker may be gone with its connection; its command stands.
             drop(tx.send(reply));
         }
@@ -534,7 +539,7 @@ impl<R> Outbox<R> {
     }
 
     fn give_up_in(&self, mut inner: MutexGuard<'_, Inner<R>>, seq: u64) {
-        inner.replies.retain(|asked, _| *asked > seq);
+        inner.replies.retain(|(asked, _)| *asked > seq);
         let gone = |batch: &SentBatch| batch.last_seq <= seq;
         let last = inner.sent.iter().rfind(|batch| gone(batch));
         let last = last.map_or(0, |batch| batch.last_seq);

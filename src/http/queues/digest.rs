@@ -30,6 +30,9 @@ pub fn of_bodies<'a>(bodies: impl Iterator<Item = &'a str>) -> Vec<[u8; 16]> {
 /// Of attributes, in the order of their names; `None` without any. Each part stands behind its length: name, type, one byte for
 /// the kind of value, value.
 pub fn of_attributes(attributes: &BTreeMap<String, Attribute>) -> Option<String> {
+    if attributes.is_empty() {
+        return None;
+    }
     let mut digest = Md5::new();
     let part = |digest: &mut Md5, bytes: &[u8]| {
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
@@ -42,7 +45,7 @@ pub fn of_attributes(attributes: &BTreeMap<String, Attribute>) -> Option<String>
         digest.update([if attribute.binary { 2 } else { 1 }]);
         part(&mut digest, &attribute.value);
     }
-    (!attributes.is_empty()).then(|| HEXLOWER.encode(&digest.finalize()))
+    Some(HEXLOWER.encode(&digest.finalize()))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 //! Invariant: signatures are compared in constant time. Limits: a clock may be [`SKEW_S`] off; a presigned request is good for as
 //! long as it says, at most [`EXPIRES_MAX_S`]. Not here: keys, and how each service words an error.
 
+use axum::http::header::{AUTHORIZATION, HeaderName};
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use ring::digest::{SHA256, digest};
 use ring::hmac::{HMAC_SHA256, Key, sign, verify};
@@ -16,6 +17,7 @@ use crate::base::Millis;
 use crate::base::text::escaped;
 use crate::http::api::decode;
 
+static DATE: HeaderName = HeaderName::from_static("x-amz-date");
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const SKEW_S: i64 = 15 * 60;
 const EXPIRES_MAX_S: i64 = 7 * 24 * 3600;
@@ -78,7 +80,7 @@ impl<'a> Signed<'a> {
     /// # Errors
     /// [`Unsigned::Missing`], [`Unsigned::Malformed`].
     pub fn read(asked: &'a QueueRequest) -> Result<Self, Unsigned> {
-        match asked.header("authorization") {
+        match asked.header(&AUTHORIZATION) {
             Some(header) => Self::in_header(asked, header),
             None if asked.parameter("X-Amz-Signature").is_some() => Self::in_query(asked),
             None => Err(Unsigned::Missing),
@@ -106,7 +108,7 @@ impl<'a> Signed<'a> {
             return Err(malformed());
         };
         let (key, scope) = credential.split_once('/').ok_or_else(malformed)?;
-        let date = asked.header("x-amz-date");
+        let date = asked.header(&DATE);
         let date = date.ok_or(Unsigned::Malformed("there is no X-Amz-Date header"))?;
         Ok(Self {
             credential,

@@ -11,7 +11,7 @@
 
 use std::net::SocketAddr;
 
-use axum::http::{HeaderMap, Method, header, request};
+use axum::http::{HeaderMap, HeaderName, Method, header, request};
 use bytes::Bytes;
 
 use super::sns;
@@ -19,6 +19,7 @@ use crate::http::api::decode;
 
 /// CMQ's one path.
 const CMQ_PATH: &str = "/v2/index.php";
+static TARGET: HeaderName = HeaderName::from_static("x-amz-target");
 const SNS_VERSION: &str = "2010-03-31";
 const SQS_VERSION: &str = "2012-11-05";
 
@@ -52,6 +53,8 @@ pub struct QueueRequest {
     pub parameters: Vec<(String, String)>,
     /// Some parameters could not be decoded, and are missing.
     pub malformed: bool,
+    /// The header `X-Amz-Target`.
+    pub target: Option<String>,
     /// Its headers.
     pub headers: HeaderMap,
     /// Its body as sent.
@@ -74,16 +77,18 @@ impl QueueRequest {
             scheme,
             parameters: Vec::new(),
             malformed: false,
+            target: None,
             headers: parts.headers,
             body,
             peer,
         };
+        asked.target = asked.header(&TARGET).map(str::to_owned);
         asked.read_parameters();
         asked
     }
 
     fn read_parameters(&mut self) {
-        let form = match self.header("x-amz-target") {
+        let form = match self.target {
             Some(_) => Some(""),
             None => std::str::from_utf8(&self.body).ok(),
         };
@@ -102,7 +107,7 @@ impl QueueRequest {
     }
 
     /// A header as text.
-    pub fn header(&self, name: &str) -> Option<&str> {
+    pub fn header(&self, name: &HeaderName) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
 
@@ -115,7 +120,7 @@ impl QueueRequest {
 
     /// The service that the request is signed for: the fourth part of `KEY/DATE/REGION/SERVICE/aws4_request`.
     fn signed_for(&self) -> Option<&str> {
-        let header = self.header("authorization");
+        let header = self.header(&header::AUTHORIZATION);
         let header = header.and_then(|text| Some(text.split_once("Credential=")?.1));
         let scope = header.or_else(|| self.parameter("X-Amz-Credential"))?;
         scope.split(['/', ',']).nth(3)
@@ -123,7 +128,7 @@ impl QueueRequest {
 
     /// Whether it asks for messages, of which there may be none for a while.
     pub fn may_wait(&self) -> bool {
-        let target = self.header("x-amz-target");
+        let target = self.target.as_deref();
         let action = target.or_else(|| self.parameter("Action"));
         action.is_some_and(|action| action.ends_with("ReceiveMessage"))
     }
@@ -133,7 +138,7 @@ impl QueueRequest {
         if self.path == CMQ_PATH {
             return Form::Cmq;
         }
-        if self.header("x-amz-target").is_some() {
+        if self.target.is_some() {
             return Form::SqsJson;
         }
         if sns::is_certificate(&self.path) {

@@ -2,7 +2,15 @@
 
 /// Whether XML 1.0 can say all of a text.
 pub fn can_say(text: &str) -> bool {
-    // Most texts are seen to be good by their bytes: U+FFFE and U+FFFF begin with the last one.
+    // One line of ASCII, as most JSON is.
+    if text
+        .bytes()
+        .fold(u8::MAX, |least, byte| least.min(byte ^ 0x80))
+        >= b' ' ^ 0x80
+    {
+        return true;
+    }
+    // Most others are seen to be good by their bytes: U+FFFE and U+FFFF begin with the last one.
     // Without a branch, so that many bytes are looked at in one step.
     let plain = |byte: u8| {
         (byte >= b' ') & (byte != 0xef) | (byte == b'\n') | (byte == b'\r') | (byte == b'\t')
@@ -20,18 +28,23 @@ fn fits(c: char) -> bool {
 /// An element with a text. What XML cannot say is left out.
 pub fn text(out: &mut String, name: &str, text: &str) {
     element(out, name, |out| {
-        for c in text.chars() {
-            match c {
-                '&' => out.push_str("&amp;"),
-                '<' => out.push_str("&lt;"),
-                '>' => out.push_str("&gt;"),
-                '"' => out.push_str("&quot;"),
+        let mut rest = text;
+        let special = |byte| matches!(byte, ..b' ' | b'&' | b'<' | b'>' | b'"' | 0xef);
+        while let Some(at) = rest.bytes().position(special) {
+            out.push_str(&rest[..at]);
+            let mut chars = rest[at..].chars();
+            match chars.next() {
+                Some('&') => out.push_str("&amp;"),
+                Some('<') => out.push_str("&lt;"),
+                Some('>') => out.push_str("&gt;"),
+                Some('"') => out.push_str("&quot;"),
                 // As itself it would be read as a line feed.
-                '\r' => out.push_str("&#13;"),
-                c if fits(c) => out.push(c),
-                _ => {}
+                Some('\r') => out.push_str("&#13;"),
+                other => out.extend(other.filter(|c| fits(*c))),
             }
+            rest = chars.as_str();
         }
+        out.push_str(rest);
     });
 }
 
@@ -49,6 +62,16 @@ pub fn element(out: &mut String, name: &str, inside: impl FnOnce(&mut String)) {
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn every_character_is_judged_and_written_as_xml_has_it() {
+        for c in ('\0'..='\u{10100}').filter(|c| !"&<>\"\r".contains(*c)) {
+            let (given, mut out) = (format!("a{c}b"), String::new());
+            assert_eq!(can_say(&given), fits(c), "{c:?}");
+            text(&mut out, "A", &given);
+            assert_eq!(&out[3..out.len() - 4], if fits(c) { &given } else { "ab" });
+        }
+    }
 
     #[test]
     fn text_is_escaped_and_only_what_xml_knows_is_said() {

@@ -170,7 +170,7 @@ impl Leases {
                 out,
                 &mut |no, lease, rest| {
                     order.remove(&(lease.deadline, no));
-                    for no in rest {
+                    for no in rest.into_iter().flatten() {
                         order.insert((lease.deadline, no));
                     }
                 },
@@ -230,7 +230,7 @@ fn take_range(
     first: u64,
     last: u64,
     out: &mut Vec<(u64, LeasedRun)>,
-    moved: &mut dyn FnMut(u64, &LeasedRun, Vec<u64>),
+    moved: &mut dyn FnMut(u64, &LeasedRun, [Option<u64>; 2]),
 ) {
     let mut from = leases
         .range(..=first)
@@ -245,21 +245,21 @@ fn take_range(
             continue;
         }
         leases.remove(&no);
-        let mut rest = Vec::new();
+        let mut rest = [None; 2];
         let mut middle = lease;
         let mut start = no;
         if no < first {
             let mut before = lease;
             before.piece = middle.piece.split((first - no) as u32);
             leases.insert(no, before);
-            rest.push(no);
+            rest[0] = Some(no);
             start = first;
         }
         if end - 1 > last {
             let mut after = middle;
             middle.piece = after.piece.split((last - start + 1) as u32);
             leases.insert(last + 1, after);
-            rest.push(last + 1);
+            rest[1] = Some(last + 1);
         }
         moved(no, &lease, rest);
         out.push((start, middle));

@@ -33,7 +33,7 @@ impl Source {
         let value = match self {
             Self::Query(members) => Some(members.into()),
             Self::Json(body) if body.trim_ascii().is_empty() => return Ok(Object::default()),
-            Self::Json(body) => std::str::from_utf8(body)
+            Self::Json(body) => simdutf8::basic::from_utf8(body)
                 .ok()
                 .and_then(|text| serde_json::from_str(text).ok()),
         };

@@ -116,7 +116,7 @@ pub async fn answer(queues: Arc<Queues>, asked: QueueRequest) -> Response<Body> 
 
 /// What the request wants, as it says it.
 fn named(asked: &QueueRequest) -> Option<&str> {
-    match asked.header("x-amz-target") {
+    match &asked.target {
         Some(target) => target.strip_prefix(TARGET),
         None => asked.parameter("Action"),
     }

@@ -48,7 +48,7 @@ struct Wanted {
 
 /// A body itself, or its base64 if it is no text that XML has.
 fn as_text(body: &[u8]) -> Cow<'_, str> {
-    let text = std::str::from_utf8(body)
+    let text = simdutf8::basic::from_utf8(body)
         .ok()
         .filter(|text| xml::can_say(text));
     text.map_or_else(|| STANDARD.encode(body).into(), Cow::Borrowed)
