@@ -3,8 +3,8 @@
 //!
 //! A thread makes them, slowly, while the writer says that it has many small writes: a fresh or an idle log
 //! costs nothing. A segment that was deleted becomes a spare as it is, with its old bytes: its next life has another
-//! salt. Segments die several at a time, when a snapshot is done, so as many are kept as were used since the last time: a
-//! log that is written evenly fills none with zeros. The others are freed bit by bit while writes are small: a disk that discards
+//! salt. Segments die several at a time, when a snapshot is done, and one is kept for each that was begun: a
+//! log that is written evenly fills none with zeros and frees none. The others are freed bit by bit while writes are small: a disk that discards
 //! takes no write for as long as it frees a file, 40 ms for a segment.
 //! Invariants: at most `wanted` spares are kept, or [`KEPT_MAX`] while they are used, and for [`REST`] after that; a spare
 //! that could not be made is only missing, never an error.
@@ -38,10 +38,8 @@ const LEAVING_MAX: usize = 32;
 #[derive(Debug, Default)]
 struct Ready {
     files: Vec<PathBuf>,
-    /// Segments begun since the last one died.
+    /// Segments that were begun, and for which no dead one was kept yet.
     begun: usize,
-    /// Whether one died since the last was begun.
-    died: bool,
 }
 
 #[derive(Debug, Default)]
@@ -120,10 +118,7 @@ impl Spares {
     /// Renames a spare to `path`, if there is one.
     pub(super) fn take(&self, path: &Path) -> io::Result<()> {
         let mut ready = self.ready.lock();
-        if std::mem::take(&mut ready.died) {
-            ready.begun = 0;
-        }
-        ready.begun += 1;
+        ready.begun = KEPT_MAX.min(ready.begun + 1);
         let spare = ready.files.pop();
         self.ready_count.store(ready.files.len(), Relaxed);
         drop(ready);
@@ -133,10 +128,9 @@ impl Spares {
     /// Makes a spare of a dead segment, or, if there are enough, a file for [`Self::free`].
     pub(super) fn give(&self, path: &Path) -> io::Result<Option<PathBuf>> {
         let mut ready = self.ready.lock();
-        ready.died = true;
-        let wanted = match self.wanted {
-            0 => 0,
-            wanted => wanted.max(ready.begun.min(KEPT_MAX)),
+        let wanted = match self.wanted > 0 && ready.begun > 0 {
+            true => self.wanted.max(KEPT_MAX),
+            false => self.wanted,
         };
         if ready.files.len() >= wanted {
             return self.put_aside(path).map(Some);
@@ -144,6 +138,7 @@ impl Spares {
         let spare = self.name();
         self.disk.rename(path, &spare)?;
         ready.files.push(spare);
+        ready.begun = ready.begun.saturating_sub(1);
         let count = ready.files.len();
         self.ready_count.store(count, Relaxed);
         drop(ready);
@@ -421,7 +416,7 @@ mod test {
     }
 
     #[test]
-    fn as_many_dead_segments_are_kept_as_were_begun_since_the_last_died_until_the_log_rests() {
+    fn a_dead_segment_is_kept_for_each_that_was_begun_until_the_log_rests() {
         let disk = Arc::new(FaultyDisk::new(1));
         let spares = Spares::open(disk.clone(), PathBuf::from("/log"), 8192, 1).unwrap();
         let path = |number: usize| PathBuf::from(format!("/log/{number}.seg"));
@@ -432,11 +427,14 @@ mod test {
         };
         let die = |number| give(&spares, &path(number));
         (0..4).for_each(begin);
-        (0..4).for_each(die);
+        // A writer in a file that grows takes the first spare at once.
+        die(0);
+        begin(4);
+        (1..5).for_each(die);
         assert_eq!((count(), spares.ready_count.load(Relaxed)), (4, 4));
-        (4..6).for_each(begin);
-        (4..6).for_each(die);
-        assert_eq!(count(), 2, "two were begun");
+        disk.open(&path(5), OpenMode::Write).unwrap();
+        die(5);
+        assert_eq!(count(), 4, "none was begun for it");
         (6..20).for_each(begin);
         (6..20).for_each(die);
         assert_eq!(count(), KEPT_MAX);
