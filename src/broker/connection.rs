@@ -43,6 +43,10 @@ const OUTPUT_HIGH: usize = 1024 * 1024;
 /// The socket of a publisher that trickles is read again when anything else happens, or after this time.
 const GATHER: Duration = Duration::from_millis(1);
 
+/// After reading so much a connection lets other tasks run. The proposer that it woke waits on the same thread: else the disk would
+/// stand still until a publisher's whole window is read.
+const TURN_BYTES: usize = 256 * 1024;
+
 /// What a connection's own tasks, and repliers, post to it.
 #[derive(Debug)]
 pub(super) enum Posted {
@@ -141,6 +145,8 @@ pub(super) struct Connection {
     /// The session did not want all of the input when it was last offered.
     pub input_refused: bool,
     pub read_bytes: usize,
+    /// Bytes read since it last let others run for [`TURN_BYTES`].
+    pub read_in_turn: usize,
     /// What lay unread when that was last looked at, bytes.
     pub unread: usize,
 }
@@ -200,6 +206,7 @@ pub(super) async fn run(node: Arc<Node>, mut wire: Wire, ends: Ends) {
         input: BytesMut::new(),
         input_refused: false,
         read_bytes: READ_BYTES_MIN,
+        read_in_turn: 0,
         unread: 0,
         node,
     };
@@ -259,6 +266,10 @@ impl Connection {
                 Ok(true) if self.can_go_on() => continue,
                 Ok(_) => {}
                 Err(error) => return End::Lost(Some(error)),
+            }
+            if self.read_in_turn >= TURN_BYTES {
+                self.read_in_turn = 0;
+                tokio::task::yield_now().await;
             }
             let output_empty = self.session.output().is_empty() && !wire.owes();
             if self.session.is_closed() && output_empty {

@@ -30,6 +30,7 @@ impl Connection {
                 }
                 let now = SystemClock.now();
                 self.unread = 0;
+                self.read_in_turn += read;
                 self.tally.bytes_in += read as u64;
                 self.tally.reads += 1;
                 self.session.note_received(now);
