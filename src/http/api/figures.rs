@@ -309,3 +309,17 @@ pub fn order_values(
             .collect(),
     )
 }
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn the_rates_of_parts_add_up_also_beside_one_that_is_idle() {
+        let mut figures = Figures::default();
+        for part in [&[][..], &[1.0, 2.0], &[], &[10.0, 0.5]] {
+            figures.add_rates(part);
+        }
+        assert_eq!(figures.rates, [11.0, 2.5]);
+    }
+}
