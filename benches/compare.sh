@@ -101,11 +101,14 @@ start_elasticmq() { # name port
   mvn -q -f "$home/pom.xml" dependency:copy-dependencies -DoutputDirectory=lib > "$home/out" 2>&1 || fail 'Maven did not fetch ElasticMQ'
   printf '%s\n' 'include classpath("application.conf")' "node-address { host = \"127.0.0.1\", port = $2 }" \
     "rest-sqs { bind-hostname = \"127.0.0.1\", bind-port = $2 }" 'rest-stats.enabled = false' > "$home/conf"
-  "${on_broker_cores[@]}" java -Dconfig.file="$home/conf" -cp "$home/lib/*" org.elasticmq.server.Main > "$home/out" 2>&1 &
+  java -XX:ActiveProcessorCount="$("${on_broker_cores[@]}" nproc)" -Dconfig.file="$home/conf" -cp "$home/lib/*" \
+    org.elasticmq.server.Main > "$home/out" 2>&1 &
   pid[$1]=$!
   started+=($!)
   ready "$1"
   bench "$1" --publishers 32 --consumers 64 --seconds "${JVM_WARMUP:-240}" --delete > /dev/null || fail "$1 failed while it warmed up"
+  # Only now: on few cores its compiler hardly gets a turn.
+  [ -z "${BROKER_CORES:-}" ] || taskset -apc "$BROKER_CORES" "${pid[$1]}" > /dev/null
 }
 
 start_cluster() { # name port binary
