@@ -197,10 +197,11 @@ printf '%-46s' "medians of $rounds"
 for name in "${names[@]}"; do printf ' %12s %6s' "$name" ratio; done
 echo
 cost='consumed_per_s=consumed/s;broker_cpu_us_per_message=CPU us'
+stolen='stolen_ms_per_s=stolen ms/s'
 if [ -n "$sqs" ]; then
   for size in 1024 100; do
     for senders in 8 32 128; do
-      measure "$size B, $((3 * senders)) connections" "$cost" --size $size --publishers $senders --consumers $((2 * senders))
+      measure "$size B, $((3 * senders)) connections" "$cost;$stolen" --size $size --publishers $senders --consumers $((2 * senders))
     done
   done
   exit
@@ -218,7 +219,7 @@ measure '1 KiB, 10 queues' "$both" --size 1024 --queues 10 --publishers 10 --con
 measure '1 KiB, publish only' 'published_per_s=published/s;broker_cpu_us_per_message=CPU us' --size 1024 --publish-only "${lasting[@]}"
 backlog=20000 measure '1 KiB, prefetch 1' "$cost" --queue-type quorum --ack-every 1 --prefetch 1
 for rate in 1000 10000; do
-  measure "1 KiB, $rate a second" 'confirm_us.p50=confirm p50 us;consume_us.p50=delivery p50 us;consume_us.p99=delivery p99 us;stolen_ms_per_s=stolen ms/s;broker_cpu_us_per_message=CPU us' \
+  measure "1 KiB, $rate a second" "confirm_us.p50=confirm p50 us;consume_us.p50=delivery p50 us;consume_us.p99=delivery p99 us;$stolen;broker_cpu_us_per_message=CPU us" \
     --size 1024 --write-each --rate "$rate" --queue-type quorum --confirm 1000 --ack-every 1 --prefetch 1000
 done
 # A publisher without confirms outruns any consumer: only a fixed count, all consumed, is a fair measure.
