@@ -28,6 +28,7 @@ mod operations;
 mod page;
 mod past;
 mod prometheus;
+mod purges;
 mod python_clients;
 mod released;
 mod replies;

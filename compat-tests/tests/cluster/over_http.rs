@@ -71,7 +71,7 @@ fn start() -> (TestCluster, Vec<String>, Key) {
     let mut cluster = TestCluster::on(net, &shape);
     cluster.start_all();
     cluster.settled();
-    let key = Key::make(&hosts[SENDER]);
+    let key = Key::make(&format!("{}:15672", hosts[SENDER]));
     (cluster, hosts.iter().map(address).collect(), key)
 }
 

@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use compat_tests::eventually;
 use ring::hmac;
 use serde_json::{Value, json};
 
@@ -41,18 +42,16 @@ fn get(host: &str, query: &str) -> Option<Vec<u8>> {
 }
 
 impl Key {
-    /// A new key of guest's, made by the management API on this host.
-    pub fn make(host: &str) -> Self {
-        let stream = TcpStream::connect((host, 15672)).expect("connected");
+    /// A new key of guest's, made by the management API at this address.
+    pub fn make(address: &str) -> Self {
         let wanted = json!({"user": "guest", "vhost": "/"}).to_string();
-        let (status, body) = web::send(
-            stream,
-            "POST",
-            "/api/leveret/keys",
-            Some("guest:guest"),
-            &wanted,
-        );
-        assert_eq!(status, 200, "{body}");
+        // A cluster that has just begun agrees to know keys in a moment.
+        let body = eventually(PATIENCE, || {
+            let stream = TcpStream::connect(address).expect("connected");
+            let (path, user) = ("/api/leveret/keys", Some("guest:guest"));
+            let (status, body) = web::send(stream, "POST", path, user, &wanted);
+            (status == 200).then_some(body)
+        });
         let made: Value = serde_json::from_str(&body).expect("JSON");
         let text = |name: &str| made[name].as_str().expect("a text").to_owned();
         Self {

@@ -30,6 +30,11 @@ fn hmac(key: &[u8], text: &str) -> Vec<u8> {
 
 /// What `host`, with its port, answers to an action that succeeds, as XML; `None` if it does not.
 pub fn ask(key: &Key, host: &str, action: &str, more: &[(&str, &str)]) -> Option<String> {
+    Some(answer(key, host, action, more)).filter(|answer| answer.starts_with("HTTP/1.1 200"))
+}
+
+/// Whatever it answers, with the head.
+pub fn answer(key: &Key, host: &str, action: &str, more: &[(&str, &str)]) -> String {
     let now = Command::new("date")
         .args(["-u", "+%Y%m%dT%H%M%SZ"])
         .output();
@@ -62,7 +67,7 @@ pub fn ask(key: &Key, host: &str, action: &str, more: &[(&str, &str)]) -> Option
     stream.write_all(head.as_bytes()).expect("sent");
     let mut answer = String::new();
     stream.read_to_string(&mut answer).expect("an answer");
-    answer.starts_with("HTTP/1.1 200").then_some(answer)
+    answer
 }
 
 /// The text of the first element of this name.

@@ -92,6 +92,16 @@ pub(super) static KEYS: &[Key] = &[
         },
     ),
     set(
+        "leveret.http.strict_purge",
+        "switch",
+        "false",
+        "as at Amazon, `PurgeQueue` is refused for 60 s after the last one that this node did for the queue",
+        |d, _, v| {
+            d.config.queues_http.strict_purge = value::switch(v)?;
+            Ok(None)
+        },
+    ),
+    set(
         "leveret.http.push.listed",
         "addresses, networks and hosts, with commas between",
         "",

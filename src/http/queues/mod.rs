@@ -14,6 +14,7 @@ mod given;
 mod listener;
 mod md5_lanes;
 mod messages;
+mod purges;
 mod seen;
 mod signers;
 mod sigv4;
@@ -49,6 +50,8 @@ pub struct QueuesOptions {
     pub region: String,
     /// What URLs of queues begin with; without it the address that a request came to. Does not end with `/`.
     pub public_url: Option<String>,
+    /// SQS refuses to purge a queue again within a minute, as Amazon does.
+    pub strict_purge: bool,
 }
 
 impl Default for QueuesOptions {
@@ -56,6 +59,7 @@ impl Default for QueuesOptions {
         Self {
             region: "us-east-1".to_owned(),
             public_url: None,
+            strict_purge: false,
         }
     }
 }
@@ -71,6 +75,7 @@ pub struct Queues {
     /// See [`connection::STAYING_MAX`].
     staying: Semaphore,
     signers: signers::Signers,
+    purges: parking_lot::Mutex<purges::Purges>,
 }
 
 impl Queues {
@@ -90,6 +95,7 @@ impl Queues {
             options,
             creations: Default::default(),
             signers: Default::default(),
+            purges: Default::default(),
             staying: Semaphore::new(connection::STAYING_MAX),
         })
     }

@@ -43,6 +43,7 @@ pub const BATCH_TOO_LONG: Kind = service!("BatchRequestTooLong", 400);
 pub const EMPTY_BATCH: Kind = service!("EmptyBatchRequest", 400);
 pub const BATCH_ID: Kind = service!("InvalidBatchEntryId", 400);
 pub const TOO_MANY_ENTRIES: Kind = service!("TooManyEntriesInBatchRequest", 400);
+pub const PURGING: Kind = service!("PurgeQueueInProgress", 403);
 pub const OVER_LIMIT: Kind = plain("OverLimit", 403);
 pub const NOT_FOUND: Kind = plain("ResourceNotFoundException", 404);
 pub const RECEIPT: Kind = plain("ReceiptHandleIsInvalid", 400);

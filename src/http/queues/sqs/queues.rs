@@ -1,7 +1,7 @@
 //! Queues are made, found, listed, emptied and deleted.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -13,6 +13,7 @@ use super::names::{self, FIFO};
 use super::settings::defaults;
 use super::{Answer, Call, said, tags};
 use crate::amqp::{AMQPValue, FieldTable};
+use crate::http::queues::purges::PURGE_LASTS;
 use crate::http::queues::seen::may_see;
 use crate::model::topology::QueueRecord;
 
@@ -95,8 +96,18 @@ impl Call {
     }
 
     pub async fn purge(&self) -> Answer {
-        let queue = self.queue()?;
+        let (queue, purges) = (self.queue()?, &self.queues.purges);
+        if purges.lock().lasts(queue.id, Instant::now()) {
+            let (name, seconds) = (&queue.name, PURGE_LASTS.as_secs());
+            let text = format!(
+                "Only one PurgeQueue operation on {name} is allowed every {seconds} seconds."
+            );
+            return Err(Fault::new(fault::PURGING, text));
+        }
         self.direct(&queue.vhost).purge(&queue.name).await?;
+        if self.queues.options.strict_purge {
+            purges.lock().note(queue.id, Instant::now());
+        }
         Ok(None)
     }
 
