@@ -3,9 +3,9 @@
 //!
 //! A thread makes them, slowly, while the writer says that it has many small writes: a fresh or an idle log
 //! costs nothing. A segment that was deleted becomes a spare as it is, with its old bytes: its next life has another
-//! salt. Segments die several at a time, when a snapshot is done, and one is kept for each that was begun: a
-//! log that is written evenly fills none with zeros and frees none. The others are freed bit by bit while writes are small: a disk that discards
-//! takes no write for as long as it frees a file, 40 ms for a segment.
+//! salt. Segments die several at a time, when a snapshot is done, and one is kept for each that was begun: a log that is
+//! written evenly fills none with zeros and frees none. The others are freed bit by bit while writes are small: a disk that
+//! discards takes no write for as long as it frees a file, 40 ms for a segment.
 //! Invariants: at most `wanted` spares are kept, or [`KEPT_MAX`] while they are used, and for [`REST`] after that; a spare
 //! that could not be made is only missing, never an error.
 //! Not here: when the writer leaves one segment for the next.
