@@ -22,10 +22,12 @@ impl ClusterLevel {
     pub const FOURTH: Self = Self(4);
     /// Messages of a group are handed out one after another, and quick consumers are leased some ahead.
     pub const FIFTH: Self = Self(5);
+    /// Abandoned commands expire, queues move in order, and a refused message is not remembered as a duplicate.
+    pub const SIXTH: Self = Self(6);
     /// The highest this build knows.
-    pub const NEWEST: Self = Self::FIFTH;
+    pub const NEWEST: Self = Self::SIXTH;
     /// Every level above the first, and what it brings, for operators.
-    pub const ALL: [(Self, &'static str); 4] = [
+    pub const ALL: [(Self, &'static str); 5] = [
         (
             Self::SECOND,
             "What a lost consumer was given and not sent goes back unblamed; queues with x-rewind and x-deduplication",
@@ -41,6 +43,10 @@ impl ClusterLevel {
         (
             Self::FIFTH,
             "Queues that hand out the messages of a group one after another; messages sent ahead to quick consumers' nodes",
+        ),
+        (
+            Self::SIXTH,
+            "Expiry of abandoned commands, ordered queue moves, and safe membership changes",
         ),
     ];
 }
