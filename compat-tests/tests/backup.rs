@@ -1,0 +1,1 @@
+//! Backups taken while messages move between broker sets.

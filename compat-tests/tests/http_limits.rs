@@ -1,0 +1,1 @@
+//! Admission, time limits and connection limits of the HTTP listeners.

@@ -1,0 +1,1 @@
+//! The manual's code samples run, and its links resolve.

@@ -1,0 +1,1 @@
+//! Outages of several nodes in clusters of more than three.

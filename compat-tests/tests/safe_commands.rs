@@ -1,0 +1,1 @@
+//! Operator commands refuse harmful input and report accurate figures.

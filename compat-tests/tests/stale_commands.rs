@@ -1,0 +1,1 @@
+//! Commands that a client gave up on do not run later.
