@@ -189,14 +189,12 @@ impl Log {
         let mut segments = shared.segments.lock();
         segments.sealed.retain(|one| one.number != segment.number);
         shared.cache.lock().clear();
-        let surplus = shared.spare.give(&path).map_err(failed)?;
+        let dead = shared.spare.put_aside(&path).map_err(failed)?;
         segments.remove_files(segment.number)?;
         drop(segments);
         or_poison(shared.disk.sync_dir(&shared.dir), &shared.poisoned).map_err(failed)?;
-        // Only now: a crash must not bring a part of it back as a segment.
-        surplus
-            .map_or(Ok(()), |file| shared.spare.free(file))
-            .map_err(failed)
+        // The file may change only now that a power cut cannot give it the segment's name back.
+        shared.spare.recycle(dead).map_err(failed)
     }
 
     /// Replaces a sealed segment whose records are all purged by those that `fate` lets live. Blocks.

@@ -1,12 +1,14 @@
-//! A disk in memory that fails as disks do, for tests.
+//! An in-memory disk that fails as real disks do, for tests and the simulation.
 //!
-//! What is written but not synced lives in pieces of 512 bytes; a power cut keeps any of them and loses the others.
-//! Creations, renames and removals of a directory survive as a prefix of their order, as in a journalling file system,
-//! and for certain after its sync. A sync can be told to fail, the space to run out, the power to go in the middle of a
-//! write, a read of a segment to come back with a flipped bit.
-//! Not here: damage to what is durable (tests flip bytes of real files), stalls (whoever gives a writer its turns).
+//! Data that is written but not synced is kept in sectors of 512 bytes. A power cut keeps any subset of these sectors.
+//! Creating, renaming or removing a file is durable only after a sync of that file's own directory. A power cut keeps none of
+//! the unsynced directory changes, a prefix of them (as a journalling file system does), or any subset (as POSIX allows). Only
+//! changes that involve the same name stay in order. File contents are independent of names: a file whose rename is lost comes
+//! back under its old name with its new contents.
+//! A test can also make syncs fail, fill the disk, cut the power during a write, and flip a bit in a read of a segment.
+//! Not here: damage to durable data (tests flip bytes of real files), and stalls (the host of a log's writer simulates them).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,7 +28,7 @@ struct Content {
     now: Vec<u8>,
     durable: Vec<u8>,
     /// Sectors of `now` that are not durable.
-    dirty: std::collections::BTreeSet<usize>,
+    dirty: BTreeSet<usize>,
 }
 
 impl Content {
@@ -67,6 +69,14 @@ enum Change {
 }
 
 impl Change {
+    /// The names that the change involves.
+    fn paths(&self) -> [&Path; 2] {
+        match self {
+            Self::Link(path, _) | Self::Unlink(path) => [path, path],
+            Self::Rename(from, to) => [from, to],
+        }
+    }
+
     fn apply(&self, names: &mut Names) {
         match self {
             Self::Link(path, node) => {
@@ -93,6 +103,7 @@ struct State {
     syncs_until_error: Option<u64>,
     writes_until_full: Option<u64>,
     operations_until_off: Option<u64>,
+    dir_syncs_until_off: Option<u64>,
     reads_until_flip: Option<u64>,
     off: bool,
     writes: u64,
@@ -109,6 +120,27 @@ impl State {
     fn change(&mut self, change: Change) {
         change.apply(&mut self.names);
         self.pending.push(change);
+    }
+
+    /// Returns the names that survive a power cut.
+    fn surviving_names(&mut self) -> Names {
+        let pending = std::mem::take(&mut self.pending);
+        let (prefix, chance) = match self.dice.random_range(0..3_u32) {
+            0 => (0, 0.0),
+            1 => (self.dice.random_range(0..=pending.len()), 0.0),
+            _ => (0, 0.5),
+        };
+        let mut names = std::mem::take(&mut self.durable);
+        let mut lost = BTreeSet::new();
+        for (at, change) in pending.iter().enumerate() {
+            let follows_a_lost_one = change.paths().iter().any(|path| lost.contains(path));
+            if !follows_a_lost_one && (at < prefix || self.dice.random_bool(chance)) {
+                change.apply(&mut names);
+            } else {
+                lost.extend(change.paths());
+            }
+        }
+        names
     }
 
     /// Counts one operation; whether the power goes now.
@@ -167,6 +199,7 @@ impl FaultyDisk {
             syncs_until_error: None,
             writes_until_full: None,
             operations_until_off: None,
+            dir_syncs_until_off: None,
             reads_until_flip: None,
             off: false,
             writes: 0,
@@ -178,12 +211,7 @@ impl FaultyDisk {
     pub fn crash(&self) -> Self {
         let mut state = self.0.lock();
         state.off = true;
-        let pending = std::mem::take(&mut state.pending);
-        let kept = state.dice.random_range(0..=pending.len());
-        let mut names = std::mem::take(&mut state.durable);
-        for change in pending.into_iter().take(kept) {
-            change.apply(&mut names);
-        }
+        let names = state.surviving_names();
         let mut left = Names::new();
         for (path, node) in names {
             let mut content = node.lock();
@@ -221,12 +249,18 @@ impl FaultyDisk {
         state.writes_until_full = None;
         state.syncs_until_error = None;
         state.operations_until_off = None;
+        state.dir_syncs_until_off = None;
         state.reads_until_flip = None;
     }
 
     /// Lets this many writes and syncs happen; the power goes in the middle of the next.
     pub fn power_off_after(&self, operations: u64) {
         self.0.lock().operations_until_off = Some(operations);
+    }
+
+    /// Lets this many directory syncs succeed, and cuts the power just before the next one takes effect.
+    pub fn power_off_after_dir_syncs(&self, count: u64) {
+        self.0.lock().dir_syncs_until_off = Some(count);
     }
 
     /// After this many reads of segments one comes back with a flipped bit.
@@ -369,11 +403,18 @@ impl Disk for FaultyDisk {
         Ok(names.map(str::to_owned).collect())
     }
 
-    fn sync_dir(&self, _: &Path) -> io::Result<()> {
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.0.lock();
+        if count_down(&mut state.dir_syncs_until_off, libc::EIO).is_err() {
+            state.off = true;
+        }
         state.before_sync()?;
-        state.pending.clear();
-        state.durable = state.names.clone();
+        for change in std::mem::take(&mut state.pending) {
+            match change.paths().iter().any(|path| path.parent() == Some(dir)) {
+                true => change.apply(&mut state.durable),
+                false => state.pending.push(change),
+            }
+        }
         Ok(())
     }
 }

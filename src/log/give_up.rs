@@ -60,6 +60,8 @@ pub fn cut(disk: &dyn Disk, dir: &Path, error: &LogError) -> Result<(), LogError
         remove(disk, &index_path(dir, one))?;
     }
     remove(disk, &index_path(dir, number))?;
+    // The later segments must be gone for good before the damage that makes the log refuse them is erased.
+    disk.sync_dir(dir).map_err(failed)?;
     if whole {
         let file = disk.open(path, OpenMode::Write).map_err(failed)?;
         let (mut at, end) = (*offset, file.size().map_err(failed)?);
@@ -71,7 +73,7 @@ pub fn cut(disk: &dyn Disk, dir: &Path, error: &LogError) -> Result<(), LogError
         }
         file.sync().map_err(failed)?;
     }
-    disk.sync_dir(dir).map_err(failed)
+    Ok(())
 }
 
 fn remove(disk: &dyn Disk, path: &Path) -> Result<(), LogError> {

@@ -284,10 +284,18 @@ impl Log {
         self.answer(&rx)
     }
 
+    /// Counts how often [`Self::install`] has replaced the log's contents since it was opened.
+    #[must_use]
+    pub fn installs(&self) -> u64 {
+        self.shared().counters.installs.load(Ordering::SeqCst)
+    }
+
     /// Memory forgets the old records at once; the writer changes the files in its turn.
     fn hand_over(&self, plan: Plan, done: Done) -> Result<(), LogError> {
         let mut tail = self.shared().tail.write();
         let queue = self.queue().ok_or(LogError::Closed)?;
+        let installs = &self.shared().counters.installs;
+        installs.fetch_add(1, Ordering::SeqCst);
         tail.restart(plan.upto, plan.meta.clone());
         self.shared().cache.lock().clear();
         self.send(&queue, Job::Install(Box::new(plan), done));
@@ -515,6 +523,9 @@ pub(super) fn resume(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
     match words.0 {
         [base, name] if words.1.is_empty() => {
             let (base, name) = (u64::from_le_bytes(*base), u64::from_le_bytes(*name));
+            // A killed process may have left the commit file unsynced. It must be durable before old files are removed.
+            disk.sync_dir(dir)
+                .map_err(|error| LogError::io(dir, error))?;
             carry_out(disk, dir, base, name)
         }
         _ => Err(LogError::Format { path }),

@@ -13,6 +13,7 @@
 mod appender;
 mod cache;
 mod compaction;
+pub mod directory;
 mod disk;
 mod disk_os;
 mod error;
@@ -62,6 +63,8 @@ pub mod faulty_disk;
 mod install_test;
 #[cfg(test)]
 mod log_test;
+#[cfg(test)]
+mod rename_test;
 #[cfg(test)]
 mod repair_test;
 #[cfg(test)]

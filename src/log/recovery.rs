@@ -3,6 +3,7 @@
 //! | found | and | means | done |
 //! | --- | --- | --- | --- |
 //! | newest file, foreign or empty first block | | the crash was before its first write | file removed |
+//! | older file with the first block of the next segment | no write follows | release 0.2.0 reused it, the rename was lost | file removed |
 //! | any other first block that does not check out | | damage | refuse |
 //! | newest segment ends in an unsound item | no later frame says it was durable | torn, unacknowledged write | cut there |
 //! | the same | a later frame's `durable` is past it | damage | see below |
@@ -271,6 +272,7 @@ pub(super) struct Survey {
 /// Reads the log in `dir`.
 pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Survey, LogError> {
     let mut heads = heads(disk, dir)?;
+    drop_reused(disk, dir, &mut heads)?;
     drop_unborn(disk, dir, &mut heads)?;
     let mut found = Survey::default();
     let mut damages = Vec::new();
@@ -414,6 +416,34 @@ fn unborn_head() -> SegmentHead {
         count: 0,
         end: 0,
     }
+}
+
+/// Removes a dead segment that was being reused as the next one when a power cut undid its renames. Releases up to 0.2.0 could
+/// leave such a file. It holds no records, because records are written only after the new name is durable.
+fn drop_reused(disk: &dyn Disk, dir: &Path, heads: &mut Vec<Head>) -> Result<(), LogError> {
+    let Some(((newest, ..), older)) = heads.split_last() else {
+        return Ok(());
+    };
+    for (at, (number, head, file)) in older.iter().enumerate() {
+        if head.is_none_or(|head| head.number != 0) {
+            continue;
+        }
+        let path = segment_path(dir, *number);
+        let failed = |error| LogError::io(&path, error);
+        let bytes = whole(&**file).map_err(failed)?;
+        let reused = SegmentHead::decode(&bytes).is_some_and(|head| {
+            let seen = scan(&bytes, &head, None);
+            let unwritten = seen.end == START && seen.damages.is_empty();
+            head.number == newest + 1 && !head.compacted && unwritten
+        });
+        if reused {
+            tracing::info!(path = %path.display(), "removing a deleted segment that a power cut brought back");
+            disk.remove(&path).map_err(failed)?;
+            heads.remove(at);
+            break;
+        }
+    }
+    Ok(())
 }
 
 fn drop_unborn(disk: &dyn Disk, dir: &Path, heads: &mut Vec<Head>) -> Result<(), LogError> {

@@ -7,7 +7,8 @@
 //! written evenly fills none with zeros and frees none. The others are freed bit by bit while writes are small: a disk that
 //! discards takes no write for as long as it frees a file, 40 ms for a segment.
 //! Invariants: at most `wanted` spares are kept, or [`KEPT_MAX`] while they are used, and for [`REST`] after that; a spare
-//! that could not be made is only missing, never an error.
+//! that could not be made is only missing, never an error. A dead segment is overwritten or shortened only after its rename is
+//! durable: otherwise a power cut could bring the changed file back under the segment's name.
 //! Not here: when the writer leaves one segment for the next.
 
 use std::io;
@@ -125,18 +126,27 @@ impl Spares {
         spare.map_or(Ok(()), |spare| self.disk.rename(&spare, path))
     }
 
-    /// Makes a spare of a dead segment, or, if there are enough, a file for [`Self::free`].
-    pub(super) fn give(&self, path: &Path) -> io::Result<Option<PathBuf>> {
+    /// Gives a dead segment the name of an unfinished spare, which the next start removes. The caller syncs the directory, and
+    /// then passes the returned path to [`Self::recycle`].
+    pub(super) fn put_aside(&self, path: &Path) -> io::Result<PathBuf> {
+        let aside = aside(&self.name());
+        self.disk.rename(path, &aside).map(|()| aside)
+    }
+
+    /// Turns a dead segment that was durably put aside into a spare, or frees it if there are enough spares.
+    pub(super) fn recycle(&self, path: PathBuf) -> io::Result<()> {
         let mut ready = self.ready.lock();
         let wanted = match self.wanted > 0 && ready.begun > 0 {
             true => self.wanted.max(KEPT_MAX),
             false => self.wanted,
         };
         if ready.files.len() >= wanted {
-            return self.put_aside(path).map(Some);
+            drop(ready);
+            return self.free(path);
         }
+        // This rename needs no sync: recovery reads the file under neither name.
         let spare = self.name();
-        self.disk.rename(path, &spare)?;
+        self.disk.rename(&path, &spare)?;
         ready.files.push(spare);
         ready.begun = ready.begun.saturating_sub(1);
         let count = ready.files.len();
@@ -147,16 +157,11 @@ impl Spares {
             drop(self.wish.lock());
             self.wished.notify_one();
         }
-        Ok(None)
-    }
-
-    fn put_aside(&self, path: &Path) -> io::Result<PathBuf> {
-        let aside = aside(&self.name());
-        self.disk.rename(path, &aside).map(|()| aside)
+        Ok(())
     }
 
     /// Removes a file that was put aside, or has the thread do it.
-    pub(super) fn free(&self, path: PathBuf) -> io::Result<()> {
+    fn free(&self, path: PathBuf) -> io::Result<()> {
         let mut wish = self.wish.lock();
         if wish.served
             && !wish.needless
@@ -348,9 +353,7 @@ mod test {
     use crate::log::faulty_disk::FaultyDisk;
 
     fn give(spares: &Spares, path: &Path) {
-        if let Some(surplus) = spares.give(path).unwrap() {
-            spares.free(surplus).unwrap();
-        }
+        spares.recycle(spares.put_aside(path).unwrap()).unwrap();
     }
 
     /// Of segments that take three steps to free, of which one is kept.

@@ -51,6 +51,7 @@ pub(super) struct Counters {
     pub(super) read_hits: AtomicU64,
     pub(super) disk_reads: AtomicU64,
     pub(super) queued_bytes: AtomicU64,
+    pub(super) installs: AtomicU64,
     /// When the writer began what it is at.
     pub(super) busy_since: Mutex<Option<Instant>>,
 }
