@@ -1,68 +1,329 @@
-//! A set as frames that can be kept, and a set of one member made of them.
+//! Backs up one set as a stream of frames, and restores a single-member set from such frames.
 //!
-//! Need: an operator wants a copy of all there is, of a cluster that goes on working, and another cluster from that copy.
-//! Shape: a backup is what a new member would be sent ([`super::transfer`]): a fresh snapshot, its pages, and the entries it
-//! leans on. [`restore`] stages them beside an empty log as that member would, and installs them with other members.
-//! Invariants: what was committed when the backup was asked for is in it; a folder becomes a replica whole or not at all.
-//! Not here: where the frames are kept.
+//! The frames are those that a new member would receive ([`super::transfer`]): the machine's state, its pages, and the entries
+//! that hold its messages. The node that takes a backup drives a [`SetBackup`] through four steps, which the set's leader performs
+//! ([`Group::answer_backup`]):
+//!
+//! | step | the leader |
+//! | --- | --- |
+//! | prepare (1) | confirms with a quorum that it leads, and stops deleting segments and pages |
+//! | capture (2) | pauses proposals, waits until its whole log is applied, and copies the machine's state to memory |
+//! | resume (3) | ends the pause, and checks that its log has not grown since the capture and that it still leads in the same term |
+//! | send (4) | sends the frames |
+//!
+//! A step is one byte. The first three are answered with 0 and the index of the last log entry (8), or with 1 and an error text.
+//! Invariants: if resume succeeds, the captured state was the set's committed state at every moment between the answer to capture
+//! and the request to resume. A directory becomes a replica completely or not at all.
+//! Limits: a pause ends after [`PAUSE_MAX`] at the latest. The captured state stays in memory until it is sent.
+//! Not here: how the sets of a cluster are combined, and where the frames are kept.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
+use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use futures_util::{StreamExt, stream};
+use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::codec;
 use super::receiving::stage;
 use super::rescue::alone;
-use super::shipping::{ShippingProgress, frames};
-use super::snapshot::{DurableSnapshot, decode, encode};
+use super::shipping::{Pin, ShippingProgress, frames_with_state};
+use super::snapshot::{DurableSnapshot, blocking, decode, encode};
 use super::store::encode_vote;
-use super::types::{SnapshotMeta, StoredMembers, Vote};
+use super::types::{LogId, SnapshotMeta, StoredMembers, Vote};
+use super::upkeep::Liveness;
 use super::{BoxStream, Group, GroupOptions, MachineError, PageStore, PeerFrame, RaftError};
 use crate::base::NodeId;
 use crate::log::Log;
 
-impl Group {
-    /// All that is committed by now. The frames end early, with the reason, if something cannot be read.
+const PREPARE: u8 = 1;
+const CAPTURE: u8 = 2;
+const RESUME: u8 = 3;
+const SEND: u8 = 4;
+
+const DONE: u8 = 0;
+const FAILED: u8 = 1;
+
+/// The longest time for which a backup delays proposals. It is shorter than the time after which proposers send them again.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The longest wait for the answer to a step.
+const STEP_MAX: Duration = Duration::from_secs(10);
+const DRAIN_POLL: Duration = Duration::from_millis(1);
+
+/// The frames of a set. They end with an error if the set cannot be read completely.
+pub type BackupFrames = BoxStream<Result<PeerFrame, String>>;
+
+/// The backup of one set, on the node that takes it. Dropping it ends the pause and releases the leader's files.
+pub struct SetBackup {
+    steps: mpsc::UnboundedSender<Bytes>,
+    answers: BackupFrames,
+}
+
+impl SetBackup {
+    /// Starts a backup and prepares it. `connect` carries the steps to [`Group::answer_backup`] and returns the answers.
     ///
     /// # Errors
-    /// [`RaftError::NotLeader`]: another replica may know of more; [`RaftError::Stopped`]; no snapshot can be taken.
-    pub async fn backup(&self) -> Result<BoxStream<Result<PeerFrame, String>>, RaftError> {
-        if !self.is_leader() {
-            let leader = self.leader();
-            return Err(RaftError::NotLeader { leader });
+    /// The error of `connect`, or the replica does not lead its set.
+    pub async fn prepare<F>(connect: impl FnOnce(BoxStream<Bytes>) -> F) -> Result<Self, String>
+    where
+        F: Future<Output = Result<BackupFrames, String>>,
+    {
+        let (steps, sent) = mpsc::unbounded_channel();
+        let connected = timeout(
+            STEP_MAX,
+            connect(Box::pin(UnboundedReceiverStream::new(sent))),
+        );
+        let answers = connected.await.map_err(|_| no_answer())??;
+        let mut backup = Self { steps, answers };
+        backup.step(PREPARE).await?;
+        Ok(backup)
+    }
+
+    /// Pauses the set and captures its state. Returns the index of the last entry in that state.
+    ///
+    /// # Errors
+    /// The leader does not answer, or cannot commit its log in time.
+    pub async fn capture(&mut self) -> Result<u64, String> {
+        self.step(CAPTURE).await
+    }
+
+    /// Ends the pause.
+    ///
+    /// # Errors
+    /// The set may have changed since the capture.
+    pub async fn resume(&mut self) -> Result<(), String> {
+        self.step(RESUME).await.map(drop)
+    }
+
+    /// Returns the frames of the captured state.
+    ///
+    /// # Errors
+    /// The connection to the leader is lost.
+    pub fn frames(self) -> Result<BackupFrames, String> {
+        self.request(SEND)?;
+        Ok(self.answers)
+    }
+
+    fn request(&self, step: u8) -> Result<(), String> {
+        let sent = self.steps.send(vec![step].into());
+        sent.map_err(|_| "the connection to the leader was lost".to_owned())
+    }
+
+    async fn step(&mut self, step: u8) -> Result<u64, String> {
+        self.request(step)?;
+        let answer = timeout(STEP_MAX, self.answers.next()).await;
+        let answer = answer.ok().flatten().ok_or_else(no_answer)??.concat();
+        match answer.split_first() {
+            Some((&DONE, index)) => index.try_into().map(u64::from_le_bytes).map_err(text),
+            Some((_, reason)) => Err(String::from_utf8_lossy(reason).into_owned()),
+            None => Err(no_answer()),
         }
-        let gone = |error: String| RaftError::Stopped(error);
-        let committed = self
-            .raft()
-            .with_raft_state(|state| state.local_committed().copied());
-        let committed = committed.await.map_err(|error| gone(error.to_string()))?;
-        let mut seen = self.raft().metrics();
-        while seen.borrow_watched().last_applied < committed {
-            let changed = seen.changed().await;
-            changed.map_err(|_| gone("before all was applied".to_owned()))?;
-        }
-        self.snapshot_now().await?;
-        let shared = self.shared();
-        let (held, vote) = (shared.snapshot.lock().clone(), *shared.vote.lock());
-        let (Some(held), Some(vote)) = (held, vote) else {
-            return Err(RaftError::Snapshot("nothing was ever applied".into()));
-        };
-        let progress = Arc::<ShippingProgress>::default();
-        let frames = frames(shared, held, vote, &progress);
-        let failure = stream::once(async move { progress.failure() });
-        let failure = failure.filter_map(|failure| std::future::ready(failure.map(Err)));
-        Ok(Box::pin(frames.map(Ok).chain(failure)))
     }
 }
 
-/// Makes the empty folder of `options` the only replica of a set, out of a backup's frames; the last entry it holds.
-/// `found` is given the machine's state, and says what it is to be and which node, at `address`, is the member. Blocks.
+fn no_answer() -> String {
+    "the leader did not answer".to_owned()
+}
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+/// The backup of one set, on its leader.
+struct LeaderBackup {
+    group: Group,
+    pin: Option<Pin>,
+    pause: Option<oneshot::Sender<()>>,
+    captured: Option<Captured>,
+}
+
+struct Captured {
+    snapshot: DurableSnapshot,
+    state: Vec<u8>,
+    last: LogId,
+    vote: Vote,
+    /// The value of [`Log::installs`] at the capture.
+    installs: u64,
+}
+
+impl LeaderBackup {
+    fn new(group: Group) -> Self {
+        Self {
+            group,
+            pin: None,
+            pause: None,
+            captured: None,
+        }
+    }
+
+    fn last_entry(&self) -> Result<LogId, String> {
+        let log = self.group.log();
+        let last = log.last().or_else(|| log.purged());
+        let (index, meta) = last.ok_or("the log is empty")?;
+        let (_, term) = codec::record_term(&meta).map_err(text)?;
+        Ok(codec::log_id(term, index))
+    }
+
+    /// Confirms with a quorum that this replica leads in the term of `last`.
+    async fn confirm_leadership(&self, last: LogId) -> Result<u64, String> {
+        let leads = || {
+            let now = *self.group.leadership().borrow();
+            now.leading && now.term == last.leader_id.term
+        };
+        if leads() {
+            let confirmed = self.group.raft().ensure_linearizable(ReadPolicy::ReadIndex);
+            if !matches!(timeout(STEP_MAX / 2, confirmed).await, Ok(Ok(_))) {
+                return Err("the leader cannot reach a quorum".to_owned());
+            }
+        }
+        match leads() {
+            true => Ok(last.index),
+            false => Err("the replica is not the leader".to_owned()),
+        }
+    }
+
+    async fn prepare(&mut self) -> Result<u64, String> {
+        let index = self.confirm_leadership(self.last_entry()?).await?;
+        let shared = Arc::clone(self.group.shared());
+        let pin = blocking(move || Ok(Pin::new(&shared, index)));
+        self.pin = Some(pin.await.map_err(text)?);
+        Ok(index)
+    }
+
+    async fn capture(&mut self) -> Result<u64, String> {
+        if self.pin.is_none() {
+            return Err("the backup was not prepared".to_owned());
+        }
+        self.pause = Some(self.group.pause_proposals(PAUSE_MAX));
+        let drained = timeout(PAUSE_MAX, self.drain()).await;
+        let last = drained.map_err(|_| "the leader did not commit its log in time")??;
+        let (shared, metrics) = (self.group.shared(), self.group.raft().metrics());
+        let members = Arc::clone(&metrics.borrow_watched().membership_config);
+        let mut snapshot = DurableSnapshot::new(SnapshotMeta {
+            last_log_id: Some(last),
+            last_membership: StoredMembers::clone(&members),
+        });
+        let vote = (*shared.vote.lock()).ok_or("the replica has never voted")?;
+        let (installs, segments) = (shared.log.installs(), shared.log.segments());
+        let mut machine = shared.machine.lock();
+        let state = machine.snapshot();
+        snapshot.pages = machine.page_ids().into();
+        snapshot.live = Arc::new(Liveness::of(&*machine, &segments, last.index).scarcity());
+        drop(machine);
+        self.captured = Some(Captured {
+            snapshot,
+            state,
+            last,
+            vote,
+            installs,
+        });
+        Ok(last.index)
+    }
+
+    /// Waits until the whole log is applied, and returns its last entry.
+    async fn drain(&self) -> Result<LogId, String> {
+        loop {
+            if self.group.proposals_drained() {
+                let last = self.last_entry()?;
+                if self.group.shared().applied_index() == Some(last.index) {
+                    return Ok(last);
+                }
+            }
+            sleep(DRAIN_POLL).await;
+        }
+    }
+
+    async fn resume(&mut self) -> Result<u64, String> {
+        let last = self.last_entry()?;
+        self.pause = None;
+        if self.captured.as_ref().map(|captured| captured.last) != Some(last) {
+            return Err("the set changed before all other sets were paused".to_owned());
+        }
+        self.confirm_leadership(last).await
+    }
+
+    fn frames(self) -> BackupFrames {
+        let Some(captured) = self.captured else {
+            return single(Err("the set's state was not captured".to_owned()));
+        };
+        let (shared, pin) = (Arc::clone(self.group.shared()), self.pin);
+        let state = Some(encode(&captured.snapshot.meta, &captured.state));
+        let progress = Arc::<ShippingProgress>::default();
+        let frames = frames_with_state(&shared, captured.snapshot, state, captured.vote, &progress);
+        let installs = captured.installs;
+        let failure = stream::once(async move {
+            drop(pin);
+            // A pin does not keep a former leader from installing its successor's snapshot, which removes entries.
+            let replaced = shared.log.installs() != installs;
+            let replaced =
+                replaced.then(|| "the replica's log was replaced by a snapshot".to_owned());
+            progress.failure().or(replaced)
+        });
+        let failure = failure.filter_map(|failure| ready(failure.map(Err)));
+        Box::pin(frames.map(Ok).chain(failure))
+    }
+}
+
+fn single(answer: Result<PeerFrame, String>) -> BackupFrames {
+    Box::pin(stream::once(ready(answer)))
+}
+
+impl Group {
+    /// Performs the steps of a [`SetBackup`], and answers each. The answers end after the first step that fails.
+    #[must_use]
+    pub fn answer_backup(&self, steps: BoxStream<Bytes>) -> BackupFrames {
+        let start = Some((LeaderBackup::new(self.clone()), steps));
+        let answers = stream::unfold(start, |next| async move {
+            let (mut backup, mut steps) = next?;
+            let step = steps.next().await?;
+            let result = match step.first().copied() {
+                Some(PREPARE) => backup.prepare().await,
+                Some(CAPTURE) => backup.capture().await,
+                Some(RESUME) => backup.resume().await,
+                Some(SEND) => return Some((backup.frames(), None)),
+                _ => Err("unknown backup step".to_owned()),
+            };
+            let mut answer = Vec::new();
+            match &result {
+                Ok(index) => {
+                    answer.put_u8(DONE);
+                    answer.put_u64_le(*index);
+                }
+                Err(reason) => {
+                    answer.put_u8(FAILED);
+                    answer.put_slice(reason.as_bytes());
+                }
+            }
+            let next = result.is_ok().then_some((backup, steps));
+            Some((single(Ok(vec![answer.into()])), next))
+        });
+        Box::pin(answers.flatten())
+    }
+
+    /// Returns the frames of this set alone, with everything that is committed by now.
+    ///
+    /// # Errors
+    /// This replica does not lead the set, or cannot reach a quorum.
+    pub async fn backup(&self) -> Result<BackupFrames, String> {
+        let mut backup = LeaderBackup::new(self.clone());
+        backup.prepare().await?;
+        backup.capture().await?;
+        backup.resume().await?;
+        Ok(backup.frames())
+    }
+}
+
+/// Turns the empty directory of `options` into the only replica of a set, from a backup's frames, and returns the index of its last
+/// entry. `found` receives the machine's state, and returns the state to store and the id of the member at `address`. Blocks.
 ///
 /// # Errors
-/// [`RaftError`]: the frames are no whole backup, or cannot be written.
+/// [`RaftError`]: the frames are incomplete or damaged, or cannot be written.
 pub fn restore(
     options: &GroupOptions,
     address: &str,
@@ -76,7 +337,7 @@ pub fn restore(
     let (log, _) = opened.map_err(|error| failed(&error))?;
     let (vote, meta, arrived) = stage(&log, pages, frame).map_err(RaftError::Snapshot)?;
     let last = meta.last_log_id;
-    let last = last.ok_or_else(|| RaftError::Snapshot("a backup of nothing".into()))?;
+    let last = last.ok_or_else(|| RaftError::Snapshot("the backup of this set is empty".into()))?;
     let read = decode(&arrived.bytes).map_err(|error| RaftError::Snapshot(error.to_string()));
     let (_, state) = read?;
     let (state, node) = found(&state)?;
@@ -97,6 +358,8 @@ pub fn restore(
         encode_vote(&vote),
         Box::new(move |result| drop(done.send(result))),
     );
+    // This also runs a writer that has no thread of its own.
+    log.sync_barrier().map_err(|error| failed(&error))?;
     for saved in saved {
         saved.map_err(|error| failed(&error))?;
     }

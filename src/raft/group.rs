@@ -16,6 +16,7 @@ use futures_util::FutureExt;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
+use openraft::raft::ClientWriteResult;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -110,6 +111,16 @@ struct Inner {
     in_flight_max: usize,
     wishes: mpsc::Sender<SnapshotWish>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
+    pauses: Mutex<Pauses>,
+}
+
+type WriteProposal = Proposal<ClientWriteResult<Types>>;
+
+/// The pauses in force (see [`Group::pause_proposals`]), and the proposals that wait for their end, with their terms.
+#[derive(Default)]
+struct Pauses {
+    count: usize,
+    waiting: Vec<(Bytes, WriteProposal, u64)>,
 }
 
 impl Drop for Inner {
@@ -162,6 +173,7 @@ impl Group {
                 in_flight_max,
                 wishes,
                 tasks: Mutex::new(tasks),
+                pauses: Mutex::default(),
             }),
         }
     }
@@ -223,20 +235,63 @@ impl Group {
                 leader: state.leader,
             });
         }
+        let mut pauses = self.inner.pauses.lock();
         let place = InFlight::take(&self.inner.shared.in_flight, self.inner.in_flight_max)
             .ok_or(ProposeError::Busy)?;
         let shared = Arc::clone(&self.inner.shared);
         let (proposal, receipt) = Proposal::new(place, shared, term);
+        if pauses.count > 0 {
+            pauses.waiting.push((payload, proposal, term));
+            return Ok(receipt);
+        }
+        drop(pauses);
+        self.submit(payload, proposal, term).map(|()| receipt)
+    }
+
+    /// Keeps new proposals from the log until the returned sender is dropped, but no longer than `limit`. Proposers notice only a
+    /// slower commit: their proposals are accepted, and appended in order when the pause ends.
+    pub(super) fn pause_proposals(&self, limit: Duration) -> oneshot::Sender<()> {
+        self.inner.pauses.lock().count += 1;
+        let (pause, ended) = oneshot::channel();
+        let group = self.clone();
+        tokio::spawn(async move {
+            drop(tokio::time::timeout(limit, ended).await);
+            let mut pauses = group.inner.pauses.lock();
+            pauses.count -= 1;
+            if pauses.count > 0 {
+                return;
+            }
+            for (payload, proposal, term) in std::mem::take(&mut pauses.waiting) {
+                if group.submit(payload, proposal, term).is_err() {
+                    group.inner.shared.refused(term);
+                }
+            }
+        });
+        pause
+    }
+
+    /// Whether every accepted proposal is either applied or waiting for the end of a pause.
+    pub(super) fn proposals_drained(&self) -> bool {
+        let pauses = self.inner.pauses.lock();
+        self.inner.shared.in_flight.load(Ordering::Relaxed) == pauses.waiting.len()
+    }
+
+    fn submit(
+        &self,
+        payload: Bytes,
+        proposal: WriteProposal,
+        term: u64,
+    ) -> Result<(), ProposeError> {
         let write = self
             .inner
             .raft
             .write(ProposedPayload(payload))
             .responder(proposal)
-            .with_leader(LeaderTerm::new(state.term));
+            .with_leader(LeaderTerm::new(term));
         // The channel to the core is longer than the bound of proposals in flight, so this never waits; the budget
         // of the calling task is no reason to refuse.
         match tokio::task::unconstrained(write.into_future()).now_or_never() {
-            Some(Ok(())) => Ok(receipt),
+            Some(Ok(())) => Ok(()),
             Some(Err(_)) => {
                 // The core has ended, and whoever says so may have ended before: nobody is to try again.
                 self.inner.shared.stop();

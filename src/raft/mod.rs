@@ -37,7 +37,7 @@ mod types;
 mod upkeep;
 mod wire;
 
-pub use backup::restore;
+pub use backup::{BackupFrames, SetBackup, restore};
 pub use error::{ProposeError, RaftError};
 pub use group::{Group, GroupMetrics, Leadership, Tenure};
 pub use machine::{CompactPayload, LiveEntry, Machine, MachineError, PageStore, SnapshotPages};

@@ -15,6 +15,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
 use futures_util::stream;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -86,11 +87,23 @@ pub(super) fn frames(
     vote: Vote,
     progress: &Arc<ShippingProgress>,
 ) -> BoxStream<PeerFrame> {
+    frames_with_state(shared, held, None, vote, progress)
+}
+
+/// Like [`frames`]. With `state`, the snapshot has no file: these are its bytes, and the caller has held a [`Pin`] since before
+/// it took them.
+pub(super) fn frames_with_state(
+    shared: &Arc<GroupShared>,
+    held: DurableSnapshot,
+    state: Option<Bytes>,
+    vote: Vote,
+    progress: &Arc<ShippingProgress>,
+) -> BoxStream<PeerFrame> {
     let (shared, progress) = (Arc::clone(shared), Arc::clone(progress));
     let start = move || {
         let (tx, rx) = mpsc::channel(FRAMES_AHEAD);
         let told = Arc::clone(&progress);
-        let produce = move || produce(&shared, &held, vote, tx, &told);
+        let produce = move || produce(&shared, &held, state, vote, tx, &told);
         if cfg!(feature = "sim") {
             produce();
         } else {
@@ -118,6 +131,7 @@ enum Source<F> {
 fn produce(
     shared: &Arc<GroupShared>,
     held: &DurableSnapshot,
+    state: Option<Bytes>,
     vote: Vote,
     out: mpsc::Sender<PeerFrame>,
     progress: &ShippingProgress,
@@ -130,7 +144,7 @@ fn produce(
         packer: Packer::default(),
         out,
     };
-    match shipment.run(vote) {
+    match shipment.run(vote, state) {
         Ok(()) | Err(ShipError::NobodyListens) => {}
         Err(error) => *progress.failure.lock() = Some(error.to_string()),
     }
@@ -161,14 +175,14 @@ struct Shipment<'a> {
 }
 
 impl Shipment<'_> {
-    fn run(mut self, vote: Vote) -> Result<(), ShipError> {
+    fn run(mut self, vote: Vote, state: Option<Bytes>) -> Result<(), ShipError> {
         let current = self
             .shared
             .snapshot
             .lock()
             .as_ref()
             .map(DurableSnapshot::name);
-        if current != Some(self.held.name()) {
+        if state.is_none() && current != Some(self.held.name()) {
             return Err(ShipError::Superseded);
         }
         let log = &self.shared.log;
@@ -176,7 +190,7 @@ impl Shipment<'_> {
         log.sync_barrier()?;
         let meta = self.held.meta.clone();
         self.put(&SnapshotPart::Head { vote, meta })?;
-        let state = log.read_snapshot(self.held.name())?;
+        let state = state.map_or_else(|| log.read_snapshot(self.held.name()), Ok)?;
         self.put(&SnapshotPart::State(state))?;
         let store = self.shared.machine.lock().page_store();
         if let Some(store) = store {

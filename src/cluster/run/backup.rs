@@ -1,79 +1,131 @@
-//! The whole cluster in one stream: what `leveret backup` keeps.
+//! Writes the whole cluster, as it was at one instant, to one stream: the contents of a `leveret backup` file.
 //!
 //! | part | kind (1) | set (4) | length (4) | then |
 //! | --- | --- | --- | --- | --- |
 //! | head | | | | none of these, but `LVRTSAVE`, version (4): 1, the cluster's level (1) |
 //! | a set begins | 1 | its id | 0 | |
-//! | frame of it | 2 | its id | n | n bytes, as a new member gets them (`src/raft/transfer.rs`) |
+//! | frame of the set | 2 | its id | n | n bytes, as a new member receives them (`src/raft/transfer.rs`) |
 //! | end | 3 | 0 | 0 | |
+//! | restart | 4 | 0 | 0 | nothing; all earlier sets are void, and the topology follows again |
 //!
-//! A set that broke off begins again; what had come of it counts no more. Without its end a backup is none.
-//! Invariants: the topology comes first, so each message is of a queue that it knows, or that was declared later. What was
-//! confirmed when the backup was asked for, and not consumed since, is in it.
-//! Limits: a few frames of 1 MiB are in memory, whoever reads slowly.
-//! Not here: queues of single connections, which end with them; making a cluster of it ([`super::restore`]).
+//! The topology comes first. A backup without its end is incomplete. Release 0.2.0 wrote no restart; it repeated a single set.
+//!
+//! # Consistency
+//!
+//! Dead-lettering, redrives, shovels, subscriptions and clients move a message by removing it from its source set after the target
+//! set has committed it. If the target is saved before the move and the source after it, the message is in neither. No order of
+//! sets prevents that, because messages can move in cycles. The backup therefore takes all sets, and the topology, at one instant:
+//!
+//! 1. Every set's leader pauses new proposals, and captures its state once its log is applied.
+//! 2. After the last leader has answered, every leader resumes. It reports success only if its log has not grown since the capture
+//!    and a quorum confirms that it still leads in the same term, so that no other leader can have committed anything.
+//!
+//! Take any instant between the two steps. Each captured state was then the committed state of its set. The backup thus equals what
+//! a power cut of all nodes at that instant would have left, and whatever survives such a power cut is in it: every confirmed
+//! message that was not consumed, and every queue move, in the stage that it had reached. If any leader fails, all start again.
+//!
+//! Publishers wait for one commit and two round trips to the slowest leader. The states are sent afterwards, one set at a time, while
+//! the sets work on. Until its set is sent, a leader deletes no segment.
+//! A leader of release 0.2.0 cannot pause. During an upgrade, its set is saved when its turn comes, and the log warns of it.
+//! Limits: a few frames of 1 MiB are in memory, however slow the reader is.
+//! Not here: exclusive and transient queues, which are not saved; restoring ([`super::restore`]).
 
+use std::future::ready;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::start::Cluster;
 use crate::base::{NodeId, SetId};
-use crate::raft::{BoxStream, PeerFrame};
+use crate::cluster::flow::peer::{Messages, NO_SUCH_METHOD};
+use crate::raft::{BackupFrames, BoxStream, Group, SetBackup};
 
 pub(super) const MAGIC: &[u8; 8] = b"LVRTSAVE";
 pub(super) const VERSION: u32 = 1;
 pub(super) const BEGIN: u8 = 1;
 pub(super) const FRAME: u8 = 2;
 pub(super) const END: u8 = 3;
-/// Bytes before a part's own.
+pub(super) const RESTART: u8 = 4;
+/// The size of a part's head.
 pub(super) const HEAD_BYTES: usize = 9;
 
-/// How a whole backup ends.
+/// The last bytes of a complete backup.
 pub const BACKUP_END: [u8; HEAD_BYTES] = [END, 0, 0, 0, 0, 0, 0, 0, 0];
 
 const PARTS_AHEAD: usize = 4;
-/// A set gets this many tries: it may be without a leader for a while.
-const TRIES_MAX: usize = 40;
-const TRY_EVERY: Duration = Duration::from_millis(500);
+/// No attempt to capture the sets begins later than this. A set may be without a leader for a while.
+const CAPTURE_MAX: Duration = Duration::from_secs(20);
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// The number of times that a backup starts again because a set could not be sent.
+const RESTARTS_MAX: usize = 3;
+/// The longest wait for the next frame of a set.
+const FRAME_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The longest wait for a reader that takes nothing. The leaders keep their segments meanwhile.
+const READER_WAIT_MAX: Duration = Duration::from_secs(300);
+/// The longest wait for this node's topology to reach the captured one.
+const CATCH_UP_MAX: Duration = Duration::from_secs(5);
+const CATCH_UP_POLL: Duration = Duration::from_millis(5);
 
 type Out = mpsc::Sender<io::Result<Bytes>>;
 
-/// Why a set is not there whole.
+/// The reason why a backup is incomplete.
 enum Broken {
-    /// Whoever wanted the backup has left.
-    NobodyListens,
-    /// It may be had from another member, or later.
+    /// The reader has left, or has stopped reading.
+    ReaderGone,
+    /// A set could not be captured or sent.
     Set(String),
 }
 
-impl From<mpsc::error::SendError<io::Result<Bytes>>> for Broken {
-    fn from(_: mpsc::error::SendError<io::Result<Bytes>>) -> Self {
-        Self::NobodyListens
-    }
+/// A set, and its backup on the leader. There is none if the leader's release cannot pause.
+type Source = (SetId, Option<SetBackup>);
+
+fn of_set(set: SetId) -> impl Fn(String) -> String {
+    move |why| format!("set {set}: {why}")
 }
 
-fn head(kind: u8, set: SetId, length: usize) -> io::Result<Bytes> {
-    let mut out = BytesMut::with_capacity(HEAD_BYTES);
-    out.put_u8(kind);
-    out.put_u32_le(set.0);
-    out.put_u32_le(u32::try_from(length).map_err(io::Error::other)?);
-    Ok(out.freeze())
+async fn write(out: &Out, bytes: Bytes) -> Result<(), Broken> {
+    let sent = out.send_timeout(Ok(bytes), READER_WAIT_MAX).await;
+    sent.map_err(|_| Broken::ReaderGone)
+}
+
+async fn write_head(out: &Out, kind: u8, set: SetId, length: usize) -> Result<(), Broken> {
+    let length = u32::try_from(length).map_err(|error| Broken::Set(error.to_string()))?;
+    let mut head = BytesMut::with_capacity(HEAD_BYTES);
+    head.put_u8(kind);
+    head.put_u32_le(set.0);
+    head.put_u32_le(length);
+    write(out, head.freeze()).await
+}
+
+fn received(messages: Messages) -> BackupFrames {
+    Box::pin(messages.into_stream().map(|frame| match frame {
+        Ok(bytes) => Ok(vec![bytes]),
+        Err(status) => Err(status.to_string()),
+    }))
 }
 
 impl Cluster {
-    /// See the module's head. Ends with an error if a set cannot be had.
+    /// Takes a backup, as the module's head describes. The stream ends with an error if a set cannot be saved.
     pub fn backup(self: &Arc<Self>) -> BoxStream<io::Result<Bytes>> {
         let (out, parts) = mpsc::channel(PARTS_AHEAD);
         let cluster = Arc::clone(self);
         self.supervisor.spawn("backup", async move {
-            if let Err(Broken::Set(why)) = cluster.save(&out).await {
-                tracing::error!(why, "a backup broke off");
-                drop(out.send(Err(io::Error::other(why))).await);
+            match cluster.save(&out).await {
+                Ok(()) => tracing::info!("backup completed"),
+                Err(Broken::ReaderGone) => {
+                    tracing::warn!("backup cancelled: the client disconnected or stopped reading");
+                }
+                Err(Broken::Set(reason)) => {
+                    tracing::error!(reason, "backup failed");
+                    let failure = Err(io::Error::other(reason));
+                    drop(out.send_timeout(failure, READER_WAIT_MAX).await);
+                }
             }
         });
         Box::pin(stream::unfold(parts, |mut parts| async {
@@ -82,85 +134,172 @@ impl Cluster {
     }
 
     async fn save(&self, out: &Out) -> Result<(), Broken> {
+        let level = || self.topology.read(|topology| topology.level());
+        let mut sources = self.capture_with_retries().await?;
+        let written_level = level();
         let mut start = BytesMut::from(&MAGIC[..]);
         start.put_u32_le(VERSION);
-        start.put_u8(self.topology.read(|topology| topology.level()).0);
-        out.send(Ok(start.freeze())).await?;
-        self.save_set(SetId::TOPOLOGY, out).await?;
-        // At least those that the topology that was just sent knows.
-        let sets: Vec<SetId> = self
-            .topology
-            .read(|topology| topology.sets().map(|set| set.id).collect());
-        for set in sets {
-            self.save_set(set, out).await?;
-        }
-        out.send(Ok(Bytes::from_static(&BACKUP_END))).await?;
-        tracing::info!("a backup was taken");
-        Ok(())
-    }
-
-    async fn save_set(&self, set: SetId, out: &Out) -> Result<(), Broken> {
-        let mut tries = 0;
+        start.put_u8(written_level.0);
+        write(out, start.freeze()).await?;
+        let mut restarts = 0;
         loop {
-            tries += 1;
-            match self.save_led(set, out).await {
-                Err(Broken::Set(why)) if tries >= TRIES_MAX => {
-                    return Err(Broken::Set(format!("set {set}: {why}")));
+            match self.send_sets(sources, out).await {
+                Err(Broken::Set(reason)) if restarts < RESTARTS_MAX => {
+                    tracing::warn!(reason, "a set could not be sent; the backup starts again");
                 }
-                Err(Broken::Set(_)) => tokio::time::sleep(TRY_EVERY).await,
-                done => return done,
+                result => return result,
             }
+            restarts += 1;
+            sleep(RETRY_AFTER).await;
+            sources = self.capture_with_retries().await?;
+            if level() != written_level {
+                let reason = "the cluster's feature level was raised during the backup";
+                return Err(Broken::Set(reason.to_owned()));
+            }
+            write_head(out, RESTART, SetId(0), 0).await?;
         }
     }
 
-    /// Sends what the leader of a set has of it.
-    async fn save_led(&self, set: SetId, out: &Out) -> Result<(), Broken> {
-        let hosted = self.options.hub.hosted(set);
-        let group = hosted.and_then(|hosted| hosted.group);
-        if let Some(group) = group.as_ref().filter(|group| group.is_leader()) {
-            let frames = group.backup().await;
-            let frames = frames.map_err(|error| Broken::Set(error.to_string()))?;
-            return pass(set, frames, out).await;
+    async fn capture_with_retries(&self) -> Result<Vec<Source>, Broken> {
+        let deadline = Instant::now() + CAPTURE_MAX;
+        loop {
+            let begun = Instant::now();
+            let reason = match self.capture_sets().await {
+                Ok(sources) => return Ok(sources),
+                Err(reason) => reason,
+            };
+            // Attempts that fail slowly must leave most of the time to the publishers.
+            let retry_after = RETRY_AFTER + begun.elapsed() * 2;
+            if Instant::now() + retry_after > deadline {
+                return Err(Broken::Set(reason));
+            }
+            tracing::debug!(reason, "the sets could not be captured for a backup");
+            sleep(retry_after).await;
         }
-        let members: Vec<NodeId> = match group.and_then(|group| group.leader()) {
-            Some(leader) => vec![leader],
-            // Whoever has no replica knows the members, not who of them leads.
-            None => self.topology.read(|topology| {
-                let record = topology.set(set);
-                record.map(|set| set.members.clone()).unwrap_or_default()
-            }),
+    }
+
+    fn sets_to_save(&self) -> Vec<SetId> {
+        let mut sets = vec![SetId::TOPOLOGY];
+        self.topology
+            .read(|topology| sets.extend(topology.sets().map(|set| set.id)));
+        sets
+    }
+
+    /// Captures the topology and all broker sets at one instant.
+    async fn capture_sets(&self) -> Result<Vec<Source>, String> {
+        let sets = self.sets_to_save();
+        let mut sources = try_join_all(sets.iter().map(|set| self.prepare_set(*set))).await?;
+        let indexes = try_join_all(sources.iter_mut().map(capture)).await?;
+        try_join_all(sources.iter_mut().map(resume)).await?;
+        // The list of sets came from this node's topology, which may have been behind the captured one.
+        let captured = indexes.first().copied().flatten();
+        let topology = self.group_here(SetId::TOPOLOGY);
+        let caught_up = async {
+            while topology.as_ref().and_then(|group| group.metrics().applied) < captured {
+                sleep(CATCH_UP_POLL).await;
+            }
         };
-        let mut why = "it has no leader".to_owned();
-        for node in members {
-            match self.options.links.backup(node, set).await {
-                Ok(messages) => {
-                    let frames = messages.into_stream().map(|frame| match frame {
-                        Ok(bytes) => Ok(vec![bytes]),
-                        Err(status) => Err(status.to_string()),
-                    });
-                    return pass(set, frames, out).await;
-                }
-                Err(error) => why = format!("node {node}: {error}"),
+        let caught_up = timeout(CATCH_UP_MAX, caught_up).await;
+        caught_up.map_err(|_| "this node's replica of the topology is behind")?;
+        match self.sets_to_save() == sets {
+            true => Ok(sources),
+            false => Err("a broker set was added".to_owned()),
+        }
+    }
+
+    fn group_here(&self, set: SetId) -> Option<Group> {
+        self.options.hub.hosted(set)?.group
+    }
+
+    /// The nodes that may lead a set, the most likely one first. A node without a replica knows only the members.
+    fn possible_leaders(&self, set: SetId) -> Vec<NodeId> {
+        if let Some(leader) = self.group_here(set).and_then(|group| group.leader()) {
+            return vec![leader];
+        }
+        self.topology.read(|topology| {
+            let Some(record) = topology.set(set) else {
+                return Vec::new();
+            };
+            let mut members = record.members.clone();
+            members.sort_by_key(|node| *node != record.leader);
+            members
+        })
+    }
+
+    async fn prepare_set(&self, set: SetId) -> Result<Source, String> {
+        if let Some(group) = self.group_here(set).filter(Group::is_leader) {
+            let backup = SetBackup::prepare(|steps| ready(Ok(group.answer_backup(steps)))).await;
+            return Ok((set, Some(backup.map_err(of_set(set))?)));
+        }
+        let mut result = Err(format!("set {set} has no leader"));
+        for node in self.possible_leaders(set) {
+            let connect = |steps| async move {
+                let answers = self.options.links.backup_steps(node, set, steps).await;
+                answers.map(received).map_err(|error| error.0)
+            };
+            match SetBackup::prepare(connect).await {
+                Ok(backup) => return Ok((set, Some(backup))),
+                Err(why) if why == NO_SUCH_METHOD => result = Ok((set, None)),
+                Err(why) => result = result.map_err(|_| format!("set {set}: node {node}: {why}")),
             }
         }
-        Err(Broken::Set(why))
+        result
+    }
+
+    /// Asks a leader of release 0.2.0 for the present state of its set.
+    async fn unpaused_frames(&self, set: SetId) -> Result<BackupFrames, String> {
+        tracing::warn!(
+            %set,
+            "an older release leads this set, so the backup may miss messages that move between broker sets while it runs; \
+             take another backup after the upgrade"
+        );
+        let mut why = "it has no leader".to_owned();
+        for node in self.possible_leaders(set) {
+            match timeout(FRAME_WAIT_MAX, self.options.links.backup(node, set)).await {
+                Ok(Ok(messages)) => return Ok(received(messages)),
+                Ok(Err(error)) => why = format!("node {node}: {error}"),
+                Err(_) => why = format!("node {node} did not answer"),
+            }
+        }
+        Err(why)
+    }
+
+    async fn send_sets(&self, sources: Vec<Source>, out: &Out) -> Result<(), Broken> {
+        for (set, backup) in sources {
+            let failed = |why| Broken::Set(of_set(set)(why));
+            let frames = match backup {
+                Some(backup) => backup.frames(),
+                None => self.unpaused_frames(set).await,
+            };
+            let mut frames = frames.map_err(failed)?;
+            write_head(out, BEGIN, set, 0).await?;
+            loop {
+                let next = timeout(FRAME_WAIT_MAX, frames.next()).await;
+                let next = next.map_err(|_| failed("the leader stopped sending".to_owned()))?;
+                let Some(frame) = next.transpose().map_err(failed)? else {
+                    break;
+                };
+                let length = frame.iter().map(Bytes::len).sum();
+                write_head(out, FRAME, set, length).await?;
+                for part in frame {
+                    write(out, part).await?;
+                }
+            }
+        }
+        write(out, Bytes::from_static(&BACKUP_END)).await
     }
 }
 
-async fn pass(
-    set: SetId,
-    frames: impl Stream<Item = Result<PeerFrame, String>> + Send,
-    out: &Out,
-) -> Result<(), Broken> {
-    let mut frames = std::pin::pin!(frames);
-    out.send(head(BEGIN, set, 0)).await?;
-    while let Some(frame) = frames.next().await {
-        let frame = frame.map_err(Broken::Set)?;
-        let length = frame.iter().map(Bytes::len).sum();
-        out.send(head(FRAME, set, length)).await?;
-        for part in frame {
-            out.send(Ok(part)).await?;
-        }
+async fn capture((set, backup): &mut Source) -> Result<Option<u64>, String> {
+    match backup {
+        Some(backup) => backup.capture().await.map(Some).map_err(of_set(*set)),
+        None => Ok(None),
     }
-    Ok(())
+}
+
+async fn resume((set, backup): &mut Source) -> Result<(), String> {
+    match backup {
+        Some(backup) => backup.resume().await.map_err(of_set(*set)),
+        None => Ok(()),
+    }
 }

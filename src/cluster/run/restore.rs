@@ -1,34 +1,34 @@
-//! A data folder made of a backup: a cluster of one node that has all there was, and that others may join.
+//! Turns a backup into the data directory of a single-node cluster, which other nodes may then join.
 //!
-//! Need: the copy is used on other machines, under other names, perhaps while the cluster it is of still runs. Shape: the new
-//! node gets an id that no node ever had, in a cluster with an id of its own, so nobody takes it for who it was.
-//! Invariants: nothing is changed of a folder that is in use; one that was not finished is refused by its start, since the
-//! caller writes the node's identity last.
+//! The backup may be restored on other machines, under other names, and while the original cluster still runs. The new node therefore
+//! gets an id that no node has had, and the new cluster gets an id of its own.
+//! Invariants: a directory that is in use is not changed. A node refuses to start from an unfinished restore, because the caller
+//! writes the node's identity last.
 //! Not here: the format ([`super::backup`]).
 
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::backup::{BEGIN, END, FRAME, HEAD_BYTES, MAGIC, VERSION};
+use super::backup::{BEGIN, END, FRAME, HEAD_BYTES, MAGIC, RESTART, VERSION};
 use super::formation::{Candidate, Membership, alone};
 use crate::base::{ClusterLevel, NodeId, SetId};
 use crate::cluster::flow::pages::SetPages;
 use crate::cluster::flow::topology_replica::found_anew;
-use crate::log::{OsDisk, PageFiles};
+use crate::log::{self, OsDisk, PageFiles};
 use crate::raft::{self, GroupOptions, MachineError, PageStore};
 
-/// Longer frames are not what a backup has.
+/// No backup contains a longer frame.
 const FRAME_BYTES_MAX: u32 = 4 << 20;
 
-/// What was made of a backup.
+/// The result of a restore.
 #[derive(Debug)]
 pub struct Restored {
     /// The node, and its cluster.
     pub membership: Membership,
-    /// What a release must know to have the folder.
+    /// The feature level that a release needs to open the directory.
     pub level: ClusterLevel,
     /// Each set, and its last entry.
     pub sets: Vec<(SetId, u64)>,
@@ -83,25 +83,45 @@ impl<R: Read> Parts<R> {
     }
 }
 
-/// Fills `sets`, a folder that is not there yet, for the node that `founder` describes. Blocks.
+/// Fills `sets`, a directory that does not exist yet, for the node that `founder` describes. Blocks.
 ///
 /// # Errors
-/// It is no backup, not a whole one, or of a newer release; the folder cannot be written.
+/// The input is not a backup, is incomplete, or comes from a newer release; or the directory cannot be written.
 pub fn restore(
-    mut input: impl Read,
+    input: impl Read,
     sets: &Path,
     founder: &Candidate,
     cluster: u64,
 ) -> Result<Restored, String> {
+    let options = |set, dir| GroupOptions::new(set, NodeId(0), dir, Arc::new(OsDisk));
+    restore_with(input, sets, founder, cluster, &options)
+}
+
+/// Like [`restore`], but `options` chooses the disk and the log options for each set and its directory.
+///
+/// # Errors
+/// As for [`restore`].
+pub fn restore_with(
+    mut input: impl Read,
+    sets: &Path,
+    founder: &Candidate,
+    cluster: u64,
+    options: &dyn Fn(SetId, PathBuf) -> GroupOptions,
+) -> Result<Restored, String> {
+    let options = |set: SetId| options(set, sets.join(set.to_string()));
+    let erase = |set| {
+        let options = options(set);
+        log::erase(&*options.disk, &options.dir, "").map_err(|error| error.to_string())
+    };
     let mut start = [0; 13];
     let read = input.read_exact(&mut start);
     if read.is_err() || !start.starts_with(MAGIC) {
-        return Err("this is no backup".to_owned());
+        return Err("the file is not a Leveret backup".to_owned());
     }
     let [.., v0, v1, v2, v3, level] = start;
     let (version, level) = (u32::from_le_bytes([v0, v1, v2, v3]), ClusterLevel(level));
     if version > VERSION || level > ClusterLevel::NEWEST {
-        return Err("the backup is of a newer release: restore it with that one".to_owned());
+        return Err("a newer release wrote this backup: restore it with that release".to_owned());
     }
     let mut parts = Parts {
         input,
@@ -117,22 +137,24 @@ pub fn restore(
         let set = match next {
             Some((BEGIN, set)) => set,
             Some((END, _)) if !done.is_empty() => break,
-            _ => return Err(whole(&"something else follows")),
+            Some((RESTART, _)) => {
+                done.drain(..).try_for_each(|(set, _)| erase(set))?;
+                node = None;
+                parts.advance().map_err(|error| whole(&error))?;
+                continue;
+            }
+            _ => return Err(whole(&"it contains an unexpected part")),
         };
         parts.advance().map_err(|error| whole(&error))?;
-        let dir = sets.join(set.to_string());
-        let made = restore_set(&mut parts, set, &dir, founder, cluster, &mut node);
+        let made = restore_set(&mut parts, &options(set), founder, cluster, &mut node);
         parts.skip(set);
         if let Some(error) = parts.failure.take() {
             return Err(whole(&error));
         }
         match made {
             Ok(last) => done.push((set, last)),
-            // It broke off while it was saved, and comes again.
-            Err(_) if begins_again(&parts, set) => {
-                let removed = std::fs::remove_dir_all(&dir);
-                removed.map_err(|error| format!("{}: {error}", dir.display()))?;
-            }
+            // The set could not be sent completely, and follows again.
+            Err(_) if begins_again(&parts, set) => erase(set)?,
             Err(error) => return Err(format!("set {set}: {error}")),
         }
     }
@@ -151,28 +173,26 @@ pub fn restore(
 
 fn begins_again<R>(parts: &Parts<R>, set: SetId) -> bool {
     let next = parts.next.as_ref();
-    next.is_some_and(|part| part.kind == BEGIN && part.set == set)
+    next.is_some_and(|part| part.kind == RESTART || (part.kind == BEGIN && part.set == set))
 }
 
 fn restore_set<R: Read>(
     parts: &mut Parts<R>,
-    set: SetId,
-    dir: &Path,
+    options: &GroupOptions,
     founder: &Candidate,
     cluster: u64,
     node: &mut Option<NodeId>,
 ) -> Result<u64, String> {
-    let disk = Arc::new(OsDisk);
+    let (set, disk, dir) = (options.set, &options.disk, &options.dir);
     let topology = set == SetId::TOPOLOGY;
     let pages = match topology {
         true => None,
         false => {
-            let files = PageFiles::open(disk.clone(), dir.join(PageFiles::FOLDER));
+            let files = PageFiles::open(Arc::clone(disk), dir.join(PageFiles::FOLDER));
             let files = files.map_err(|error| error.to_string())?;
             Some(Arc::new(SetPages::new(files)) as Arc<dyn PageStore>)
         }
     };
-    let options = GroupOptions::new(set, NodeId(0), dir.to_owned(), disk);
     let founded = |state: &[u8]| match (topology, *node) {
         (true, _) => {
             let who = (&*founder.name, &*founder.address, founder.token);
@@ -184,6 +204,6 @@ fn restore_set<R: Read>(
         (false, None) => Err(MachineError::new("the topology did not come first")),
     };
     let frames = || parts.frame(set);
-    let last = raft::restore(&options, &founder.address, pages, frames, founded);
+    let last = raft::restore(options, &founder.address, pages, frames, founded);
     last.map_err(|error| error.to_string())
 }

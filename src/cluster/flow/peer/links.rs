@@ -339,6 +339,22 @@ impl Links {
             .await
     }
 
+    /// Sends the steps of a backup of `set` to `node`, which should lead it, and returns the answers.
+    ///
+    /// # Errors
+    /// The node cannot be reached, has no replica of the set, or runs a release without this method.
+    pub async fn backup_steps(
+        &self,
+        node: NodeId,
+        set: SetId,
+        steps: BoxStream<Bytes>,
+    ) -> Result<Messages, TransportError> {
+        let to = self.to(node)?;
+        let body = frame::body(steps.map(|step| Ok::<_, tonic::Status>(vec![step])));
+        self.call(&to, Way::Snapshot, super::BACKUP_STEPS, set, body)
+            .await
+    }
+
     /// Sends batches to `node`, which leads `set`; completes with the reason when the pipe ends.
     pub async fn pipe(
         &self,

@@ -8,7 +8,8 @@
 //! | `Entry` | an index | the entry's payload, for a replica whose own is damaged |
 //! | `Pipe` | sealed batches of one node for a set this node leads | nothing; the stream ends when it no longer leads |
 //! | `Watch` | which pipe, and what it has seen | what the set did for that pipe |
-//! | `Backup` | nothing | all that the set led here holds, as frames of a snapshot |
+//! | `Backup` | nothing | all that the set led here holds, as frames of a snapshot; release 0.2.0 asks this |
+//! | `BackupSteps` | the steps of a backup of the set led here | one answer per step, then the frames of a snapshot |
 //! | `Control` | one question about the cluster | one answer |
 //!
 //! Not here: what a batch does, what Raft decides.
@@ -50,7 +51,11 @@ const ENTRY: &str = "/leveret.Peer/Entry";
 const PIPE: &str = "/leveret.Peer/Pipe";
 const WATCH: &str = "/leveret.Peer/Watch";
 const BACKUP: &str = "/leveret.Peer/Backup";
+const BACKUP_STEPS: &str = "/leveret.Peer/BackupSteps";
 const CONTROL: &str = "/leveret.Peer/Control";
+
+/// The answer of every release to a method that it does not have.
+pub(in crate::cluster) const NO_SUCH_METHOD: &str = "no such method";
 
 const CLUSTER: HeaderName = HeaderName::from_static("x-leveret-cluster");
 const NODE: HeaderName = HeaderName::from_static("x-leveret-node");

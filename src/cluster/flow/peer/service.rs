@@ -296,9 +296,16 @@ impl Peers {
             super::BACKUP => {
                 let hosted = self.hosted(&head.headers)?;
                 let frames = group(&hosted)?.backup().await;
-                let frames = frames.map_err(|error| Status::unavailable(error.to_string()))?;
+                let frames = frames.map_err(Status::unavailable)?;
                 Ok(Box::pin(
                     frames.map(|frame| frame.map_err(Status::data_loss)),
+                ))
+            }
+            super::BACKUP_STEPS => {
+                let hosted = self.hosted(&head.headers)?;
+                let answers = group(&hosted)?.answer_backup(Box::pin(unbroken(messages)));
+                Ok(Box::pin(
+                    answers.map(|answer| answer.map_err(Status::data_loss)),
                 ))
             }
             super::CONTROL => {
@@ -309,7 +316,7 @@ impl Peers {
                 control::audit(&frame, &told, &from);
                 Ok(one(told))
             }
-            _ => Err(Status::unimplemented("no such method")),
+            _ => Err(Status::unimplemented(super::NO_SUCH_METHOD)),
         }
     }
 }
