@@ -139,6 +139,9 @@ pub enum Command {
     Backup {
         /// Where to; `-` is standard output
         file: PathBuf,
+        /// Replace the file if it exists
+        #[arg(long)]
+        force: bool,
     },
     /// Make an empty data folder a node that has all of a backup: the first of another cluster, which others may join
     Restore {

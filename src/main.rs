@@ -77,9 +77,9 @@ fn main() -> ExitCode {
         Some(Command::Keys { command }) => {
             told(&cli.options, |loaded| cli::keys(&loaded.config, command))
         }
-        Some(Command::Backup { file }) => {
-            told(&cli.options, |loaded| cli::backup(&loaded.config, &file))
-        }
+        Some(Command::Backup { file, force }) => told(&cli.options, |loaded| {
+            cli::backup(&loaded.config, &file, force)
+        }),
         Some(Command::Restore { file }) => told(&cli.options, |loaded| cli::restore(loaded, &file)),
         Some(Command::Check { ready }) => match cli.options.load() {
             Ok(loaded) => match check(&loaded.config, ready) {

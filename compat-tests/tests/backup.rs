@@ -1,1 +1,238 @@
-//! Backups taken while messages move between broker sets.
+//! Backups taken while messages move between broker sets, and the file that `leveret backup` writes.
+
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use compat_tests::cluster::{Shape, TestCluster};
+use compat_tests::{Broker, binary, eventually, skipped_on_foreign};
+use futures_util::StreamExt;
+use lapin::options::{BasicConsumeOptions, BasicGetOptions};
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::{Channel, Connection};
+use tokio::runtime::Runtime;
+
+use crate::common::load::depth;
+use crate::common::{PATIENCE, connect, declared, put};
+
+const MESSAGES: usize = 60;
+/// More than all buffers between a broker set and the reader of a backup can hold.
+const LARGE_MIB: usize = 12;
+
+fn leveret(data: &Path) -> Command {
+    let mut command = Command::new(binary());
+    command.arg("--data-dir").arg(data);
+    command
+}
+
+/// Restores a backup, and starts the node.
+pub(crate) fn restored(backup: &[u8]) -> Broker {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("backup");
+    std::fs::write(&file, backup).unwrap();
+    let mut restore = leveret(&folder.path().join("data"));
+    let done = restore.arg("restore").arg(file).output().unwrap();
+    assert!(done.status.success(), "{done:?}");
+    let settings = [("consumer_disconnected_timeout", "1000")];
+    Broker::attempt(folder, &settings).unwrap_or_else(|refused| panic!("{}", refused.stderr))
+}
+
+/// Downloads a backup, and stops reading after its first `bytes` until `meanwhile` returns.
+pub(crate) fn download(data: &Path, bytes: usize, meanwhile: impl FnOnce()) -> Vec<u8> {
+    let mut command = leveret(data);
+    let command = command.args(["backup", "-"]).stdout(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    let (mut output, mut backup) = (child.stdout.take().unwrap(), vec![0; bytes]);
+    output.read_exact(&mut backup).unwrap();
+    meanwhile();
+    output.read_to_end(&mut backup).unwrap();
+    assert!(child.wait().unwrap().success());
+    backup
+}
+
+fn dead_letters_to(queue: &str) -> FieldTable {
+    let mut arguments = FieldTable::default();
+    let text = |text: &str| AMQPValue::LongString(text.into());
+    arguments.insert("x-dead-letter-exchange".into(), text(""));
+    arguments.insert("x-dead-letter-routing-key".into(), text(queue));
+    arguments
+}
+
+async fn fill(channel: &Channel, queue: &str) {
+    for number in 0..MESSAGES {
+        assert!(put(channel, queue, &number.to_le_bytes()).await.unwrap());
+    }
+}
+
+/// Asserts that every message of [`fill`] is in one of these queues of the restored backup.
+fn assert_complete(runtime: &Runtime, backup: &[u8], queues: &[&str]) {
+    let broker = restored(backup);
+    runtime.block_on(async {
+        let connection = connect(broker.url()).await;
+        let channel = connection.create_channel().await.unwrap();
+        let options = BasicConsumeOptions {
+            no_ack: true,
+            ..BasicConsumeOptions::default()
+        };
+        let mut consumers = Vec::new();
+        for queue in queues {
+            let consumer =
+                channel.basic_consume((*queue).into(), "".into(), options, FieldTable::default());
+            consumers.push(consumer.await.unwrap());
+        }
+        let mut deliveries = futures_util::stream::select_all(consumers);
+        let mut found = BTreeSet::new();
+        while found.len() < MESSAGES {
+            let next = tokio::time::timeout(PATIENCE, deliveries.next()).await;
+            let next =
+                next.unwrap_or_else(|_| panic!("only {} of {MESSAGES} messages", found.len()));
+            found.insert(next.unwrap().unwrap().data);
+        }
+    });
+}
+
+#[test]
+fn a_slow_backup_keeps_dead_letters_stalls_nobody_and_survives_the_loss_of_a_leader() {
+    if skipped_on_foreign("a cluster") {
+        return;
+    }
+    let (runtime, mut cluster) = (Runtime::new().unwrap(), TestCluster::start());
+    let connection = runtime.block_on(connect(&cluster.url(0)));
+    let declare = |queue, arguments| runtime.block_on(declared(&connection, queue, arguments));
+    declare("dead", FieldTable::default());
+    declare("large", FieldTable::default());
+    let channel = declare("work", dead_letters_to("dead"));
+    // The sets are sent in the order of their ids, so the download stops between the target and the source.
+    for (queue, set) in [("dead", "1"), ("large", "2"), ("work", "3")] {
+        eventually(PATIENCE, || cluster.operate(0, &["move", queue, set]).ok());
+    }
+    runtime.block_on(async {
+        fill(&channel, "work").await;
+        for _ in 0..LARGE_MIB {
+            assert!(put(&channel, "large", &vec![7; 1 << 20]).await.unwrap());
+        }
+    });
+    let backup = download(cluster.data_dir(0), 1 << 20, || {
+        for _ in 0..MESSAGES {
+            let get =
+                || runtime.block_on(channel.basic_get("work".into(), BasicGetOptions::default()));
+            let got = eventually(PATIENCE, || get().unwrap());
+            runtime.block_on(got.reject(Default::default())).unwrap();
+        }
+        let dead = || runtime.block_on(depth(&cluster.url(0), "dead")) as usize;
+        eventually(PATIENCE, || (dead() >= MESSAGES).then_some(()));
+        assert!(runtime.block_on(put(&channel, "large", b"")).unwrap());
+    });
+    assert_complete(&runtime, &backup, &["work", "dead"]);
+
+    let leader = eventually(PATIENCE, || cluster.leader(3));
+    let data = cluster.data_dir((leader + 1) % 3).to_owned();
+    let backup = download(&data, 1 << 20, || cluster.kill(leader));
+    assert_complete(&runtime, &backup, &["dead"]);
+}
+
+/// Moves every message of `from` on, and counts the moves: to `to` as a shovel does, or without `to` by rejecting it.
+async fn relay(
+    connection: Arc<Connection>,
+    from: &str,
+    to: Option<&str>,
+    moves: Arc<AtomicUsize>,
+) -> lapin::Result<()> {
+    let channel = connection.create_channel().await?;
+    channel.confirm_select(Default::default()).await?;
+    let consumer = channel.basic_consume(
+        from.into(),
+        "".into(),
+        Default::default(),
+        FieldTable::default(),
+    );
+    let mut deliveries = consumer.await?;
+    while let Some(delivery) = deliveries.next().await {
+        let delivery = delivery?;
+        match to {
+            Some(to) => {
+                while !put(&channel, to, &delivery.data).await? {}
+                delivery.ack(Default::default()).await?
+            }
+            None => delivery.reject(Default::default()).await?,
+        };
+        moves.fetch_add(1, Ordering::Relaxed);
+    }
+    Ok(())
+}
+
+#[test]
+fn messages_that_circle_through_the_sets_of_five_nodes_are_all_in_the_backup() {
+    if skipped_on_foreign("a cluster") {
+        return;
+    }
+    const RING: [&str; 5] = ["a", "b", "c", "d", "e"];
+    let runtime = Runtime::new().unwrap();
+    let mut cluster = TestCluster::new(&Shape {
+        nodes: 5,
+        ..Shape::default()
+    });
+    cluster.start_all();
+    cluster.settled();
+    let connection = Arc::new(runtime.block_on(connect(&cluster.url(0))));
+    let moves = Arc::<AtomicUsize>::default();
+    for (at, queue) in RING.into_iter().enumerate() {
+        let next = RING[(at + 1) % RING.len()];
+        let channel = runtime.block_on(declared(&connection, queue, dead_letters_to(next)));
+        let to = Some(next).filter(|_| at % 2 == 0);
+        if next == RING[0] {
+            runtime.block_on(fill(&channel, queue));
+        }
+        runtime.spawn(relay(
+            Arc::clone(&connection),
+            queue,
+            to,
+            Arc::clone(&moves),
+        ));
+    }
+    let backups = [1, 4].map(|node| {
+        let enough = moves.load(Ordering::Relaxed) + 2 * MESSAGES;
+        eventually(PATIENCE, || {
+            (moves.load(Ordering::Relaxed) > enough).then_some(())
+        });
+        download(cluster.data_dir(node), 0, || ())
+    });
+    drop(cluster);
+    for backup in backups {
+        assert_complete(&runtime, &backup, &RING);
+    }
+}
+
+#[test]
+fn a_backup_is_private_and_replaces_a_file_only_when_forced_and_complete() {
+    if skipped_on_foreign("a backup") {
+        return;
+    }
+    let (mut broker, folder) = (Broker::start(), tempfile::tempdir().unwrap());
+    let (data, file) = (broker.data_dir().join("data"), folder.path().join("backup"));
+    let backup = |more: &[&str]| {
+        let done = leveret(&data).arg("backup").arg(&file).args(more).output();
+        done.unwrap()
+    };
+    let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+    assert!(backup(&[]).status.success());
+    assert_eq!((mode(&file), mode(&data)), (0o600, 0o700));
+
+    std::fs::write(&file, "older").unwrap();
+    let refused = backup(&[]);
+    assert!(!refused.status.success());
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("--force"));
+    assert_eq!(std::fs::read(&file).unwrap(), b"older");
+
+    assert!(backup(&["--force"]).status.success());
+    let good = std::fs::read(&file).unwrap();
+    assert!(good.starts_with(b"LVRTSAVE"));
+    broker.kill_dash_nine();
+    assert!(!backup(&["--force"]).status.success());
+    assert_eq!(std::fs::read(&file).unwrap(), good);
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+}

@@ -1,27 +1,38 @@
-//! `leveret backup` and `leveret restore`: all that a cluster has, as one file, and a node made of it.
+//! `leveret backup` and `leveret restore`: save a whole cluster to one file, and create a node from that file.
 
-use std::fs::File;
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leveret::base::SetId;
 use leveret::cluster::{self, BACKUP_END, Candidate};
 use leveret::config::{Config, Loaded};
+use leveret::log::directory;
 use leveret::node::identity::{Folder, Identity};
 
 use super::ctl::client::{Client, Silence};
 
-/// Passes on what is written, and knows how it ended.
+/// A writer that remembers its last bytes and the error that stopped it.
 struct Ending<W> {
     out: W,
     last: [u8; BACKUP_END.len()],
     bytes: u64,
+    failure: Option<String>,
+}
+
+impl<W> Ending<W> {
+    fn noted<T>(&mut self, result: io::Result<T>) -> io::Result<T> {
+        self.failure = result.as_ref().err().map(ToString::to_string);
+        result
+    }
 }
 
 impl<W: Write> Write for Ending<W> {
     fn write(&mut self, some: &[u8]) -> io::Result<usize> {
-        let count = self.out.write(some)?;
+        let written = self.out.write(some);
+        let count = self.noted(written)?;
         self.bytes += count as u64;
         for byte in some.iter().take(count).rev().take(self.last.len()).rev() {
             self.last.rotate_left(1);
@@ -31,33 +42,59 @@ impl<W: Write> Write for Ending<W> {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
+        let flushed = self.out.flush();
+        self.noted(flushed)
     }
 }
 
-/// Has the node of this configuration save the whole cluster to `file`, `-` for standard output.
+/// Asks the node of this configuration for a backup of the whole cluster, and writes it to `file`, or to standard output for `-`.
+/// Only the owner can read the file. An existing file is replaced only with `force`, and only by a complete backup.
 ///
 /// # Errors
-/// The node does not serve, or something of it cannot be had; `file` is then as it was.
-pub fn backup(config: &Config, file: &Path) -> Result<String, String> {
+/// The file exists or cannot be written, the node is not running, or a set cannot be saved. `file` is then unchanged.
+pub fn backup(config: &Config, file: &Path, force: bool) -> Result<String, String> {
     if file == Path::new("-") {
         save(config, io::stdout().lock())?;
         return Ok(String::new());
     }
-    let mut aside = file.as_os_str().to_owned();
-    aside.push(".part");
-    let aside = PathBuf::from(aside);
-    let failed = |error: io::Error| format!("{}: {error}", aside.display());
-    let out = File::create(&aside).map_err(failed)?;
+    check_target(file, force)?;
+    let mut partial = file.as_os_str().to_owned();
+    partial.push(format!(".{:08x}.part", rand::random::<u32>()));
+    let partial = PathBuf::from(partial);
+    let failed = |error: io::Error| format!("cannot write {}: {error}", file.display());
+    let mut options = OpenOptions::new();
+    let options = options.write(true).create_new(true).mode(0o600);
+    let out = options.open(&partial).map_err(failed)?;
     let saved = save(config, &out).and_then(|bytes| {
         out.sync_all().map_err(failed)?;
-        std::fs::rename(&aside, file).map_err(failed)?;
-        Ok(format!("{}: {bytes} bytes\n", file.display()))
+        // Unlike a rename, a link fails if the file has appeared meanwhile. Some file systems have no links.
+        if force || fs::hard_link(&partial, file).is_err() {
+            check_target(file, force)?;
+            fs::rename(&partial, file).map_err(failed)?;
+        }
+        Ok(bytes)
     });
-    if saved.is_err() {
-        drop(std::fs::remove_file(&aside));
+    let removed = directory::ignore_missing(fs::remove_file(&partial));
+    let bytes = saved?;
+    removed.map_err(failed)?;
+    match directory::sync_parent(file) {
+        // A directory that the user may write but not read cannot be synced.
+        Err(error) if error.kind() != io::ErrorKind::PermissionDenied => Err(failed(error)),
+        _ => Ok(format!("{}: {bytes} bytes\n", file.display())),
     }
-    saved
+}
+
+fn check_target(file: &Path, force: bool) -> Result<(), String> {
+    let name = file.display();
+    match fs::symlink_metadata(file) {
+        Ok(found) if !found.is_file() => Err(format!(
+            "{name} is not a regular file: give the name of a file, or - for standard output"
+        )),
+        Ok(_) if !force => Err(format!(
+            "{name} already exists: choose another name, or add --force to replace it"
+        )),
+        _ => Ok(()),
+    }
 }
 
 fn save(config: &Config, out: impl Write) -> Result<u64, String> {
@@ -65,26 +102,35 @@ fn save(config: &Config, out: impl Write) -> Result<u64, String> {
         out,
         last: [0; BACKUP_END.len()],
         bytes: 0,
+        failure: None,
     };
     let client = Client::new(&config.data_dir, None);
     let copied = client.copy("/api/leveret/backup", &mut out);
+    let dir = config.data_dir.display();
     copied.map_err(|silence| match silence {
-        Silence::Forbidden => format!("{}: not yours", client.socket().display()),
-        _ => format!("no node serves in {}", config.data_dir.display()),
+        Silence::Forbidden => format!(
+            "permission denied for {}: run the command as the user that runs the node",
+            client.socket().display()
+        ),
+        Silence::Nobody(_) => format!("no node is running in {dir}: start it, or name its data directory with --data-dir"),
+        _ => format!("the node in {dir} did not start a backup: check its log, and try again when it is ready"),
     })?;
-    match out.last == BACKUP_END {
-        true => Ok(out.bytes),
-        false => Err(format!(
-            "the backup broke off after {} bytes: the node's log says why, unless there is no room for it here",
-            out.bytes
+    let bytes = out.bytes;
+    match out.failure {
+        Some(error) => Err(format!(
+            "cannot write the backup after {bytes} bytes: {error}"
+        )),
+        None if out.last == BACKUP_END => Ok(bytes),
+        None => Err(format!(
+            "the backup failed after {bytes} bytes: the node's log gives the reason. Every broker set needs a leader and a quorum"
         )),
     }
 }
 
-/// Makes the empty data folder of this configuration a node that has all of a backup.
+/// Restores a backup into the empty data directory of this configuration.
 ///
 /// # Errors
-/// Why nothing was made.
+/// The directory is in use, or the backup cannot be read. Nothing is restored then.
 pub fn restore(loaded: &Loaded, file: &Path) -> Result<String, String> {
     let config = &loaded.config;
     let dir = &config.data_dir;
@@ -97,7 +143,7 @@ pub fn restore(loaded: &Loaded, file: &Path) -> Result<String, String> {
     let folder = Folder::take(dir, Duration::ZERO).map_err(|error| error.to_string())?;
     if dir.join("node.meta").exists() || folder.has_sets() {
         return Err(format!(
-            "{} belongs to a node: name an empty folder by --data-dir",
+            "{} belongs to a node: name an empty directory with --data-dir",
             dir.display()
         ));
     }
@@ -111,8 +157,8 @@ pub fn restore(loaded: &Loaded, file: &Path) -> Result<String, String> {
     let (input, sets) = (BufReader::with_capacity(1 << 20, input), dir.join("sets"));
     let cluster = rand::random::<u64>().max(1);
     let restored = cluster::restore(input, &sets, &founder, cluster).inspect_err(|_| {
-        // What is left would keep the folder from being used.
-        drop(std::fs::remove_dir_all(&sets));
+        // A partial restore would keep the directory from being used.
+        drop(directory::remove(&sets));
     })?;
     let mut out = String::new();
     for (set, last) in &restored.sets {

@@ -1,4 +1,4 @@
-//! Who this data folder belongs to: `node.meta`, and the lock that keeps a second process out.
+//! The ownership of a data directory: `node.meta`, the lock that keeps a second process out, and the directory's permissions.
 //!
 //! | offset | size | field |
 //! | --- | --- | --- |
@@ -16,6 +16,7 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,8 @@ use bytes::BufMut;
 use crate::base::coding::{Reader, Truncated};
 use crate::base::{ClusterLevel, NodeId, PipeId};
 use crate::cluster::Membership;
-use crate::log::{Disk, OsDisk};
+use crate::http::control::SOCKET;
+use crate::log::{Disk, OsDisk, directory};
 use crate::model::topology::Formation;
 
 const MAGIC: &[u8; 8] = b"LVRTNODE";
@@ -33,6 +35,10 @@ const VERSION: u32 = 3;
 /// Without a level: releases that know only the first one read no other.
 const VERSION_FIRST: u32 = 2;
 const LOCK_RETRY: Duration = Duration::from_millis(20);
+/// The subdirectories that hold messages, password hashes and keys.
+const PRIVATE: [&str; 2] = ["sets", "trace"];
+/// The other entries of a data directory, without their extensions.
+const OTHER_ENTRIES: [&str; 4] = ["lock", "node", "join", "lost+found"];
 
 /// Why a data folder cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +55,7 @@ pub enum IdentityError {
     #[error("{0} is in use by another process")]
     InUse(PathBuf),
     /// It was not written by this program, by a newer one, or it is damaged.
-    #[error("{0} is damaged or of an unknown version; it is not touched")]
+    #[error("{0} is damaged or has an unknown version; the file was not changed")]
     Unknown(PathBuf),
     /// There are sets, and nobody they belong to.
     #[error(
@@ -84,12 +90,15 @@ impl Folder {
     /// # Errors
     /// [`IdentityError`].
     pub fn take(dir: &Path, patience: Duration) -> Result<Arc<Self>, IdentityError> {
-        OsDisk.create_dir(dir).map_err(at(dir))?;
+        create_private(dir).map_err(at(dir))?;
         let path = dir.join("lock");
         let mut options = OpenOptions::new();
         options.create(true).truncate(false).write(true);
         let lock = options.open(&path).map_err(at(&path))?;
         take(&lock, &path, patience)?;
+        protect(dir);
+        let sets = dir.join("sets");
+        directory::finish_removals(&sets).map_err(at(&sets))?;
         Ok(Arc::new(Self {
             dir: dir.to_owned(),
             _lock: lock,
@@ -114,17 +123,20 @@ impl Folder {
     /// # Errors
     /// [`IdentityError::Io`].
     pub fn forget(&self) -> Result<(), IdentityError> {
-        let gone = |name: &str, removed: io::Result<()>| match removed {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(at(&self.dir.join(name))(error))
-            }
-            _ => Ok(()),
+        let remove_file = |name: &str| {
+            let path = self.dir.join(name);
+            let removed = directory::ignore_missing(fs::remove_file(&path));
+            removed
+                .and_then(|()| directory::sync_parent(&path))
+                .map_err(at(&path))
         };
-        let path = |name: &str| self.dir.join(name);
-        gone("join", fs::remove_file(path("join")))?;
-        gone("sets", fs::remove_dir_all(path("sets")))?;
-        // Last: what is left after a crash in between is still this node's.
-        gone("node.meta", fs::remove_file(path("node.meta")))
+        remove_file("join")?;
+        let sets = self.dir.join("sets");
+        directory::remove(&sets).map_err(at(&sets))?;
+        // The identity goes last, because a node refuses to start with sets but no identity.
+        remove_file("node.meta")?;
+        protect(&self.dir);
+        Ok(())
     }
 }
 
@@ -254,7 +266,9 @@ impl Identity {
             self.level,
         );
         let write = || -> io::Result<()> {
-            let mut file = File::create(&aside)?;
+            let mut options = OpenOptions::new();
+            options.write(true).create(true).truncate(true).mode(0o660);
+            let mut file = options.open(&aside)?;
             file.write_all(&bytes)?;
             file.sync_all()?;
             fs::rename(&aside, &path)?;
@@ -267,6 +281,51 @@ impl Identity {
 fn at(path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
     let path = path.to_owned();
     move |error| IdentityError::Io { path, error }
+}
+
+/// Creates a directory that only its owner can enter, unless it exists.
+fn create_private(dir: &Path) -> io::Result<()> {
+    let existed = dir.exists();
+    OsDisk.create_dir(dir)?;
+    if !existed {
+        // Some file systems have no permissions. If that leaves the directory open, `protect` reports it.
+        drop(fs::set_permissions(dir, fs::Permissions::from_mode(0o700)));
+    }
+    Ok(())
+}
+
+/// Closes a directory that every user can access. The group keeps its access if it can write, because that is how containers with
+/// an arbitrary user id share a volume. A directory that is closed to other users already stays as its operator has set it.
+fn restrict(dir: &Path) -> io::Result<()> {
+    let mode = fs::metadata(dir)?.permissions().mode() & 0o7777;
+    if mode & 0o007 != 0 {
+        let mode = mode & if mode & 0o020 == 0 { !0o077 } else { !0o007 };
+        fs::set_permissions(dir, fs::Permissions::from_mode(mode))?;
+        let mode = format_args!("{mode:o}");
+        tracing::info!(directory = %dir.display(), %mode, "removed other users' access to the node's data");
+    }
+    Ok(())
+}
+
+/// Keeps other users from reading the node's data. If the data directory also holds other files, or belongs to another user, only
+/// the node's own subdirectories are closed.
+fn protect(dir: &Path) {
+    let is_ours = |entry: io::Result<fs::DirEntry>| {
+        let name = entry.map(|entry| entry.file_name()).unwrap_or_default();
+        let name = name.to_string_lossy();
+        let stem = name.split('.').next().unwrap_or_default();
+        name == SOCKET || PRIVATE.contains(&stem) || OTHER_ENTRIES.contains(&stem)
+    };
+    let dedicated = fs::read_dir(dir).is_ok_and(|mut entries| entries.all(is_ours));
+    if dedicated && restrict(dir).is_ok() {
+        return;
+    }
+    for path in PRIVATE.map(|name| dir.join(name)) {
+        if let Err(error) = OsDisk.create_dir(&path).and_then(|()| restrict(&path)) {
+            let directory = path.display();
+            tracing::warn!(%directory, %error, "other users may be able to read the node's data: run `chmod o-rwx` on the directory");
+        }
+    }
 }
 
 fn take(lock: &File, path: &Path, patience: Duration) -> Result<(), IdentityError> {
@@ -408,6 +467,36 @@ mod test {
             changed[at] ^= 1;
             assert_eq!(decode(&changed), None, "byte {at}");
             assert_eq!(decode(&bytes[..at]), None);
+        }
+    }
+
+    fn mode(path: &Path) -> u32 {
+        fs::metadata(path).unwrap().permissions().mode() & 0o777
+    }
+
+    #[test]
+    fn other_users_cannot_enter_a_new_or_an_existing_data_directory() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("data");
+        Identity::open(&Folder::take(&dir, Duration::ZERO).unwrap()).unwrap();
+        assert_eq!(mode(&dir), 0o700);
+        for (before, after) in [(0o755, 0o700), (0o750, 0o750), (0o777, 0o770)] {
+            fs::set_permissions(&dir, fs::Permissions::from_mode(before)).unwrap();
+            Folder::take(&dir, Duration::from_secs(30)).unwrap();
+            assert_eq!(mode(&dir), after, "{before:o}");
+        }
+    }
+
+    #[test]
+    fn a_directory_with_other_files_stays_open_and_only_the_nodes_data_is_closed() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path();
+        fs::write(dir.join("notes.txt"), "").unwrap();
+        fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).unwrap();
+        assert!(!Folder::take(dir, Duration::ZERO).unwrap().has_sets());
+        assert_eq!(mode(dir), 0o755);
+        for name in PRIVATE {
+            assert_eq!(mode(&dir.join(name)) & 0o007, 0, "{name}");
         }
     }
 

@@ -21,7 +21,9 @@ const TOPOLOGY_CACHE_BYTES: usize = 128 * 1024;
 /// What an empty store begins with: nothing, if definitions are to say it.
 pub fn seed(config: &Config) -> Option<Seed> {
     if config.definitions.is_some() {
-        tracing::info!("no default user and vhost are made: definitions are to be imported");
+        tracing::info!(
+            "the default user and virtual host are not created, because definitions will be imported"
+        );
         return None;
     }
     Some(Seed {
