@@ -1,9 +1,12 @@
-//! What released versions stored opens whole, and their nodes work beside this build's while a cluster is upgraded.
+//! The data and backups of every release open completely, and its nodes work beside this build's during an upgrade.
 //!
-//! `fixtures/released/NAME.tar.gz` is a data folder that the release of that commit wrote, taken after a kill -9, and
-//! `NAME.json` the definitions it had. A new one is written by the release's own binary:
+//! `fixtures/released/NAME.tar.gz` is a data directory that the release of that commit wrote, taken after a kill -9. `NAME.json` has
+//! its definitions, and `NAME.backup.gz` is that release's backup of the same data (from 0.2.0 on). The release's own binary writes
+//! a new fixture:
 //! `LEVERET_BIN=leveret COMPAT_WRITE_RELEASED=NAME cargo test --release -p compat-tests --test suites released::writes`.
-//! The upgrade needs a release's binary: `COMPAT_RELEASED=leveret`, or `../shared/released/NAME/leveret.zst`, the newest of them.
+//!
+//! The upgrade test runs once for each release in `COMPAT_RELEASED`. That is a binary, a binary packed as `.zst`, or a directory
+//! that holds such files named `leveret*`, directly or in subdirectories. The default is `../shared/released`, if it exists.
 
 use crate::common::load;
 
@@ -13,7 +16,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{PATIENCE, connect, persistent, web};
+use crate::backup::{download, restored};
+use crate::common::{PATIENCE, cmq, connect, declared, persistent, sqs, web};
 use compat_tests::cluster::TestCluster;
 use compat_tests::history::History;
 use compat_tests::{Broker, Settings, binary, eventually_async, skipped_on_foreign, workspace_dir};
@@ -221,6 +225,158 @@ async fn read(broker: &Broker) {
     }
 }
 
+/// Queues whose rules [`exercise`] triggers, with their arguments.
+const RULES: [(&str, &str); 9] = [
+    (
+        "deduplicating",
+        r#"{"x-deduplication": 3600000, "x-max-length": 4, "x-overflow": "reject-publish"}"#,
+    ),
+    ("grouped", r#"{"x-message-groups": true}"#),
+    ("rewindable", r#"{"x-rewind": 3600000}"#),
+    ("single", r#"{"x-single-active-consumer": true}"#),
+    (
+        "short",
+        r#"{"x-max-length": 3, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}"#,
+    ),
+    (
+        "expiring",
+        r#"{"x-message-ttl": 1, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}"#,
+    ),
+    (
+        "limited",
+        r#"{"x-queue-type": "quorum", "x-delivery-limit": 1, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}"#,
+    ),
+    ("leased", r#"{"x-visibility-timeout": 1000}"#),
+    ("dead", "{}"),
+];
+
+/// Publishes twelve messages to a queue, some of them delayed. They have eight ids and three groups.
+async fn publish_mixed(channel: &lapin::Channel, queue: &str) {
+    for number in 0..12 {
+        let mut headers = table(
+            "x-group-id",
+            AMQPValue::LongString((number % 3).to_string().into()),
+        );
+        if number == 7 {
+            headers.insert("x-delay".into(), AMQPValue::LongLongInt(200));
+        }
+        let id = (number % 8).to_string();
+        let properties = persistent()
+            .with_headers(headers)
+            .with_message_id(id.into());
+        let sent = channel.basic_publish(
+            "".into(),
+            queue.into(),
+            Default::default(),
+            b"rules",
+            properties,
+        );
+        sent.await.unwrap().await.unwrap();
+    }
+}
+
+/// Acknowledges, requeues and rejects deliveries in turn until the queue falls silent, and closes the channel with one unsettled.
+async fn consume_mixed(channel: lapin::Channel, queue: &str) {
+    channel.basic_qos(2, Default::default()).await.unwrap();
+    let consumer = channel.basic_consume(
+        queue.into(),
+        "".into(),
+        Default::default(),
+        Default::default(),
+    );
+    let mut deliveries = consumer.await.unwrap();
+    for turn in 0..14 {
+        let next = futures_util::StreamExt::next(&mut deliveries);
+        let Ok(Some(Ok(delivery))) = tokio::time::timeout(Duration::from_millis(1500), next).await
+        else {
+            break;
+        };
+        let reject = |requeue| delivery.reject(lapin::options::BasicRejectOptions { requeue });
+        match turn {
+            1 => continue,
+            2 | 3 | 5 => reject(true).await,
+            4 => reject(false).await,
+            _ => delivery.ack(Default::default()).await,
+        }
+        .unwrap();
+    }
+    channel.close(200, "".into()).await.unwrap();
+}
+
+/// Puts the commands of many features into the logs, which `src/cluster/run/recorded_test.rs` applies again.
+async fn exercise(broker: &Broker) {
+    api(broker, "PUT", "/api/feature-flags/all/enable", &json!({}));
+    let connection = connect(broker.url()).await;
+    let channel = declared(&connection, "dead", FieldTable::default()).await;
+    for (queue, arguments) in RULES {
+        let arguments: Value = serde_json::from_str(arguments).unwrap();
+        let declaration = json!({"durable": true, "arguments": arguments});
+        api(
+            broker,
+            "PUT",
+            &format!("/api/queues/%2F/{queue}"),
+            &declaration,
+        );
+        publish_mixed(&channel, queue).await;
+        consume_mixed(connection.create_channel().await.unwrap(), queue).await;
+        publish_mixed(&channel, queue).await;
+    }
+    for rewind in [json!({"to": "1h"}), json!({"undo": true})] {
+        api(
+            broker,
+            "POST",
+            "/api/leveret/queues/%2F/rewindable/rewind",
+            &rewind,
+        );
+    }
+    api(
+        broker,
+        "DELETE",
+        "/api/queues/%2F/dead/contents",
+        &json!(""),
+    );
+    api(broker, "DELETE", "/api/queues/%2F/single", &json!(""));
+    connection.close(200, "".into()).await.unwrap();
+
+    let key = cmq::Key::make(broker.management_url().trim_start_matches("http://"));
+    let url = broker.http_url();
+    let ask = |action, more: &[(&str, &str)]| {
+        sqs::ask(&key, url.trim_start_matches("http://"), action, more).expect(action)
+    };
+    let fifo = [
+        ("QueueName", "orders.fifo"),
+        ("Attribute.1.Name", "FifoQueue"),
+        ("Attribute.1.Value", "true"),
+    ];
+    let created = ask("CreateQueue", &fifo);
+    let queue = ("QueueUrl", sqs::text_of(&created, "QueueUrl").unwrap());
+    for id in ["1", "2", "1", "3"] {
+        ask(
+            "SendMessage",
+            &[
+                queue,
+                ("MessageBody", id),
+                ("MessageGroupId", "g"),
+                ("MessageDeduplicationId", id),
+            ],
+        );
+    }
+    for (action, more) in [
+        ("DeleteMessage", None),
+        ("ChangeMessageVisibility", Some(("VisibilityTimeout", "0"))),
+    ] {
+        let received = ask("ReceiveMessage", &[queue]);
+        let receipt = (
+            "ReceiptHandle",
+            sqs::text_of(&received, "ReceiptHandle").unwrap(),
+        );
+        ask(
+            action,
+            &[queue, receipt].into_iter().chain(more).collect::<Vec<_>>(),
+        );
+    }
+}
+
 fn run<T>(work: impl Future<Output = T>) -> T {
     tokio::runtime::Runtime::new().unwrap().block_on(work)
 }
@@ -242,6 +398,7 @@ fn writes_a_fixture_when_told_to() {
     let mut broker = Broker::start_with(SMALL);
     describe(&broker);
     run(fill(&broker));
+    run(exercise(&broker));
     let definitions = definitions(&broker);
     broker.kill_dash_nine();
     std::fs::create_dir_all(fixtures()).unwrap();
@@ -253,13 +410,20 @@ fn writes_a_fixture_when_told_to() {
     );
     let text = serde_json::to_string_pretty(&definitions).unwrap();
     std::fs::write(fixtures().join(format!("{name}.json")), text + "\n").unwrap();
+    broker
+        .try_restart()
+        .unwrap_or_else(|refused| panic!("{}", refused.stderr));
+    let backup = fixtures().join(format!("{name}.backup"));
+    std::fs::write(&backup, download(&broker.data_dir().join("data"), 0, || ())).unwrap();
+    let packed = Command::new("gzip").arg("-9nf").arg(backup).status();
+    assert!(packed.unwrap().success());
 }
 
-/// Of each release what it stored, without `.tar.gz`.
-fn all_stored() -> Vec<String> {
+/// The paths of the fixtures that have a file with this ending, without the ending.
+fn all_stored(ending: &str) -> Vec<String> {
     let files = std::fs::read_dir(fixtures()).unwrap();
     let names = files.map(|file| file.unwrap().path().to_str().unwrap().to_owned());
-    let stored = names.filter_map(|name| Some(name.strip_suffix(".tar.gz")?.to_owned()));
+    let stored = names.filter_map(|name| Some(name.strip_suffix(ending)?.to_owned()));
     stored.collect()
 }
 
@@ -269,27 +433,45 @@ fn opened(stored: &str) -> Broker {
     Broker::attempt(folder, SMALL).unwrap_or_else(|refused| panic!("{stored}: {}", refused.stderr))
 }
 
+fn assert_complete(broker: &Broker, stored: &str) {
+    let before = std::fs::read_to_string(format!("{stored}.json")).unwrap();
+    let before: Value = serde_json::from_str(&before).unwrap();
+    let now = definitions(broker);
+    for kind in KINDS.into_iter().chain(["queues"]) {
+        for one in before[kind].as_array().into_iter().flatten() {
+            let there = now[kind].as_array().is_some_and(|all| all.contains(one));
+            assert!(there, "{stored}: {kind}: {one} is not in {}", now[kind]);
+        }
+    }
+    run(read(broker));
+}
+
 #[test]
 fn what_each_release_stored_opens_whole() {
     if skipped_on_foreign("a released data folder") {
         return;
     }
-    let mut count = 0;
-    for stored in all_stored() {
-        let broker = opened(&stored);
-        let before = std::fs::read_to_string(format!("{stored}.json")).unwrap();
-        let before: Value = serde_json::from_str(&before).unwrap();
-        let now = definitions(&broker);
-        for kind in KINDS.into_iter().chain(["queues"]) {
-            for one in before[kind].as_array().into_iter().flatten() {
-                let there = now[kind].as_array().is_some_and(|all| all.contains(one));
-                assert!(there, "{stored}: {kind}: {one} is not in {}", now[kind]);
-            }
-        }
-        run(read(&broker));
-        count += 1;
+    let all = all_stored(".tar.gz");
+    assert!(!all.is_empty(), "no data directory of any release");
+    for stored in all {
+        assert_complete(&opened(&stored), &stored);
     }
-    assert!(count > 0, "no folder of any release");
+}
+
+#[test]
+fn the_backup_of_each_release_is_restored_completely() {
+    if skipped_on_foreign("a released backup") {
+        return;
+    }
+    let all = all_stored(".backup.gz");
+    assert!(!all.is_empty(), "no backup of any release");
+    for stored in all {
+        let unpacked = Command::new("gzip")
+            .arg("-dc")
+            .arg(format!("{stored}.backup.gz"))
+            .output();
+        assert_complete(&restored(&unpacked.unwrap().stdout), &stored);
+    }
 }
 
 fn table(name: &str, value: AMQPValue) -> FieldTable {
@@ -303,7 +485,7 @@ async fn a_queue_has_its_message_groups_from_the_start_or_is_not_made() {
     if skipped_on_foreign("a released data folder") {
         return;
     }
-    let broker = opened(&all_stored()[0]);
+    let broker = opened(fixtures().join("6b25ac8").to_str().unwrap());
     let connection = connect(broker.url()).await;
     let declare = async || {
         let channel = connection.create_channel().await.unwrap();
@@ -335,24 +517,36 @@ async fn a_queue_has_its_message_groups_from_the_start_or_is_not_made() {
     }
 }
 
-/// The binary of the last release, and the folder it is unpacked in.
-fn released() -> Option<(PathBuf, tempfile::TempDir)> {
-    let folder = tempfile::tempdir().unwrap();
-    if let Ok(path) = std::env::var("COMPAT_RELEASED") {
-        return Some((path.into(), folder));
+/// The binaries of releases at or below `path`, packed or not.
+fn releases_in(path: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = std::fs::read_dir(path) else {
+        return vec![path.to_owned()];
+    };
+    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
+    paths.retain(|path| {
+        path.is_dir()
+            || path
+                .file_name()
+                .unwrap()
+                .to_string_lossy()
+                .starts_with("leveret")
+    });
+    paths.sort();
+    paths.iter().flat_map(|path| releases_in(path)).collect()
+}
+
+/// Returns the binary of a release, which is unpacked into `folder` if necessary.
+fn unpacked(release: &Path, folder: &Path) -> PathBuf {
+    if release.extension().is_none_or(|ending| ending != "zst") {
+        return release.to_owned();
     }
-    let places = std::fs::read_dir(workspace_dir().join("../shared/released")).ok()?;
-    let packed = places.filter_map(|place| Some(place.ok()?.path().join("leveret.zst")));
-    let age = |path: &PathBuf| path.metadata().and_then(|meta| meta.modified()).ok();
-    let newest = packed.filter(|path| path.exists()).max_by_key(age)?;
-    let binary = folder.path().join("leveret");
-    let unpacked = Command::new("zstd")
-        .args(["-q", "-d", newest.to_str()?, "-o", binary.to_str()?])
-        .status();
-    unpacked.ok()?.success().then_some(())?;
-    let runs = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    std::fs::set_permissions(&binary, runs).ok()?;
-    Some((binary, folder))
+    let binary = folder.join("leveret");
+    let mut zstd = Command::new("zstd");
+    let done = zstd.arg("-qd").arg(release).arg("-o").arg(&binary).status();
+    assert!(done.expect("zstd is installed").success());
+    let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+    std::fs::set_permissions(&binary, executable).unwrap();
+    binary
 }
 
 /// Replaces these nodes one after the other; all queues confirm again after each.
@@ -379,10 +573,22 @@ async fn a_cluster_is_upgraded_node_by_node_and_back_under_load() {
     if skipped_on_foreign("an upgrade") {
         return;
     }
-    let Some((old, _folder)) = released() else {
+    let given = std::env::var_os("COMPAT_RELEASED").map(PathBuf::from);
+    let default = Some(workspace_dir().join("../shared/released")).filter(|path| path.exists());
+    let Some(place) = given.or(default) else {
         println!("skipped: no binary of a release, see the head of this file");
         return;
     };
+    let releases = releases_in(&place);
+    assert!(!releases.is_empty(), "no release in {}", place.display());
+    for release in releases {
+        println!("upgrade from {}", release.display());
+        let folder = tempfile::tempdir().unwrap();
+        upgrade_from(unpacked(&release, folder.path())).await;
+    }
+}
+
+async fn upgrade_from(old: PathBuf) {
     let mut cluster = TestCluster::new(&compat_tests::cluster::Shape::default());
     for node in 0..cluster.len() {
         cluster.set_binary(node, old.clone());
@@ -397,6 +603,13 @@ async fn a_cluster_is_upgraded_node_by_node_and_back_under_load() {
     replace(&mut cluster, &load, 0..3, binary()).await;
     replace(&mut cluster, &load, 0..3, &old).await;
     replace(&mut cluster, &load, 0..2, binary()).await;
+    // The first release has no backups. With any later one, both an upgraded node and an old one take them.
+    let help = Command::new(&old).args(["backup", "--help"]).output();
+    if help.unwrap().status.success() {
+        for node in [0, 2] {
+            download(cluster.data_dir(node), 0, || ());
+        }
+    }
     let finish = "rabbitmqctl enable_feature_flag all";
     let refused = cluster.tool(0, finish).unwrap_err();
     assert!(refused.contains("upgrade it first"), "{refused}");
