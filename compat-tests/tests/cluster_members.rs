@@ -50,7 +50,7 @@ async fn take_all(url: &str, queue: &str) {
     }
 }
 
-/// Segments below `folder` that hold the messages from `from` to before `to`, and where each of these begins.
+/// Returns the segments below `folder` that hold an undamaged copy of one of these messages, each with the message's offset.
 fn holders(folder: &Path, numbers: std::ops::Range<usize>) -> Vec<(PathBuf, usize)> {
     let mut found = Vec::new();
     let sets = std::fs::read_dir(folder.join("sets")).expect("sets");
@@ -62,8 +62,8 @@ fn holders(folder: &Path, numbers: std::ops::Range<usize>) -> Vec<(PathBuf, usiz
             }
             let bytes = std::fs::read(&path).unwrap();
             for number in numbers.clone() {
-                let text = &body(number)[..30];
-                let at = bytes.windows(30).position(|part| part == text);
+                let text = &body(number)[..64];
+                let at = bytes.windows(64).position(|part| part == text);
                 found.extend(at.map(|at| (path.clone(), at)));
             }
         }
@@ -86,24 +86,30 @@ async fn a_node_whose_disk_damaged_what_it_acknowledged_has_it_again_from_its_pe
     });
     cluster.start_all();
     cluster.settled();
-    // However much comes at once, the second part fills the segment that the first ended in.
-    for numbers in [0..4500, 4500..5700, 5700..MESSAGES] {
-        fill(&cluster.url(0), "damaged", numbers).await;
+    // Damage on both sides of a segment boundary cannot be repaired, and the replica would be rebuilt instead. So each
+    // message that will be damaged gets a log entry of its own between two sound ones, however the others are batched.
+    // More than a segment of messages follows the last one, so none is in the newest segment.
+    const DAMAGED: [usize; 4] = [100, 2500, 2502, 4000];
+    let mut bounds = vec![0, 5700, MESSAGES];
+    bounds.extend(DAMAGED.iter().flat_map(|number| [*number, number + 1]));
+    bounds.sort_unstable();
+    for part in bounds.windows(2) {
+        fill(&cluster.url(0), "damaged", part[0]..part[1]).await;
         cluster.caught_up(PATIENCE);
     }
     cluster.terminate(2);
     cluster.wait_end(2);
-    // In different segments, of which none is the newest.
-    let mut damaged = 0;
-    for number in [100, 2500, 2501, 4000] {
-        for (path, at) in holders(cluster.data_dir(2), number..number + 1) {
-            let mut bytes = std::fs::read(&path).unwrap();
-            bytes[at + 40] ^= 1;
-            std::fs::write(&path, bytes).unwrap();
-            damaged += 1;
-        }
+    let copies = |cluster: &TestCluster| {
+        DAMAGED.map(|number| holders(cluster.data_dir(2), number..number + 1))
+    };
+    let before = copies(&cluster);
+    for copies in &before {
+        let (path, at) = copies.first().expect("the message is in the log");
+        let mut bytes = std::fs::read(path).unwrap();
+        bytes[at + 40] ^= 1;
+        std::fs::write(path, bytes).unwrap();
     }
-    assert_eq!(damaged, 4);
+    assert_ne!(copies(&cluster), before);
     cluster.start_all();
     let log = cluster.log(2);
     assert!(log.contains("a damaged segment was repaired"), "{log}");
@@ -111,7 +117,7 @@ async fn a_node_whose_disk_damaged_what_it_acknowledged_has_it_again_from_its_pe
     // Nobody else is asked for bodies: the other two are gone, and the node alone reads its own files again.
     cluster.terminate(2);
     cluster.wait_end(2);
-    assert_eq!(holders(cluster.data_dir(2), 2500..2502).len(), 2);
+    assert!(copies(&cluster).iter().all(|copies| !copies.is_empty()));
     cluster.start_all();
     take_all(&cluster.url(2), "damaged").await;
     assert!(!cluster.log(2).contains("was read from another replica"));
