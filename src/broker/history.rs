@@ -39,7 +39,7 @@ impl Asker {
         let classic = AMQPValue::LongString(LongString::from("classic"));
         arguments.insert("x-queue-type".into(), classic);
         let sets = match durable {
-            true => cluster.place(1),
+            true => cluster.place_new(&self.vhost, &name, 1).await,
             false => vec![cluster.local()],
         };
         let declare = TopologyCommand::DeclareQueue(DeclareQueue {

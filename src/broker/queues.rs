@@ -185,7 +185,8 @@ impl Asker {
         let sets = if transient {
             vec![cluster.local()]
         } else {
-            cluster.place(QueueRecord::wanted_parts(&request.arguments))
+            let parts = QueueRecord::wanted_parts(&request.arguments);
+            cluster.place_new(&self.vhost, &name, parts).await
         };
         let command = TopologyCommand::DeclareQueue(DeclareQueue {
             vhost: self.vhost.to_string(),

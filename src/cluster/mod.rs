@@ -29,6 +29,7 @@ pub use run::figures::{FiguresDesk, NodeAnswer};
 pub use run::formation::{Candidate, FormationError, Membership, alone, find, first};
 pub use run::keys::OpenKey;
 pub use run::level::Upgrades;
+pub use run::planner::voters_needed;
 pub use run::rejoin::{Leaving, Rejoin, Standing, leave, wish};
 pub use run::report::{Progress, ReplicaReport};
 pub use run::restore::{Restored, restore};

@@ -188,8 +188,9 @@ impl Group {
         }
     }
 
-    /// Whether no change of members is half-way.
-    fn members_settled(&self) -> bool {
+    /// Returns true if the last membership change is committed and has left the joint configuration.
+    #[must_use]
+    pub fn members_settled(&self) -> bool {
         let metrics = self.raft().server_metrics();
         let seen = metrics.borrow_watched();
         let now = &seen.membership_config;

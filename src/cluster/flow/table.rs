@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
 use crate::base::{NodeId, SetId};
-use crate::model::set::{Command, Reply};
+use crate::model::set::Reply;
 use crate::model::topology::SetRecord;
 
 use super::mailbox::Mailbox;
@@ -114,7 +114,6 @@ impl Cluster {
         }
         self.table.insert_with(set, || {
             let outbox = self.pipe_to(set);
-            outbox.push(&Command::OpenPipe);
             let registry = Arc::clone(&self.registry);
             let links = self.options.links.clone();
             let remote = Arc::new(Remote::new(Arc::clone(&outbox), registry, links));

@@ -14,12 +14,13 @@ use crate::model::topology::{
     TopologyReply,
 };
 
+use super::planner::voters_needed;
 use super::start::Cluster;
 use crate::cluster::flow::outbox::Refusal;
 use crate::cluster::flow::peer::control::{Ask, Told};
 
-/// A node that does not answer within this time is shown as away.
-const REPORT_LIMIT: Duration = Duration::from_secs(2);
+/// Time limit of one attempt to reach a node that wants to join.
+const HELLO_LIMIT: Duration = Duration::from_secs(2);
 /// A node that wants to join is looked for where it says it is for this long.
 const FIND_LIMIT: Duration = Duration::from_secs(5);
 const FIND_EVERY: Duration = Duration::from_millis(200);
@@ -60,6 +61,7 @@ impl Cluster {
             Ask::Report => Ok(Told::Text(self.report())),
             Ask::JoinOther { member } => Ok(self.join_other(member).await),
             Ask::Here { node } => Ok(self.note_presence(node)),
+            Ask::Follow { set, node } => Ok(self.note_follower(set, node)),
             Ask::Level => Ok(Told::Level(self.options.upgrades.knows)),
             Ask::Seen { node } => Ok(self.seen_of(node)),
             Ask::Meet(card) => Ok(self.neighbours.meet(&card)),
@@ -97,7 +99,7 @@ impl Cluster {
         let end = Instant::now() + FIND_LIMIT;
         loop {
             let asked = self.options.links.control(address, Ask::Hello.encode());
-            let why = match tokio::time::timeout(REPORT_LIMIT, asked).await {
+            let why = match tokio::time::timeout(HELLO_LIMIT, asked).await {
                 Ok(Ok(answer)) => match Told::decode(&answer) {
                     Ok(Told::Hello { token: theirs, .. }) if theirs == token => return Ok(()),
                     Ok(Told::Hello { name, .. }) => {
@@ -160,9 +162,30 @@ impl Cluster {
                 .await?
             {
                 TopologyReply::Failed(error) => Told::Refused(error.text.to_string()),
-                _ => Told::Text(format!("node {name} is now {}", state_name(state))),
+                _ => {
+                    let note = self.drain_note().filter(|_| state == NodeState::Draining);
+                    let (state, note) = (state_name(state), note.unwrap_or_default());
+                    Told::Text(format!("node {name} is now {state}{note}"))
+                }
             },
         )
+    }
+
+    /// Returns a warning for the operator if there are too few active nodes to take over the votes of the draining ones.
+    fn drain_note(&self) -> Option<String> {
+        let (nodes, _) = self.records();
+        let staying = || nodes.iter().filter(|node| !node.is_leaving());
+        let active = staying().filter(|node| node.state == NodeState::Active);
+        let (active, all) = (active.count(), staying().count());
+        let groups = match active {
+            _ if active < voters_needed(SetId(1), all) => "the broker sets and the topology",
+            _ if active < voters_needed(SetId::TOPOLOGY, all) => "the topology",
+            _ => return None,
+        };
+        Some(format!(
+            "; it gives up its leaderships but keeps voting in {groups}, because no other node can take its place. \
+             Add a node before you stop this one, or the cluster will tolerate one failure less"
+        ))
     }
 
     async fn place_here(&self, ask: Ask) -> Result<Told, Refusal> {
@@ -277,20 +300,7 @@ impl Cluster {
         let nodes: Vec<_> = self
             .topology
             .read(|topology| topology.nodes().cloned().collect());
-        let reports = nodes.iter().map(|node| async move {
-            if node.id == self.pipe.node {
-                return Some(self.report());
-            }
-            let ask = self
-                .options
-                .links
-                .control(&node.address, Ask::Report.encode());
-            let answer = tokio::time::timeout(REPORT_LIMIT, ask).await.ok()?.ok()?;
-            match Told::decode(&answer) {
-                Ok(Told::Text(text)) => Some(text),
-                _ => None,
-            }
-        });
+        let reports = nodes.iter().map(|node| self.report_of(node.id));
         let reports = futures_util::future::join_all(reports).await;
         let mut text = String::new();
         for (node, report) in nodes.iter().zip(&reports) {
@@ -334,10 +344,10 @@ impl Cluster {
         text
     }
 
-    /// This node's replicas, a line each.
-    fn report(&self) -> String {
+    /// Describes this node's replicas.
+    pub(super) fn report(&self) -> String {
         let replicas = self.replicas();
-        replicas.map(|one| one.line(self.pipe.node)).collect()
+        replicas.map(|one| one.lines(self.pipe.node)).collect()
     }
 }
 

@@ -13,7 +13,6 @@ use tokio::time::Instant;
 
 use super::start::Cluster;
 use crate::base::{NodeId, SetId};
-use crate::cluster::flow::set_handle::SetHandle;
 use crate::raft::Group;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -123,25 +122,18 @@ impl Cluster {
             let leader = group.leader();
             leader.filter(|leader| *leader != self.pipe.node || group.is_leader())
         };
-        let sets = self.sets().filter_map(|(set, handle)| {
-            let group = SetHandle::any_group(handle)?;
-            Some((set, leader(group)))
-        });
+        let sets = self
+            .broker_groups()
+            .map(|(set, group)| (set, leader(group)));
         sets.chain([(SetId::TOPOLOGY, leader(self.topology_group()))])
             .collect()
     }
 
     fn tell_elections(&self, news: &News) {
-        let name = |node: &NodeId| {
-            let known = self
-                .topology
-                .read(|topology| topology.node(*node).map(|node| node.name.clone()));
-            known.unwrap_or_else(|| format!("node {node}"))
-        };
         if !news.led.is_empty() {
             let led = news.led.iter();
             let led: Vec<String> = led
-                .map(|(node, sets)| format!("{} leads {}", name(node), shown(sets)))
+                .map(|(node, sets)| format!("{} leads {}", self.name_of(*node), shown(sets)))
                 .collect();
             tracing::info!("who leads now: {}", led.join("; "));
         }
@@ -153,7 +145,7 @@ impl Cluster {
             tracing::warn!(
                 "nobody leads sets {}: their queues stand still until most of their members reach each other ({}){}",
                 shown(&news.headless),
-                members.iter().map(name).collect::<Vec<_>>().join(", "),
+                self.names_of(&members),
                 self.neighbours.silent_shown()
             );
         }

@@ -1,121 +1,109 @@
-//! Folders of replicas that this node holds no longer.
+//! Replicas on disk that the records no longer assign to this node.
 //!
-//! Need: a replica that was given away stays on disk when the node starts without it. Shape: the folders are found at the
-//! start; each is removed once the set's leader says that its group does without this node, so that a copy others may
-//! still need is never the one that goes. Looked at by the task that also takes replicas in, so that none is removed
-//! while it comes back.
-//! Not here: a replica that runs and is no member any more: it serves its clients until the node stops.
+//! Such a replica may still be a voter: the records change first, and the Raft group follows only while it has a quorum.
+//! The node therefore starts the replica unless the set's leader confirms that it does not vote. It deletes the directory
+//! only when the leader confirms that it is not a learner either.
+//! The task that starts replicas does this too, so a directory is never deleted while its replica starts.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::report::GroupStatus;
 use super::start::Cluster;
-use crate::base::SetId;
-use crate::cluster::flow::peer::control::{Ask, Told};
+use crate::base::{NodeId, SetId};
 
-const ASK_EVERY: Duration = Duration::from_secs(10);
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const CHECK_EVERY: Duration = Duration::from_secs(3);
 
-/// See the module's head.
+/// The sets that have a directory on this node and no running replica.
 #[derive(Debug, Default)]
 pub(super) struct Leftovers {
-    sets: BTreeSet<SetId>,
-    asked: Option<Instant>,
+    /// The result of the last check of each set.
+    sets: BTreeMap<SetId, Option<Verdict>>,
+    checked: Option<Instant>,
+}
+
+/// The action to take for a replica that does not run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    Start,
+    Keep,
+    Delete,
+}
+
+fn verdict(group: Option<&GroupStatus>, own: NodeId) -> Verdict {
+    match group.filter(|group| group.has_leader && group.committed) {
+        Some(group) if group.learners.contains(&own) => Verdict::Keep,
+        Some(group) if !group.voters.contains(&own) => Verdict::Delete,
+        _ => Verdict::Start,
+    }
 }
 
 impl Leftovers {
-    /// The folders in `sets` of which no replica runs.
+    /// Lists the directories in `sets` whose replica does not run.
     pub(super) fn find(cluster: &Cluster) -> Self {
-        let mut sets = BTreeSet::new();
-        let folder = cluster.options.data_dir.join("sets");
-        let Ok(entries) = std::fs::read_dir(folder) else {
-            return Self::default();
-        };
-        for entry in entries.flatten() {
-            let name = entry.file_name();
-            let number = name.to_str().and_then(|name| name.parse().ok());
-            let set = number.map(SetId).filter(|set| *set != SetId::TOPOLOGY);
-            sets.extend(set.filter(|set| !cluster.runs(*set)));
+        let entries = std::fs::read_dir(cluster.options.data_dir.join("sets"));
+        let names = entries.into_iter().flatten().flatten();
+        let sets = names.filter_map(|entry| entry.file_name().to_str()?.parse().ok().map(SetId));
+        let sets = sets.filter(|set| *set != SetId::TOPOLOGY && cluster.group_of(*set).is_none());
+        Self {
+            sets: sets.map(|set| (set, None)).collect(),
+            checked: None,
         }
-        Self { sets, asked: None }
     }
 }
 
 impl Cluster {
-    fn runs(&self, set: SetId) -> bool {
-        let handle = self.table.get(set);
-        handle.is_some_and(|handle| handle.any_group().is_some())
-    }
-
-    /// Removes the folders nobody needs any more, one look in a while.
-    pub(super) async fn sweep(&self, leftovers: &mut Leftovers) {
-        leftovers.sets.retain(|set| !self.runs(*set));
-        let lately = leftovers.asked.is_some_and(|at| at.elapsed() < ASK_EVERY);
-        if leftovers.sets.is_empty() || lately {
+    /// Starts the leftover replicas that their sets may need, and deletes those that were released.
+    pub(super) async fn check_leftovers(&self, leftovers: &mut Leftovers) {
+        leftovers
+            .sets
+            .retain(|set, _| self.group_of(*set).is_none());
+        let recently = leftovers
+            .checked
+            .is_some_and(|at| at.elapsed() < CHECK_EVERY);
+        if leftovers.sets.is_empty() || recently {
             return;
         }
-        leftovers.asked = Some(Instant::now());
-        for set in leftovers.sets.clone() {
-            if !self.does_without_this_node(set).await {
-                continue;
-            }
-            let folder = self.options.set_dir(set);
-            match remove(folder.clone()).await {
-                Ok(()) => {
-                    tracing::info!(%set, folder = %folder.display(), "the folder of a replica that was given away is removed");
-                    leftovers.sets.remove(&set);
-                }
-                Err(error) => {
-                    tracing::warn!(%set, folder = %folder.display(), %error, "a folder cannot be removed");
-                }
-            }
-        }
-    }
-
-    /// Whether the leader of `set` counts this node neither as a voter nor as a learner.
-    async fn does_without_this_node(&self, set: SetId) -> bool {
+        let groups = self.group_statuses().await;
+        leftovers.checked = Some(Instant::now());
         let own = self.pipe.node;
-        let members = self.topology.read(|topology| {
-            let record = topology.set(set)?;
-            (!record.members.contains(&own)).then(|| record.members.clone())
-        });
-        for node in members.unwrap_or_default() {
-            let Some(address) = self.options.links.address(node) else {
+        for (set, before) in leftovers.sets.clone() {
+            let record = self.topology.read(|topology| topology.set(set).cloned());
+            let Some(record) = record.filter(|record| !record.members.contains(&own)) else {
                 continue;
             };
-            let asked = self.options.links.control(&address, Ask::Report.encode());
-            let answer = tokio::time::timeout(ANSWER_LIMIT, asked).await;
-            let Ok(Ok(bytes)) = answer else { continue };
-            let Ok(Told::Text(report)) = Told::decode(&bytes) else {
-                continue;
-            };
-            if let Some(group) = led_group(&report, set) {
-                return !group.contains(&own.0);
+            let now = verdict(groups.get(&set), own);
+            leftovers.sets.insert(set, Some(now));
+            match now {
+                // One check is not enough: it may have met an election.
+                Verdict::Start if before == Some(Verdict::Start) => {
+                    tracing::info!(%set, "starting a reassigned replica, because its set may still need its vote");
+                    self.start_replica(&record).await;
+                }
+                Verdict::Start | Verdict::Keep => {}
+                Verdict::Delete => {
+                    let path = self.options.set_dir(set);
+                    let directory = path.display();
+                    match remove(path.clone()).await {
+                        Ok(()) => {
+                            tracing::info!(%set, %directory, "deleted a replica that was reassigned to another node");
+                            leftovers.sets.remove(&set);
+                        }
+                        Err(error) => {
+                            tracing::warn!(%set, %directory, %error, "cannot delete a replica that was reassigned to another node");
+                        }
+                    }
+                }
             }
         }
-        false
     }
 }
 
-/// The members of `set`, if a node that reports so leads it.
-fn led_group(report: &str, set: SetId) -> Option<Vec<u64>> {
-    let set = set.to_string();
-    report.lines().find_map(|line| {
-        let fields: Vec<&str> = line.split('\t').collect();
-        let leads = fields.first() == Some(&"replica")
-            && fields.get(1) == Some(&set.as_str())
-            && fields.get(3) == Some(&"leader");
-        let members = fields.get(8).filter(|_| leads)?;
-        let ids = members.split(',').map(str::parse);
-        ids.collect::<Result<Vec<u64>, _>>().ok()
-    })
-}
-
-async fn remove(folder: PathBuf) -> std::io::Result<()> {
-    let removing = tokio::task::spawn_blocking(move || std::fs::remove_dir_all(folder));
+async fn remove(directory: PathBuf) -> std::io::Result<()> {
+    let removing = tokio::task::spawn_blocking(move || std::fs::remove_dir_all(directory));
     removing.await.map_err(std::io::Error::other)?
 }
 
@@ -124,10 +112,18 @@ mod test {
     use super::*;
 
     #[test]
-    fn only_a_leaders_report_says_who_belongs_to_a_set() {
-        let report = "replica\t1\t2\tfollower\t3\t10\t10\t9\t1,2,3\nreplica\t12\t2\tleader\t3\t10\t10\t9\t2,4\n";
-        assert_eq!(led_group(report, SetId(1)), None);
-        assert_eq!(led_group(report, SetId(2)), None);
-        assert_eq!(led_group(report, SetId(12)), Some(vec![2, 4]));
+    fn a_replica_is_started_unless_a_leader_has_released_it() {
+        let group = |has_leader, committed| GroupStatus {
+            has_leader,
+            committed,
+            voters: [1, 2, 3].map(NodeId).into(),
+            learners: [NodeId(4)].into(),
+        };
+        let of = |group: GroupStatus| [3, 4, 5].map(|own| verdict(Some(&group), NodeId(own)));
+        let released = [Verdict::Start, Verdict::Keep, Verdict::Delete];
+        assert_eq!(of(group(true, true)), released);
+        assert_eq!(of(group(false, true)), [Verdict::Start; 3]);
+        assert_eq!(of(group(true, false)), [Verdict::Start; 3]);
+        assert_eq!(verdict(None, NodeId(5)), Verdict::Start);
     }
 }

@@ -20,6 +20,9 @@ use crate::model::topology::{MembersCommand, NodeRecord, TopologyCommand};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+/// A node of a new cluster waits this long for the other members to report their levels.
+const FORMATION_LIMIT: Duration = Duration::from_secs(30);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// See [`Upgrades::settled`].
 const SETTLED: Duration = Duration::from_secs(60);
 
@@ -62,6 +65,26 @@ fn told(level: ClusterLevel) {
 }
 
 impl Cluster {
+    /// Raises a new cluster to the highest level that all its members support. A node calls this before it serves clients.
+    pub(super) async fn raise_new_cluster(&self) -> Result<(), Refusal> {
+        let deadline = Instant::now() + FORMATION_LIMIT;
+        let is_first = || self.topology.read(|topology| topology.level()) == ClusterLevel::FIRST;
+        while is_first() && self.is_new() && self.options.upgrades.knows > ClusterLevel::FIRST {
+            match self.least_known(&self.members()).await {
+                Ok((ClusterLevel::FIRST, _)) => break,
+                Ok((known, _)) => return self.raise_to(known).await,
+                Err(reason) if Instant::now() >= deadline => {
+                    tracing::warn!(
+                        "the new cluster starts at feature level 1, because {reason}; newer features are off until all nodes answer"
+                    );
+                    break;
+                }
+                Err(_) => tokio::time::sleep(RETRY_AFTER).await,
+            }
+        }
+        Ok(())
+    }
+
     async fn agree(&self, level: ClusterLevel, since: &mut Option<Instant>) {
         let members = self.members();
         let next = match self.least_known(&members).await {
@@ -115,8 +138,7 @@ impl Cluster {
     }
 
     fn members(&self) -> Vec<NodeRecord> {
-        self.topology
-            .read(|topology| topology.nodes().cloned().collect())
+        self.records().0
     }
 
     /// What every member knows, and the name of one that knows no more.
@@ -156,7 +178,8 @@ impl Cluster {
     fn raise_sets(&self) {
         let level = self.topology.read(|topology| topology.level());
         for (_, handle) in self.sets() {
-            let leads = handle.group().is_some_and(|group| group.is_leader());
+            // The local set has no group.
+            let leads = handle.group().is_none_or(|group| group.is_leader());
             if leads && self.is_below(handle) {
                 handle.push(&Command::Raise { level });
                 handle.kick();

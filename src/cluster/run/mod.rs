@@ -1,7 +1,8 @@
 //! The running of the cluster: which nodes there are, which sets each has a replica of, who leads, and where queues live.
 //!
-//! The `controller` changes records, `reconcile` makes this node what they say. `formation`, `rejoin` and `departed` are how nodes come
-//! and go, `presence` is how long one may be silent. Not here: the path of a message ([`super::flow`]).
+//! The `controller` changes the records as the `planner` decides, and `reconcile` makes this node match them. `formation`, `rejoin` and
+//! `departed` add and remove nodes. `presence` limits how long a silent node trusts its leases.
+//! Not here: the path of a message ([`super::flow`]).
 
 pub(super) mod addresses;
 pub(super) mod backup;
@@ -17,11 +18,14 @@ pub(super) mod leftovers;
 pub(super) mod level;
 pub(super) mod moves;
 pub(super) mod neighbours;
+pub(super) mod placement;
+pub(super) mod planner;
 pub(super) mod policies;
 pub(super) mod presence;
 pub(super) mod reconcile;
 #[cfg(test)]
 mod recorded_test;
+pub(super) mod recovery;
 pub(super) mod rejoin;
 pub(super) mod replicas;
 pub(super) mod report;

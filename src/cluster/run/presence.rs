@@ -1,40 +1,49 @@
-//! Until when this node may believe that its consumers hold what they were given.
+//! Tracks until when this node may assume that its consumers still hold their leases.
 //!
-//! Need: a node that was silent for `consumer_disconnected_timeout` has lost its leases, and others have its messages.
-//! When it goes on, after a pause or a cut, it still has deliveries of those leases in hand, made before it heard of their
-//! end. Sent now they would come after another consumer's ack.
-//! Shape: the node asks the topology's leader, which runs the controller, several times within that time to note that it
-//! is there. Each answer makes the node sure for half that time from the moment it asked. A node that is no longer sure
-//! sends no deliveries; when it is sure again it first tells each set that it is back: what the answer comes after has been
-//! applied here, the end of its leases too, and then the consumers that ended are gone; and an end of its leases that was
-//! decided before and comes to the set after it does nothing.
-//! Invariants: the controller ends leases only of a node it has not heard for the whole time, so never of one that is sure:
-//! the half that is left covers an old leader that answered when a new one was elected already, which it no longer does
-//! after an election timeout.
-//! Limits: what is in the output of a connection, or in the kernel, is sent. Transient queues' sets are not asked for: their
-//! owner ends with the node.
-//! Not here: who ends leases ([`super::controller`]).
+//! A node that was silent for `consumer_disconnected_timeout` has lost its leases, and other consumers have its messages.
+//! When it resumes after a pause or a partition, it may still hold deliveries for those leases. It must not send them.
+//!
+//! The node therefore reports to the controller several times within that timeout. Each answer is valid for half the
+//! timeout from the moment of the request. The other half covers a former leader that answered after a new one was elected.
+//! Without a valid answer the node sends no deliveries. When the controller answers again, the node first sends
+//! [`Command::Return`] to each set. Once that is applied here, any end of its leases has been applied too.
+//!
+//! While the controller does not answer, for example because the topology has no quorum, the node sends the same command
+//! to each set at intervals. Each one is valid for that set for the same time, because [`super::controller`] waits that
+//! long after it learns of one. Controllers wait from feature level 6 on.
+//!
+//! Deliveries that are already in a connection's output buffer are sent in any case. Local sets need no presence.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::start::Cluster;
-use crate::base::{NodeId, SetId};
+use crate::base::{ClusterLevel, NodeId, SetId};
 use crate::cluster::flow::outbox::Outbox;
 use crate::cluster::flow::peer::control::{Ask, Told};
 use crate::model::set::{Command, Reply};
+use crate::model::topology::SetRecord;
 
 /// Times the controller is asked while one answer holds.
 const ASKS: u32 = 4;
 const ASK_EVERY_MAX: Duration = Duration::from_secs(5);
 const ASK_EVERY_MIN: Duration = Duration::from_millis(50);
+const RENEW_CHECK_MAX: Duration = Duration::from_millis(500);
 
-/// See the module's head.
+/// This node's presence as one broker set has confirmed it.
+#[derive(Debug, Default)]
+struct SetPresence {
+    /// Milliseconds since [`Presence::begin`] until which the last renewal is valid.
+    valid_until: AtomicU64,
+    renewing: AtomicBool,
+}
+
+/// The validity of this node's presence, and on the controller the last reports of all nodes.
 #[derive(Debug)]
 pub struct Presence {
     begin: Instant,
@@ -43,6 +52,8 @@ pub struct Presence {
     sure_until: AtomicU64,
     /// How often it was not.
     lapses: AtomicU64,
+    /// Renewals in the broker sets, indexed by set id.
+    sets: Box<[SetPresence]>,
     /// At the controller: when each node last asked.
     noted: Mutex<BTreeMap<NodeId, Instant>>,
 }
@@ -57,6 +68,9 @@ impl Presence {
             holds,
             sure_until: AtomicU64::new(millis(holds)),
             lapses: AtomicU64::new(0),
+            sets: (0..=SetRecord::ID_MAX)
+                .map(|_| SetPresence::default())
+                .collect(),
             noted: Mutex::default(),
         }
     }
@@ -68,9 +82,41 @@ impl Presence {
     }
 
     fn is_sure_at<R>(&self, now: Instant, of: &Outbox<R>) -> bool {
+        let now = self.since_begin(now);
+        let renewed = |set: &SetPresence| now < set.valid_until.load(Ordering::Acquire);
         of.set().is_local()
-            || (self.since_begin(now) < self.sure_until.load(Ordering::Acquire)
+            || (now < self.sure_until.load(Ordering::Acquire)
                 && of.known_lapses() == self.lapses.load(Ordering::Acquire))
+            || self.in_set(of.set()).is_some_and(renewed)
+    }
+
+    /// Returns the time for which an answer of the controller, or a renewal in a set, is valid.
+    #[must_use]
+    pub const fn validity(&self) -> Duration {
+        self.holds
+    }
+
+    fn in_set(&self, set: SetId) -> Option<&SetPresence> {
+        self.sets.get(set.0 as usize)
+    }
+
+    /// Returns true if the caller is to renew this node's presence in a set, and then to call [`Self::end_renewal`].
+    fn begin_renewal(&self, set: SetId, now: Instant) -> bool {
+        let soon = self.since_begin(now + self.holds / 2);
+        let expires_soon = |until: &AtomicU64| until.load(Ordering::Acquire) <= soon;
+        expires_soon(&self.sure_until)
+            && self.in_set(set).is_some_and(|set| {
+                expires_soon(&set.valid_until) && !set.renewing.swap(true, Ordering::AcqRel)
+            })
+    }
+
+    /// Ends a renewal. `sent` is the time at which it was sent, if the set has applied it.
+    fn end_renewal(&self, set: SetId, sent: Option<Instant>) {
+        if let Some(set) = self.in_set(set) {
+            let until = sent.map_or(0, |sent| self.since_begin(sent + self.holds));
+            set.valid_until.fetch_max(until, Ordering::AcqRel);
+            set.renewing.store(false, Ordering::Release);
+        }
     }
 
     fn since_begin(&self, now: Instant) -> u64 {
@@ -130,9 +176,7 @@ pub async fn run(cluster: Arc<Cluster>) {
             && cluster.presence.heard(at, Instant::now())
         {
             // An answer that came late may have left no lapse, and deliveries that wait all the same.
-            for mailbox in cluster.registry.mailboxes() {
-                mailbox.wake();
-            }
+            cluster.resume_deliveries();
         }
         let lapses = cluster.presence.lapses();
         let mut knows = true;
@@ -148,7 +192,36 @@ pub async fn run(cluster: Arc<Cluster>) {
     }
 }
 
+/// Renews this node's presence in each set that it uses while the controller does not answer, until the node stops.
+pub async fn renew_in_sets(cluster: Arc<Cluster>) {
+    let every = cluster.presence.holds / (2 * ASKS);
+    loop {
+        tokio::time::sleep(every.clamp(ASK_EVERY_MIN, RENEW_CHECK_MAX)).await;
+        if cluster.topology.read(|topology| topology.level()) < ClusterLevel::SIXTH {
+            continue;
+        }
+        for (set, outbox) in cluster.table.outboxes() {
+            let sent = Instant::now();
+            if !cluster.presence.begin_renewal(set, sent) {
+                continue;
+            }
+            let (answer, node) = (outbox.ask(&Command::Return), Arc::clone(&cluster));
+            cluster.supervisor.spawn_chore("presence", async move {
+                let applied = answer.await.is_ok();
+                node.presence.end_renewal(set, applied.then_some(sent));
+                node.resume_deliveries();
+            });
+        }
+    }
+}
+
 impl Cluster {
+    fn resume_deliveries(&self) {
+        for mailbox in self.registry.mailboxes() {
+            mailbox.wake();
+        }
+    }
+
     /// Whether what a set gave to this node's consumers is still theirs.
     #[must_use]
     pub fn is_sure(&self, set: SetId) -> bool {
@@ -242,6 +315,23 @@ mod test {
         assert!(!sure(5_000, &one));
         assert!(presence.heard(after(5_001), after(5_002)));
         assert!(!sure(5_002, &one), "the set was asked in another silence");
+    }
+
+    #[test]
+    fn without_a_controller_each_set_that_answers_keeps_delivering() {
+        let presence = Presence::new(Duration::from_secs(2));
+        let after = |millis| presence.begin + Duration::from_millis(millis);
+        let (one, other) = (outbox(SetId(1)), outbox(SetId(2)));
+        let sure = |at, of: &Outbox<()>| presence.is_sure_at(after(at), of);
+        let begin = |at| presence.begin_renewal(SetId(1), after(at));
+        assert!(!begin(400), "the controller's answer is recent");
+        assert!(begin(600) && !begin(700), "one renewal at a time");
+        presence.end_renewal(SetId(1), Some(after(600)));
+        assert!(sure(1_500, &one) && !sure(1_500, &other));
+        assert!(!sure(1_600, &one), "a renewal expires");
+        assert!(!begin(1_000) && begin(1_200));
+        presence.end_renewal(SetId(1), None);
+        assert!(!sure(1_600, &one) && begin(1_600));
     }
 
     #[test]

@@ -1,59 +1,84 @@
-//! Makes this node what the topology says it should be: replicas it should hold, members of the sets it leads, and
-//! leaderships that belong elsewhere.
+//! Makes this node match the topology's records: starts its replicas, and changes the members and leaders of the groups it leads.
 //!
-//! Shape: one task that looks at the records and at what is, whenever the topology changed and every [`LOOK_EVERY`], and
-//! takes the next step for each set; a step that fails is taken again at the next look. So it needs no memory of its own,
-//! and any node that leads a set can finish what another began.
-//! Not here: what the records should say ([`super::controller`]).
+//! One task compares the records with the Raft groups whenever the topology changes and every [`LOOK_EVERY`], and takes the
+//! next step for each group. A step that fails is repeated, so any leader can finish a change that another one began.
+//!
+//! A replica that was reassigned keeps serving this node's clients as a learner until the node stops. If the leader dropped
+//! it while the node was unreachable, the node asks to become a learner again ([`Ask::Follow`]).
+//! [`super::planner`] decides what the records say.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
 
 use crate::base::{HashMap, NodeId, SetId};
-use crate::model::topology::{NodeState, SetRecord, Topology};
+use crate::model::topology::{NodeRecord, NodeState, SetRecord, Topology};
 use crate::raft::{Group, RaftError};
 use crate::rt::Supervisor;
 
+use super::controller::SILENT_AFTER;
 use super::leftovers::Leftovers;
-use super::start::{Cluster, TOPOLOGY_VOTERS_MAX};
+use super::planner;
+use super::start::{Cluster, StartError};
+use crate::cluster::flow::peer::control::{Ask, Told};
 use crate::cluster::flow::set_handle::SetHandle;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// A learner this close behind the leader, in entries, may vote.
+/// A learner that is at most this many entries behind the leader may become a voter.
 const CAUGHT_UP: u64 = 256;
-/// A learner that is no member and was not heard of for this long is let go.
-const GONE: Duration = Duration::from_secs(10);
-/// A member heard of within this time is there.
-const THERE: Duration = Duration::from_secs(1);
+/// A learner that the records do not name is dropped after this much silence.
+const LEARNER_SILENCE_MAX: Duration = Duration::from_secs(10);
+/// Leadership is transferred only to a node that answered within this time.
+const RECENTLY: Duration = Duration::from_secs(1);
+/// A new leader waits this long before it yields to the preferred one, whose trouble may not be over.
+const YIELD_AFTER: Duration = Duration::from_secs(5);
+/// A step that takes longer is repeated later, so that one group without quorum does not delay the others.
+const STEP_LIMIT: Duration = Duration::from_secs(3);
+/// Interval and time limit of [`Ask::Follow`].
+const FOLLOW_EVERY: Duration = Duration::from_secs(2);
 
-/// How long a leader leads before it gives way to the one that should: whoever just lost the leadership, perhaps for a
-/// reason that is still there, does not get it back at once.
-const SETTLED: Duration = Duration::from_secs(5);
+/// The time since which this node has led each group.
+type LeadingSince = HashMap<SetId, Instant>;
 
-/// Silence after which a replica that is no member any more is given up.
-const LOST: Duration = Duration::from_secs(30);
-
-/// Since when this node leads which set, or hears nobody of it.
-type Leads = HashMap<SetId, Instant>;
-
-/// What a set's members should be.
+/// The members that a group should have.
 struct Wanted {
     voters: BTreeSet<NodeId>,
     learners: BTreeSet<NodeId>,
     leader: Option<NodeId>,
 }
 
+/// Nodes that recently asked to be learners of a set, and when they last asked.
+#[derive(Debug, Default)]
+pub(super) struct FollowRequests(Mutex<BTreeMap<(SetId, NodeId), Instant>>);
+
+impl FollowRequests {
+    fn learners_of(&self, set: &SetRecord, nodes: &[NodeRecord]) -> BTreeSet<NodeId> {
+        let mut requests = self.0.lock();
+        requests.retain(|_, asked| asked.elapsed() < LEARNER_SILENCE_MAX);
+        let ids = nodes.iter().map(|node| node.id);
+        ids.filter(|node| requests.contains_key(&(set.id, *node)))
+            .collect()
+    }
+}
+
 /// Runs until the node stops.
 pub async fn run(cluster: Arc<Cluster>, supervisor: Supervisor) {
     let mut changed = cluster.topology.changes();
-    let (mut leads, mut lost) = (Leads::default(), Leads::default());
+    let mut leading = LeadingSince::default();
     let mut leftovers = Leftovers::find(&cluster);
     loop {
-        cluster.look(&mut leads, &mut lost).await;
-        cluster.sweep(&mut leftovers).await;
+        if cluster
+            .topology
+            .read(|topology| topology.has_left(cluster.node()))
+        {
+            tracing::error!("{}", StartError::Removed);
+            return cluster.removed.cancel();
+        }
+        cluster.reconcile(&mut leading).await;
+        cluster.check_leftovers(&mut leftovers).await;
         tokio::select! {
             () = tokio::time::sleep(LOOK_EVERY) => {}
             seen = changed.changed() => if seen.is_err() { return },
@@ -62,176 +87,203 @@ pub async fn run(cluster: Arc<Cluster>, supervisor: Supervisor) {
     }
 }
 
-impl Cluster {
-    /// A replica whose place was given to another node while this one was away hears of nobody any more. Its clients are
-    /// served again after a restart, from elsewhere.
-    fn look_for_lost_replicas(&self, sets: &[SetRecord], lost: &mut Leads) {
-        for set in sets {
-            let group = self.table.get(set.id).and_then(SetHandle::any_group);
-            // One that led when its place was given away may go on believing that it does.
-            let silent = group.is_some_and(|group| match group.leader() {
-                Some(leader) if leader == self.pipe.node => {
-                    let heard = group.heard().majority;
-                    heard.is_none_or(|silence| silence >= GONE)
-                }
-                leader => leader.is_none(),
-            });
-            if set.members.contains(&self.pipe.node) || !silent {
-                lost.remove(&set.id);
+/// Asks for entries for each replica here that was reassigned and hears from no leader, until the node stops.
+pub async fn follow_reassigned(cluster: Arc<Cluster>) {
+    let node = cluster.node();
+    loop {
+        tokio::time::sleep(FOLLOW_EVERY).await;
+        let mut requests = Vec::new();
+        for (set, group) in cluster.broker_groups() {
+            if group.leader().is_some() {
                 continue;
             }
-            let since = lost.entry(set.id).or_insert_with(Instant::now);
-            if since.elapsed() >= LOST {
-                tracing::error!(set = %set.id, "the replica here was given to another node; restart this one");
-                self.removed.cancel();
+            let members = cluster.topology.read(|topology| {
+                let record = topology.set(set)?;
+                (!record.members.contains(&node)).then(|| record.members.clone())
+            });
+            let links = &cluster.options.links;
+            let addresses = members.into_iter().flatten();
+            for address in addresses.filter_map(|member| links.address(member)) {
+                let request = Ask::Follow { set, node }.encode();
+                requests.push(async move { links.control(&address, request).await });
             }
         }
+        // Only the leader acts on a request. One that fails is sent again in the next round.
+        drop(timeout(FOLLOW_EVERY, futures_util::future::join_all(requests)).await);
+    }
+}
+
+impl Cluster {
+    /// Answers [`Ask::Follow`].
+    pub(super) fn note_follower(&self, set: SetId, node: NodeId) -> Told {
+        let is_member = self.topology.read(|topology| topology.node(node).is_some());
+        if is_member && self.group_of(set).is_some_and(Group::is_leader) {
+            let mut requests = self.follow_requests.0.lock();
+            requests.insert((set, node), Instant::now());
+        }
+        Told::Noted
     }
 
-    async fn look(&self, leads: &mut Leads, lost: &mut Leads) {
-        let (nodes, sets) = self.topology.read(|topology| {
-            let nodes: Vec<_> = topology.nodes().cloned().collect();
-            let sets: Vec<SetRecord> = topology.sets().cloned().collect();
-            (nodes, sets)
-        });
-        if !nodes.iter().any(|node| node.id == self.pipe.node) {
-            tracing::error!(
-                "the cluster has taken this node out; its data folder is of no more use: empty it before the node is started \
-                 again, and it joins as a new member"
-            );
-            self.removed.cancel();
-            return;
-        }
-        self.look_for_lost_replicas(&sets, lost);
+    async fn reconcile(&self, leading: &mut LeadingSince) {
+        let (nodes, sets) = self.records();
         for set in &sets {
             if set.members.contains(&self.pipe.node) {
-                self.take_in(set).await;
+                self.start_replica(set).await;
             }
+            self.serve_from_replica(set.id).await;
         }
         for set in &sets {
             if let Some(hosted) = self.options.hub.hosted(set.id) {
                 let others = nodes.iter().map(|node| node.id);
                 let foreign = others.filter(|node| !set.members.contains(node));
+                let applied = self
+                    .group_of(set.id)
+                    .and_then(|group| group.metrics().applied);
                 hosted
                     .ring
-                    .set_foreign(foreign.collect(), self.applied(set.id));
+                    .set_foreign(foreign.collect(), applied.unwrap_or(0));
             }
         }
         for set in &sets {
-            let Some(group) = self.table.get(set.id).and_then(SetHandle::any_group) else {
+            let Some(group) = self.group_of(set.id) else {
                 continue;
             };
-            let wanted = Wanted {
+            let wanted = |_| Wanted {
                 voters: set.members.iter().copied().collect(),
-                learners: BTreeSet::new(),
+                learners: self.follow_requests.learners_of(set, &nodes),
                 leader: Some(set.leader),
             };
-            self.align(set.id, group, &wanted, leads).await;
+            self.align(set.id, group, wanted, leading).await;
         }
-        let there = nodes.iter().filter(|node| node.state == NodeState::Active);
-        let mut ids = there.map(|node| node.id);
-        let voters: BTreeSet<NodeId> = ids.by_ref().take(TOPOLOGY_VOTERS_MAX).collect();
-        let rest = nodes.iter().map(|node| node.id);
-        let wanted = Wanted {
-            learners: rest.filter(|id| !voters.contains(id)).collect(),
-            voters,
-            leader: None,
-        };
-        self.align(SetId::TOPOLOGY, &self.topology_group, &wanted, leads)
+        let wanted = |led| self.wanted_in_topology(&nodes, led);
+        self.align(SetId::TOPOLOGY, &self.topology_group, wanted, leading)
             .await;
     }
 
-    fn applied(&self, set: SetId) -> u64 {
-        let group = self.table.get(set).and_then(SetHandle::any_group);
-        group.and_then(|group| group.metrics().applied).unwrap_or(0)
+    /// Returns the members that the topology should have, when this node has led it for `led`.
+    fn wanted_in_topology(&self, nodes: &[NodeRecord], led: Duration) -> Wanted {
+        let health = self.node_health(nodes);
+        let current: BTreeSet<NodeId> = self.topology_group.members().voters.into_keys().collect();
+        // A new leader does not know yet which nodes answer.
+        let voters = match led < RECENTLY {
+            true => current,
+            false => planner::topology_voters(nodes, &current, &health),
+        };
+        let may_lead = |node: &&NodeRecord| {
+            let answers = !health.silent.contains(&node.id);
+            node.state == NodeState::Active && answers && voters.contains(&node.id)
+        };
+        let leaders = nodes.iter().filter(may_lead).map(|node| node.id);
+        Wanted {
+            leader: leaders.min_by_key(|node| *node != self.pipe.node),
+            learners: nodes.iter().map(|node| node.id).collect(),
+            voters,
+        }
     }
 
-    /// Holds a replica of a set. Its pipe may be in use: the replica takes over what was sent there.
-    async fn take_in(&self, set: &SetRecord) {
+    /// Starts a replica of a set that this node has reached through other nodes so far.
+    pub(super) async fn start_replica(&self, set: &SetRecord) {
         let Some(SetHandle::Remote { remote, .. }) = self.set(set.id) else {
             return;
         };
         if !remote.has_replica() {
             match self.host(set).await {
-                Ok(()) => tracing::info!(set = %set.id, "holds a replica"),
-                Err(error) => tracing::error!(set = %set.id, %error, "cannot hold a replica"),
+                Ok(()) => tracing::info!(set = %set.id, "started a replica"),
+                Err(error) => tracing::error!(set = %set.id, %error, "cannot start a replica"),
             }
         }
-        if remote.here().is_none() && remote.take_over().await {
-            self.table.came_here(set.id);
-            tracing::info!(set = %set.id, "the replica here serves its clients");
+    }
+
+    /// Lets a new replica take over the node's pipe to its set, once it has caught up.
+    async fn serve_from_replica(&self, set: SetId) {
+        if let Some(SetHandle::Remote { remote, .. }) = self.table.get(set)
+            && remote.here().is_none()
+            && remote.take_over().await
+        {
+            self.table.came_here(set);
+            tracing::info!(%set, "the new replica now serves this node's clients");
         }
     }
 
-    /// Takes the next step towards `wanted`, if this node leads the set.
-    async fn align(&self, set: SetId, group: &Group, wanted: &Wanted, leads: &mut Leads) {
-        if !group.is_leader() || wanted.voters.is_empty() {
-            leads.remove(&set);
+    /// Takes the next step towards the wanted members, if this node leads the group.
+    async fn align(
+        &self,
+        set: SetId,
+        group: &Group,
+        wanted: impl FnOnce(Duration) -> Wanted,
+        leading: &mut LeadingSince,
+    ) {
+        if !group.is_leader() {
+            leading.remove(&set);
             return;
         }
-        let led = leads.entry(set).or_insert_with(Instant::now).elapsed();
+        let led = leading.entry(set).or_insert_with(Instant::now).elapsed();
+        let wanted = wanted(led);
+        if wanted.voters.is_empty() {
+            return;
+        }
         let step = tokio::select! {
-            step = self.step(group, wanted, led) => step,
+            step = timeout(STEP_LIMIT, self.step(group, &wanted, led)) => step,
             () = self.supervisor.stopping() => return,
         };
-        if let Err(error) = step {
-            tracing::debug!(%set, %error, "members not changed yet");
+        if let Err(error) = step.unwrap_or(Err(RaftError::OutcomeUnknown)) {
+            tracing::debug!(%set, %error, "a membership change is not complete and will be retried");
         }
     }
 
-    /// `led`: for how long this node has led the set.
+    /// Takes one step in a group that this node has led for `led`.
     async fn step(&self, group: &Group, wanted: &Wanted, led: Duration) -> Result<(), RaftError> {
-        let now = group.members();
+        let (own, now) = (self.pipe.node, group.members());
         let mut members = wanted.voters.union(&wanted.learners);
-        let stale = members.find_map(|node| {
+        let unknown_or_moved = members.find_map(|node| {
             let known = now.voters.get(node).or_else(|| now.learners.get(node));
-            // From the records themselves: a member whose address is wrong here cannot be found when all start again.
+            // The group must store current addresses: its members need them when the whole cluster restarts.
             let at = |topology: &Topology| Some(topology.node(*node)?.address.clone());
             let address = self.topology.read(at)?;
             let moved = !address.is_empty() && known != Some(&address);
             (moved || known.is_none()).then_some((*node, address))
         });
-        if let Some((node, address)) = stale {
+        if let Some((node, address)) = unknown_or_moved {
             return group.add_learner(node, address).await;
         }
         let last = group.metrics().last_log.unwrap_or(0);
-        let replication = group.replication();
-        let near = |node: &NodeId| {
+        let (replication, ages) = (group.replication(), group.heard().members);
+        let age = |node: &NodeId| ages.get(node).copied().flatten();
+        let heard_within =
+            |node: &NodeId, limit| *node == own || age(node).is_some_and(|age| age < limit);
+        let caught_up = |node: &NodeId| {
             let matched = replication.get(node).copied().flatten();
             matched.is_some_and(|matched| matched + CAUGHT_UP >= last)
         };
-        if !now.voters.keys().eq(wanted.voters.iter()) {
-            let ready = wanted
-                .voters
-                .iter()
-                .all(|node| now.voters.contains_key(node) || near(node));
-            if ready {
-                return group.set_voters(wanted.voters.clone(), true).await;
+        if !now.voters.keys().eq(wanted.voters.iter()) || !group.members_settled() {
+            let voters = || wanted.voters.iter();
+            let ready = voters().all(|node| now.voters.contains_key(node) || caught_up(node));
+            // Without a quorum of the new voters, the change would stop a group that works.
+            let answering = voters().filter(|node| heard_within(node, SILENT_AFTER));
+            if !ready || answering.count() * 2 <= wanted.voters.len() {
+                return Ok(());
             }
-            return Ok(());
+            group.set_voters(wanted.voters.clone(), true).await?;
         }
-        // A node that runs serves its clients from the replica it had until it stops or starts again.
-        let ages = group.heard().members;
-        let here = |node: &NodeId| {
-            let age = ages.get(node).copied().flatten();
-            let known = self
-                .topology
-                .read(|topology| topology.node(*node).is_some());
-            // A new leader has heard of nobody yet.
-            known && age.unwrap_or(led) < GONE
+        let can_lead = |node: &NodeId| caught_up(node) && heard_within(node, RECENTLY);
+        let preferred = wanted.leader.filter(can_lead);
+        let successor = match wanted.voters.contains(&own) {
+            true => preferred.filter(|leader| *leader != own && led >= YIELD_AFTER),
+            false => preferred.or_else(|| wanted.voters.iter().copied().find(can_lead)),
         };
-        let mut learners = now.learners.keys();
-        let extra = learners.find(|node| !wanted.learners.contains(node) && !here(node));
-        if let Some(node) = extra {
-            return group.remove_learner(*node).await;
+        if let Some(successor) = successor {
+            return group.hand_over(successor).await;
         }
-        let other = wanted.leader.filter(|leader| *leader != self.pipe.node);
-        if let Some(leader) = other.filter(|_| led >= SETTLED) {
-            let heard = group.heard().members.get(&leader).copied().flatten();
-            if near(&leader) && heard.is_some_and(|since| since < THERE) {
-                return group.hand_over(leader).await;
-            }
+        let is_obsolete = |node: &&NodeId| {
+            let is_member = |topology: &Topology| topology.node(**node).is_some();
+            // A new leader has heard from no node yet.
+            let silent = age(node).unwrap_or(led) >= LEARNER_SILENCE_MAX;
+            let named = wanted.voters.contains(node) || wanted.learners.contains(node);
+            **node != own && !named && (silent || !self.topology.read(is_member))
+        };
+        match now.learners.keys().find(is_obsolete) {
+            Some(node) => group.remove_learner(*node).await,
+            None => Ok(()),
         }
-        Ok(())
     }
 }

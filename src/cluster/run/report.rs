@@ -5,14 +5,20 @@
 //! their leader knows, in entries: it counts what each is known to have on disk.
 //! Not here: a node's own set, which has no replicas.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::base::{NodeId, SetId};
+use crate::cluster::flow::peer::control::{Ask, Told};
+use crate::model::topology::SetRecord;
 use crate::raft::Group;
 
 use super::start::Cluster;
 
-/// See the module's head.
+/// A node that does not send its report within this time is left out.
+const REPORT_LIMIT: Duration = Duration::from_secs(2);
+
+/// The state of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaReport {
     /// Of which set; [`SetId::TOPOLOGY`] too.
@@ -35,6 +41,8 @@ pub struct ReplicaReport {
     pub voters: Vec<NodeId>,
     /// Who receives entries and does not vote.
     pub learners: Vec<NodeId>,
+    /// True if no membership change is under way.
+    pub members_settled: bool,
     /// How far each member is, this one included; nobody if this replica does not lead.
     pub progress: Vec<Progress>,
 }
@@ -70,6 +78,7 @@ impl ReplicaReport {
             log_bytes: group.log().segments().iter().map(|one| one.bytes).sum(),
             voters: members.voters.into_keys().collect(),
             learners: members.learners.into_keys().collect(),
+            members_settled: group.members_settled(),
             progress: matched
                 .map(|(node, matched)| Progress {
                     node,
@@ -80,36 +89,217 @@ impl ReplicaReport {
         }
     }
 
-    /// A line of `leveret cluster status`.
-    pub(super) fn line(&self, node: NodeId) -> String {
+    /// Returns the replica's line of `leveret cluster status`, and a line with its voters for [`GroupStatus`].
+    pub(super) fn lines(&self, node: NodeId) -> String {
         let role = match (self.leading, self.leader) {
             (true, _) => "leader",
             (false, Some(_)) => "follower",
             (false, None) => "no leader",
         };
-        let all = self.voters.iter().chain(&self.learners);
-        let all: Vec<String> = all.map(NodeId::to_string).collect();
+        let (set, term, settled) = (self.set, self.term, self.members_settled);
+        let (last, committed, applied) = (self.last, self.committed, self.applied);
+        let all = joined(self.voters.iter().chain(&self.learners));
+        let voters = joined(self.voters.iter());
         format!(
-            "replica\t{}\t{node}\t{role}\t{}\t{}\t{}\t{}\t{}\n",
-            self.set,
-            self.term,
-            self.last,
-            self.committed,
-            self.applied,
-            all.join(","),
+            "replica\t{set}\t{node}\t{role}\t{term}\t{last}\t{committed}\t{applied}\t{all}\n\
+             voters\t{set}\t{voters}\t{settled}\n"
         )
     }
 }
 
+fn joined<'a>(nodes: impl Iterator<Item = &'a NodeId>) -> String {
+    nodes.map(NodeId::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// The members of a Raft group as its leader reports them. Without a leader, all that any of its replicas reports.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct GroupStatus {
+    pub has_leader: bool,
+    /// True if no membership change is under way.
+    pub committed: bool,
+    pub voters: BTreeSet<NodeId>,
+    pub learners: BTreeSet<NodeId>,
+}
+
+impl GroupStatus {
+    /// Returns the status of a healthy group that matches its record.
+    pub fn as_recorded(set: &SetRecord) -> Self {
+        Self {
+            has_leader: true,
+            committed: true,
+            voters: set.members.iter().copied().collect(),
+            learners: BTreeSet::new(),
+        }
+    }
+
+    /// Returns true if the group has completed the change to the members of its record.
+    pub fn matches(&self, set: &SetRecord) -> bool {
+        self.committed && self.voters.iter().eq(&set.members)
+    }
+}
+
+/// Combines the reports of several nodes into one status for each group.
+fn combine(reports: &[String], sets: &[SetRecord]) -> BTreeMap<SetId, GroupStatus> {
+    let mut groups: BTreeMap<SetId, (u64, GroupStatus)> = BTreeMap::new();
+    for (set, term, status) in reports.iter().flat_map(|report| parse(report, sets)) {
+        let (known_term, known) = groups.entry(set).or_default();
+        if status.has_leader && term >= *known_term {
+            (*known_term, *known) = (term, status);
+        } else if !known.has_leader {
+            known.voters.extend(status.voters);
+        }
+    }
+    let groups = groups.into_iter();
+    groups.map(|(set, (_, status))| (set, status)).collect()
+}
+
+/// Returns the set, the term and the view of each replica in one node's report.
+fn parse(report: &str, sets: &[SetRecord]) -> Vec<(SetId, u64, GroupStatus)> {
+    let ids = |list: &str| -> Vec<NodeId> {
+        let ids = list.split(',').filter_map(|id| id.parse().ok());
+        ids.map(NodeId).collect()
+    };
+    let rows: Vec<Vec<&str>> = report
+        .lines()
+        .map(|line| line.split('\t').collect())
+        .collect();
+    let replica = |(at, row): (usize, &Vec<&str>)| {
+        let ["replica", set, _, role, term, _, _, _, all] = row[..] else {
+            return None;
+        };
+        let (set, all) = (SetId(set.parse().ok()?), ids(all));
+        let (voters, committed) = match rows.get(at + 1).map(Vec::as_slice) {
+            Some(["voters", _, voters, settled]) => (ids(voters), *settled == "true"),
+            // Releases up to 0.2.0 list the voters before the learners and do not say where they end.
+            _ => {
+                let record = sets.iter().find(|record| record.id == set);
+                let count = record.map_or(all.len(), |record| record.members.len());
+                (all.iter().copied().take(count).collect(), true)
+            }
+        };
+        let status = GroupStatus {
+            has_leader: role == "leader",
+            committed,
+            learners: all.into_iter().filter(|id| !voters.contains(id)).collect(),
+            voters: voters.into_iter().collect(),
+        };
+        Some((set, term.parse().ok()?, status))
+    };
+    rows.iter().enumerate().filter_map(replica).collect()
+}
+
 impl Cluster {
-    /// Of each replica that runs here, the topology's first.
+    /// Returns a report for each replica that runs here, starting with the topology's.
     pub fn replicas(&self) -> impl Iterator<Item = ReplicaReport> {
-        let sets = self
-            .sets()
-            .filter_map(|(set, handle)| Some((set, handle.group()?.clone())));
-        let topology = (SetId::TOPOLOGY, self.topology_group().clone());
-        std::iter::once(topology)
-            .chain(sets)
-            .map(|(set, group)| ReplicaReport::of(set, &group))
+        std::iter::once((SetId::TOPOLOGY, self.topology_group()))
+            .chain(self.broker_groups())
+            .map(|(set, group)| ReplicaReport::of(set, group))
+    }
+
+    /// Returns a node's report, or `None` if the node does not send it in time.
+    pub(super) async fn report_of(&self, node: NodeId) -> Option<String> {
+        if node == self.pipe.node {
+            return Some(self.report());
+        }
+        let links = &self.options.links;
+        let address = links.address(node)?;
+        let asked = links.control(&address, Ask::Report.encode());
+        let answer = tokio::time::timeout(REPORT_LIMIT, asked).await.ok()?.ok()?;
+        match Told::decode(&answer) {
+            Ok(Told::Text(report)) => Some(report),
+            _ => None,
+        }
+    }
+
+    /// Asks the nodes that are not known to be silent for the status of their groups.
+    pub(super) async fn group_statuses(&self) -> BTreeMap<SetId, GroupStatus> {
+        let ((nodes, sets), silent) = (self.records(), self.neighbours.silent_nodes());
+        let asked = nodes.iter().filter(|node| !silent.contains(&node.id));
+        let reports = futures_util::future::join_all(asked.map(|node| self.report_of(node.id)));
+        let reports: Vec<String> = reports.await.into_iter().flatten().collect();
+        combine(&reports, &sets)
+    }
+
+    /// Returns a node's name for a message, or its id if it has no name.
+    pub(super) fn name_of(&self, node: NodeId) -> String {
+        let name = self
+            .topology
+            .read(|topology| Some(topology.node(node)?.name.clone()));
+        let name = name.filter(|name| !name.is_empty());
+        name.unwrap_or_else(|| format!("node {node}"))
+    }
+
+    /// Returns the names of nodes as a list for a message.
+    pub(super) fn names_of<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+        let names: Vec<String> = nodes.into_iter().map(|node| self.name_of(*node)).collect();
+        names.join(", ")
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    fn record() -> SetRecord {
+        SetRecord {
+            id: SetId(1),
+            members: [1, 2, 4].map(NodeId).into(),
+            leader: NodeId(1),
+            generation: 1,
+        }
+    }
+
+    fn report(leading: bool, term: u64, voters: [u64; 3], learner: u64) -> String {
+        let replica = ReplicaReport {
+            set: SetId(1),
+            leading,
+            leader: None,
+            term,
+            last: 9,
+            committed: 9,
+            applied: 9,
+            log_bytes: 0,
+            voters: voters.map(NodeId).into(),
+            learners: vec![NodeId(learner)],
+            members_settled: true,
+            progress: Vec::new(),
+        };
+        replica.lines(NodeId(1))
+    }
+
+    fn status(reports: &[String]) -> GroupStatus {
+        combine(reports, &[record()]).remove(&SetId(1)).unwrap()
+    }
+
+    #[test]
+    fn the_leader_of_the_latest_term_decides_a_groups_status() {
+        let mut reports = [
+            report(true, 3, [1, 2, 3], 4),
+            report(true, 4, [1, 2, 4], 3),
+            report(false, 4, [1, 2, 3], 4),
+        ];
+        for _ in 0..3 {
+            let status = status(&reports);
+            assert!(status.has_leader && status.matches(&record()), "{status:?}");
+            assert_eq!(status.learners, [NodeId(3)].into());
+            reports.rotate_left(1);
+        }
+    }
+
+    #[test]
+    fn without_a_leader_every_reported_voter_counts() {
+        let status = status(&[
+            report(false, 3, [1, 2, 3], 4),
+            report(false, 3, [1, 2, 4], 3),
+        ]);
+        assert!(!status.has_leader && !status.matches(&record()));
+        assert_eq!(status.voters, [1, 2, 3, 4].map(NodeId).into());
+    }
+
+    #[test]
+    fn the_report_of_an_earlier_release_shows_whether_a_change_is_complete() {
+        let old = |group| status(&[format!("replica\t1\t2\tleader\t3\t10\t10\t9\t{group}\n")]);
+        assert!(!old("1,2,3,4").matches(&record()));
+        assert!(old("1,2,4,3").matches(&record()));
     }
 }

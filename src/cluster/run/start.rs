@@ -1,11 +1,12 @@
-//! Starting and stopping a node's sets.
+//! Starts a node's sets.
 //!
-//! Order: the topology first, then the sets, then what the node owes both: its pipes opened, what older incarnations
-//! of it held released, and each queue record matched by a queue in its set.
+//! The topology starts first, and the node registers with it. A new cluster is then raised to its highest feature level.
+//! The broker sets start last, and [`super::recovery`] waits until they have caught up.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
@@ -13,11 +14,12 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::base::limits::SET_EFFECTS_MAX;
-use crate::base::{NodeId, PipeId, QueueId, SetId};
+use crate::base::{ClusterLevel, NodeId, PipeId, SetId};
 use crate::log::LogError;
 use crate::model::set::{Command, MemoryPages, Reply, SetMachine};
 use crate::model::topology::{
-    MembersCommand, QueueDefaults, QueueRecord, Seed, SetRecord, TopologyCommand, TopologyReply,
+    Formation, MembersCommand, NodeRecord, QueueDefaults, Seed, SetRecord, TopologyCommand,
+    TopologyReply,
 };
 use crate::raft::{Group, GroupOptions, RaftError};
 use crate::rt::Supervisor;
@@ -32,9 +34,11 @@ use super::keys;
 use super::level::{self, Upgrades};
 use super::moves::{self, Moves};
 use super::neighbours::Neighbours;
+use super::placement::Placement;
+use super::planner::TOPOLOGY_VOTERS_MAX;
 use super::policies;
 use super::presence::{self, Presence};
-use super::reconcile;
+use super::reconcile::{self, FollowRequests};
 use super::replicas;
 use crate::cluster::flow::local_set::LocalSet;
 use crate::cluster::flow::outbox::{Outbox, Refusal};
@@ -67,6 +71,11 @@ pub enum StartError {
         /// Why.
         error: LogError,
     },
+    /// The node was forgotten.
+    #[error(
+        "this node was removed from the cluster; to rejoin as a new member, empty its data directory and start it again"
+    )]
+    Removed,
     /// The first command of the node got no answer.
     #[error(transparent)]
     Silent(#[from] Refusal),
@@ -104,9 +113,6 @@ pub struct ClusterOptions {
     pub upgrades: Upgrades,
 }
 
-/// Voters of the topology; further nodes follow as learners.
-pub const TOPOLOGY_VOTERS_MAX: usize = 5;
-
 /// The sets of this node, and the topology.
 pub struct Cluster {
     /// This node and incarnation.
@@ -132,8 +138,10 @@ pub struct Cluster {
     seeded: AtomicBool,
     /// The replicas that were here at the start run.
     pub(in crate::cluster) serves: AtomicBool,
-    /// Placings so far: whose turn it is among sets of the same load.
-    placed: AtomicUsize,
+    pub(super) placement: Placement,
+    /// The nodes that the controller may replace. Empty unless this node leads the topology.
+    pub(super) lost_nodes: Mutex<BTreeSet<NodeId>>,
+    pub(super) follow_requests: FollowRequests,
     pub(super) joins: CancellationToken,
 }
 
@@ -202,15 +210,15 @@ impl Cluster {
             removed: CancellationToken::new(),
             seeded: AtomicBool::new(false),
             serves: AtomicBool::new(false),
-            placed: AtomicUsize::new(pipe.node.0 as usize),
+            placement: Placement::new(pipe.node),
+            lost_nodes: Mutex::default(),
+            follow_requests: FollowRequests::default(),
             joins: CancellationToken::new(),
         });
         cluster.answer_control();
-        let topology = || {
-            let state = waits::set_state(Some(&cluster.topology_group), &cluster.topology_outbox);
-            state + &cluster.neighbours.silent_shown()
-        };
+        let topology = || cluster.topology_status();
         waits::tell(topology, cluster.enter()).await?;
+        waits::tell(topology, cluster.raise_new_cluster()).await?;
         cluster.start_local().await?;
         let sets: Vec<SetRecord> = cluster.topology.read(|topology| {
             let own = |set: &&SetRecord| set.members.contains(&pipe.node);
@@ -220,52 +228,48 @@ impl Cluster {
             let replica = || format!("the replica of set {} is being started", set.id);
             waits::tell(replica, cluster.host(set)).await?;
         }
-        for set in &sets {
-            let pipe = || cluster.waits_for(set.id);
-            waits::tell(pipe, cluster.open_pipe(set.id)).await?;
-        }
-        let sets = || {
-            let sets = cluster.sets().map(|(set, _)| cluster.waits_for(set));
-            let all: Vec<String> = sets.chain([topology()]).collect();
-            format!("queues and records are compared; {}", all.join("; "))
-        };
-        waits::tell(sets, cluster.reconcile()).await?;
-        cluster.serves.store(true, Ordering::Release);
-        let run = reconcile::run(Arc::clone(&cluster), supervisor.clone());
-        supervisor.spawn("reconcile", run);
         let (patience, it) = (cluster.options.patience, || Arc::clone(&cluster));
+        // These run before the wait below: other nodes may need this one to add them to a set before they can start.
+        supervisor.spawn("reconcile", reconcile::run(it(), supervisor.clone()));
+        supervisor.spawn_chore("follow", reconcile::follow_reassigned(it()));
+        let sets = sets.iter().map(|set| set.id).collect();
+        cluster.recover(sets).await?;
+        cluster.serves.store(true, Ordering::Release);
         supervisor.spawn_chore("moves", moves::run(it()));
         supervisor.spawn_chore("tell of moves", moves::tell(it()));
         supervisor.spawn_chore("policies", policies::run(it()));
         supervisor.spawn_chore("access keys", keys::reseal(it()));
-        supervisor.spawn_chore("controller", controller::run(it(), patience));
+        supervisor.spawn_chore("watch nodes", controller::watch_nodes(it(), patience));
+        supervisor.spawn_chore("controller", controller::change_records(it()));
         supervisor.spawn_chore("presence", presence::run(it()));
+        supervisor.spawn_chore("presence in sets", presence::renew_in_sets(it()));
         supervisor.spawn_chore("elections", elections::run(it()));
         supervisor.spawn_chore("departed", departed::run(it(), patience.leases));
         supervisor.spawn_chore("level", level::run(it()));
         Ok((cluster, receiver))
     }
 
-    /// Where a set stands, for the log.
-    fn waits_for(&self, set: SetId) -> String {
-        match self.table.get(set) {
-            Some(handle) => waits::set_state(handle.group(), handle.outbox()),
-            None => format!("set {set} is not known"),
-        }
-    }
-
     /// Tells the topology that this node is here, and where.
-    async fn enter(&self) -> Result<(), Refusal> {
+    async fn enter(&self) -> Result<(), StartError> {
         let PipeId { node, incarnation } = self.pipe;
         let options = &self.options;
         let form = MembersCommand::Form(options.membership.formation.clone());
         self.ask_topology(&TopologyCommand::Members(form)).await?;
-        let here = MembersCommand::AddNode {
-            name: options.name.clone(),
-            address: options.address.clone(),
-            token: options.token,
-        };
-        self.ask_topology(&TopologyCommand::Members(here)).await?;
+        let (has_left, record) = self
+            .topology
+            .read(|topology| (topology.has_left(node), topology.node(node).cloned()));
+        if has_left || record.as_ref().is_some_and(NodeRecord::is_nameless) {
+            return Err(StartError::Removed);
+        }
+        // Sent only when needed: for a node that was removed just now, this command would create a new member.
+        if record.is_none_or(|known| known.address != options.address) {
+            let here = MembersCommand::AddNode {
+                name: options.name.clone(),
+                address: options.address.clone(),
+                token: options.token,
+            };
+            self.ask_topology(&TopologyCommand::Members(here)).await?;
+        }
         let empty = self
             .topology
             .read(|topology| topology.vhosts().count() == 0);
@@ -283,7 +287,7 @@ impl Cluster {
 
     async fn start_local(&self) -> Result<(), Refusal> {
         let own = SetId::local(self.pipe.node);
-        let outbox = Arc::new(Outbox::new(own, self.pipe));
+        let outbox = self.pipe_to(own);
         let ring = Arc::new(Ring::for_all(self.pipe.node));
         let replica = SetReplica::new(
             SetMachine::new(Box::new(MemoryPages::default())),
@@ -305,7 +309,7 @@ impl Cluster {
         };
         self.options.hub.host(own, hosted);
         self.table.insert(own, handle);
-        self.open_pipe(own).await
+        self.round_trip(own).await
     }
 
     /// Starts this node's replica of a set, if it does not run yet.
@@ -320,79 +324,33 @@ impl Cluster {
             None => {}
         }
         let outbox = self.pipe_to(record.id);
-        // The first command of the pipe, before anybody else can send one.
-        outbox.push(&Command::OpenPipe);
         let handle = replicas::start_set(self, record, outbox, false).await?;
         self.table.insert(record.id, handle);
         Ok(())
     }
 
+    /// Creates this node's pipe to a set. Its first commands open it and raise the set to the topology's feature level,
+    /// so that no client's command meets the rules of an earlier level in a new set.
     pub(in crate::cluster) fn pipe_to(&self, set: SetId) -> Arc<Outbox<Reply>> {
         let outbox = Outbox::new(set, self.pipe);
         outbox.knows_lapses(self.presence.lapses());
+        outbox.push(&Command::OpenPipe);
+        let level = self.topology.read(|topology| topology.level());
+        if level > ClusterLevel::FIRST {
+            outbox.push(&Command::Raise { level });
+        }
         Arc::new(outbox)
     }
 
-    /// Waits until the set knows this incarnation of the node.
-    pub(super) async fn open_pipe(&self, set: SetId) -> Result<(), Refusal> {
-        let Some(handle) = self.table.get(set) else {
-            return Ok(());
-        };
-        if set.is_local() {
-            handle.push(&Command::OpenPipe);
-        }
-        let inspect = Command::Inspect {
-            queue: QueueId(0),
-            touch: false,
-        };
-        handle.ask(&inspect).await.map(|_| ())
+    /// Returns the Raft group of this node's replica of a broker set, even if the replica is still catching up.
+    pub(super) fn group_of(&self, set: SetId) -> Option<&Group> {
+        self.table.get(set).and_then(SetHandle::any_group)
     }
 
-    /// A crash between the two steps of a declare or a delete leaves a record without a queue, or a queue without a
-    /// record: the record is what counts.
-    async fn reconcile(&self) -> Result<(), Refusal> {
-        let mut known = Vec::new();
-        for (set, handle) in self.sets() {
-            let ids = |replica: &SetReplica| {
-                let queues = replica.machine().queues().map(|(id, _)| id);
-                queues.collect::<Vec<QueueId>>()
-            };
-            known.push((set, handle, handle.with(ids).unwrap_or_default()));
-        }
-        // A queue that another node made just now has a record, but this copy of the topology may be behind.
-        self.topology_barrier().await?;
-        let records: Vec<QueueRecord> = self
-            .topology
-            .read(|topology| topology.queues().cloned().collect());
-        let mut last = Vec::new();
-        for (set, handle, known) in known {
-            let gone = known.into_iter().filter(|id| {
-                self.topology
-                    .read(|topology| topology.queue_by_id(*id).is_none())
-            });
-            for queue in gone {
-                let delete = Command::Delete {
-                    queue,
-                    if_unused: false,
-                    if_empty: false,
-                };
-                last.push(handle.asking(&delete));
-            }
-            for record in records.iter().filter(|record| record.lives_in(set)) {
-                let here = handle.with(|replica| replica.machine().has_queue(record.id));
-                if here == Some(false) {
-                    let config = Box::new(self.config_of(record));
-                    last.push(handle.asking(&Command::Create {
-                        queue: record.id,
-                        config,
-                    }));
-                }
-            }
-        }
-        for answer in last {
-            answer.answer().await?;
-        }
-        Ok(())
+    /// Returns the Raft groups of all replicas of broker sets that run on this node.
+    pub(super) fn broker_groups(&self) -> impl Iterator<Item = (SetId, &Group)> {
+        let sets = self.table.outboxes();
+        sets.filter_map(|(set, _)| Some((set, self.group_of(set)?)))
     }
 
     /// The sets of which this node holds a replica, and its own.
@@ -410,18 +368,6 @@ impl Cluster {
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.pipe.node
-    }
-
-    /// Where a new durable queue goes: `parts` sets, those with the fewest queues. Queues placed before this node knows of
-    /// each other's places go to different sets all the same.
-    #[must_use]
-    pub fn place(&self, parts: usize) -> Vec<SetId> {
-        let load: Vec<(u64, SetId)> = self.topology.read(|topology| {
-            let sets = topology.sets();
-            sets.map(|set| (topology.queues_in(set.id), set.id))
-                .collect()
-        });
-        least_loaded(load, parts, self.placed.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Changes the topology; the answer comes when this node's copy has changed.
@@ -444,13 +390,13 @@ impl Cluster {
     /// # Errors
     /// [`Refusal`] if the node stops first.
     pub async fn topology_barrier(&self) -> Result<(), Refusal> {
-        let PipeId { node, incarnation } = self.pipe;
-        let again = TopologyCommand::OpenNode {
-            node,
-            incarnation,
-            first: None,
-        };
-        self.ask_topology(&again).await.map(|_| ())
+        // A formation without nodes changes nothing, in every release.
+        let nothing = MembersCommand::Form(Formation {
+            cluster: 0,
+            nodes: Vec::new(),
+        });
+        let command = TopologyCommand::Members(nothing);
+        self.ask_topology(&command).await.map(drop)
     }
 
     /// The topology's Raft group.
@@ -468,16 +414,6 @@ impl Cluster {
             }
         }
     }
-}
-
-/// The `count` sets of the least load, at least one; among equals they take turns.
-fn least_loaded(mut load: Vec<(u64, SetId)>, count: usize, turn: usize) -> Vec<SetId> {
-    let sets = load.len().max(1);
-    load.sort_unstable_by_key(|(_, set)| *set);
-    load.rotate_left(turn % sets);
-    load.sort_by_key(|(queues, _)| *queues);
-    let chosen = load.into_iter().take(count.max(1));
-    chosen.map(|(_, set)| set).collect()
 }
 
 async fn start_topology(
@@ -546,24 +482,5 @@ impl ClusterOptions {
     /// Where a set's replica lives.
     pub(super) fn set_dir(&self, set: SetId) -> PathBuf {
         self.data_dir.join("sets").join(set.to_string())
-    }
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn queues_go_where_there_are_fewest_and_in_turns_where_there_are_as_many() {
-        let sets = |load: &[u64]| -> Vec<(u64, SetId)> {
-            let ids = (1..).map(SetId);
-            load.iter().copied().zip(ids).collect()
-        };
-        let one = |load: &[u64], turn| least_loaded(sets(load), 1, turn)[0].0;
-        assert_eq!([0, 1, 2, 3].map(|turn| one(&[0, 0, 0], turn)), [1, 2, 3, 1]);
-        assert_eq!([0, 1, 2, 3].map(|turn| one(&[5, 4, 9], turn)), [2; 4]);
-        assert_eq!(least_loaded(sets(&[1, 0, 1]), 2, 2), [SetId(2), SetId(3)]);
-        assert_eq!(least_loaded(sets(&[3]), 0, 7), [SetId(1)]);
-        assert_eq!(least_loaded(Vec::new(), 1, 7), []);
     }
 }

@@ -6,9 +6,9 @@
 //! Invariant: only what was never confirmed is given up; it may still be done if it reached a log.
 //! Not here: what stops in which order (the node), who is there ([`super::neighbours`]).
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::placement::has_quorum;
 use super::start::Cluster;
 use crate::base::{NodeId, SetId};
 use crate::raft::Group;
@@ -18,7 +18,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 impl Cluster {
     /// Gives every leadership to another member that is there.
     pub async fn yield_leaderships(&self) {
-        let groups = self.sets().filter_map(|(_, handle)| handle.group());
+        let groups = self.broker_groups().map(|(_, group)| group);
         let yields = groups.chain([self.topology_group()]);
         let yields = yields.map(Group::yield_leadership);
         futures_util::future::join_all(yields).await;
@@ -26,7 +26,7 @@ impl Cluster {
 
     /// Stops every replica: hands leaderships over, snapshot, close.
     pub async fn stop(&self) {
-        let groups = self.sets().filter_map(|(_, handle)| handle.group());
+        let groups = self.broker_groups().map(|(_, group)| group);
         let stops = groups.chain([self.topology_group()]).map(Group::shutdown);
         for stopped in futures_util::future::join_all(stops).await {
             if let Err(error) = stopped {
@@ -54,7 +54,7 @@ impl Cluster {
         let stands_still = |set: &SetId| {
             let leader = leaders.get(set).copied().flatten();
             let unled = leader.is_none_or(|leader| silent.contains(&leader));
-            unled && has_no_majority(&self.members_of(*set), &silent)
+            unled && !has_quorum(&self.members_of(*set), &silent)
         };
         !busy.is_empty() && busy.iter().all(stands_still)
     }
@@ -68,29 +68,5 @@ impl Cluster {
             .topology
             .read(|topology| topology.set(set).map(|set| set.members.clone()));
         members.unwrap_or_default()
-    }
-}
-
-fn has_no_majority(members: &[NodeId], silent: &BTreeSet<NodeId>) -> bool {
-    let there = members.iter().filter(|node| !silent.contains(node));
-    there.count() * 2 <= members.len()
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn a_set_stands_still_when_half_of_its_members_are_gone() {
-        let still = |members: &[u64], silent: &[u64]| {
-            let members: Vec<_> = members.iter().copied().map(NodeId).collect();
-            let silent = silent.iter().copied().map(NodeId).collect();
-            has_no_majority(&members, &silent)
-        };
-        assert!(!still(&[1], &[2, 3]), "alone it is its own majority");
-        assert!(!still(&[1, 2, 3], &[3, 4]));
-        assert!(still(&[1, 2, 3], &[2, 3]));
-        assert!(still(&[1, 2], &[2]));
-        assert!(still(&[], &[]), "a set that is no more");
     }
 }

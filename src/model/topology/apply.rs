@@ -9,7 +9,7 @@ use super::password::Hashing;
 use super::settings::VhostSettings;
 use super::{Topology, Vhost, no_vhost};
 use crate::amqp::{ProtocolError, ReplyCode};
-use crate::base::{Millis, NodeId, QueueId};
+use crate::base::{ClusterLevel, Millis, NodeId, QueueId};
 use crate::model::Meta;
 
 impl Topology {
@@ -92,6 +92,9 @@ impl Topology {
     }
 
     fn open_node(&mut self, node: NodeId, incarnation: u64, first: Option<Seed>) -> TopologyReply {
+        if self.level >= ClusterLevel::SIXTH && self.has_left(node) {
+            return TopologyReply::Removed(Removed::default());
+        }
         if let Some(seed) = first.filter(|_| self.vhosts.is_empty() && self.users.is_empty()) {
             self.seed(seed);
         }

@@ -351,6 +351,18 @@ impl NodeState {
 }
 
 impl NodeRecord {
+    /// Returns true for a record that a removed node created again below feature level 6. It stands for no member.
+    #[must_use]
+    pub fn is_nameless(&self) -> bool {
+        self.name.is_empty() && self.token == 0
+    }
+
+    /// Returns true if the node is to be removed from the cluster.
+    #[must_use]
+    pub fn is_leaving(&self) -> bool {
+        self.state == NodeState::Leaving || self.is_nameless()
+    }
+
     pub(super) fn encode(&self, out: &mut impl BufMut) {
         out.put_varint(self.id.0);
         out.put_blob(self.name.as_bytes());

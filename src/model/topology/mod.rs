@@ -23,6 +23,8 @@ mod given;
 mod given_test;
 mod keys;
 mod members;
+#[cfg(test)]
+mod members_test;
 mod password;
 mod pattern;
 mod policy;

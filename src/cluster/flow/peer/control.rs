@@ -38,6 +38,13 @@ pub enum Ask {
         /// Who asks.
         node: NodeId,
     },
+    /// Asks a set's leader to add a node as a learner. Releases up to 0.2.0 refuse it.
+    Follow {
+        /// The set of which the node runs a replica that was reassigned.
+        set: SetId,
+        /// The node that asks.
+        node: NodeId,
+    },
     /// Which level does your build know? The first release refuses the question.
     Level,
     /// What do you know of a node that starts? See `cluster::copies`.
@@ -150,6 +157,11 @@ impl Ask {
                 out.put_u8(8);
                 out.put_varint(node.0);
             }
+            Self::Follow { set, node } => {
+                out.put_u8(20);
+                out.put_u32_le(set.0);
+                out.put_varint(node.0);
+            }
             Self::Level => out.put_u8(10),
             Self::Seen { node } => {
                 out.put_u8(12);
@@ -217,6 +229,10 @@ impl Ask {
             3 => Self::Status,
             7 => Self::Report,
             8 => Self::Here {
+                node: NodeId(reader.varint()?),
+            },
+            20 => Self::Follow {
+                set: SetId(reader.u32()?),
                 node: NodeId(reader.varint()?),
             },
             10 => Self::Level,
@@ -422,6 +438,10 @@ mod test {
             Ask::Status,
             Ask::Report,
             Ask::Here { node: NodeId(3) },
+            Ask::Follow {
+                set: SetId(2),
+                node: NodeId(3),
+            },
             Ask::Level,
             Ask::Seen { node: NodeId(3) },
             Ask::Meet(Card {

@@ -1,0 +1,173 @@
+//! Chooses the broker sets for a new durable queue: those that have a quorum and the fewest queues.
+//!
+//! A set can lose its quorum while the topology keeps its own only in a cluster with more nodes than a set has replicas.
+//! There a set must answer a probe before the queue's record names it. Once the record exists, clients may publish to the
+//! set, so the choice can no longer be withdrawn.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+
+use super::start::Cluster;
+use crate::base::{NodeId, SetId};
+use crate::model::topology::SetRecord;
+
+/// A declaration that waits this long for a set is placed in another one.
+const PROBE_LIMIT: Duration = Duration::from_secs(5);
+/// A set that answered this recently is not probed again.
+const PROBE_VALID: Duration = Duration::from_millis(250);
+/// A set that failed a probe is avoided for this long.
+const AVOID_FOR: Duration = Duration::from_secs(30);
+/// Rounds of probes for one declaration.
+const ROUNDS_MAX: usize = 3;
+
+/// The state that this node keeps between declarations.
+#[derive(Debug)]
+pub(super) struct Placement {
+    /// Counts placements, so that sets with equally many queues take turns.
+    turn: AtomicUsize,
+    /// The time and the success of the last probe of each set.
+    probes: Mutex<BTreeMap<SetId, (Instant, bool)>>,
+}
+
+impl Placement {
+    pub(super) fn new(node: NodeId) -> Self {
+        Self {
+            turn: AtomicUsize::new(node.0 as usize),
+            probes: Mutex::default(),
+        }
+    }
+
+    fn probed_within(&self, set: SetId, limit: Duration, answered: bool) -> bool {
+        let last = self.probes.lock().get(&set).copied();
+        last.is_some_and(|(at, result)| result == answered && at.elapsed() < limit)
+    }
+}
+
+/// Returns true if a majority of `voters` is not silent.
+pub(super) fn has_quorum(voters: &[NodeId], silent: &BTreeSet<NodeId>) -> bool {
+    let answering = voters.iter().filter(|node| !silent.contains(node));
+    answering.count() * 2 > voters.len()
+}
+
+impl Cluster {
+    /// Chooses up to `parts` sets for a new queue from what this node knows already. [`Self::place_new`] also probes them.
+    #[must_use]
+    pub fn place(&self, parts: usize) -> Vec<SetId> {
+        let silent = self.neighbours.silent_nodes();
+        let sets = self.topology.read(|topology| {
+            let sets = topology.sets().map(|set| Choice {
+                set: set.id,
+                queues: topology.queues_in(set.id),
+                available: has_quorum(&set.members, &silent)
+                    && !self.placement.probed_within(set.id, AVOID_FOR, false),
+            });
+            sets.collect()
+        });
+        let turn = self.placement.turn.fetch_add(1, Ordering::Relaxed);
+        least_loaded(sets, parts, turn)
+    }
+
+    /// Chooses up to `parts` sets that answer for the queue `name`. No set is probed if the queue exists already.
+    pub async fn place_new(&self, vhost: &str, name: &str, parts: usize) -> Vec<SetId> {
+        let needs_probe = self.topology.read(|topology| {
+            topology.nodes().count() > SetRecord::REPLICAS && topology.queue(vhost, name).is_none()
+        });
+        let mut sets = self.place(parts);
+        for _ in (0..ROUNDS_MAX).filter(|_| needs_probe) {
+            let probes = sets.iter().map(|set| self.probe(*set));
+            if !futures_util::future::join_all(probes)
+                .await
+                .contains(&false)
+            {
+                break;
+            }
+            sets = self.place(parts);
+        }
+        sets
+    }
+
+    /// Returns true if a set commits a command within [`PROBE_LIMIT`].
+    async fn probe(&self, set: SetId) -> bool {
+        if self.placement.probed_within(set, PROBE_VALID, true) {
+            return true;
+        }
+        let answer = timeout(PROBE_LIMIT, self.round_trip(set)).await;
+        let answered = matches!(answer, Ok(Ok(())));
+        if !answered {
+            tracing::warn!(%set, "a broker set does not answer, so new queues are placed in other sets");
+        }
+        let mut probes = self.placement.probes.lock();
+        probes.insert(set, (Instant::now(), answered));
+        answered
+    }
+}
+
+/// A set that a queue could be placed in.
+#[derive(Clone, Copy)]
+struct Choice {
+    set: SetId,
+    queues: u64,
+    available: bool,
+}
+
+/// Returns the `count` available sets with the fewest queues, and at least one set. Equal sets take turns.
+fn least_loaded(mut sets: Vec<Choice>, count: usize, turn: usize) -> Vec<SetId> {
+    if sets.iter().any(|choice| choice.available) {
+        sets.retain(|choice| choice.available);
+    }
+    let length = sets.len().max(1);
+    sets.rotate_left(turn % length);
+    sets.sort_by_key(|choice| choice.queues);
+    let chosen = sets.into_iter().take(count.max(1));
+    chosen.map(|choice| choice.set).collect()
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    /// Places a queue among sets 1, 2, … with these numbers of queues, of which those in `down` are unavailable.
+    fn place(queues: &[u64], down: &[u32], count: usize, turn: usize) -> Vec<u32> {
+        let sets = (1..).zip(queues).map(|(id, queues)| Choice {
+            set: SetId(id),
+            queues: *queues,
+            available: !down.contains(&id),
+        });
+        let chosen = least_loaded(sets.collect(), count, turn);
+        chosen.iter().map(|set| set.0).collect()
+    }
+
+    #[test]
+    fn a_queue_goes_to_the_set_with_the_fewest_queues_and_equal_sets_take_turns() {
+        let turns = |queues: &[u64]| [0, 1, 2, 3].map(|turn| place(queues, &[], 1, turn)[0]);
+        assert_eq!(turns(&[0, 0, 0]), [1, 2, 3, 1]);
+        assert_eq!(turns(&[5, 4, 9]), [2; 4]);
+        assert_eq!(place(&[1, 0, 1], &[], 2, 2), [2, 3]);
+        assert_eq!(place(&[3], &[], 0, 7), [1]);
+        assert!(place(&[], &[], 1, 7).is_empty());
+    }
+
+    #[test]
+    fn a_set_without_quorum_is_chosen_only_if_no_set_has_one() {
+        assert_eq!(place(&[0, 7, 5], &[1], 1, 0), [3]);
+        assert_eq!(place(&[0, 7, 5], &[1], 3, 0), [3, 2]);
+        assert_eq!(place(&[0, 7, 5], &[1, 2, 3], 1, 0), [1]);
+    }
+
+    #[test]
+    fn a_quorum_is_more_than_half_of_the_voters() {
+        let quorum = |voters: &[u64], silent: &[u64]| {
+            let voters: Vec<_> = voters.iter().copied().map(NodeId).collect();
+            has_quorum(&voters, &silent.iter().copied().map(NodeId).collect())
+        };
+        assert!(quorum(&[1], &[2, 3]));
+        assert!(quorum(&[1, 2, 3], &[3, 4]));
+        assert!(!quorum(&[1, 2, 3], &[2, 3]));
+        assert!(!quorum(&[1, 2], &[2]));
+        assert!(!quorum(&[], &[]));
+    }
+}
