@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::common::web::{get, plain};
+use crate::common::web::{get, plain, send};
 use crate::common::{connect, declared, put};
 use compat_tests::cluster::{Shape, TestCluster};
 use compat_tests::suite::have;
@@ -168,13 +168,49 @@ fn a_node_that_is_not_there_or_does_not_serve_is_told_apart() {
     });
 }
 
-fn asked(broker: &Broker, path: &str) -> String {
+fn management(broker: &Broker) -> std::net::TcpStream {
     let url = broker.management_url();
     let port = url.rsplit(':').next().and_then(|end| end.split('/').next());
-    let stream = plain(port.unwrap().parse().unwrap());
-    let (status, body) = get(stream, path, Some("guest:guest"));
+    plain(port.unwrap().parse().unwrap())
+}
+
+fn asked(broker: &Broker, path: &str) -> String {
+    let (status, body) = get(management(broker), path, Some("guest:guest"));
     assert_eq!(status, 200, "{path}: {body}");
     body
+}
+
+#[test]
+fn a_shovel_that_cannot_log_in_is_reported_until_it_is_deleted() {
+    if skipped_on_foreign("findings") {
+        return;
+    }
+    let broker = Broker::start();
+    let source = broker.url().replace("guest:guest@", "guest:mistyped@");
+    assert_ne!(source, broker.url());
+    let value = serde_json::json!({"value": {
+        "src-uri": source, "src-queue": "orders", "dest-uri": "amqp://", "dest-queue": "copy",
+    }});
+    let change = |method, body: &str| {
+        let path = "/api/parameters/shovel/%2F/move";
+        let (status, answer) = send(management(&broker), method, path, Some("guest:guest"), body);
+        assert!(status < 300, "{method}: {status} {answer}");
+    };
+    let failed = || {
+        let found = findings(&asked(&broker, "/api/leveret/doctor")).into_iter();
+        let mut shovels = found.filter(|(_, kind, _)| kind == "shovel");
+        shovels.next()
+    };
+    change("PUT", &value.to_string());
+    let report = eventually(SOON, || {
+        let report = asked(&broker, "/api/leveret/doctor");
+        report
+            .contains("shovel 'move' in vhost '/'")
+            .then_some(report)
+    });
+    assert!(!report.contains("mistyped"), "{report}");
+    change("DELETE", "");
+    eventually(SOON, || failed().is_none().then_some(()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

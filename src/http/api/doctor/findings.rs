@@ -5,12 +5,13 @@
 //! ([`of_cluster`]). So nodes of two releases understand each other: a finding is text, and a kind that is not known is
 //! [`FindingKind::Other`]. Invariant: a healthy cluster has none. Not here: how facts are had.
 
-use std::collections::BTreeMap;
+mod cluster;
+
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::base::{ClusterLevel, NodeId, SetId};
+pub use self::cluster::{ClusterFacts, Member, MemberFacts, SetFacts, of_cluster};
 
 /// Free disk space that is little whatever the limit is, bytes.
 const DISK_LITTLE: u64 = 1 << 30;
@@ -49,6 +50,10 @@ pub enum FindingKind {
     Connection,
     /// Releases or levels differ.
     Release,
+    /// A broker set, or the topology, has fewer voters than it should.
+    Voters,
+    /// A shovel does not run.
+    Shovel,
     /// Something a newer release knows.
     Other,
 }
@@ -68,7 +73,7 @@ impl Severity {
 
 impl FindingKind {
     /// All of them.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 12] = [
         Self::Majority,
         Self::Node,
         Self::Disk,
@@ -78,6 +83,8 @@ impl FindingKind {
         Self::Queue,
         Self::Connection,
         Self::Release,
+        Self::Voters,
+        Self::Shovel,
         Self::Other,
     ];
 
@@ -93,6 +100,8 @@ impl FindingKind {
             Self::Queue => "queue",
             Self::Connection => "connection",
             Self::Release => "release",
+            Self::Voters => "voters",
+            Self::Shovel => "shovel",
             Self::Other => "other",
         }
     }
@@ -202,6 +211,17 @@ pub struct Growing {
     pub consumers: u32,
 }
 
+/// A shovel that has failed, or has not managed to connect.
+#[derive(Clone, Debug)]
+pub struct FailedShovel {
+    /// Its virtual host.
+    pub vhost: String,
+    /// Its name.
+    pub name: String,
+    /// The reason why it does not run.
+    pub reason: String,
+}
+
 /// What a node knows of itself.
 #[derive(Clone, Debug)]
 pub struct NodeFacts {
@@ -223,57 +243,8 @@ pub struct NodeFacts {
     pub growing: Vec<Growing>,
     /// Connections whose publishes somebody holds back.
     pub held: usize,
-}
-
-/// What is known of a member.
-#[derive(Clone, Debug)]
-pub enum MemberFacts {
-    /// It gives no answer; for how long, if that is known.
-    Away(Option<Duration>),
-    /// It answers, and its release does not know the question.
-    Older,
-    /// It answers.
-    Here {
-        /// Its release.
-        release: String,
-        /// The highest level it knows.
-        knows: ClusterLevel,
-        /// Its replicas, and who leads each as far as it knows.
-        leaders: BTreeMap<SetId, Option<NodeId>>,
-    },
-}
-
-/// A member of the cluster.
-#[derive(Clone, Debug)]
-pub struct Member {
-    /// Its id.
-    pub id: NodeId,
-    /// Its name.
-    pub name: String,
-    /// What it says.
-    pub seen: MemberFacts,
-}
-
-/// A broker set, or the topology.
-#[derive(Clone, Debug)]
-pub struct SetFacts {
-    /// Its id.
-    pub id: SetId,
-    /// Who votes.
-    pub members: Vec<NodeId>,
-    /// Queues in it.
-    pub queues: u64,
-}
-
-/// What the node that was asked knows of all.
-#[derive(Clone, Debug)]
-pub struct ClusterFacts {
-    /// Every member.
-    pub nodes: Vec<Member>,
-    /// Every set.
-    pub sets: Vec<SetFacts>,
-    /// The level the cluster is at.
-    pub level: ClusterLevel,
+    /// The shovels on this node that do not run.
+    pub shovels: Vec<FailedShovel>,
 }
 
 /// In the unit that says enough.
@@ -300,7 +271,15 @@ pub fn of_node(facts: &NodeFacts) -> Vec<Finding> {
     all.extend(facts.stuck.iter().map(|one| stuck(&facts.node, one)));
     all.extend(facts.growing.iter().map(growing));
     all.extend(held(facts));
+    all.extend(facts.shovels.iter().map(shovel));
     all
+}
+
+fn shovel(one: &FailedShovel) -> Finding {
+    let about = format!("shovel '{}' in vhost '{}'", one.name, one.vhost);
+    let what = format!("it is not running and moves no messages: {}", one.reason);
+    let next = "Check its URIs, credentials and queues, then correct or delete it. To see its state: rabbitmqctl shovel_status";
+    Finding::new(Severity::Warning, FindingKind::Shovel, about, what).next(next)
 }
 
 fn held(facts: &NodeFacts) -> Option<Finding> {
@@ -411,150 +390,6 @@ fn growing(one: &Growing) -> Finding {
     };
     let next = format!("{next}; a policy with max-length or message-ttl bounds it");
     Finding::new(Severity::Warning, FindingKind::Queue, &one.title, what).next(next)
-}
-
-/// What is wrong with the cluster as a whole.
-pub fn of_cluster(facts: &ClusterFacts) -> Vec<Finding> {
-    let sets = facts.sets.iter().filter_map(|set| majority(facts, set));
-    let nodes = facts.nodes.iter().filter_map(away);
-    sets.chain(nodes).chain(release(facts)).collect()
-}
-
-fn away(member: &Member) -> Option<Finding> {
-    let MemberFacts::Away(long) = &member.seen else {
-        return None;
-    };
-    let long = long.map_or_else(String::new, |long| format!(" for {}", span(long)));
-    let next = format!(
-        "See whether its process runs and its port for peers can be reached, and read its log. If it never comes back: \
-         rabbitmqctl forget_cluster_node {}",
-        member.name
-    );
-    let what = format!("it has given no answer{long}");
-    Some(Finding::new(Severity::Warning, FindingKind::Node, &member.name, what).next(next))
-}
-
-impl ClusterFacts {
-    fn is_here(&self, node: NodeId) -> bool {
-        let mut here = self.nodes.iter();
-        here.any(|one| one.id == node && !matches!(one.seen, MemberFacts::Away(_)))
-    }
-
-    /// Whether somebody who is here knows a leader who is here. Nodes of an older release do not say whom they follow: where
-    /// only they have the set, a majority of its members is taken for one that has a leader.
-    fn is_led(&self, set: &SetFacts) -> bool {
-        let mut told = false;
-        for member in &self.nodes {
-            if let MemberFacts::Here { leaders, .. } = &member.seen
-                && let Some(leader) = leaders.get(&set.id)
-            {
-                told = true;
-                if leader.is_some_and(|leader| self.is_here(leader)) {
-                    return true;
-                }
-            }
-        }
-        !told && self.present(set) > set.members.len() / 2
-    }
-
-    /// Who leads each set, as most who are here say: one that was cut off may still follow the last leader.
-    pub fn leaders(&self) -> BTreeMap<SetId, Option<NodeId>> {
-        let leader = |set: &SetFacts| {
-            let mut said: BTreeMap<NodeId, usize> = BTreeMap::new();
-            for member in &self.nodes {
-                if let MemberFacts::Here { leaders, .. } = &member.seen
-                    && let Some(Some(leader)) = leaders.get(&set.id)
-                    && self.is_here(*leader)
-                {
-                    *said.entry(*leader).or_default() += 1;
-                }
-            }
-            let most = said.into_iter().max_by_key(|(_, count)| *count);
-            most.map(|(leader, _)| leader)
-        };
-        self.sets.iter().map(|set| (set.id, leader(set))).collect()
-    }
-
-    fn present(&self, set: &SetFacts) -> usize {
-        let members = set.members.iter();
-        members.filter(|node| self.is_here(**node)).count()
-    }
-
-    /// Sets that do nothing for want of a leader.
-    pub fn unled(&self) -> Vec<SetId> {
-        let unled = self.sets.iter().filter(|set| !self.is_led(set));
-        unled.map(|set| set.id).collect()
-    }
-}
-
-fn majority(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
-    if facts.is_led(set) {
-        return None;
-    }
-    let (present, all) = (facts.present(set), set.members.len());
-    let (about, stops) = match set.id {
-        SetId::TOPOLOGY => (
-            "the topology".to_owned(),
-            "nothing can be declared or changed".to_owned(),
-        ),
-        id => (
-            format!("set {id}"),
-            format!("its {} queues stand still", set.queues),
-        ),
-    };
-    if present > all / 2 {
-        let what = format!("{present} of {all} members answer and none leads: {stops}");
-        let next = "A new leader comes within seconds. If this stays so, read the logs of its members: leveret cluster status";
-        let finding = Finding::new(Severity::Warning, FindingKind::Majority, about, what);
-        return Some(finding.next(next));
-    }
-    let away = facts
-        .nodes
-        .iter()
-        .filter(|node| set.members.contains(&node.id) && matches!(node.seen, MemberFacts::Away(_)));
-    let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
-    let what = format!("no majority, {present} of {all} members answer: {stops}");
-    let next = format!(
-        "Get {} of these running and reachable again: {}. Restarting a node that answers does not help. If they are lost for good: \
-         leveret rescue --others-are-lost",
-        all / 2 + 1 - present,
-        away.join(", ")
-    );
-    Some(Finding::new(Severity::Critical, FindingKind::Majority, about, what).next(next))
-}
-
-fn release(facts: &ClusterFacts) -> Option<Finding> {
-    let (mut releases, mut known) = (BTreeMap::<&str, Vec<&str>>::new(), Vec::new());
-    for member in &facts.nodes {
-        let release: &str = match &member.seen {
-            MemberFacts::Away(_) => continue,
-            MemberFacts::Older => "an older one",
-            MemberFacts::Here { release, knows, .. } => {
-                known.push(*knows);
-                release
-            }
-        };
-        releases.entry(release).or_default().push(&member.name);
-    }
-    let finding = |what| Finding::new(Severity::Warning, FindingKind::Release, "the cluster", what);
-    if releases.len() > 1 {
-        let releases = releases.iter();
-        let releases =
-            releases.map(|(release, nodes)| format!("{release} on {}", nodes.join(", ")));
-        let releases = releases.collect::<Vec<_>>().join("; ");
-        let next = "Finish the upgrade: every node is to run the newest of these";
-        return Some(finding(format!("its nodes run different releases: {releases}")).next(next));
-    }
-    let level = facts.level;
-    let least = known.iter().min().filter(|least| **least > level)?;
-    // Who is away might come back and not know it.
-    if known.len() < facts.nodes.len() {
-        return None;
-    }
-    let what = format!("it is at level {level}, and all its nodes know {least}");
-    let next =
-        "It is raised by itself within minutes, or at once by: rabbitmqctl enable_feature_flag all";
-    Some(finding(what).next(next))
 }
 
 #[cfg(test)]

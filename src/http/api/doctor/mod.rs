@@ -19,8 +19,8 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use self::findings::{
-    Certificate, ClusterFacts, Finding, GAINED_MIN, Growing, Member, MemberFacts, NodeFacts,
-    SetFacts, Stuck,
+    Certificate, ClusterFacts, FailedShovel, Finding, GAINED_MIN, Growing, Member, MemberFacts,
+    NodeFacts, SetFacts, Stuck,
 };
 pub use self::findings::{FindingKind, Severity};
 pub use self::trends::Trends;
@@ -30,11 +30,14 @@ use crate::base::{Clock, ClusterLevel, NodeId, SetId, WallClock};
 use crate::broker::alarm;
 use crate::cluster::peer::control::{Ask, Told};
 use crate::model::topology::QueueKind;
+use crate::shovel::State;
 
 const EVERY: Duration = Duration::from_secs(5);
 /// For how long a consumer may ack nothing, and a queue only grow.
 const PATIENCE: Duration = Duration::from_secs(600);
 const SHOWN_MAX: usize = 20;
+/// A shovel that is still connecting after this many milliseconds counts as failed.
+const SHOVEL_START_MS: u64 = 10_000;
 /// Longest that a connection is waited for that is to say what it consumes.
 const DESCRIBE_LIMIT: Duration = Duration::from_millis(500);
 
@@ -136,6 +139,12 @@ async fn examine(api: &Arc<Api>, patience: Duration) -> Report {
         None => MemberFacts::Away(away.get(&node).copied()),
         Some(told) => read(told).unwrap_or(MemberFacts::Older),
     };
+    // A group's leader knows its voters. The record may be ahead of them.
+    let led_voters = |set: SetId| {
+        let mut lists = told.values();
+        let list = lists.find_map(|told| told["voters"][set.to_string()].as_array())?;
+        Some(list.iter().filter_map(Value::as_u64).map(NodeId).collect())
+    };
     let voters = cluster.topology_group().members().voters;
     let topology = SetFacts {
         id: SetId::TOPOLOGY,
@@ -148,6 +157,7 @@ async fn examine(api: &Arc<Api>, patience: Duration) -> Report {
             .map(|node| Member {
                 id: node.id,
                 name: node.name.clone(),
+                leaving: node.is_leaving(),
                 seen: seen(node.id),
             })
             .collect(),
@@ -155,7 +165,7 @@ async fn examine(api: &Arc<Api>, patience: Duration) -> Report {
             .sets()
             .map(|set| SetFacts {
                 id: set.id,
-                members: set.members.clone(),
+                members: led_voters(set.id).unwrap_or_else(|| set.members.clone()),
                 queues: topology.queues_in(set.id),
             })
             .collect(),
@@ -201,17 +211,22 @@ pub async fn told(api: &Api, question: &Value) -> Value {
         Told::Level(knows) => knows,
         _ => ClusterLevel::FIRST,
     };
-    let leaders = cluster.replicas().map(|replica| {
-        let leader = replica.leader.map(|leader| leader.0);
-        (replica.set.0.to_string(), json!(leader))
-    });
-    let leaders: serde_json::Map<_, _> = leaders.collect();
+    let (mut leaders, mut voters) = (serde_json::Map::new(), serde_json::Map::new());
+    for replica in cluster.replicas() {
+        let (set, leader) = (replica.set.to_string(), replica.leader);
+        if replica.leading {
+            let ids = replica.voters.iter().map(|node| node.0);
+            voters.insert(set.clone(), ids.collect());
+        }
+        leaders.insert(set, json!(leader.map(|leader| leader.0)));
+    }
     let facts = facts(api, patience).await;
     let findings = findings::of_node(&facts);
     json!({
         "release": env!("CARGO_PKG_VERSION"),
         "knows": knows.0,
         "leaders": leaders,
+        "voters": voters,
         "findings": findings.iter().map(Finding::to_json).collect::<Value>(),
     })
 }
@@ -228,7 +243,29 @@ async fn facts(api: &Api, patience: Duration) -> NodeFacts {
         stuck: stuck(api, patience).await,
         growing: growing(api, patience),
         held: api.node.clients.held(),
+        shovels: failed_shovels(api),
     }
+}
+
+fn failed_shovels(api: &Api) -> Vec<FailedShovel> {
+    let now = WallClock.now();
+    let failed = api.shovels.all().into_iter().filter_map(|view| {
+        let waited_ms = now.since(view.since).0;
+        let reason = match view.state {
+            State::Terminated { reason } => reason,
+            // A shovel that was created just now has no start time yet.
+            State::Starting if view.since.0 > 0 && waited_ms >= SHOVEL_START_MS => {
+                format!("it has been connecting for {} s", waited_ms / 1000)
+            }
+            _ => return None,
+        };
+        Some(FailedShovel {
+            vhost: view.vhost,
+            name: view.name,
+            reason,
+        })
+    });
+    failed.take(SHOWN_MAX).collect()
 }
 
 /// Every certificate that is served, of listeners and their authorities.

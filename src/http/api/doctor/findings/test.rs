@@ -1,4 +1,7 @@
+use std::collections::BTreeMap;
+
 use super::*;
+use crate::base::{ClusterLevel, NodeId, SetId};
 
 const GIB: u64 = 1 << 30;
 
@@ -13,6 +16,7 @@ fn node() -> NodeFacts {
         stuck: Vec::new(),
         growing: Vec::new(),
         held: 0,
+        shovels: Vec::new(),
     }
 }
 
@@ -147,6 +151,7 @@ fn cluster(seen: Vec<MemberFacts>) -> ClusterFacts {
     let nodes = ids.iter().zip(seen).map(|(id, seen)| Member {
         id: *id,
         name: format!("n{id}"),
+        leaving: false,
         seen,
     });
     ClusterFacts {
@@ -276,4 +281,16 @@ fn a_finding_of_another_release_is_understood() {
         (FindingKind::Other, "full".to_owned())
     );
     assert_eq!(Finding::from_json(&Value::Null), None);
+}
+
+#[test]
+fn a_set_with_fewer_voters_than_the_cluster_allows_is_reported() {
+    let mut facts = cluster(vec![here("1", NEWEST, Some(1)); 3]);
+    facts.sets[1].members.pop();
+    let findings = of_cluster(&facts);
+    let wanted = [(Severity::Warning, FindingKind::Voters, "set 1")];
+    assert_eq!(found(&findings), wanted);
+    assert!(findings[0].what.starts_with("it has 2 of 3 voters"));
+    facts.nodes[2].leaving = true;
+    assert_eq!(of_cluster(&facts), []);
 }
