@@ -103,7 +103,7 @@ impl Cluster {
 }
 
 async fn remove(directory: PathBuf) -> std::io::Result<()> {
-    let removing = tokio::task::spawn_blocking(move || std::fs::remove_dir_all(directory));
+    let removing = tokio::task::spawn_blocking(move || crate::log::directory::remove(&directory));
     removing.await.map_err(std::io::Error::other)?
 }
 

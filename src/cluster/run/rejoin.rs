@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use super::start::Cluster;
 use crate::cluster::flow::peer::Links;
 use crate::cluster::flow::peer::control::{Ask, Told};
+use crate::log::directory;
 use crate::model::topology::Formation;
 
 /// A member gets this long to answer.
@@ -97,10 +98,7 @@ impl Rejoin {
     /// # Errors
     /// What the file system says.
     pub fn clear(&self, data_dir: &Path) -> io::Result<()> {
-        match std::fs::remove_dir_all(data_dir.join("sets")) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        directory::remove(&data_dir.join("sets"))
     }
 
     /// The node is a member: the wish is fulfilled.
@@ -108,10 +106,8 @@ impl Rejoin {
     /// # Errors
     /// What the file system says.
     pub fn done(data_dir: &Path) -> io::Result<()> {
-        match std::fs::remove_file(path(data_dir)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+        directory::ignore_missing(std::fs::remove_file(path(data_dir)))?;
+        directory::sync_parent(&path(data_dir))
     }
 }
 
