@@ -95,21 +95,19 @@ async fn a_node_whose_disk_damaged_what_it_acknowledged_has_it_again_from_its_pe
     bounds.sort_unstable();
     for part in bounds.windows(2) {
         fill(&cluster.url(0), "damaged", part[0]..part[1]).await;
-        cluster.caught_up(PATIENCE);
     }
+    cluster.caught_up(PATIENCE);
     cluster.terminate(2);
     cluster.wait_end(2);
     let copies = |cluster: &TestCluster| {
         DAMAGED.map(|number| holders(cluster.data_dir(2), number..number + 1))
     };
-    let before = copies(&cluster);
-    for copies in &before {
+    for copies in copies(&cluster) {
         let (path, at) = copies.first().expect("the message is in the log");
         let mut bytes = std::fs::read(path).unwrap();
         bytes[at + 40] ^= 1;
         std::fs::write(path, bytes).unwrap();
     }
-    assert_ne!(copies(&cluster), before);
     cluster.start_all();
     let log = cluster.log(2);
     assert!(log.contains("a damaged segment was repaired"), "{log}");

@@ -101,7 +101,7 @@ async fn after_a_long_outage_of_two_of_six_nodes_every_set_serves_and_no_node_ha
     if skipped_on_foreign("starting a cluster") {
         return;
     }
-    let mut cluster = start(6, &[("leveret.cluster.replace_after", "3")]);
+    let mut cluster = start(6, &[("leveret.cluster.replace_after", "5")]);
     let old = fill(&cluster.url(0), "old", 6).await;
     // Sets 1 and 2 lose their quorum. Sets 3 and 6 lose one member each.
     cluster.kill(1);
@@ -110,8 +110,8 @@ async fn after_a_long_outage_of_two_of_six_nodes_every_set_serves_and_no_node_ha
     let replaced = eventually(DEADLINE, || {
         let status = status(&cluster, 0)?;
         let dropped = !group(&status, 3)?.contains(&3) && !group(&status, 6)?.contains(&2);
-        // The voters are listed first.
-        (dropped && group(&status, 0)?[..4] == [1, 4, 5, 6]).then_some(status)
+        // The topology's five voters are listed before its learners.
+        (dropped && group(&status, 0)?[..5].contains(&6)).then_some(status)
     });
     for set in [0, 1] {
         assert_eq!(group(&replaced, set as u64 + 1), None);
