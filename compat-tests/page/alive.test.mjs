@@ -34,6 +34,30 @@ test('of three nodes one dies: the page names it, and the others go on', { skip 
   await node.sees(3);
 });
 
+test('without quorum the overview names the nodes that are down and the broker sets without a leader', { skip }, async (t) => {
+  const [node, ...others] = await three();
+  const name = unique('waits');
+  await node.api('PUT', path`queues/${'/'}/${name}`, { durable: true });
+  await node.api('POST', path`exchanges/${'/'}/amq.default/publish`, {
+    routing_key: name,
+    payload: 'x',
+    payload_encoding: 'string',
+    properties: {},
+  });
+  const voters = (set) => set.members.filter(({ state }) => state === 'leader' || state === 'follower').length;
+  await until(async () => (await node.api('GET', 'leveret/sets')).every((set) => voters(set) === 3), 'every set has three voters');
+  const sets = await node.api('GET', 'leveret/sets');
+  await Promise.all(others.map((other) => other.end('SIGKILL')));
+  const page = await visit(t, '#/', { base: node.base, expected, refresh: 1 });
+  for (const other of others) await page.getByTestId('nodes-down').getByRole('link', { name: other.name }).waitFor();
+  for (const { id } of sets) await page.getByTestId(`leaderless-${id}`).getByText('1 of 3 replicas reachable').waitFor();
+  await page.getByTestId('attention').getByRole('listitem').filter({ hasText: name }).getByText('unavailable (').waitFor();
+  assert.ok(await page.getByTestId('chart-lengths').isVisible());
+  for (const other of others) other.start();
+  await page.getByTestId('outage').waitFor({ state: 'detached' });
+  await node.sees(3);
+});
+
 test('a broker starts again under an open page, which says so and then goes on by itself', { skip }, async (t) => {
   const [node] = await three();
   later(t, over);
@@ -43,7 +67,7 @@ test('a broker starts again under an open page, which says so and then goes on b
   const link = page.getByTestId('table-queues').getByRole('link', { name });
   await link.waitFor();
   await node.end();
-  await page.getByTestId('notice').getByText('The broker does not answer.').waitFor();
+  await page.getByTestId('notice').getByText('Cannot reach the broker.').waitFor();
   assert.ok(await link.isVisible(), 'what was read stays');
   node.start();
   await page.getByTestId('retry').waitFor({ state: 'detached' });

@@ -110,7 +110,7 @@ test('the login lasts over a reload, the theme too', async (t) => {
 test('a broker that is away is said so, and what was read stays', async (t) => {
   const page = await visit(t, '#/', { refresh: 5, expected: ['ERR_FAILED'] });
   await page.route('**/api/**', (route) => route.abort());
-  await page.getByTestId('notice').getByText('The broker does not answer.').waitFor();
+  await page.getByTestId('notice').getByText('Cannot reach the broker.').waitFor();
   assert.ok(await page.getByTestId('chart-lengths').isVisible());
   const asked = page.waitForRequest('**/api/overview*');
   await page.getByTestId('retry').click();

@@ -110,7 +110,11 @@ export const login = {
 
 /** @typedef {Record<string, string | number | boolean | undefined>} Query Undefined and '' are left out. */
 
-/** A client whose reads end with `signal`. What changes something always runs to its end. */
+/** Time limits in ms, for the whole response. They exceed the broker's own, so that its more precise error usually arrives first. */
+const READ_LIMIT = 45_000;
+const WRITE_LIMIT = 120_000;
+
+/** A client whose reads are cancelled by `signal`. Writes end only with their response or their time limit. */
 export class Api {
   /** @param {AbortSignal} [signal] */
   constructor(signal) {
@@ -139,27 +143,6 @@ export class Api {
     }
   }
 
-  /**
-   * Lines of an answer that goes on, as they come: for await (const line of page.api.lines('…')).
-   * @param {string} where
-   * @param {Query} [query]
-   */
-  async *lines(where, query) {
-    const response = await this.ask('GET', where, { query });
-    const reader = /** @type {ReadableStream<Uint8Array>} */ (response.body)
-      .pipeThrough(/** @type {any} */ (new TextDecoderStream()))
-      .getReader();
-    let rest = '';
-    for (;;) {
-      const { done, value } = await reader.read();
-      if (done) break;
-      const lines = (rest + value).split('\n');
-      rest = lines.pop() ?? '';
-      yield* lines;
-    }
-    if (rest) yield rest;
-  }
-
   /** @param {string} where @param {unknown} [body] @returns {Promise<any>} */
   put(where, body = {}) {
     return this.send('PUT', where, { body });
@@ -175,51 +158,54 @@ export class Api {
     return this.send('DELETE', where, { query, headers });
   }
 
-  /** @param {string} method @param {string} where @param {Options} options @returns {Promise<any>} */
-  async send(method, where, options) {
-    return decoded(await (await this.ask(method, where, options)).text().catch(() => this.unanswered()));
-  }
-
   /**
    * @typedef {{ query?: Query, body?: unknown, headers?: Record<string, string> }} Options
    * @param {string} method
    * @param {string} where below `api/`
    * @param {Options} options
-   * @returns {Promise<Response>}
+   * @returns {Promise<any>}
    */
-  async ask(method, where, options) {
+  async send(method, where, options) {
     const { query = {}, body, headers = {} } = options;
     const by = authorization;
     const kept = Object.entries(query).filter(([, value]) => value !== undefined && value !== '');
     const search = new URLSearchParams(kept.map(([name, value]) => [name, String(value)])).toString();
+    const reads = method === 'GET';
+    const limit = reads ? READ_LIMIT : WRITE_LIMIT;
+    const expiry = new AbortController();
+    const signal = reads && this.signal ? AbortSignal.any([this.signal, expiry.signal]) : expiry.signal;
     /** @type {RequestInit} */
-    const request = { method, headers: { authorization, ...headers }, signal: method === 'GET' ? this.signal : undefined };
+    const request = { method, headers: { authorization, ...headers }, signal };
     if (body !== undefined) {
       request.body = JSON.stringify(body);
       request.headers = { ...request.headers, 'content-type': 'application/json' };
     }
-    const response = await fetch(`api/${where}${search && `?${search}`}`, request).catch(() => this.unanswered());
-    if (response.ok) return response;
-    const answer = decoded(await response.text().catch(() => ''));
+    const timer = setTimeout(() => expiry.abort(), limit);
+    let response, answer;
+    try {
+      response = await fetch(`api/${where}${search && `?${search}`}`, request);
+      answer = decoded(await response.text());
+    } catch {
+      if (reads) this.signal?.throwIfAborted();
+      const text = expiry.signal.aborted ? `The broker did not respond within ${limit / 1000} seconds.` : 'Cannot reach the broker.';
+      throw new ApiError(0, 'no_answer', reads ? text : `${text} The change may still have been applied: check before you retry.`);
+    } finally {
+      clearTimeout(timer);
+    }
+    if (response.ok) return answer;
     const reason = Array.isArray(answer?.reason) ? answer.reason.join('; ') : answer?.reason;
     const error = new ApiError(
       response.status,
       answer?.error ?? '',
-      reason || `The broker answered ${response.status} ${response.statusText}.`,
+      reason || `The broker responded with HTTP ${response.status} ${response.statusText}.`,
     );
     // Refused rights are `not_authorised`, a refused login is `not_authorized`.
     if (response.status === 401 && error.kind !== 'not_authorised' && where !== 'whoami') {
-      if (method === 'GET') await renewed;
-      if (by !== authorization && authorization) return this.ask(method, where, options);
-      refused('Your login is no longer valid.');
+      if (reads) await renewed;
+      if (by !== authorization && authorization) return this.send(method, where, options);
+      refused('Your credentials are no longer valid. Log in again.');
     }
     throw error;
-  }
-
-  /** @returns {never} */
-  unanswered() {
-    this.signal?.throwIfAborted();
-    throw new ApiError(0, 'no_answer', 'The broker does not answer.');
   }
 }
 

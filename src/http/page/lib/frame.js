@@ -6,6 +6,7 @@ import { time } from './format.js';
 import { help, listen } from './keys.js';
 import { userOf } from './page.js';
 import { find } from './router.js';
+import { secondaryRequests } from './secondary.js';
 import { recall, remember } from './store.js';
 
 /** @typedef {import('./page.js').Nav} Nav */
@@ -19,6 +20,7 @@ const PERIODS = [
 ];
 const main = element(h('main', { id: 'main', tabindex: -1 }));
 const notice = element(h('div', { class: 'notice', role: 'alert', 'data-testid': 'notice' }));
+const refreshed = element(h('p', { class: 'refreshed', 'data-testid': 'refreshed' }));
 const content = element(h('div', { class: 'page' }));
 const top = element(h('header', { class: 'top' }));
 const side = element(h('nav', { 'aria-label': 'Pages' }));
@@ -40,7 +42,7 @@ let timer = 0;
 export async function start(nav) {
   entries = nav.sort((a, b) => a.order - b.order);
   theme(recall('theme', 'system'));
-  main.append(notice, content);
+  main.append(refreshed, notice, content);
   login.onRefused(leave);
   window.addEventListener('hashchange', () => visit());
   document.addEventListener('visibilitychange', () => !document.hidden && period > 0 && refresh());
@@ -53,17 +55,17 @@ export async function start(nav) {
 async function enter() {
   const api = new Api();
   const who = await api.get('whoami');
-  const overview = await api.get('overview');
+  const [overview, vhosts] = await Promise.all([api.get('overview'), vhostNames(api)]);
   session = {
     user: userOf(who),
     overview,
     vhosts: [],
     leveret: /Leveret/i.test(`${overview.product_name} ${overview.erlang_full_version}`),
   };
-  await vhostsRead(api);
+  setVhosts(vhosts);
   document.body.replaceChildren(element(h('a', { class: 'skip', href: '#main', onclick: skip }, 'To the content')), top, side, main);
+  probe(api);
   await visit();
-  probe(api).catch(() => {});
 }
 
 /** @param {Event} event The fragment is the page's address, so it cannot be the target. */
@@ -72,10 +74,12 @@ function skip(event) {
   main.focus();
 }
 
-/** @param {Api} api */
-async function vhostsRead(api) {
+/** @param {Api} api @returns {Promise<string[]>} */
+const vhostNames = async (api) => (await api.get('vhosts', { columns: 'name' })).map((/** @type {any} */ one) => one.name);
+
+/** @param {string[]} names */
+function setVhosts(names) {
   if (!session) return;
-  const names = (await api.get('vhosts', { columns: 'name' })).map((/** @type {any} */ one) => one.name);
   session.vhosts = names;
   if (vhost && !names.includes(vhost)) vhost = '';
 }
@@ -130,12 +134,22 @@ const menu = () => entries.filter((one) => allowed(one) && (!one.path || there.h
 const allowed = (one) => session !== null && (!one.tag || session.user.can(one.tag)) && (!one.leveret || session.leveret);
 
 /** Finds out which of the entries that need a path have it. @param {Api} api */
-async function probe(api) {
+function probe(api) {
   there.clear();
   for (const one of entries.filter(allowed)) {
-    if (one.path && (await api.maybe(one.path(session?.vhosts[0] ?? '/'))) !== null) there.add(one);
+    if (!one.path) continue;
+    api
+      .maybe(one.path(session?.vhosts[0] ?? '/'))
+      .then(
+        (answer) => answer !== null,
+        // A path that fails during an outage exists, and its page shows the error.
+        (error) => error.status === 0 || error.status >= 500,
+      )
+      .then((exists) => {
+        if (exists) there.add(one);
+        frame();
+      });
   }
-  frame();
 }
 
 function frame() {
@@ -292,7 +306,16 @@ async function visit() {
     h('p', 'The address names none that this broker has. ', h('a', { href: '#/' }, 'To the overview')),
   ];
 
-  refresh = async () => {
+  const secondary = secondaryRequests(mine.signal, draw);
+  const retry = () => h('button', { onclick: () => refresh(), 'data-testid': 'retry' }, 'Retry now');
+  render(refreshed, 'Loading…');
+  refresh = () => {
+    secondary.expire();
+    return draw();
+  };
+
+  /** @returns {Promise<void>} */
+  async function draw() {
     if (mine.signal.aborted) return;
     if (running) {
       again = true;
@@ -301,12 +324,24 @@ async function visit() {
     running = true;
     clearTimeout(timer);
     try {
+      secondary.begin();
       const shown = await view();
       if (mine.signal.aborted) return;
       // Another page's elements are not this one's.
       render(content, h('div', { key: visits }, shown));
-      render(notice);
+      const [failures, pending] = [secondary.failures(), secondary.pending()];
+      render(
+        notice,
+        failures.length > 0 && [
+          h(
+            'div',
+            failures.map((text) => h('p', text)),
+          ),
+          retry(),
+        ],
+      );
       answered = Date.now();
+      render(refreshed, `Refreshed ${time(answered)}`, pending.length > 0 && ` · still loading ${pending.join(', ')}`);
       if (fresh) arrived();
       fresh = false;
     } catch (error) {
@@ -317,24 +352,26 @@ async function visit() {
     }
     if (again) {
       again = false;
-      return refresh();
+      return draw();
     }
     if (period > 0) timer = setTimeout(() => !document.hidden && refresh(), period * 1000);
-  };
+  }
 
   /** @param {any} error */
   function failed(error) {
     if (!(error instanceof ApiError)) console.error(error);
     const gone = error.status === 404;
-    const text = gone ? 'This is not there, or no longer.' : error.message;
-    const kept = !fresh && !gone && `What you see is of ${time(answered)}.`;
-    if (fresh) render(content, h('div', { key: visits }, h('h1', gone ? 'Not found' : 'This cannot be shown')));
-    const retry = period > 0 && !gone ? ' It is asked again by itself.' : '';
-    render(
-      notice,
-      h('p', h('strong', text), ' ', kept, retry),
-      h('button', { onclick: () => refresh(), 'data-testid': 'retry' }, 'Try now'),
-    );
+    const denied = error.status === 401 || error.status === 403;
+    const text = gone ? 'This object does not exist. It may have been deleted.' : error.message;
+    const kept = !fresh && !gone && `The data below is from ${time(answered)}.`;
+    if (fresh) {
+      render(content, h('div', { key: visits }, h('h1', gone ? 'Not found' : denied ? 'Access denied' : 'Could not load this page')));
+      render(refreshed);
+    }
+    const next = denied
+      ? ' Ask an administrator for the tag or permission that this page needs.'
+      : period > 0 && !gone && ' Retrying automatically.';
+    render(notice, h('p', h('strong', text), ' ', kept, next), retry());
   }
 
   const visits = (visited += 1);
@@ -349,6 +386,7 @@ async function visit() {
       leveret,
       overview,
       leaving: mine.signal,
+      secondary: secondary.read,
       within: (list) => (vhost ? `${list}/${path`${vhost}`}` : list),
       refresh: () => refresh(),
       go: (address) => {
@@ -357,7 +395,9 @@ async function visit() {
     });
   }
   await refresh();
-  vhostsRead(new Api(mine.signal)).then(frame, () => {});
+  vhostNames(api)
+    .then(setVhosts)
+    .then(frame, () => {});
 }
 
 let visited = 0;

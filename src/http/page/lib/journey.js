@@ -43,7 +43,7 @@ export function journey(page, vhost, shovel) {
   /** What it did is known once it is gone, to brokers that count. */
   async function counted() {
     if (did || !ran || !page.leveret) return did;
-    const ended = await page.api.maybe(path`leveret/shovels/${vhost}`);
+    const ended = await page.secondary('shovel result', () => page.api.maybe(path`leveret/shovels/${vhost}`));
     const last = ended?.find((/** @type {any} */ one) => one.name === shovel);
     if (last) did = `${plural(last.forwarded, 'message')} sent${last.stayed > 0 ? `; ${plural(last.stayed, 'other')} stayed` : ''}.`;
     return did;
@@ -60,14 +60,14 @@ export function journey(page, vhost, shovel) {
     if (!page.user.can('policymaker')) return { runs: false, ran: false, did, shown: /** @type {import('./dom.js').Child} */ (false) };
     const [shovels, rows] = await Promise.all([
       page.api.get(path`parameters/shovel/${vhost}`),
-      page.user.can('monitoring') ? page.api.get(path`shovels/${vhost}`) : [],
+      page.user.can('monitoring') ? page.secondary('shovel status', () => page.api.get(path`shovels/${vhost}`)) : [],
     ]);
     const found = shovels.find((/** @type {any} */ one) => one.name === shovel);
     if (!found) return { runs: false, ran, did: await counted(), shown: false };
     ran = true;
     clearTimeout(timer);
     timer = setTimeout(() => page.leaving.aborted || page.refresh(), OFTEN);
-    const row = rows.find((/** @type {any} */ one) => one.name === shovel);
+    const row = rows?.find((/** @type {any} */ one) => one.name === shovel);
     return { runs: true, ran, did: '', shown: shown(found.value, row, stop) };
   }
 

@@ -18,6 +18,7 @@
 // 2. Tables, charts and forms keep state: make them in the outer function, place them in the inner one. A form that begins with what is
 //    read is made at the first reading: `edit ??= form(…)`.
 // 3. An error thrown while reading is shown in the server's words, above the last good content. Do not catch it.
+//    Read by `page.secondary` whatever the page can be shown without, above all what needs other nodes or a broker set's leader.
 // 4. Reads of `page.api` end when the reader leaves. For anything else that goes on there is `page.leaving`, an AbortSignal.
 // 5. What changes something is sent by a form, `act` or `actEach` (`lib/dialog.js`). What cannot be undone asks by `confirm` first, with
 //    the number of messages it touches.
@@ -43,6 +44,8 @@
  * @property {boolean} leveret Whether the broker may have paths below `api/leveret/`.
  * @property {any} overview The answer of `api/overview` at the login: versions, retention, exchange types.
  * @property {AbortSignal} leaving
+ * @property {<T>(name: string, load: () => Promise<T>) => Promise<T | undefined>} secondary Waits briefly for `load`, then returns its
+ *   latest result, if any. The page is drawn again when a late result arrives. The user sees `name` while it loads and if it fails.
  * @property {() => Promise<void>} refresh Shows the page anew; what is being read is read again.
  * @property {(address: string) => void} go
  *

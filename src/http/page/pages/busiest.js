@@ -4,6 +4,7 @@ import { path } from '../lib/api.js';
 import { h } from '../lib/dom.js';
 import { bytes, rate } from '../lib/format.js';
 import { empty, link, section, to } from '../lib/parts.js';
+import { notLoaded } from '../lib/secondary.js';
 import { table } from '../lib/table.js';
 import { ends } from './channels.js';
 
@@ -82,7 +83,9 @@ function busiest(page) {
   const where = (list) => (list === 'connections' && page.vhost ? path`vhosts/${page.vhost}/connections` : page.within(list));
   return async () => {
     const answers = await Promise.all(
-      LISTS.map(({ list, sort }) => page.api.get(where(list), { page: 1, page_size: SHOWN, sort, sort_reverse: true })),
+      LISTS.map(({ title, list, sort }) =>
+        page.secondary(title.toLowerCase(), () => page.api.get(where(list), { page: 1, page_size: SHOWN, sort, sort_reverse: true })),
+      ),
     );
     return [
       h('h1', 'Busiest'),
@@ -96,8 +99,8 @@ function busiest(page) {
         '.',
       ),
       LISTS.map(({ id, title, sort }, at) => {
-        const rows = answers[at].items.filter((/** @type {any} */ row) => Number(valueAt(row, sort)) > 0);
-        return section(`busiest-${id}`, title, tables[at].show(rows));
+        const rows = answers[at]?.items.filter((/** @type {any} */ row) => Number(valueAt(row, sort)) > 0);
+        return section(`busiest-${id}`, title, rows ? tables[at].show(rows) : notLoaded());
       }),
     ];
   };

@@ -3,6 +3,7 @@ import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { age, bytes, number, plural } from '../lib/format.js';
 import { args, badge, facts, link, section, to } from '../lib/parts.js';
+import { notLoaded } from '../lib/secondary.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -46,12 +47,13 @@ function cluster(page) {
     ],
   });
   return async () => {
-    const [{ name }, overview, members, doctor] = await Promise.all([
+    const [{ name }, overview, loaded, doctor] = await Promise.all([
       page.api.get('cluster-name'),
-      page.api.get('overview', { columns: 'cluster_tags,product_name,product_version,rabbitmq_version,object_totals' }),
-      page.api.get('nodes'),
-      page.leveret ? page.api.maybe('leveret/doctor') : null,
+      page.secondary('cluster tags', () => page.api.get('overview', { columns: 'cluster_tags' })),
+      page.secondary('nodes', () => page.api.get('nodes')),
+      page.leveret ? page.secondary('health checks', () => page.api.maybe('leveret/doctor')) : null,
     ]);
+    const members = loaded ?? [];
     const running = members.filter((/** @type {any} */ node) => node.running).length;
     const versions = [...new Set(members.map(version).filter(Boolean))];
     rename ??= page.user.can('administrator') ? naming(page, name) : undefined;
@@ -60,9 +62,10 @@ function cluster(page) {
         'div',
         { class: 'title' },
         h('h1', name),
-        running === members.length
-          ? badge('all nodes run', 'good')
-          : badge(`${plural(members.length - running, 'node')} not running`, 'bad'),
+        loaded &&
+          (running === members.length
+            ? badge('all nodes running', 'good')
+            : badge(`${plural(members.length - running, 'node')} not running`, 'bad')),
       ),
       doctor?.findings.length > 0 &&
         h(
@@ -81,15 +84,15 @@ function cluster(page) {
             ),
           ),
         ),
-      section('cluster-nodes', 'Nodes', nodes.show(members), { count: members.length }),
+      section('cluster-nodes', 'Nodes', loaded ? nodes.show(members) : notLoaded(), { count: loaded?.length }),
       section(
         'cluster-details',
         'Details',
         facts([
-          ['Nodes', `${number(running)} of ${number(members.length)} run`],
+          ['Nodes', loaded && `${number(running)} of ${number(members.length)} running`],
           ['Broker sets', doctor && `${number(doctor.sets)}; a queue is in one of them, with all its replicas`],
           ['Versions', versions.length > 1 && `${versions.join(', ')}: an upgrade is under way`],
-          ['Tags', args(overview.cluster_tags)],
+          ['Tags', args(overview?.cluster_tags)],
         ]),
       ),
       rename && section('cluster-rename', 'Cluster name', rename, { open: true }),

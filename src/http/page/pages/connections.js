@@ -5,6 +5,7 @@ import { act, actEach, confirm, toast } from '../lib/dialog.js';
 import { element, h } from '../lib/dom.js';
 import { age, argument, bytes, date, number, plural } from '../lib/format.js';
 import { badge, empty, facts, link, section, to } from '../lib/parts.js';
+import { notLoaded } from '../lib/secondary.js';
 import { table } from '../lib/table.js';
 import { columns as channelColumns, ends } from './channels.js';
 
@@ -346,9 +347,12 @@ function one(page) {
     empty: empty('No channel is open on this connection.'),
   });
   return async () => {
-    const [connection, open] = await Promise.all([page.api.get(at, chart.query('data_rates')), page.api.get(`${at}/channels`)]);
+    const [connection, open] = await Promise.all([
+      page.api.get(at, chart.query('data_rates')),
+      page.secondary('channels', () => page.api.get(`${at}/channels`)),
+    ]);
     const { connection_name: given, capabilities, ...client } = connection.client_properties ?? {};
-    const held = open.reduce((/** @type {number} */ sum, /** @type {any} */ channel) => sum + (channel.messages_unacknowledged ?? 0), 0);
+    const held = open?.reduce((/** @type {number} */ sum, /** @type {any} */ channel) => sum + (channel.messages_unacknowledged ?? 0), 0);
     const mayClose = page.user.can('administrator') || connection.user === page.user.name;
     const name = connection.user_provided_name ?? given;
     return [
@@ -376,7 +380,7 @@ function one(page) {
         ),
       ),
       section('connection-details', 'Details', details(connection)),
-      section('connection-channels', 'Channels', channels.show(open), { count: open.length }),
+      section('connection-channels', 'Channels', open ? channels.show(open) : notLoaded(), { count: open?.length }),
       section(
         'connection-client',
         'Client properties',
@@ -420,7 +424,7 @@ function one(page) {
                 class: 'danger',
                 'data-testid': 'close',
                 onclick: async () => {
-                  if (await close(page, [{ ...connection, channels: open.length }], held)) page.go('#/connections');
+                  if (await close(page, [{ ...connection, channels: open?.length ?? connection.channels }], held)) page.go('#/connections');
                 },
               },
               'Force close',

@@ -162,7 +162,7 @@ function graph(page) {
   };
 
   return async () => {
-    const [queues, exchanges, bindings, consumers, connections] = await Promise.all([
+    const [queues, exchanges, bindings, consumers = [], connections = []] = await Promise.all([
       page.api.get(page.within('queues'), {
         page: 1,
         page_size: MOST,
@@ -175,8 +175,10 @@ function graph(page) {
         'vhost,name,type,arguments,message_stats.publish_in_details.rate,message_stats.publish_out_details.rate',
       ),
       read(page.within('bindings'), 'vhost,source,destination,destination_type,routing_key'),
-      read(page.within('consumers'), 'queue,channel_details'),
-      read(page.vhost ? path`vhosts/${page.vhost}/connections` : 'connections', 'name,user_provided_name'),
+      page.secondary('consumers', () => read(page.within('consumers'), 'queue,channel_details')),
+      page.secondary('connections', () =>
+        read(page.vhost ? path`vhosts/${page.vhost}/connections` : 'connections', 'name,user_provided_name'),
+      ),
     ]);
     total = queues.total_count;
     all = model(queues.items, exchanges, bindings, consumers, connections);

@@ -11,6 +11,7 @@ import { empty, link, to } from '../lib/parts.js';
 import { bytesOf, textOf } from '../lib/payload.js';
 import { alone, picks } from '../lib/picks.js';
 import { head, part } from '../lib/queue.js';
+import { notLoaded } from '../lib/secondary.js';
 import { recall } from '../lib/store.js';
 import { table } from '../lib/table.js';
 import { consumerOf, deaths, headersOf, viewer } from '../lib/viewer.js';
@@ -199,15 +200,15 @@ function browse(page) {
     // What has left is not shown on.
     if (moving && !runs) found = null;
     moving = runs;
-    const [queue, answer] = await Promise.all([
+    const [queue] = await Promise.all([
       page.api.get(at, { columns: 'name,vhost,type,messages_ready,messages_unacknowledged,messages_dlx' }),
-      found ?? look(),
+      found ?? page.secondary('messages', async () => (found = await look())),
     ]);
-    found = answer;
     type = queue.type;
-    if (actions.length === 1 && found.items.some(pickable)) actions.push(...chosen.actions);
-    const nothing =
-      found.next !== null
+    if (actions.length === 1 && found?.items.some(pickable)) actions.push(...chosen.actions);
+    const nothing = !found
+      ? notLoaded()
+      : found.next !== null
         ? empty(`None was found among the first ${number(found.looked)} messages.`)
         : filtered
           ? empty('No message matches.', link(part(vhost, name, 'messages', { state: state[0] }), 'Show all'))
@@ -237,8 +238,8 @@ function browse(page) {
           ),
         ),
         ask,
-        found.items.length > 0 ? list.show(found.items) : nothing,
-        found.unreadable > 0 && h('p', { class: 'failure' }, `${plural(found.unreadable, 'message')} could not be read.`),
+        found && found.items.length > 0 ? list.show(found.items) : nothing,
+        found && found.unreadable > 0 && h('p', { class: 'failure' }, `${plural(found.unreadable, 'message')} could not be read.`),
         pager(),
       ),
     ];

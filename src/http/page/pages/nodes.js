@@ -27,7 +27,7 @@ function list(page) {
     page.refresh();
   };
   return async () => {
-    const [members, shown] = await Promise.all([page.api.get('nodes'), groups()]);
+    const [members, shown] = await Promise.all([page.api.get('nodes'), page.secondary('queue replicas', groups)]);
     return [
       h('h1', 'Nodes'),
       section('members', 'Members of the cluster', nodes.show(members), { count: members.length }),
@@ -173,11 +173,11 @@ function one(page) {
   return async () => {
     const [node, doctor, shown] = await Promise.all([
       page.api.get(at, chart.query('node_stats')),
-      page.leveret ? page.api.maybe('leveret/doctor') : null,
-      groups(),
+      page.leveret ? page.secondary('health checks', () => page.api.maybe('leveret/doctor')) : null,
+      page.secondary('queue replicas', groups),
     ]);
     // RabbitMQ goes through all of its processes for this: once, and when it is asked for.
-    if (node.running) memory ??= (await page.api.get(`${at}/memory`)).memory;
+    if (node.running && !memory) await page.secondary('memory details', async () => (memory = (await page.api.get(`${at}/memory`)).memory));
     const findings = (doctor?.findings ?? []).filter((/** @type {any} */ finding) => finding.about === name);
     const state = !node.running
       ? badge('not running', 'bad')

@@ -6,8 +6,10 @@ import { confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { age, bytes, number, plural, rate, singular } from '../lib/format.js';
+import { outage } from '../lib/outage.js';
 import { badge, download, facts, link, meter, section, to } from '../lib/parts.js';
 import { pin, pins } from '../lib/pins.js';
+import { notLoaded } from '../lib/secondary.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -76,23 +78,24 @@ function overview(page) {
   const definitions = page.user.can('administrator') && definitionForms(page);
 
   return async () => {
-    const [now, members, doctor, fullest, growing, again, slow, pinned] = await Promise.all([
+    const [now, members, sets, doctor, watched, slow, pinned] = await Promise.all([
       page.api.get('overview', chart.query('lengths', 'msg_rates')),
-      sees ? page.api.get('nodes') : [],
-      sees && page.leveret ? page.api.maybe('leveret/doctor') : null,
-      queuesBy(page, 'messages'),
-      // RabbitMQ fails to sort by a rate while a new queue has none.
-      page.leveret ? queuesBy(page, 'messages_details.rate') : [],
-      page.leveret ? queuesBy(page, 'message_stats.redeliver_details.rate') : [],
-      page.leveret ? slowest(page) : [],
-      pinnedCharts(page, chart),
+      sees ? page.secondary('nodes', () => page.api.get('nodes')) : [],
+      sees && page.leveret ? page.secondary('broker sets', () => page.api.maybe('leveret/sets')) : null,
+      sees && page.leveret ? page.secondary('health checks', () => page.api.maybe('leveret/doctor')) : null,
+      page.secondary('queues', () => watchedQueues(page)),
+      page.leveret ? page.secondary('consumers', () => slowest(page)) : [],
+      page.secondary('pinned charts', () => pinnedCharts(page, chart)),
     ]);
-    // A broker with a doctor also shows messages without taking them.
-    if (doctor) await dead.look(fullest.filter(deserted));
+    // A broker with a doctor can also peek at messages.
+    if (doctor && watched) await page.secondary('dead letters', () => dead.look(watched.fullest.filter(deserted)));
+    const down = outage(members, sets);
+    const healthy = !down && ![members, sets, doctor, watched, slow].includes(undefined);
     const { queue_totals: totals = {}, message_stats: stats = {}, churn_rates: churn = {} } = now;
     return [
       h('div', { class: 'title' }, h('h1', 'Overview'), chart.selector()),
-      attention(doctor ? doctor.findings : alarms(members), { fullest, growing, again, slow }, members, dead.has),
+      down,
+      attention(doctor ? doctor.findings : alarms(members ?? []), { ...watched, slow }, members ?? [], dead.has, healthy),
       h(
         'ul',
         { class: 'tiles' },
@@ -105,8 +108,8 @@ function overview(page) {
         ),
       ),
       h('div', { class: 'charts' }, chart.lengths(totals), chart.rates(stats, RATES)),
-      pinned.length > 0 && section('pinned', 'Pinned charts', h('div', { class: 'charts' }, pinned), { count: pinned.length }),
-      sees && section('nodes', 'Nodes', nodes.show(members), { count: members.length }),
+      pinned && pinned.length > 0 && section('pinned', 'Pinned charts', h('div', { class: 'charts' }, pinned), { count: pinned.length }),
+      sees && section('nodes', 'Nodes', members ? nodes.show(members) : notLoaded(), { count: members?.length }),
       section(
         'churn',
         'Churn statistics',
@@ -163,15 +166,28 @@ const pinnedCharts = (page, chart) =>
     }),
   );
 
-/** The first few queues by a figure. @param {Page} page @param {string} sort */
-const queuesBy = async (page, sort) =>
+/** The queues that may need attention. @param {Page} page */
+async function watchedQueues(page) {
+  const [fullest, growing, again, unavailable] = await Promise.all([
+    queuesBy(page, 'messages'),
+    // RabbitMQ fails to sort by a rate while a new queue has none.
+    page.leveret ? queuesBy(page, 'messages_details.rate') : [],
+    page.leveret ? queuesBy(page, 'message_stats.redeliver_details.rate') : [],
+    page.leveret ? queuesBy(page, 'messages', 'state!=running state!=idle state!=flow') : [],
+  ]);
+  return { fullest, growing, again, unavailable };
+}
+
+/** The top five queues by a statistic. @param {Page} page @param {string} sort @param {string} [filter] */
+const queuesBy = async (page, sort, filter) =>
   (
     await page.api.get(page.within('queues'), {
       page: 1,
       page_size: 5,
       sort,
       sort_reverse: true,
-      columns: 'vhost,name,type,messages,messages_ready,messages_details.rate,message_stats.redeliver_details.rate,consumers',
+      filter,
+      columns: 'vhost,name,type,state,messages,messages_ready,messages_details.rate,message_stats.redeliver_details.rate,consumers',
     })
   ).items;
 
@@ -186,6 +202,8 @@ function deadLetters(page) {
   const at = (queue) => path`leveret/queues/${queue.vhost}/${queue.name}/messages`;
   /** @param {any} queue */
   const ask = async (queue) => {
+    // A peek needs the leader of the queue's broker set.
+    if (!['running', 'idle'].includes(queue.state)) return;
     const answer = await page.api.maybe(at(queue), { count: 1, truncate: 1 }).catch(() => null);
     known.set(at(queue), Boolean(answer?.items[0]?.properties?.headers?.['x-death']));
   };
@@ -235,11 +253,12 @@ function place(about, nodes) {
 
 /**
  * @param {any[]} findings
- * @param {{ fullest: any[], growing: any[], again: any[], slow: any[] }} first the first queues by each figure, and the slowest consumers
+ * @param {Partial<Record<'fullest' | 'growing' | 'again' | 'unavailable' | 'slow', any[]>>} watched the top queues, and the slowest consumers
  * @param {any[]} nodes
  * @param {(queue: any) => boolean} isDead
+ * @param {boolean} healthy whether every check has loaded and there is no outage
  */
-function attention(findings, { fullest, growing, again, slow }, nodes, isDead) {
+function attention(findings, { fullest = [], growing = [], again = [], unavailable = [], slow = [] }, nodes, isDead, healthy) {
   /** @type {Map<string, { queue: any, why: string[] }>} */
   const queues = new Map();
   /** @param {any} queue @param {string} why */
@@ -249,6 +268,7 @@ function attention(findings, { fullest, growing, again, slow }, nodes, isDead) {
     row.why.push(why);
     queues.set(key, row);
   };
+  for (const queue of unavailable) add(queue, `unavailable (${queue.state})`);
   for (const queue of growing.length > 0 ? growing : fullest)
     if (queue.messages_details?.rate >= 1) add(queue, queue.consumers > 0 ? 'grows: consumers are too slow' : 'grows');
   for (const queue of fullest) if (deserted(queue)) add(queue, isDead(queue) ? 'dead letters' : 'no consumers');
@@ -257,6 +277,7 @@ function attention(findings, { fullest, growing, again, slow }, nodes, isDead) {
       add(queue, `${rate(queue.message_stats.redeliver_details.rate)} delivered again`);
   for (const { queue, consumer_tag: tag, oldest_unacknowledged_age: held } of slow) add(queue, `${tag} keeps a message for ${age(held)}`);
   const fine = findings.length === 0 && queues.size === 0;
+  if (fine && !healthy) return false;
   return h(
     'section',
     { class: `attention ${fine ? 'fine' : ''}`, 'aria-label': 'What needs attention', 'data-testid': 'attention' },

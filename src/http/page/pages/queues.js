@@ -11,6 +11,7 @@ import { counting, journey } from '../lib/journey.js';
 import { publisher, shown } from '../lib/message.js';
 import { args, badge, empty, facts, link, section, to } from '../lib/parts.js';
 import { another, exists, parts } from '../lib/queue.js';
+import { notLoaded } from '../lib/secondary.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -334,7 +335,7 @@ function one(page) {
   return async () => {
     const [queue, binds, moving] = await Promise.all([
       page.api.get(at, chart.query('lengths', 'msg_rates')),
-      page.api.get(`${at}/bindings`),
+      page.secondary('bindings', () => page.api.get(`${at}/bindings`)),
       move && move(),
     ]);
     const stats = queue.message_stats ?? {};
@@ -346,7 +347,7 @@ function one(page) {
       h('div', { class: 'charts' }, chart.lengths(queue), chart.rates(stats, RATES)),
       section('queue-details', 'Details', details(queue)),
       section('queue-consumers', 'Consumers', consumers.show(queue.consumer_details ?? []), { count: queue.consumer_details?.length ?? 0 }),
-      section('queue-bindings', 'Bindings', bound.show(binds), { open: false, count: binds.length }),
+      section('queue-bindings', 'Bindings', binds ? bound.show(binds) : notLoaded(), { open: false, count: binds?.length }),
       section('queue-publish', 'Publish message', publish, { open: false }),
       !stream && section('queue-get', 'Get messages', get.show(), { open: false }),
       move && !stream && section('queue-move', 'Move messages', moving, { open: false }),

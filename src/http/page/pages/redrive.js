@@ -7,6 +7,7 @@ import { number, plural } from '../lib/format.js';
 import { journey, leaving } from '../lib/journey.js';
 import { badge, empty, link, to } from '../lib/parts.js';
 import { another, exists, head, part } from '../lib/queue.js';
+import { notLoaded } from '../lib/secondary.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {{ home: string, reasons: string, messages: number, there: boolean }} Home */
@@ -123,7 +124,7 @@ function redrive(page) {
       travel.look(),
     ]);
     if (runs) homes = null;
-    else homes ??= await survey();
+    else if (!homes) await page.secondary('dead letters', async () => (homes = await survey()));
     return [
       head(page, queue, 'redrive', `Dead letters in ${name}`),
       shown,
@@ -144,17 +145,19 @@ function redrive(page) {
           { class: 'card' },
           queue.messages_ready === 0
             ? empty('The queue is empty.', h('p', { class: 'hint' }, 'Nothing has died, or all went home.'))
-            : [
-                h(
-                  'p',
-                  { class: 'hint' },
-                  looked < queue.messages_ready ? `The first ${number(looked)} of ` : '',
-                  link(part(vhost, name, 'messages'), plural(queue.messages_ready, 'ready message')),
-                  looked < queue.messages_ready ? ' died in:' : ':',
-                ),
-                places.show(homes ?? []),
-                start,
-              ],
+            : !homes
+              ? notLoaded()
+              : [
+                  h(
+                    'p',
+                    { class: 'hint' },
+                    looked < queue.messages_ready ? `The first ${number(looked)} of ` : '',
+                    link(part(vhost, name, 'messages'), plural(queue.messages_ready, 'ready message')),
+                    looked < queue.messages_ready ? ' died in:' : ':',
+                  ),
+                  places.show(homes),
+                  start,
+                ],
         ),
     ];
   };

@@ -144,7 +144,8 @@ function rewind(page) {
         ),
       ];
     // Who may not rewind is told when they try.
-    if (last === undefined) last = await ask({ undo: true, dry_run: true }).catch(() => null);
+    if (last === undefined)
+      await page.secondary('the last rewind', async () => (last = await ask({ undo: true, dry_run: true }).catch(() => null)));
     const consumed = Math.max(0, queue.messages_kept - queue.messages);
     return [
       top,

@@ -1,6 +1,7 @@
 // Broker sets: the replicated logs in which queues live, with their leaders, members, and how far those are.
 import { h } from '../lib/dom.js';
-import { age, bytes, number, plural } from '../lib/format.js';
+import { age, bytes, number } from '../lib/format.js';
+import { outage } from '../lib/outage.js';
 import { badge, empty, link, to } from '../lib/parts.js';
 import { table } from '../lib/table.js';
 
@@ -78,7 +79,7 @@ function list(page) {
   });
   return async () => {
     const all = await page.api.get('leveret/sets');
-    const lost = all.filter((/** @type {any} */ set) => !set.leader);
+
     return [
       h('h1', 'Broker Sets'),
       h(
@@ -86,12 +87,7 @@ function list(page) {
         { class: 'hint' },
         'Queues live in sets of up to three replicas; the topology is the set that knows which exchanges, queues and users there are.',
       ),
-      lost.length > 0 &&
-        h(
-          'div',
-          { class: 'attention', role: 'status' },
-          h('p', h('strong', `${plural(lost.length, 'set')} without a leader.`), ' Start the nodes that are away: a majority must run.'),
-        ),
+      outage([], all),
       sets.show(all),
     ];
   };

@@ -288,7 +288,7 @@ function one(page) {
     // How it is may only be seen by who monitors.
     const [{ value }, states] = await Promise.all([
       page.api.get(at),
-      page.user.can('monitoring') ? page.api.maybe(path`shovels/${vhost}`) : null,
+      page.user.can('monitoring') ? page.secondary('shovel status', () => page.api.maybe(path`shovels/${vhost}`)) : null,
     ]);
     const now = states?.find((/** @type {any} */ row) => row.name === name);
     const rest = Object.entries(value).filter(([key]) => !/^(src|dest)-(uri|queue|exchange|exchange-key|home)$/.test(key));
