@@ -27,8 +27,8 @@ const { PAGE_URL, BROKER_MANAGEMENT_URL = 'http://127.0.0.1:15672' } = process.e
 export const url = new URL(PAGE_URL ?? `${BROKER_MANAGEMENT_URL}/`).href;
 const credentials = { name: process.env.PAGE_USER ?? 'guest', password: process.env.PAGE_PASSWORD ?? 'guest' };
 const axe = readFileSync(createRequire(import.meta.url).resolve('axe-core/axe.min.js'), 'utf8');
-/** What is not there by then never comes, ms: a busy machine is slow. */
-const LIMIT = 300_000;
+/** What is not there by then never comes, ms: a busy machine is slow. PAGE_LIMIT sets another. */
+const LIMIT = Number(process.env.PAGE_LIMIT ?? 300_000);
 /** The same browser without windows is the first: it needs half the time. */
 const NAMES = ['chromium-headless-shell', 'chromium', 'chromium-browser', 'google-chrome'];
 const WINDOW = { viewport: { width: 1280, height: 900 }, reducedMotion: 'reduce' };

@@ -55,6 +55,8 @@ function browse(page) {
   const filtered = Object.keys(filters).length > 0;
   /** What was read when the reader asked for it: nothing moves under the eyes. @type {{ items: any[], next: number | null, looked: number, at: number, unreadable: number } | null} */
   let found = null;
+  /** Increases when `found` is discarded, so that a read that began earlier is discarded too. */
+  let generation = 0;
   let reading = false;
   let type = '';
 
@@ -76,8 +78,13 @@ function browse(page) {
       next = answer.next;
     }
   }
+  async function load() {
+    const mine = generation;
+    const answer = await look();
+    if (mine === generation) found = answer;
+  }
   const again = () => {
-    found = null;
+    [found, generation] = [null, generation + 1];
     return page.refresh();
   };
 
@@ -128,7 +135,7 @@ function browse(page) {
     }
   }
 
-  const chosen = picks(page, { vhost, name, again: () => (found = null) });
+  const chosen = picks(page, { vhost, name, again });
   /** Whether the broker takes out this one alone: not what a consumer has, nor what is gone. @param {any} item */
   const pickable = (item) => alone(item) && type !== 'stream' && ['ready', 'delayed'].includes(state[0]);
   /** @type {import('../lib/table.js').Action[]} */
@@ -191,18 +198,18 @@ function browse(page) {
   };
 
   const movable = () => move.can && state[0] === 'ready' && type !== 'stream';
-  let moving = false;
+  let [moving, result] = [false, ''];
 
   return async () => {
     if (!page.leveret)
       return [h('h1', 'Messages'), empty('This broker shows messages only by getting them.', link(to.queue(vhost, name), name))];
     const { runs, did, shown } = await move.look();
-    // What has left is not shown on.
-    if (moving && !runs) found = null;
-    moving = runs;
+    // Reload the list after a move. A short move can finish before the page sees it running, and then only its result tells.
+    if ((moving && !runs) || did !== result) again();
+    [moving, result] = [runs, did];
     const [queue] = await Promise.all([
       page.api.get(at, { columns: 'name,vhost,type,messages_ready,messages_unacknowledged,messages_dlx' }),
-      found ?? page.secondary('messages', async () => (found = await look())),
+      found ?? page.secondary('messages', load),
     ]);
     type = queue.type;
     if (actions.length === 1 && found?.items.some(pickable)) actions.push(...chosen.actions);
