@@ -10,8 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::amqp::{FieldTable, ProtocolError, RawProperties};
-use crate::base::{ConsumerId, HashMap, QueueId, SetId};
-use crate::cluster::Mailbox;
+use crate::base::QueueId;
 use crate::model::set::{Command, Outcome, Reply};
 use crate::model::topology::{
     Bind, DeclareExchange, DeclareQueue, Destination, OPERATOR, Permission, QueueRecord, Removed,
@@ -19,6 +18,8 @@ use crate::model::topology::{
 };
 use crate::session::{self, ChannelAnswer};
 
+use super::deadline::{note_progress, optional_step};
+use super::holder::LeaseHolder;
 use super::node::Node;
 use super::queues::Asker;
 use super::stream::no_stream;
@@ -57,15 +58,15 @@ pub struct Got {
     pub left: u32,
 }
 
-/// Why a publish has no good end.
-#[derive(Debug)]
+/// The reason why a publish was not confirmed.
+#[derive(Clone, Debug)]
 pub enum Refused {
-    /// The publisher's fault.
+    /// The message or its destination is invalid, or the broker does not accept messages now (506).
     Error(ProtocolError),
     /// A queue refused it.
     Nack,
-    /// No confirm came in time.
-    Timeout,
+    /// No confirm came in time. The text names the cause.
+    Timeout(String),
 }
 
 impl From<ProtocolError> for Refused {
@@ -73,9 +74,6 @@ impl From<ProtocolError> for Refused {
         Self::Error(error)
     }
 }
-
-/// Leases taken so far: whose, and the last number.
-type TakenLeases = HashMap<ConsumerId, (SetId, u64)>;
 
 impl Direct {
     /// `user` in `vhost`.
@@ -325,13 +323,7 @@ impl Direct {
     ) -> Result<Vec<Got>, ProtocolError> {
         let record = self.0.find(queue, Permission::Read)?;
         no_stream(&record, "basic.get")?;
-        let mut held = TakenLeases::default();
-        let mut messages = Vec::new();
-        let mailbox: Arc<Mailbox> = Arc::default();
-        let taken = self.take(&record, (count, bytes_max), settled, &mailbox, &mut held);
-        let result = taken.await.map(|taken| messages = taken);
-        self.settle(held, settled).await;
-        result.map(|()| messages)
+        self.take(&record, (count, bytes_max), settled).await
     }
 
     /// What is at the head of a queue, which stays there; nobody's rights are asked for.
@@ -343,47 +335,53 @@ impl Direct {
         record: &QueueRecord,
         count: usize,
     ) -> Result<Vec<Got>, ProtocolError> {
-        let mut held = TakenLeases::default();
-        let mailbox: Arc<Mailbox> = Arc::default();
-        let how = Settled::Requeued;
-        let taken = self.take(record, (count, usize::MAX), how, &mailbox, &mut held);
-        let taken = taken.await;
-        self.settle(held, how).await;
-        taken
+        self.take(record, (count, usize::MAX), Settled::Requeued)
+            .await
     }
 
+    /// Leases messages and then settles them all. If it fails or is dropped before that, the holders requeue their messages.
     async fn take(
         &self,
         record: &QueueRecord,
         (count, bytes_max): (usize, usize),
         settled: Settled,
-        mailbox: &Arc<Mailbox>,
-        held: &mut TakenLeases,
     ) -> Result<Vec<Got>, ProtocolError> {
         let no_ack = settled == Settled::Consumed;
-        let (mut messages, mut bytes) = (Vec::new(), 0);
+        let (mut messages, mut bytes, mut holders) = (Vec::new(), 0, Vec::new());
         for set in record.sets() {
-            let handle = self.0.set(set)?.clone();
-            let holder = self.0.node.cluster.registry.consumer(mailbox);
-            held.insert(holder, (set, 0));
+            let mut holder = LeaseHolder::new(&self.0, set)?;
             while messages.len() < count && bytes < bytes_max {
                 let get = Command::Get {
                     queue: record.id,
-                    holder,
+                    holder: holder.id,
                     session: self.0.session,
                     channel: 1,
                     no_ack,
                 };
                 // Twice would be one message more than is counted.
-                let reply = handle.asking(&get).answer_once().await?;
+                let reply = holder.handle.asking(&get).answer_once();
+                let reply = match no_ack && !messages.is_empty() {
+                    // The messages so far have left the queue for good, so the client must get them and not an error.
+                    true => match optional_step(reply).await {
+                        Some(Ok(reply)) => reply,
+                        _ => return Ok(messages),
+                    },
+                    false => reply.await?,
+                };
+                note_progress();
                 // A part may have ended since its place was looked up.
                 if matches!(reply, Reply::GotNothing | Reply::NoQueue) {
                     break;
                 }
-                if let Reply::Got { delivery, .. } = &reply {
-                    held.insert(holder, (set, delivery.first_no));
+                if let Reply::Got { delivery, .. } = &reply
+                    && !no_ack
+                {
+                    holder.last_lease = delivery.first_no;
                 }
-                let got = self.0.got(Some(reply), &handle, record, no_ack).await?;
+                let got = self
+                    .0
+                    .got(Some(reply), &holder.handle, record, no_ack)
+                    .await?;
                 if let ChannelAnswer::Got {
                     redelivered,
                     exchange,
@@ -409,36 +407,18 @@ impl Direct {
                     });
                 }
             }
+            holders.push(holder);
+        }
+        let outcome = match settled {
+            Settled::Consumed => return Ok(messages),
+            Settled::Rejected => Outcome::Reject,
+            Settled::Requeued => Outcome::Requeue { failed: false },
+        };
+        for mut holder in holders {
+            holder.settle(outcome);
+            holder.close().await;
         }
         Ok(messages)
-    }
-
-    /// Whatever happened on the way, nothing stays leased.
-    async fn settle(&self, held: TakenLeases, settled: Settled) {
-        let outcome = match settled {
-            Settled::Rejected => Outcome::Reject,
-            Settled::Requeued | Settled::Consumed => Outcome::Requeue { failed: false },
-        };
-        for (consumer, (set, last)) in held {
-            if let Ok(handle) = self.0.set(set) {
-                if last > 0 && settled != Settled::Consumed {
-                    handle.push(&Command::Settle {
-                        consumer,
-                        first: 1,
-                        last,
-                        outcome,
-                    });
-                }
-                let close = Command::CloseSession {
-                    session: self.0.session,
-                    channel: None,
-                };
-                if handle.ask(&close).await.is_err() {
-                    tracing::warn!(%set, "a broker set did not hear that a get is over");
-                }
-            }
-            self.0.node.cluster.registry.forget(consumer);
-        }
     }
 
     /// A queue's figures by asking its sets, wherever they are: ready, unsettled, consumers.

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use super::connection::{self, Ends};
+use super::descriptors::{ConnectionSlot, ListenerKind};
 use super::node::Node;
 use super::proxy;
 use super::tls::TlsServer;
@@ -135,16 +136,19 @@ pub async fn accept(node: Arc<Node>, mut listener: TcpListener, entry: Entrance)
         };
         match accepted {
             Ok((stream, peer)) => {
+                let Some(slot) = node.admit_connection(ListenerKind::Amqp) else {
+                    continue;
+                };
                 if let Err(error) = stream.set_nodelay(entry.socket.nodelay) {
                     tracing::debug!(%peer, %error, "client left while it was accepted");
                     continue;
                 }
                 node.connection_opened();
-                let serve = serve(Arc::clone(&node), stream, peer, Arc::clone(&entry));
+                let serve = serve(Arc::clone(&node), stream, peer, Arc::clone(&entry), slot);
                 node.supervisor.spawn("connection", serve);
             }
             Err(error) => {
-                tracing::warn!(%error, "a connection could not be accepted");
+                tracing::warn!(%error, "could not accept an AMQP connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -161,7 +165,7 @@ async fn resumed(node: &Node, address: SocketAddr, options: &SocketOptions) -> O
         match bind(address, options) {
             Ok(listener) => return Some(listener),
             Err(error) => {
-                tracing::error!(%address, %error, "cannot listen again yet");
+                tracing::error!(%address, %error, "cannot reopen the AMQP listener; retrying");
                 tokio::select! {
                     () = tokio::time::sleep(ACCEPT_PAUSE) => {}
                     () = node.supervisor.stopping() => return None,
@@ -171,7 +175,13 @@ async fn resumed(node: &Node, address: SocketAddr, options: &SocketOptions) -> O
     }
 }
 
-async fn serve(node: Arc<Node>, stream: TcpStream, peer: SocketAddr, entry: Arc<Entrance>) {
+async fn serve(
+    node: Arc<Node>,
+    stream: TcpStream,
+    peer: SocketAddr,
+    entry: Arc<Entrance>,
+    _slot: ConnectionSlot,
+) {
     let local = stream.local_addr().unwrap_or(peer);
     let mut ends = Ends {
         peer: canonical(peer),

@@ -11,6 +11,7 @@ use std::time::Duration;
 use crate::amqp::{ProtocolError, ReplyCode};
 use crate::base::{Clock, SystemClock};
 use crate::model::topology::{OPERATOR, Permission, Resource, user_shown};
+use crate::session::admission::IMPERSONATOR_TAG;
 use crate::session::{ConnectionAnswer, Credentials};
 
 use super::connection::{Connection, Posted};
@@ -180,7 +181,7 @@ fn check(node: &Node, claim: &Claim, only_local: bool, peer: IpAddr) -> LoginVer
             Some(password) => topology.authenticate(&claim.user, password),
             None => topology.user(&claim.user),
         };
-        user.map(|user| user.tags.iter().any(|tag| tag == "impersonator"))
+        user.map(|user| user.tags.iter().any(|tag| tag == IMPERSONATOR_TAG))
     });
     let impersonator = found.ok_or("invalid credentials")?;
     if only_local && !peer.to_canonical().is_loopback() {

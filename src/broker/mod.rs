@@ -9,6 +9,8 @@
 //! - `firehose`: copies of what is published and delivered, for who traces.
 //! - `receive`, `polls`, `attempts`: messages received without a connection, who waits for some, and who asks again.
 //! - `direct`, `send`, `look`, `pick`: what is done for a user without a connection; `filter`: which messages are meant.
+//! - `admission`: the checks and back-pressure for those publishes; `deadline`: the time limit of such a request; `holder`: its leases.
+//! - `descriptors`: the file descriptors that client connections may use; `log_limit`: rate-limited log lines.
 //! - `receipt`: leases that are ended or extended by whoever has their receipt.
 //! - `story`, `held`: what becomes of traced messages, noted in the trace; `moved`: where traced queues go.
 //! - `dead_letter`: the leader's side of dead-lettering.
@@ -18,6 +20,7 @@
 //!
 //! Not here: openraft, the log, JSON.
 
+mod admission;
 mod ahead;
 pub mod alarm;
 mod answers;
@@ -29,9 +32,11 @@ mod connection;
 mod consume;
 mod consumer;
 mod dead_letter;
+pub mod deadline;
 mod death;
 mod deeds;
 mod deliver;
+mod descriptors;
 mod direct;
 mod failures;
 mod filter;
@@ -40,10 +45,12 @@ mod get;
 mod given;
 mod held;
 mod history;
+mod holder;
 mod inner;
 #[cfg(test)]
 mod limits_test;
 pub mod listener;
+mod log_limit;
 mod login;
 mod look;
 mod meters;
@@ -77,10 +84,12 @@ pub mod tls;
 mod wire;
 mod wishes;
 
+pub use admission::MessageOrigin;
 pub use attempts::Attempts;
 pub use clients::{ChannelView, Client, ConsumerView, Described, watch_access};
 pub use dead_letter::run as run_set_effects;
 pub use death::death_reason;
+pub use descriptors::{ConnectionSlot, ListenerKind};
 pub use direct::{Direct, Got, Refused, Settled};
 pub use failures::Failures;
 pub use filter::{Filter, Filtered};

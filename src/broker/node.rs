@@ -19,10 +19,13 @@ use crate::rt::Supervisor;
 use crate::session::SessionConfig;
 use crate::trace::Trace;
 
+use super::admission::BackPressure;
 use super::alarm::{Alarm, Alarms};
 use super::attempts::Attempts;
 use super::clients::Clients;
+use super::descriptors::DescriptorBudget;
 use super::failures::Failures;
+use super::log_limit::LogLimit;
 use super::meters::Meters;
 use super::polls::Polls;
 use super::relay::Relay;
@@ -134,6 +137,12 @@ pub struct Node {
     /// Tasks.
     pub supervisor: Supervisor,
     connections: AtomicU32,
+    /// The file descriptors that client connections may use.
+    pub(super) descriptors: DescriptorBudget,
+    /// Publishers without a connection that wait for outbox space.
+    pub(super) back_pressure: BackPressure,
+    /// Limits the log lines about requests that time out.
+    pub(super) timeouts_logged: LogLimit,
     /// Whoever reads an exchange's history holds all of it for a moment.
     pub(super) histories: tokio::sync::Mutex<()>,
     /// No client is taken for now.
@@ -199,6 +208,9 @@ impl Node {
             trace,
             supervisor,
             connections: AtomicU32::new(0),
+            descriptors: DescriptorBudget::default(),
+            back_pressure: BackPressure::default(),
+            timeouts_logged: LogLimit::default(),
             histories: tokio::sync::Mutex::new(()),
             suspended: watch::Sender::new(false),
         })

@@ -1,23 +1,23 @@
 //! What is done to chosen messages of a queue, wherever they stand in it: deleted, dead-lettered, moved or copied.
 //!
 //! Shape: the messages are leased some at a time ([`AT_ONCE`]); what is moved leaves the queue once its publish is confirmed, and
-//! what is copied is never leased. Whoever asked may be gone: what was begun is done to its end. Not here: who chooses them.
-
-use std::sync::Arc;
+//! what is copied is never leased. A request that is dropped requeues the messages that it holds. Not here: who chooses them.
 
 use bytes::Bytes;
 
 use crate::amqp::value::as_int;
 use crate::amqp::{AMQPValue, ProtocolError, RawProperties, ReplyCode};
 use crate::base::{ClusterLevel, Position, SetId};
-use crate::cluster::{Mailbox, SetHandle};
+use crate::cluster::SetHandle;
 use crate::model::batch::{self, Message};
 use crate::model::set::{Command, Delivery, Outcome, Reply};
 use crate::model::topology::{Permission, QueueRecord};
 
+use super::admission::MessageOrigin;
+use super::deadline::note_progress;
 use super::direct::{Direct, Refused};
+use super::holder::LeaseHolder;
 use super::queues::soft;
-use super::requests::stopping;
 use super::send::{CONFIRM_WAIT, Publication};
 use super::stream::no_stream;
 
@@ -86,11 +86,11 @@ impl Direct {
             let text = format!("{} has no part in broker set {set}", record.title());
             return Err(soft(ReplyCode::PreconditionFailed, text));
         }
-        let direct = Self::new(node, &self.0.user, &self.0.vhost);
-        let (places, deed) = (places.to_vec(), deed.clone());
-        let task = async move { direct.do_all(&record, &places, &deed).await };
-        let done = node.supervisor.spawn("chosen messages", task);
-        done.await.map_err(|_| stopping())?
+        if matches!(deed, PickAction::Publish { .. }) {
+            // Checked before any message is leased, so that a refusal does not mark messages as redelivered.
+            self.check_alarms(MessageOrigin::Moved)?;
+        }
+        self.do_all(&record, places, deed).await
     }
 
     async fn do_all(
@@ -106,6 +106,7 @@ impl Direct {
             for some in here.chunks(AT_ONCE) {
                 let wanted = some.iter().map(|at| places[*at].1).collect();
                 let done = self.do_some(record, set, wanted, deed).await?;
+                note_progress();
                 for at in some {
                     let same = |(place, _): &&(Position, Picked)| *place == places[*at].1;
                     if let Some((_, picked)) = done.iter().find(same) {
@@ -124,14 +125,12 @@ impl Direct {
         places: Vec<Position>,
         deed: &PickAction,
     ) -> Result<Vec<(Position, Picked)>, ProtocolError> {
-        let handle = self.0.set(set)?.clone();
-        let mailbox: Arc<Mailbox> = Arc::default();
-        let registry = &self.0.node.cluster.registry;
-        let holder = registry.consumer(&mailbox);
+        let holder = LeaseHolder::new(&self.0, set)?;
+        let handle = holder.handle.clone();
         let take = !matches!(deed, PickAction::Publish { stays: true, .. });
         let pick = Command::Pick {
             queue: record.id,
-            holder,
+            holder: holder.id,
             session: self.0.session,
             take,
             places,
@@ -155,16 +154,8 @@ impl Direct {
             Err(refusal) => Err(refusal.into()),
         };
         if take {
-            // Whatever happened on the way, nothing stays leased.
-            let close = Command::CloseSession {
-                session: self.0.session,
-                channel: None,
-            };
-            if handle.ask(&close).await.is_err() {
-                tracing::warn!(%set, "a broker set did not hear that chosen messages are done with");
-            }
+            holder.close().await;
         }
-        registry.forget(holder);
         done
     }
 
@@ -236,14 +227,16 @@ impl Direct {
                 body: message.body,
             }));
         }
-        let answers = self.publish_all(&publications, CONFIRM_WAIT).await;
+        let answers = self
+            .publish_all(MessageOrigin::Moved, &publications, CONFIRM_WAIT)
+            .await;
         let mut answers = answers.into_iter();
         let became = |read: bool| match read.then(|| answers.next()).flatten() {
             None => Ok(Picked::Kept("it cannot be read")),
             Some(Ok(true)) => Ok(Picked::Done),
             Some(Ok(false)) => Ok(Picked::Kept("no queue takes it there")),
             Some(Err(Refused::Nack)) => Ok(Picked::Kept("a queue refused it")),
-            Some(Err(Refused::Timeout)) => Ok(Picked::Kept("no confirm came in time")),
+            Some(Err(Refused::Timeout(_))) => Ok(Picked::Kept("no confirm came in time")),
             Some(Err(Refused::Error(error))) => Err(error),
         };
         read_well.into_iter().map(became).collect()

@@ -277,6 +277,9 @@ impl Asker {
             return Err(soft(ReplyCode::PreconditionFailed, text.to_owned()));
         }
         let reply = cluster.ask_topology(&command).await?;
+        if !matches!(reply, TopologyReply::Failed(_)) {
+            super::deadline::note_topology_change();
+        }
         match reply {
             TopologyReply::Failed(error) => Err(error),
             TopologyReply::Removed(removed) => {

@@ -1,22 +1,26 @@
-//! Publishing without a connection: one message or several at once, each with the answer to whether it is safe.
+//! Publishes for a user who has no AMQP connection, and reports for each message whether it was confirmed.
 //!
-//! Need: what comes over HTTP is answered for when its set has it. Shape: all are routed as a client's would be and appended to the
-//! pipes of their sets together, so that they are in one entry as far as they go to one set; then one wait for all confirms.
+//! The messages of one call pass [admission](super::admission), are routed like any other, and are appended to their outboxes
+//! together. Those that go to one broker set therefore share a log entry, and the caller waits once for all confirms.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::{Instant, timeout_at};
 
 use crate::amqp::{ProtocolError, RawProperties};
 use crate::base::{Clock, Millis, SetId, WallClock};
 use crate::cluster::{Event, Mailbox};
 use crate::model::batch::{MessageFlags, MessageParts};
 use crate::model::set::First;
-use crate::session::{SessionConfig, copy_keys};
+use crate::session::SessionConfig;
+use crate::session::admission::Admitted;
 
+use super::admission::MessageOrigin;
 use super::direct::{Direct, Refused};
 use super::meters::{Count, Counts};
+use super::node::Node;
 use super::published::named;
 use super::routes::{Route, Routed, Routes, with_parts};
 use super::wishes::wishes;
@@ -45,20 +49,29 @@ struct Sent {
     seq: u64,
 }
 
+/// The result of an attempt to append a message.
+enum Appended {
+    /// The message is on its way, or no queue takes it.
+    Done { routed: bool },
+    /// Nothing was appended, because the outbox of this set is full.
+    Full(SetId),
+}
+
 /// Publications whose confirms are still to come.
 #[must_use]
 pub struct Sending {
+    node: Arc<Node>,
+    deadline: Instant,
     mailbox: Arc<Mailbox>,
     sent: Vec<Sent>,
     answers: Vec<Result<bool, Refused>>,
 }
 
 impl Sending {
-    /// Waits at most so long; of each, whether it was routed. `repeats` hears which of them a queue with message groups had taken before,
-    /// and as what.
+    /// Waits for the confirms until the deadline, and returns for each message whether it was routed. `repeats` is called for each
+    /// message that a queue with message groups recognised as a duplicate, with the identity of the original.
     pub async fn confirmed(
         mut self,
-        wait: Duration,
         mut repeats: impl FnMut(usize, First) + Send,
     ) -> Vec<Result<bool, Refused>> {
         let confirmed = confirmed(
@@ -67,9 +80,13 @@ impl Sending {
             &mut self.answers,
             &mut repeats,
         );
-        if tokio::time::timeout(wait, confirmed).await.is_err() {
-            for Sent { of, .. } in self.sent {
-                self.answers[of] = Err(Refused::Timeout);
+        if timeout_at(self.deadline, confirmed).await.is_err() {
+            let text = format!(
+                "The message was not confirmed in time: {}. It may or may not have been published.",
+                self.node.stall_cause()
+            );
+            for sent in &self.sent {
+                self.answers[sent.of] = Err(Refused::Timeout(text.clone()));
             }
         }
         self.answers
@@ -94,76 +111,134 @@ impl Direct {
             properties: properties.clone(),
             body,
         };
-        let answers = self.publish_all(&[publication], CONFIRM_WAIT).await;
-        answers.into_iter().next().unwrap_or(Err(Refused::Timeout))
+        self.publish_one(MessageOrigin::Client, publication, CONFIRM_WAIT)
+            .await
     }
 
-    /// Publishes all of them together and waits for their confirms, at most so long; of each, in their order, whether it was
-    /// routed.
+    /// Publishes one message and waits at most `wait` for its confirm. Returns whether it was routed.
+    ///
+    /// # Errors
+    /// [`Refused`].
+    pub async fn publish_one(
+        &self,
+        origin: MessageOrigin,
+        publication: Publication,
+        wait: Duration,
+    ) -> Result<bool, Refused> {
+        let sending = self.send(origin, &[publication], wait).await?;
+        let mut answers = sending.confirmed(|_, _| {}).await;
+        answers.pop().unwrap_or(Ok(false))
+    }
+
+    /// Publishes messages together and waits at most `wait` for their confirms. Returns for each, in order, whether it was routed.
     pub async fn publish_all(
         &self,
+        origin: MessageOrigin,
         publications: &[Publication],
         wait: Duration,
     ) -> Vec<Result<bool, Refused>> {
-        self.send(publications).confirmed(wait, |_, _| {}).await
+        match self.send(origin, publications, wait).await {
+            Ok(sending) => sending.confirmed(|_, _| {}).await,
+            Err(error) => vec![Err(error.into()); publications.len()],
+        }
     }
 
-    /// The first half of [`Self::publish_all`]: they are on their way when this returns, and need not be kept.
-    pub fn send(&self, publications: &[Publication<impl AsRef<[u8]>>]) -> Sending {
-        let (mailbox, mut routes) = (Arc::<Mailbox>::default(), Routes::default());
-        let (mut sent, mut answers) = (
-            Vec::with_capacity(publications.len()),
-            Vec::with_capacity(publications.len()),
-        );
-        let access = self.0.node.access.load();
-        for (of, publication) in publications.iter().enumerate() {
-            let pushed = self.push(
-                &access.session,
-                &mut routes,
-                &mailbox,
-                publication,
-                |set, seq| {
-                    sent.push(Sent { of, set, seq });
-                },
-            );
-            answers.push(pushed.map_err(Refused::from));
+    /// Admits the messages and appends them to their outboxes, after which the caller need not keep them. `wait` covers both the wait
+    /// for outbox space and the wait for confirms.
+    ///
+    /// # Errors
+    /// 506 if an alarm or a full outbox kept all of the messages out. Errors of single messages come from [`Sending::confirmed`].
+    pub async fn send(
+        &self,
+        origin: MessageOrigin,
+        publications: &[Publication<impl AsRef<[u8]>>],
+        wait: Duration,
+    ) -> Result<Sending, ProtocolError> {
+        self.check_alarms(origin)?;
+        let mut sending = Sending {
+            node: Arc::clone(&self.0.node),
+            deadline: Instant::now() + wait,
+            mailbox: Arc::default(),
+            sent: Vec::with_capacity(publications.len()),
+            answers: Vec::with_capacity(publications.len()),
+        };
+        let mut routes = Routes::default();
+        while let Some(set) = self.append_all(origin, publications, &mut routes, &mut sending) {
+            let sizes = publications.iter();
+            let bytes = sizes
+                .map(|one| one.body.as_ref().len() + one.properties.0.len())
+                .sum();
+            match self
+                .wait_for_space(origin, set, bytes, sending.deadline)
+                .await
+            {
+                Ok(()) => {}
+                Err(error) if sending.sent.is_empty() => return Err(error),
+                // All later messages are refused too, so that none overtakes this one.
+                Err(error) => sending
+                    .answers
+                    .resize(publications.len(), Err(error.into())),
+            }
         }
-        let mut sets: Vec<SetId> = sent.iter().map(|sent| sent.set).collect();
+        let accepted = publications
+            .iter()
+            .zip(&sending.answers)
+            .filter(|(_, answer)| answer.is_ok());
+        self.count_received(accepted.map(|(publication, _)| publication.body.as_ref().len()));
+        Ok(sending)
+    }
+
+    /// Appends the messages that have no answer yet. Stops at the first that meets a full outbox, and returns that set.
+    fn append_all(
+        &self,
+        origin: MessageOrigin,
+        publications: &[Publication<impl AsRef<[u8]>>],
+        routes: &mut Routes,
+        sending: &mut Sending,
+    ) -> Option<SetId> {
+        let (access, mut full) = (self.0.node.access.load(), None);
+        for publication in &publications[sending.answers.len()..] {
+            match self.append(origin, &access.session, routes, publication, sending) {
+                Ok(Appended::Done { routed }) => sending.answers.push(Ok(routed)),
+                Ok(Appended::Full(set)) => {
+                    full = Some(set);
+                    break;
+                }
+                Err(error) => sending.answers.push(Err(error.into())),
+            }
+        }
+        let mut sets: Vec<SetId> = sending.sent.iter().map(|sent| sent.set).collect();
         sets.sort_unstable();
         sets.dedup();
-        for set in sets {
+        for set in sets.into_iter().chain(full) {
             if let Ok(handle) = self.0.set(set) {
                 handle.kick();
             }
         }
-        let routed = publications
-            .iter()
-            .zip(&answers)
-            .filter(|(_, answer)| answer.is_ok());
-        self.count_received(routed.map(|(publication, _)| publication.body.as_ref().len()));
-        Sending {
-            mailbox,
-            sent,
-            answers,
-        }
+        full
     }
 
-    /// Appends one to the pipes of its sets, and tells `sent` of each; whether it was routed.
-    fn push(
+    /// Checks and routes one message, and appends it to the outbox of each of its sets or of none.
+    fn append(
         &self,
+        origin: MessageOrigin,
         session: &SessionConfig,
         routes: &mut Routes,
-        mailbox: &Arc<Mailbox>,
         publication: &Publication<impl AsRef<[u8]>>,
-        mut sent: impl FnMut(SetId, u64),
-    ) -> Result<bool, ProtocolError> {
+        sending: &mut Sending,
+    ) -> Result<Appended, ProtocolError> {
         let Publication {
             exchange,
             routing_key,
             properties,
             body,
         } = publication;
-        let (more_keys, blind) = copy_keys(properties)?;
+        let size = body.as_ref().len();
+        let Admitted {
+            ttl_ms,
+            more_keys,
+            blind,
+        } = self.check_message(origin, session, properties, size)?;
         let blind_keys = &more_keys[more_keys.len() - blind..];
         let (stamps, node) = (session.stamps, &session.node_name);
         let rewritten = stamps.rewrite_publishes() || properties.header(b"BCC").is_some();
@@ -180,28 +255,29 @@ impl Direct {
             meters: &self.0.node.meters,
         };
         let route = routes.find(&self.0.node.cluster.topology, &routed)?;
-        self.count_routed(&route);
-        let uid = self.note_publish(
-            &route,
-            (exchange, routing_key),
-            properties,
-            body.as_ref().len(),
-        );
-        if route.sets.is_empty() && route.spread.is_empty() {
-            return Ok(false);
-        }
-        let expiration = properties.expiration();
-        let ttl = expiration.and_then(|text| std::str::from_utf8(&text).ok()?.parse().ok());
-        let (options, stored) = wishes(properties, ttl.map(Millis), &route, || WallClock.now());
-        let mut made = Vec::new();
-        let properties = match &uid {
-            Some(uid) => named(&stored, uid, &mut made),
-            None => &stored.0,
-        };
+        let (options, stored) = wishes(properties, ttl_ms.map(Millis), &route, || WallClock.now());
         let turn = match options.key {
             Some(key) => key.name as u64,
             None if route.spread.is_empty() => 0,
             None => rand::random(),
+        };
+        let targets = with_parts(&route.sets, &route.spread, turn);
+        for (set, _) in &*targets {
+            // A batch that has begun to enter an outbox enters it whole.
+            let begun = || sending.sent.iter().any(|sent| sent.set == *set);
+            if !self.0.set(*set)?.outbox().has_room() && !begun() {
+                return Ok(Appended::Full(*set));
+            }
+        }
+        self.count_routed(&route);
+        let uid = self.note_publish(&route, (exchange, routing_key), properties, size);
+        if route.sets.is_empty() && route.spread.is_empty() {
+            return Ok(Appended::Done { routed: false });
+        }
+        let mut made = Vec::new();
+        let properties = match &uid {
+            Some(uid) => named(&stored, uid, &mut made),
+            None => &stored.0,
         };
         let parts = MessageParts {
             flags: MessageFlags {
@@ -214,11 +290,20 @@ impl Direct {
             properties,
             body: std::slice::from_ref(body),
         };
-        for (set, queues) in &*with_parts(&route.sets, &route.spread, turn) {
-            let pushed = self.0.set(*set)?.publish(mailbox, queues, options, &parts);
-            sent(*set, pushed.seq);
+        for (set, queues) in &*targets {
+            let pushed = self
+                .0
+                .set(*set)?
+                .publish(&sending.mailbox, queues, options, &parts);
+            sending.sent.push(Sent {
+                of: sending.answers.len(),
+                set: *set,
+                seq: pushed.seq,
+            });
         }
-        Ok(!route.nowhere)
+        Ok(Appended::Done {
+            routed: !route.nowhere,
+        })
     }
 
     fn count_received(&self, sizes: impl Iterator<Item = usize>) {

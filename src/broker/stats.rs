@@ -8,6 +8,7 @@ use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
 };
 
+use super::descriptors::ListenerKind;
 use crate::model::topology::QueueKind;
 
 /// See the module's head.
@@ -61,6 +62,10 @@ pub struct Stats {
     pub dead_lettered: [IntCounter; 4],
     /// Messages whose bytes could not be had, or were wrong.
     pub unreadable: IntCounter,
+    /// Connections closed at once to keep the reserve of file descriptors, indexed by [`ListenerKind`].
+    pub connections_refused: [IntCounter; 4],
+    /// Requests over HTTP or the control socket that reached their time limit.
+    pub requests_timed_out: IntCounter,
 }
 
 /// Types of queues, as metrics tell them apart.
@@ -206,6 +211,11 @@ impl Default for Stats {
         );
         let [auth_attempts_failed, http_auth_attempts_failed] =
             make.protocols("rabbitmq_auth_attempts_failed_total", "Logins that failed");
+        let refused = Opts::new(
+            "leveret_connections_refused_total",
+            "Client connections refused because the node was short of file descriptors",
+        );
+        let refused = make.add(IntCounterVec::new(refused, &["listener"]));
         Self {
             connections: make.gauge("rabbitmq_connections", "Connections currently open"),
             channels: make.gauge("rabbitmq_channels", "Channels currently open"),
@@ -317,6 +327,11 @@ impl Default for Stats {
             unreadable: make.counter(
                 "leveret_messages_unreadable_total",
                 "Messages that could not be read back",
+            ),
+            connections_refused: ListenerKind::ALL.map(|kind| refused.with_label_values(&[kind.label()])),
+            requests_timed_out: make.counter(
+                "leveret_requests_timed_out_total",
+                "HTTP and CLI requests that failed because they made no progress within the time limit",
             ),
             registry: make.0,
         }

@@ -31,6 +31,7 @@ use super::aside::aside;
 pub use super::host::{About, HostOrder, Verb};
 use super::host::{Busy, Host};
 use super::tail::{LINES_MAX, Tail};
+use super::web::client_presence;
 use crate::audit::{self, Name};
 use crate::cluster::peer;
 use crate::cluster::peer::control::{Ask, Told};
@@ -205,16 +206,23 @@ fn failed(status: StatusCode, error: &str, reason: &str) -> Response<Body> {
 }
 
 async fn handle(State(shared): State<Arc<Shared>>, request: HttpRequest<Body>) -> Response<Body> {
-    // A client that leaves must not take a half-done request with it.
-    let supervisor = shared.supervisor.clone();
-    let answer = supervisor.spawn("control request", aside(answer(shared, request)));
+    // The request has a task of its own, so that it can outlive its client for a short time and reach the audit log.
+    let (supervisor, (_connected, disconnected)) = (shared.supervisor.clone(), client_presence());
+    let answer = supervisor.spawn(
+        "control request",
+        aside(answer(shared, request, disconnected)),
+    );
     answer.await.and_then(|answer| answer).unwrap_or_else(|_| {
         let status = StatusCode::INTERNAL_SERVER_ERROR;
         failed(status, "internal", "the request was not completed")
     })
 }
 
-async fn answer(shared: Arc<Shared>, request: HttpRequest<Body>) -> Response<Body> {
+async fn answer(
+    shared: Arc<Shared>,
+    request: HttpRequest<Body>,
+    disconnected: impl Future<Output = ()> + Send,
+) -> Response<Body> {
     let path = request.uri().path().to_owned();
     if path == "/control/node" {
         return answered(StatusCode::OK, &shared.shown());
@@ -249,7 +257,7 @@ async fn answer(shared: Arc<Shared>, request: HttpRequest<Body>) -> Response<Bod
                 serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
             let node = given["node"].as_str().unwrap_or_default().to_owned();
             let deed = format!("forget node {}", Name(&node));
-            let forgotten = said(api::ask_cluster(&api, Ask::Forget { node }).await);
+            let forgotten = said(api::ask_cluster(&api, Ask::Forget { node }, disconnected).await);
             told(&deed, forgotten.map(drop))
         }
         Some(api) if path == "/control/cluster" => {
@@ -258,7 +266,7 @@ async fn answer(shared: Arc<Shared>, request: HttpRequest<Body>) -> Response<Bod
             let Ok(ask) = Ask::decode(&question) else {
                 return failed(StatusCode::BAD_REQUEST, "bad_request", "no question");
             };
-            let answer = api::ask_cluster(&api, ask).await;
+            let answer = api::ask_cluster(&api, ask, disconnected).await;
             peer::control::audit(&question, &answer.encode(), &"control socket");
             match said(answer) {
                 Ok(text) => answered(StatusCode::OK, &json!({"text": text})),
@@ -277,7 +285,7 @@ async fn answer(shared: Arc<Shared>, request: HttpRequest<Body>) -> Response<Bod
                 drop(axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await);
                 told(&format!("{word} the node"), api::maintain(&api, word).await)
             }
-            None => api::answer_operator(api, request).await,
+            None => api::answer_operator(api, request, disconnected).await,
         },
         None => failed(
             StatusCode::SERVICE_UNAVAILABLE,

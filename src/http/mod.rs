@@ -10,6 +10,7 @@ mod metrics;
 mod queues;
 mod recent;
 mod tail;
+mod time_limits;
 mod web;
 
 pub use api::{
@@ -19,4 +20,5 @@ pub use api::{
 pub use metrics::{MetricsOptions, MetricsState, Names, serve};
 pub use queues::{Queues, QueuesOptions};
 pub use tail::Tail;
+pub use time_limits::TimeLimits;
 pub use web::{ClientAddress, WebListener};

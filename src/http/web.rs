@@ -1,7 +1,7 @@
-//! What HTTP is served on: a listener that is plain or under TLS, behind one type for axum.
+//! The listener that every HTTP service uses, with or without TLS.
 //!
-//! A handshake is taken on while others go on, at most [`HANDSHAKES_MAX`] at a time and each within its timeout, so a
-//! client that is slow or silent delays nobody until so many are.
+//! It closes a new connection if the node is short of file descriptors, and an open one that exceeds its
+//! [time limits](super::time_limits). At most [`HANDSHAKES_MAX`] TLS handshakes run at a time, each within its timeout.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,18 +10,30 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use axum::Router;
+use axum::extract::ConnectInfo;
 use axum::extract::connect_info::Connected;
+use axum::http::Request;
 use axum::serve::{IncomingStream, Listener};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tower_service::Service;
 
+use super::time_limits::{Activity, TimeLimits};
 use crate::broker::listener::canonical;
 use crate::broker::tls::TlsServer;
+use crate::broker::{ConnectionSlot, ListenerKind, Node};
+use crate::rt::Supervisor;
 
 const HANDSHAKES_MAX: usize = 256;
 /// After an accept that failed for want of file descriptors or memory.
@@ -34,6 +46,9 @@ pub struct WebListener {
     socket: TcpListener,
     tls: Option<(Arc<TlsServer>, Duration)>,
     handshakes: FuturesUnordered<Handshake>,
+    node: Arc<Node>,
+    kind: ListenerKind,
+    limits: TimeLimits,
 }
 
 /// A client's address, IPv4 as IPv4.
@@ -46,32 +61,122 @@ impl Connected<IncomingStream<'_, WebListener>> for ClientAddress {
     }
 }
 
-/// A client's socket.
-pub enum WebStream {
-    /// Without TLS.
+/// A client's socket. It reports its reads and writes to the connection's [`Activity`].
+pub struct WebStream {
+    transport: Transport,
+    activity: Arc<Activity>,
+    _slot: ConnectionSlot,
+}
+
+enum Transport {
     Plain(TcpStream),
-    /// After the handshake.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-impl WebListener {
-    /// Without TLS.
-    #[must_use]
-    pub fn plain(socket: TcpListener) -> Self {
+impl WebStream {
+    fn new(transport: Transport, slot: ConnectionSlot, limits: TimeLimits) -> Self {
         Self {
-            socket,
-            tls: None,
-            handshakes: FuturesUnordered::new(),
+            transport,
+            activity: Activity::new(limits),
+            _slot: slot,
         }
     }
 
-    /// With it; a handshake takes at most `limit`.
+    pub(super) fn activity(&self) -> Arc<Activity> {
+        Arc::clone(&self.activity)
+    }
+}
+
+/// Returns a guard for the future that waits for a response, and a future that completes when the guard is dropped. Hyper drops
+/// the first when the client disconnects, so a handler in another task can learn of that.
+pub(super) fn client_presence() -> (DropGuard, impl Future<Output = ()> + Send) {
+    let token = CancellationToken::new();
+    (token.clone().drop_guard(), token.cancelled_owned())
+}
+
+impl WebListener {
+    /// Wraps a bound socket. `tls` has the certificates and the time limit for a handshake.
     #[must_use]
-    pub fn tls(socket: TcpListener, tls: Arc<TlsServer>, limit: Duration) -> Self {
+    pub fn new(
+        socket: TcpListener,
+        tls: Option<(Arc<TlsServer>, Duration)>,
+        node: Arc<Node>,
+        kind: ListenerKind,
+        limits: TimeLimits,
+    ) -> Self {
         Self {
-            tls: Some((tls, limit)),
-            ..Self::plain(socket)
+            socket,
+            tls,
+            handshakes: FuturesUnordered::new(),
+            node,
+            kind,
+            limits,
         }
+    }
+
+    /// Accepts connections until the node stops. Each runs `serve` in a task called `name`, until it exceeds a time limit.
+    pub(super) async fn run<F>(
+        mut self,
+        name: &'static str,
+        serve: impl Fn(WebStream, ClientAddress) -> F,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let supervisor = self.node.supervisor.clone();
+        loop {
+            let (stream, client) = tokio::select! {
+                accepted = self.accept() => accepted,
+                () = supervisor.stopping() => return,
+            };
+            let activity = stream.activity();
+            // Boxed, or the task would reserve space for the connection twice.
+            let connection = Box::pin(serve(stream, client));
+            supervisor.spawn(name, async move {
+                tokio::select! {
+                    biased;
+                    () = connection => {}
+                    () = activity.expired() => tracing::debug!(peer = %client.0, "closing an idle or slow HTTP connection"),
+                }
+            });
+        }
+    }
+
+    /// Serves a router until the node stops. Handlers get the [`ClientAddress`] as `ConnectInfo`.
+    pub(super) async fn serve(self, name: &'static str, router: Router) {
+        let supervisor = self.node.supervisor.clone();
+        let serve =
+            |stream, client| serve_router(router.clone(), stream, client, supervisor.clone());
+        self.run(name, serve).await;
+    }
+}
+
+async fn serve_router(
+    router: Router,
+    stream: WebStream,
+    client: ClientAddress,
+    supervisor: Supervisor,
+) {
+    let activity = stream.activity();
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        let active = activity.begin_request();
+        request.extensions_mut().insert(ConnectInfo(client));
+        let response = router.clone().call(request);
+        async move {
+            let response = response.await;
+            response.map(|response| response.map(|body| active.until_sent(body)))
+        }
+    });
+    let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
+    let mut connection = std::pin::pin!(connection);
+    let ended = tokio::select! {
+        ended = &mut connection => ended,
+        () = supervisor.stopped() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = ended {
+        tracing::trace!(peer = %client.0, %error, "an HTTP connection ended with an error");
     }
 }
 
@@ -80,9 +185,9 @@ async fn secured(
     stream: TcpStream,
     peer: ClientAddress,
     limit: Duration,
-) -> Option<(WebStream, ClientAddress)> {
+) -> Option<Transport> {
     match tokio::time::timeout(limit, acceptor.accept(stream)).await {
-        Ok(Ok(stream)) => Some((WebStream::Tls(Box::new(stream)), peer)),
+        Ok(Ok(stream)) => Some(Transport::Tls(Box::new(stream))),
         Ok(Err(error)) => {
             tracing::debug!(peer = %peer.0, %error, "TLS handshake of an HTTP client failed");
             None
@@ -105,21 +210,25 @@ impl Listener for WebListener {
                 },
                 accepted = self.socket.accept(), if may_accept => accepted,
             };
-            match (accepted, &self.tls) {
-                (Ok((stream, peer)), None) => {
-                    return (WebStream::Plain(stream), ClientAddress(canonical(peer)));
-                }
-                (Ok((stream, peer)), Some((tls, limit))) => {
-                    let acceptor = TlsAcceptor::from(tls.current());
-                    let peer = ClientAddress(canonical(peer));
-                    let handshake = secured(acceptor, stream, peer, *limit);
-                    self.handshakes.push(Box::pin(handshake));
-                }
-                (Err(error), _) => {
-                    tracing::debug!(%error, "an HTTP connection could not be accepted");
+            let (stream, peer) = match accepted {
+                Ok((stream, peer)) => (stream, ClientAddress(canonical(peer))),
+                Err(error) => {
+                    tracing::debug!(%error, "could not accept an HTTP connection");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
+                    continue;
                 }
-            }
+            };
+            let Some(slot) = self.node.admit_connection(self.kind) else {
+                continue;
+            };
+            let limits = self.limits;
+            let Some((tls, limit)) = &self.tls else {
+                return (WebStream::new(Transport::Plain(stream), slot, limits), peer);
+            };
+            let handshake = secured(TlsAcceptor::from(tls.current()), stream, peer, *limit);
+            self.handshakes.push(Box::pin(async move {
+                Some((WebStream::new(handshake.await?, slot, limits), peer))
+            }));
         }
     }
 
@@ -134,10 +243,16 @@ impl AsyncRead for WebStream {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_read(context, into),
-            Self::Tls(stream) => Pin::new(stream.as_mut()).poll_read(context, into),
+        let this = self.get_mut();
+        let filled = into.filled().len();
+        let result = match &mut this.transport {
+            Transport::Plain(stream) => Pin::new(stream).poll_read(context, into),
+            Transport::Tls(stream) => Pin::new(stream.as_mut()).poll_read(context, into),
+        };
+        if into.filled().len() > filled {
+            this.activity.note_read();
         }
+        result
     }
 }
 
@@ -147,10 +262,13 @@ impl AsyncWrite for WebStream {
         context: &mut Context<'_>,
         from: &[u8],
     ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_write(context, from),
-            Self::Tls(stream) => Pin::new(stream.as_mut()).poll_write(context, from),
-        }
+        let this = self.get_mut();
+        let result = match &mut this.transport {
+            Transport::Plain(stream) => Pin::new(stream).poll_write(context, from),
+            Transport::Tls(stream) => Pin::new(stream.as_mut()).poll_write(context, from),
+        };
+        this.activity.note_write(result.is_pending());
+        result
     }
 
     fn poll_write_vectored(
@@ -158,10 +276,13 @@ impl AsyncWrite for WebStream {
         context: &mut Context<'_>,
         from: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_write_vectored(context, from),
-            Self::Tls(stream) => Pin::new(stream.as_mut()).poll_write_vectored(context, from),
-        }
+        let this = self.get_mut();
+        let result = match &mut this.transport {
+            Transport::Plain(stream) => Pin::new(stream).poll_write_vectored(context, from),
+            Transport::Tls(stream) => Pin::new(stream.as_mut()).poll_write_vectored(context, from),
+        };
+        this.activity.note_write(result.is_pending());
+        result
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -169,16 +290,19 @@ impl AsyncWrite for WebStream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_flush(context),
-            Self::Tls(stream) => Pin::new(stream.as_mut()).poll_flush(context),
-        }
+        let this = self.get_mut();
+        let result = match &mut this.transport {
+            Transport::Plain(stream) => Pin::new(stream).poll_flush(context),
+            Transport::Tls(stream) => Pin::new(stream.as_mut()).poll_flush(context),
+        };
+        this.activity.note_flush(result.is_pending());
+        result
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_shutdown(context),
-            Self::Tls(stream) => Pin::new(stream.as_mut()).poll_shutdown(context),
+        match &mut self.get_mut().transport {
+            Transport::Plain(stream) => Pin::new(stream).poll_shutdown(context),
+            Transport::Tls(stream) => Pin::new(stream.as_mut()).poll_shutdown(context),
         }
     }
 }

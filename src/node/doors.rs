@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 
 use crate::broker::listener::{self, Entrance, SocketOptions};
 use crate::broker::tls::{TlsError, TlsOptions, TlsServer};
-use crate::broker::{Node, listener::accept};
+use crate::broker::{ListenerKind, Node, listener::accept};
 use crate::config::Config;
 use crate::http::api::{self, Api, Listener};
 use crate::http::{MetricsState, Queues, WebListener, serve};
@@ -215,25 +215,29 @@ impl Doors {
             metrics,
             queues,
         } = served;
-        let limit = self.entry.tls_timeout;
+        let (handshake_limit, limits) = (self.entry.tls_timeout, api.time_limits());
+        let listening = |socket, tls: Tls, kind| {
+            let tls = tls.map(|tls| (tls, handshake_limit));
+            WebListener::new(socket, tls, Arc::clone(node), kind, limits)
+        };
         front.spawn("statistics", api::sample(Arc::clone(&api)));
         let tls = [None, self.tls.management.clone()];
         for ((address, listener), tls) in each(self.management, tls) {
             tracing::info!("started the management listener on {address}");
-            let listener = listening(listener, tls, limit);
+            let listener = listening(listener, tls, ListenerKind::Management);
             front.spawn("management", api::serve(Arc::clone(&api), listener));
         }
         let tls = [None, self.tls.metrics.clone()];
         for ((address, listener), tls) in each(self.metrics, tls) {
             tracing::info!("started the metrics listener on {address}");
-            let listener = listening(listener, tls, limit);
+            let listener = listening(listener, tls, ListenerKind::Metrics);
             front.spawn("metrics", serve(Arc::clone(&metrics), listener));
         }
         let tls = [None, self.tls.http.clone()];
         for ((address, listener), tls) in each(self.http, tls) {
             tracing::info!("started the listener of queues over HTTP on {address}");
             let scheme = if tls.is_some() { "https" } else { "http" };
-            let listener = listening(listener, tls, limit);
+            let listener = listening(listener, tls, ListenerKind::Queues);
             front.spawn(
                 "queues over HTTP",
                 Arc::clone(&queues).serve(listener, scheme),
@@ -280,11 +284,4 @@ type Tls = Option<Arc<TlsServer>>;
 fn each(sockets: [Option<Bound>; 2], tls: [Tls; 2]) -> impl Iterator<Item = (Bound, Tls)> {
     let pairs = sockets.into_iter().zip(tls);
     pairs.filter_map(|(socket, tls)| Some((socket?, tls)))
-}
-
-fn listening(socket: TcpListener, tls: Tls, limit: Duration) -> WebListener {
-    match tls {
-        None => WebListener::plain(socket),
-        Some(tls) => WebListener::tls(socket, tls, limit),
-    }
 }

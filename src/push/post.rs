@@ -23,7 +23,9 @@ use super::order::in_order;
 use super::retry::{Phases, Schedule};
 use crate::amqp::{AMQPValue, PERSISTENT, Properties, RawProperties};
 use crate::base::{Clock, Millis, WallClock};
-use crate::broker::{Direct, PATIENT_WAIT, Publication, Receive, Received, Refused, fifo};
+use crate::broker::{
+    Direct, MessageOrigin, PATIENT_WAIT, Publication, Receive, Received, Refused, fifo,
+};
 use crate::model::set::Outcome;
 use crate::topics::{Format, Protocol, Retry, Subscription, Topic};
 
@@ -282,7 +284,9 @@ impl Post {
             }
         }
         let direct = self.direct();
-        let answers = direct.publish_all(&publications, PATIENT_WAIT).await;
+        let answers = direct
+            .publish_all(MessageOrigin::Broker, &publications, PATIENT_WAIT)
+            .await;
         let answers = answers.into_iter().map(|answer| match answer {
             Ok(true) => Tried::Delivered,
             Ok(false) => Tried::Hopeless(format!("there is no queue '{queue}'")),
@@ -345,7 +349,7 @@ fn said(refused: &Refused) -> String {
     match refused {
         Refused::Error(error) => error.text.clone(),
         Refused::Nack => "the queue is full".to_owned(),
-        Refused::Timeout => "it was not confirmed in time".to_owned(),
+        Refused::Timeout(text) => text.clone(),
     }
 }
 
@@ -439,10 +443,8 @@ impl Ends for Post {
                 let why = AMQPValue::LongString(why.into());
                 publication.properties = publication.properties.with_headers_set(&[(FAILURE, why)]);
                 let direct = self.direct();
-                let sent = direct.publish_all(&[publication], PATIENT_WAIT).await;
-                let sent = sent.into_iter().next();
-                sent.unwrap_or(Err(Refused::Timeout))
-                    .map_err(|refused| said(&refused))
+                let sent = direct.publish_one(MessageOrigin::Broker, publication, PATIENT_WAIT);
+                sent.await.map_err(|refused| said(&refused))
             }
             Err(why) => Err(why),
         };

@@ -17,6 +17,7 @@
 //! chosen down to 4096; methods behind an unanswered tx.commit wait instead of failing; unknown methods are answered
 //! 503.
 
+pub mod admission;
 mod answer;
 mod channel;
 mod channels;
@@ -40,10 +41,10 @@ mod topology;
 mod tx;
 mod unacked;
 
+pub use admission::copy_keys;
 pub use config::SessionConfig;
 pub use connection::Session;
 pub use describe::ChannelState;
-pub use publish::copy_keys;
 pub use request::{
     BindingRequest, Body, ChannelAnswer, ChannelRequest, ConnectionAnswer, ConsumeRequest,
     Credentials, ExchangeDeclaration, Lease, PublishRequest, PublishRun, QueueDeclaration, Request,

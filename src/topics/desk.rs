@@ -10,7 +10,7 @@ use super::record::{Routing, SUBSCRIPTIONS, TOPICS, Topic};
 use super::{TopicError, Topics, wiring};
 use crate::amqp::{AMQPValue, FieldTable, PERSISTENT, Properties, ProtocolError};
 use crate::base::{Clock, WallClock};
-use crate::broker::{Direct, Node, PATIENT_WAIT, Publication, Refused};
+use crate::broker::{Direct, MessageOrigin, Node, PATIENT_WAIT, Publication, Refused};
 use crate::model::set::First;
 use crate::model::topology::{Permission, Resource, SettingsCommand, Topology, TopologyCommand};
 
@@ -187,7 +187,7 @@ impl Desk {
     /// takes it. `repeats` hears which of them a FIFO topic had taken before, and as what.
     ///
     /// # Errors
-    /// [`TopicError::NoTopic`]; 403.
+    /// [`TopicError::NoTopic`]; 403; 506 during an alarm or when an outbox stays full.
     pub async fn publish(
         &self,
         topic: &str,
@@ -215,7 +215,11 @@ impl Desk {
             }
         });
         let publications: Vec<Publication> = publications.collect();
-        let sending = self.direct().send(&publications);
-        Ok(sending.confirmed(PATIENT_WAIT, repeats).await)
+        let direct = self.direct();
+        let sending = direct
+            .send(MessageOrigin::Client, &publications, PATIENT_WAIT)
+            .await?;
+        drop(publications);
+        Ok(sending.confirmed(repeats).await)
     }
 }

@@ -3,6 +3,7 @@
 //! As in RabbitMQ, a TLS listener that is named replaces the plain one, unless that is named too.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use axum::http::{HeaderName, HeaderValue};
 
@@ -47,6 +48,37 @@ fn answers_with(d: &mut Draft, name: &'static str, v: &str) -> Result<Remark, Ex
     headers.push((HeaderName::from_static(name), value));
     Ok(None)
 }
+
+fn time_limit(field: &mut Duration, v: &str) -> Result<Remark, Expected> {
+    *field = Duration::from_millis(value::duration_ms(v, 100)?);
+    Ok(None)
+}
+
+pub(super) static TIME_LIMITS: &[Key] = &[
+    set(
+        "leveret.http.read_timeout",
+        "duration",
+        "30s",
+        "time that a client of any HTTP listener has to send a request's headers, and again for its body; a body gets one more \
+         second for each 16 KiB received",
+        |d, _, v| time_limit(&mut d.config.api.time_limits.read, v),
+    ),
+    set(
+        "leveret.http.idle_timeout",
+        "duration",
+        "75s",
+        "time after which an HTTP connection is closed if its client sends no further request or does not read the response",
+        |d, _, v| time_limit(&mut d.config.api.time_limits.idle, v),
+    ),
+    set(
+        "leveret.http.request_timeout",
+        "duration",
+        "20s",
+        "time without progress after which a management API, SQS, SNS, CMQ or CLI request fails, for example without a quorum; \
+         a long poll gets its wait time on top",
+        |d, _, v| time_limit(&mut d.config.api.time_limits.request, v),
+    ),
+];
 
 pub(super) static MANAGEMENT: &[Key] = &[
     set(

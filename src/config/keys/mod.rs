@@ -128,7 +128,7 @@ const HTTP_SERVER: &str = "backlog compress idle_timeout inactivity_timeout max_
 pub type Chapter = (&'static str, &'static [Key]);
 
 /// Every key by subject, in the order in which patterns are tried.
-pub static CHAPTERS: [Chapter; 17] = [
+pub static CHAPTERS: [Chapter; 18] = [
     ("AMQP listeners", network::KEYS),
     ("TLS for AMQP", network::AMQP_TLS),
     ("Users and logins", users::KEYS),
@@ -145,6 +145,7 @@ pub static CHAPTERS: [Chapter; 17] = [
     ("TLS for Prometheus", network::PROMETHEUS_TLS),
     ("Queues over HTTP", queues::KEYS),
     ("TLS for queues over HTTP", network::HTTP_TLS),
+    ("Time limits for HTTP", http::TIME_LIMITS),
     ("Logs", logs::KEYS),
     ("Peers", cluster::KEYS),
     ("Keys of this broker's own, and definitions", own::KEYS),

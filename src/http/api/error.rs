@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use crate::amqp::{ProtocolError, ReplyCode};
 use crate::broker::Refused;
+use crate::broker::deadline::RequestTimeout;
 
 /// An answer that is no success.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -93,9 +94,18 @@ impl From<ProtocolError> for ApiError {
                 Self::not_authorised("Access refused.")
             }
             ReplyCode::AccessRefused => Self::not_authorised(&error.text),
-            ReplyCode::ConnectionForced => Self::unavailable("the node stops"),
+            ReplyCode::ConnectionForced => Self::unavailable(
+                "The request was interrupted because the node is stopping or lost contact with the broker set.",
+            ),
+            ReplyCode::ResourceError => Self::unavailable(&error.text),
             _ => Self::bad_request(error.text.to_string()),
         }
+    }
+}
+
+impl From<RequestTimeout> for ApiError {
+    fn from(timeout: RequestTimeout) -> Self {
+        Self::unavailable(&timeout.0)
     }
 }
 
@@ -106,7 +116,7 @@ impl From<Refused> for ApiError {
             Refused::Nack => {
                 Self::bad_request("rejected Unable to publish message. Check queue limits.")
             }
-            Refused::Timeout => Self::bad_request("confirmation timeout"),
+            Refused::Timeout(text) => Self::unavailable(&text),
         }
     }
 }

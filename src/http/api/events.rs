@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use super::error::ApiError;
 use super::{Api, ApiResponse, Context, Handled};
 use crate::base::{Clock, Millis, NodeId, SetId, WallClock};
+use crate::broker::deadline::allow_wait;
 use crate::http::recent::{Mark, News, Recent};
 use crate::model::topology::PolicyScope;
 
@@ -300,6 +301,7 @@ pub async fn answer(context: &Context) -> Handled {
     };
     let mut news = look();
     if news.things.is_empty() && !wait.is_zero() {
+        allow_wait(wait);
         tokio::select! {
             _ = tokio::time::timeout(wait, events.news(news.mark)) => news = look(),
             () = api.node.supervisor.stopping() => {}

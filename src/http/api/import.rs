@@ -26,6 +26,7 @@ use super::{
     Api, ApiResponse, Context, Handled, given, json as values, permissions, policies, users, vhosts,
 };
 use crate::broker::Direct;
+use crate::broker::deadline::has_timed_out;
 use crate::model::topology::{
     Destination, PolicyScope, SettingsCommand, Topology, TopologyCommand,
 };
@@ -258,7 +259,12 @@ impl Import<'_> {
             let steps = stream::iter(named).map(|(name, row)| {
                 let what = format!("{} {name}", part.called);
                 let step = (part.step)(self, name, row);
-                async move { step.await.map_err(|error| wrong(&what, &error)) }
+                async move {
+                    if has_timed_out() {
+                        return Err(ApiError::unavailable("The import timed out."));
+                    }
+                    step.await.map_err(|error| wrong(&what, &error))
+                }
             });
             let mut steps = steps.buffered(AT_ONCE);
             while let Some(done) = steps.next().await {

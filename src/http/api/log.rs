@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::error::ApiError;
 use super::{Api, ApiResponse, Context, Handled, peers};
+use crate::broker::deadline::allow_wait;
 use crate::http::host::Verb;
 use crate::http::recent::Mark;
 use crate::http::tail::Line;
@@ -127,6 +128,7 @@ pub async fn answer(context: &Context) -> Handled {
         ));
     }
     let end = Instant::now() + Duration::from_secs(wait);
+    allow_wait(Duration::from_secs(wait));
     let supervisor = &context.node().supervisor;
     let mut missed = 0;
     loop {
@@ -141,7 +143,7 @@ pub async fn answer(context: &Context) -> Handled {
         });
         let mut told = tokio::select! {
             told = peers::one(context, node, &question) => told?,
-            () = supervisor.stopping() => return Err(ApiError::unavailable("the node stops")),
+            () = supervisor.stopping() => return Err(ApiError::unavailable("The node is stopping.")),
         };
         missed += told["missed"].as_u64().unwrap_or_default();
         let some = told["items"]

@@ -42,14 +42,9 @@ pub async fn publish(context: &Context, vhost: &str, exchange: &str) -> Handled 
             return Err(ApiError::bad_request(reason));
         }
     };
-    let max = context.node().access.load().session.max_message_size;
-    if payload.len() as u64 > max {
-        return Err(ApiError::bad_request(format!(
-            "message size {} is larger than configured max size {max}",
-            payload.len()
-        )));
-    }
-    let properties = properties(&body, &context.who.name)?.encode();
+    let properties = properties(&body)?.encode();
+    // The parsed request is another copy of the payload, and the publish may have to wait.
+    drop(body);
     let exchange = Bytes::copy_from_slice(exchange.as_bytes());
     let direct = context.direct(vhost);
     let routed = direct
@@ -58,7 +53,7 @@ pub async fn publish(context: &Context, vhost: &str, exchange: &str) -> Handled 
     Ok(ApiResponse::Json(json!({"routed": routed})))
 }
 
-fn properties(body: &JsonBody, user: &str) -> Result<Properties, ApiError> {
+fn properties(body: &JsonBody) -> Result<Properties, ApiError> {
     let given = match body.get("properties") {
         Some(Value::Object(given)) => JsonBody(given.clone()),
         Some(Value::Array(items)) if items.is_empty() => JsonBody::default(),
@@ -79,18 +74,6 @@ fn properties(body: &JsonBody, user: &str) -> Result<Properties, ApiError> {
         let number = number.map(u8::try_from).transpose();
         number.map_err(|_| ApiError::bad_request(format!("{key} is out of range")))
     };
-    let expiration = text("expiration")?;
-    let valid =
-        |text: &Bytes| std::str::from_utf8(text).is_ok_and(|text| text.parse::<u64>().is_ok());
-    if expiration.as_ref().is_some_and(|text| !valid(text)) {
-        return Err(ApiError::bad_request("invalid expiration"));
-    }
-    let user_id = text("user_id")?;
-    if user_id.as_ref().is_some_and(|id| id != user.as_bytes()) {
-        return Err(ApiError::bad_request(format!(
-            "user_id property set to another user than the authenticated one, '{user}'"
-        )));
-    }
     let timestamp = given.integer("timestamp")?;
     let timestamp = timestamp.map(u64::try_from).transpose();
     Ok(Properties {
@@ -104,11 +87,11 @@ fn properties(body: &JsonBody, user: &str) -> Result<Properties, ApiError> {
         priority: small("priority")?,
         correlation_id: text("correlation_id")?,
         reply_to: text("reply_to")?,
-        expiration,
+        expiration: text("expiration")?,
         message_id: text("message_id")?,
         timestamp: timestamp.map_err(|_| ApiError::bad_request("timestamp is negative"))?,
         kind: text("type")?,
-        user_id,
+        user_id: text("user_id")?,
         app_id: text("app_id")?,
         cluster_id: text("cluster_id")?,
     })

@@ -98,7 +98,8 @@ use self::samples::Samples;
 use super::Names;
 use super::aside::aside;
 use super::host::Host;
-use super::web::{ClientAddress, WebListener};
+use super::time_limits::{BodyError, TimeLimits, read_body};
+use super::web::{ClientAddress, WebListener, client_presence};
 use crate::broker::tls::TlsServer;
 use crate::broker::{Direct, Failures, Node, alarm};
 use crate::model::topology::TopologyCommand;
@@ -119,6 +120,8 @@ pub struct ApiOptions {
     pub front: Front,
     /// Nodes that make the cluster complete, as configured; 0 and 1 are one.
     pub target_size: usize,
+    /// The time limits of all HTTP listeners and of the control socket.
+    pub time_limits: TimeLimits,
 }
 
 impl Default for ApiOptions {
@@ -130,6 +133,7 @@ impl Default for ApiOptions {
             passwords: Passwords::default(),
             front: Front::default(),
             target_size: 1,
+            time_limits: TimeLimits::default(),
         }
     }
 }
@@ -204,6 +208,12 @@ impl Api {
             events: ClusterEvents::default(),
         })
     }
+
+    /// Returns the time limits of all HTTP listeners.
+    #[must_use]
+    pub fn time_limits(&self) -> TimeLimits {
+        self.options.time_limits
+    }
 }
 
 /// Keeps figures, and answers other nodes, until the node stops; once, however many listeners serve, or none.
@@ -221,16 +231,8 @@ pub async fn sample(api: Arc<Api>) {
 
 /// Serves until the node stops.
 pub async fn serve(api: Arc<Api>, listener: WebListener) {
-    let supervisor = api.node.supervisor.clone();
-    let app = Router::new().fallback(handle).with_state(api);
-    let app = app.into_make_service_with_connect_info::<ClientAddress>();
-    let stopping = async move { supervisor.stopping().await };
-    if let Err(error) = axum::serve(listener, app)
-        .with_graceful_shutdown(stopping)
-        .await
-    {
-        tracing::error!(%error, "the management listener ended");
-    }
+    let router = Router::new().fallback(handle).with_state(api);
+    listener.serve("management connection", router).await;
 }
 
 async fn handle(
@@ -238,9 +240,10 @@ async fn handle(
     ConnectInfo(ClientAddress(peer)): ConnectInfo<ClientAddress>,
     request: HttpRequest<Body>,
 ) -> Response<Body> {
-    // A client that leaves must not take a half-done request with it.
-    let supervisor = api.node.supervisor.clone();
-    let answer = supervisor.spawn("api request", aside(answer(api, Some(peer), request)));
+    // The request has a task of its own, so that it can outlive its client for a short time and reach the audit log.
+    let (supervisor, (_connected, disconnected)) = (api.node.supervisor.clone(), client_presence());
+    let answer = answer(api, Some(peer), request, disconnected);
+    let answer = supervisor.spawn("api request", aside(answer));
     match answer.await {
         Ok(Ok(response)) => response,
         _ => written(StatusCode::INTERNAL_SERVER_ERROR, Vec::new(), &[]),
@@ -248,8 +251,12 @@ async fn handle(
 }
 
 /// Answers whoever runs the node: no credentials, every right.
-pub(super) async fn answer_operator(api: Arc<Api>, request: HttpRequest<Body>) -> Response<Body> {
-    answer(api, None, request).await
+pub(super) async fn answer_operator(
+    api: Arc<Api>,
+    request: HttpRequest<Body>,
+    disconnected: impl Future<Output = ()> + Send,
+) -> Response<Body> {
+    answer(api, None, request, disconnected).await
 }
 
 /// Whether these credentials are a user's.
@@ -292,6 +299,7 @@ async fn answer(
     api: Arc<Api>,
     peer: Option<SocketAddr>,
     request: HttpRequest<Body>,
+    disconnected: impl Future<Output = ()> + Send,
 ) -> Response<Body> {
     let method = request.method().clone();
     let encoding = Encoding::of(request.headers());
@@ -304,9 +312,9 @@ async fn answer(
     let mut response = match page {
         Some(page) => page,
         None => {
-            let request = taken(request, front.as_ref(), api.options.body_bytes_max).await;
+            let request = taken(request, front.as_ref(), &api.options).await;
             let answer = match request {
-                Ok(request) => perform(api, peer, request, &mut silent).await,
+                Ok(request) => perform(api, peer, request, disconnected, &mut silent).await,
                 Err(error) => Err(error),
             };
             match answer {
@@ -339,7 +347,7 @@ async fn answer(
 async fn taken(
     request: HttpRequest<Body>,
     front: Option<&Front>,
-    body_max: usize,
+    options: &ApiOptions,
 ) -> Result<ApiRequest, ApiError> {
     let (parts, body) = request.into_parts();
     let mut path = parts.uri.path();
@@ -355,8 +363,15 @@ async fn taken(
         }
     }
     let path = request::segments(path).ok_or_else(bad)?;
-    let body = axum::body::to_bytes(body, body_max).await;
-    let body = body.map_err(|_| ApiError::bad_request("Exceeded HTTP request body size limit"))?;
+    let body = read_body(body, options.body_bytes_max, options.time_limits.read).await;
+    let body = body.map_err(|error| match error {
+        BodyError::TooLarge => ApiError::bad_request("Exceeded HTTP request body size limit"),
+        BodyError::Incomplete => ApiError::new(
+            StatusCode::REQUEST_TIMEOUT,
+            "request_timeout",
+            BodyError::INCOMPLETE_TEXT,
+        ),
+    })?;
     let method = match parts.method {
         Method::HEAD => Method::GET,
         other => other,
@@ -372,7 +387,7 @@ async fn taken(
         path: path.to_vec(),
         query,
         headers: parts.headers,
-        body: body.to_vec(),
+        body: body.into(),
     })
 }
 
@@ -380,6 +395,7 @@ async fn perform(
     api: Arc<Api>,
     peer: Option<SocketAddr>,
     request: ApiRequest,
+    disconnected: impl Future<Output = ()> + Send,
     silent: &mut BTreeSet<String>,
 ) -> Handled {
     let route = routes::find(&request.segments()).ok_or_else(ApiError::not_found)?;
@@ -408,7 +424,7 @@ async fn perform(
         Some(peer) => auth::who(&api.node, &api.brake, &request.headers, peer.ip())?,
     };
     let ranges = Ranges::of(&request)?;
-    let context = Context {
+    let context = Arc::new(Context {
         api,
         vhost: route.vhost(&request.segments()).map(str::to_owned),
         request,
@@ -416,9 +432,13 @@ async fn perform(
         peer: peer.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |peer| peer.ip()),
         ranges,
         silent: Mutex::default(),
-    };
-    let answer = audit::told(&context, route.deed(way), route.answer(way, &context)).await;
-    *silent = context.silent.into_inner();
+    });
+    let shared = Arc::clone(&context);
+    let handler = async move { route.answer(way, &shared).await };
+    let limit = context.api.time_limits().request;
+    let answer = context.node().run_request(limit, disconnected, handler);
+    let answer = audit::told(&context, route.deed(way), async { answer.await? }).await;
+    *silent = std::mem::take(&mut *context.silent.lock());
     answer
 }
 

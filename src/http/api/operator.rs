@@ -1,9 +1,15 @@
 //! What the control socket offers beside the API: certificates, sizes of messages, members, maintenance.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use serde_json::Value;
 
 use super::{Api, certificates};
 use crate::cluster::peer::control::{Ask, Told};
+
+/// Moving a queue has its own deadlines, which add up to less than this.
+const MOVE_LIMIT: Duration = Duration::from_secs(28);
 
 /// Certificates of the node's listeners.
 pub(in crate::http) fn certificates_of(api: &Api) -> Value {
@@ -18,9 +24,20 @@ pub(in crate::http) fn message_sizes(api: &Api) -> Value {
         .collect()
 }
 
-/// Asks or tells the cluster something on behalf of whoever runs the node.
-pub(in crate::http) async fn ask_cluster(api: &Api, ask: Ask) -> Told {
-    api.node.cluster.told(ask).await
+/// Sends an operator's request to the cluster. A request that reaches the time limit is refused with the cause.
+pub(in crate::http) async fn ask_cluster(
+    api: &Api,
+    ask: Ask,
+    disconnected: impl Future<Output = ()> + Send,
+) -> Told {
+    let limit = match ask {
+        Ask::Place { .. } => api.time_limits().request.max(MOVE_LIMIT),
+        _ => api.time_limits().request,
+    };
+    let cluster = Arc::clone(&api.node.cluster);
+    let handler = async move { cluster.told(ask).await };
+    let answer = api.node.run_request(limit, disconnected, handler).await;
+    answer.unwrap_or_else(|timeout| Told::Refused(timeout.0))
 }
 
 /// Takes the node out of service for its operator, or puts it back: `drain`, `suspend`, `revive`.

@@ -6,6 +6,7 @@ use super::error::ApiError;
 use super::passwords::Passwords;
 use super::request::JsonBody;
 use super::{ApiResponse, Context, Handled, list, put};
+use crate::broker::deadline::has_timed_out;
 use crate::model::topology::{Hashing, LimitKind, SettingsCommand, TopologyCommand, User};
 
 /// Tags a user may carry.
@@ -193,6 +194,9 @@ pub async fn bulk_delete(context: &Context) -> Handled {
     let body = context.request.object()?;
     body.need(&["users"])?;
     for name in body.words("users")?.unwrap_or_default() {
+        if has_timed_out() {
+            return Err(ApiError::unavailable("The deletion timed out."));
+        }
         check_protected(context, &name)?;
         context.change(TopologyCommand::DeleteUser { name }).await?;
     }

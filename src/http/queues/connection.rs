@@ -32,6 +32,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use super::listener::answer;
 use super::wire::QueueRequest;
 use super::{BODY_BYTES_MAX, Queues, error};
+use crate::http::time_limits::{ActiveRequest, read_body};
 use crate::http::web::WebStream;
 
 /// What a client that waits may send ahead; more stays in its socket.
@@ -90,6 +91,8 @@ struct Waiting {
     answer: BoxFuture<'static, Response<Body>>,
     version: Version,
     connection: Option<HeaderValue>,
+    /// Keeps the idle limit from ending a long poll.
+    _active: ActiveRequest,
 }
 
 impl Waiting {
@@ -199,7 +202,7 @@ impl Caller {
     /// Lets hyper read and write until it is not needed for a while, or the connection is over.
     async fn converse(&self, line: Line<WebStream>) -> Option<(Line<WebStream>, Pause)> {
         let (queues, desk) = (Arc::clone(&self.queues), Arc::clone(&self.desk));
-        let (scheme, peer) = (self.scheme, self.peer);
+        let (scheme, peer, activity) = (self.scheme, self.peer, line.stream.activity());
         let service = service_fn(move |request| {
             desk.idle.store(false, Ordering::Relaxed);
             handle(
@@ -208,6 +211,7 @@ impl Caller {
                 scheme,
                 peer,
                 request,
+                activity.begin_request(),
             )
         });
         let connection = http1::Builder::new().serve_connection(TokioIo::new(line), service);
@@ -284,15 +288,20 @@ async fn handle(
     scheme: &'static str,
     peer: SocketAddr,
     request: Request<Incoming>,
+    active: ActiveRequest,
 ) -> Result<Response<Body>, Infallible> {
     if let Some(answer) = desk.answer.lock().take() {
         desk.idle.store(true, Ordering::Relaxed);
         return Ok(answer);
     }
     let (parts, body) = request.into_parts();
-    let Ok(body) = axum::body::to_bytes(Body::new(body), BODY_BYTES_MAX).await else {
-        let asked = QueueRequest::new(parts, Default::default(), scheme, peer);
-        return Ok(error::too_long(&asked));
+    let limit = queues.api.time_limits().read;
+    let body = match read_body(Body::new(body), BODY_BYTES_MAX, limit).await {
+        Ok(body) => body,
+        Err(error) => {
+            let asked = QueueRequest::new(parts, Default::default(), scheme, peer);
+            return Ok(error::unreadable(&asked, error));
+        }
     };
     let (version, connection) = (parts.version, parts.headers.get(CONNECTION).cloned());
     let asked = QueueRequest::new(parts, body, scheme, peer);
@@ -310,6 +319,7 @@ async fn handle(
         answer,
         version,
         connection,
+        _active: active,
     });
     pending().await
 }

@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::wire::{Form, QueueRequest};
 pub use crate::base::uuid::{uuid, uuid_of};
+use crate::http::time_limits::BodyError;
 
 fn written(status: StatusCode, kind: &str, body: String) -> Response<Body> {
     let response = Response::builder().status(status);
@@ -38,8 +39,12 @@ fn refused(asked: &QueueRequest, status: StatusCode, code: &str, text: &str) -> 
     }
 }
 
-/// A request that is too long, or that broke off.
-pub fn too_long(asked: &QueueRequest) -> Response<Body> {
+/// Answers a request whose body could not be read.
+pub fn unreadable(asked: &QueueRequest, error: BodyError) -> Response<Body> {
+    if error == BodyError::Incomplete {
+        let (status, text) = (StatusCode::REQUEST_TIMEOUT, BodyError::INCOMPLETE_TEXT);
+        return refused(asked, status, "RequestTimeout", text);
+    }
     let text = match asked.form() {
         Form::Cmq => "(10420)request exceeds the limit",
         _ => "The request is too long.",

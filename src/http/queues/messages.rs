@@ -1,6 +1,4 @@
-//! What the APIs do alike with messages: who sent one, how long it is leased, when none are taken.
-
-use super::Queues;
+//! Constants for messages that SQS, SNS and CMQ share.
 
 /// Header with the user who sent a message. Not the property `user-id`: who publishes a message again as it came would have to be
 /// the same user.
@@ -9,11 +7,3 @@ pub const SENDER: &str = "x-sender-id";
 pub const VISIBILITY_S: u64 = 30;
 /// Bytes of bodies in one answer, but always one message.
 pub const RECEIVED_BYTES_MAX: usize = 10 << 20;
-
-impl Queues {
-    /// Why no messages are taken at the moment, if an alarm blocks publishers.
-    pub(super) fn blocked(&self) -> Option<String> {
-        let reason = self.node.alarms.any().borrow().reason()?;
-        Some(format!("No messages are taken at the moment: {reason}."))
-    }
-}

@@ -121,6 +121,8 @@ impl From<ProtocolError> for Fault {
             ReplyCode::PreconditionFailed
             | ReplyCode::ResourceLocked
             | ReplyCode::NotImplemented => INVALID,
+            // Clients slow down for this code, and try again.
+            ReplyCode::ResourceError => SLOWER,
             _ => INTERNAL,
         };
         Self::new(kind, error.text)
@@ -159,10 +161,7 @@ impl From<Refused> for Fault {
         match refused {
             Refused::Error(error) => error.into(),
             Refused::Nack => Self::new(FULL, "reach maximum retention number of message"),
-            Refused::Timeout => Self::new(
-                INTERNAL,
-                "the message was not confirmed in time: it may be in the queue all the same",
-            ),
+            Refused::Timeout(text) => Self::new(INTERNAL, text),
         }
     }
 }

@@ -21,7 +21,8 @@ use crate::amqp::{
 };
 use crate::base::Millis;
 use crate::base::limits::DELAY_MS_MAX;
-use crate::broker::{PATIENT_WAIT, Publication, Receive, Received, Redeemed};
+use crate::broker::deadline::allow_wait;
+use crate::broker::{MessageOrigin, PATIENT_WAIT, Publication, Receive, Received, Redeemed};
 use crate::http::queues::error::uuid;
 use crate::http::queues::given::number;
 use crate::http::queues::messages::{RECEIVED_BYTES_MAX, SENDER, VISIBILITY_S};
@@ -63,7 +64,7 @@ impl Call {
         body.ok_or_else(|| Fault::missing("msgBody"))
     }
 
-    /// Whether a body may go in, and whether any may.
+    /// Checks a body against CMQ's size limits, which have their own error codes.
     pub fn check_body(&self, body: &str, size_max: u64) -> Result<(), Fault> {
         if body.is_empty() {
             return Err(Fault::new(fault::EMPTY, "message body can't be empty"));
@@ -73,9 +74,7 @@ impl Call {
             let text = format!("exceed maximum message size, {size_max} bytes");
             return Err(Fault::new(fault::TOO_LONG, text));
         }
-        // Clients slow down for this code, and try again.
-        let blocked = self.queues.blocked();
-        blocked.map_or(Ok(()), |why| Err(Fault::new(fault::SLOWER, why)))
+        Ok(())
     }
 
     /// Headers that each message has.
@@ -121,7 +120,10 @@ impl Call {
             });
             ids.push(id);
         }
-        let sent = self.direct().publish_all(&publications, PATIENT_WAIT).await;
+        let sent = self
+            .direct()
+            .publish_all(MessageOrigin::Client, &publications, PATIENT_WAIT)
+            .await;
         for one in sent {
             // It was deleted just now.
             one?.then_some(()).ok_or_else(Fault::no_queue)?;
@@ -162,6 +164,7 @@ impl Call {
             wait: Duration::from_millis(wait.unwrap_or_default()),
             bytes_max: RECEIVED_BYTES_MAX,
         };
+        allow_wait(wish.wait);
         let received = self.direct().receive(&queue.name, &wish).await?;
         let mut messages = received.iter().map(|one| message(one, visibility));
         if batch && !received.is_empty() {

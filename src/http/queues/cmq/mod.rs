@@ -78,7 +78,10 @@ pub async fn answer(queues: Arc<Queues>, asked: QueueRequest) -> Response<Body> 
     // Thousands wait for messages: none keeps the buffer that its request came in.
     drop(asked);
     let answer = match call {
-        Ok(call) => call.perform().await,
+        Ok(call) => queues
+            .run_action(call.action, call.perform())
+            .await
+            .unwrap_or_else(|timeout| Err(Fault::new(fault::INTERNAL, timeout.0))),
         Err(fault) => Err(fault),
     };
     let stats = &queues.node.stats;
@@ -129,13 +132,10 @@ impl Call {
 
     async fn perform(self) -> Answer {
         if self.action.ends_with("ReceiveMessage") {
-            // Nobody is to hold messages for a client that has left.
             return self.receive().await;
         }
-        let supervisor = self.queues.node.supervisor.clone();
-        let doing = supervisor.spawn("queue request", async move { self.act().await });
-        let stopped = |_| Fault::new(fault::INTERNAL, "the node is stopping");
-        doing.await.map_err(stopped)?
+        // Boxed so that a long poll does not reserve memory for the largest handler.
+        Box::pin(self.act()).await
     }
 
     fn direct(&self) -> Direct {

@@ -13,7 +13,7 @@ use super::subscriptions::AUTHENTICATED;
 use super::{Answer, Call, said};
 use crate::amqp::{AMQPValue, FieldTable, LongString, PERSISTENT, Properties};
 use crate::base::{Clock, WallClock};
-use crate::broker::Direct;
+use crate::broker::{Direct, MessageOrigin, PATIENT_WAIT, Publication};
 use crate::http::queues::error::uuid;
 use crate::topics::{Subscription, header};
 
@@ -69,9 +69,14 @@ impl Call {
             ..Properties::default()
         };
         let direct = Direct::operator(&self.queues.node, vhost);
-        let (exchange, queue) = (Bytes::new(), Bytes::from(subscription.pipe()));
+        let publication = Publication {
+            exchange: Bytes::new(),
+            routing_key: subscription.pipe().into(),
+            properties: properties.encode(),
+            body: text.into(),
+        };
         direct
-            .publish(&exchange, &queue, &properties.encode(), text.into())
+            .publish_one(MessageOrigin::Broker, publication, PATIENT_WAIT)
             .await?;
         Ok(())
     }

@@ -87,10 +87,7 @@ impl From<Refused> for Fault {
         match refused {
             Refused::Error(error) => error.into(),
             Refused::Nack => Self::unavailable("A queue of a subscription is full.".to_owned()),
-            Refused::Timeout => Self::unavailable(
-                "The message was not confirmed in time: it may have been published all the same."
-                    .to_owned(),
-            ),
+            Refused::Timeout(text) => Self::unavailable(text),
         }
     }
 }

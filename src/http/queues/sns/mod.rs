@@ -104,14 +104,17 @@ fn written(status: u16, kind: &'static str, id: &str, body: String) -> Response<
 }
 
 /// What subscribers check signatures with.
-async fn certificate(queues: &Queues, path: &str) -> Response<Body> {
-    match queues.pushes.signer.key().await {
-        Ok(key) if path[1..] == key.name() => written(
-            200,
-            "application/x-pem-file",
-            &uuid(),
-            key.certificate.clone(),
-        ),
+async fn certificate(queues: &Arc<Queues>, path: &str) -> Response<Body> {
+    // The first request creates the key, which needs a quorum.
+    let pushes = Arc::clone(&queues.pushes);
+    let key = queues.run_action("certificate", async move {
+        let key = pushes.signer.key().await;
+        key.map(|key| (key.name(), key.certificate.clone()))
+    });
+    match key.await.unwrap_or_else(|timeout| Err(timeout.0)) {
+        Ok((name, pem)) if path[1..] == name => {
+            written(200, "application/x-pem-file", &uuid(), pem)
+        }
         Ok(_) => written(
             404,
             "text/plain",
@@ -151,13 +154,10 @@ async fn perform(
         vhost,
         linked,
     };
-    // What was begun is ended, also if its client leaves.
-    let doing = queues
-        .node
-        .supervisor
-        .spawn("topic request", async move { call.act().await });
-    let stopped = |_| Fault::unavailable("The node is stopping.".to_owned());
-    doing.await.map_err(stopped)?
+    let answer = queues.run_action(action, async move { call.act().await });
+    answer
+        .await
+        .unwrap_or_else(|timeout| Err(Fault::unavailable(timeout.0)))
 }
 
 /// An answer with these members.

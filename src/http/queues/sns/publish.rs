@@ -109,16 +109,6 @@ impl Call {
         })
     }
 
-    /// While an alarm blocks publishers, nothing is taken: SDKs try again.
-    fn check_alarm(&self) -> Result<(), Fault> {
-        match self.queues.node.alarms.any().borrow().reason() {
-            None => Ok(()),
-            Some(reason) => Err(Fault::unavailable(format!(
-                "No messages are taken at the moment: {reason}."
-            ))),
-        }
-    }
-
     pub async fn publish(&self) -> Answer {
         if self.text("PhoneNumber").is_some() {
             return Err(Fault::invalid(
@@ -131,7 +121,6 @@ impl Call {
         };
         let (vhost, topic) = self.topic(named)?;
         let post = self.post(&topic, &self.members)?;
-        self.check_alarm()?;
         let (posts, desk) = (vec![post], self.desk(&vhost));
         let mut numbers = Numbers::of(&posts);
         let repeats = |of, first| numbers.repeat(of, first);
@@ -181,7 +170,6 @@ impl Call {
             let text = "The length of all the batch messages put together is more than the limit.";
             return Err(Fault::new("BatchRequestTooLong", 400, text));
         }
-        self.check_alarm()?;
         let (mut posts, mut results) = (Vec::new(), Vec::new());
         for (id, entry) in entries {
             let ready = self.post(&topic, entry).map(|post| {

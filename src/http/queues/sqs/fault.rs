@@ -120,10 +120,7 @@ impl From<Refused> for Fault {
         match refused {
             Refused::Error(error) => error.into(),
             Refused::Nack => Self::new(OVER_LIMIT, "The queue is full."),
-            Refused::Timeout => Self::new(
-                UNAVAILABLE,
-                "The message was not confirmed in time: it may be in the queue all the same.",
-            ),
+            Refused::Timeout(text) => Self::new(UNAVAILABLE, text),
         }
     }
 }

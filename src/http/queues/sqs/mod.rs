@@ -103,7 +103,10 @@ pub async fn answer(queues: Arc<Queues>, asked: QueueRequest) -> Response<Body> 
     let named = named(&asked);
     let action = ACTIONS.into_iter().find(|known| named == Some(*known));
     let answer = match Call::read(&queues, asked, action) {
-        Ok(call) => call.perform().await,
+        Ok(call) => queues
+            .run_action(call.action, call.perform())
+            .await
+            .unwrap_or_else(|timeout| Err(Fault::new(fault::UNAVAILABLE, timeout.0))),
         Err(fault) => Err(fault),
     };
     let stats = &queues.node.stats;
@@ -151,11 +154,9 @@ impl Call {
         })
     }
 
-    /// What is done to messages needs no task: it is in its pipe before anything is waited for. In boxes, so that who waits for
-    /// messages does not keep the room for it.
+    /// Dispatches the action. The handlers are boxed so that a long poll does not reserve memory for the largest of them.
     async fn perform(mut self) -> Answer<Said> {
         match self.action {
-            // Nobody is to hold messages for a client that has left.
             "ReceiveMessage" => self.receive().await,
             "SendMessage" => Box::pin(self.send()).await,
             "SendMessageBatch" => Box::pin(self.send_batch()).await,
@@ -163,18 +164,11 @@ impl Call {
             "DeleteMessageBatch" => Box::pin(self.delete_messages()).await,
             "ChangeMessageVisibility" => Box::pin(self.change_visibility()).await,
             "ChangeMessageVisibilityBatch" => Box::pin(self.change_visibilities()).await,
-            _ => self.act_to_the_end().await,
+            _ => {
+                let members = Box::pin(self.act()).await?;
+                Ok(members.map(|members| self.say(0).with(&members)))
+            }
         }
-    }
-
-    /// Also when the client leaves.
-    async fn act_to_the_end(self) -> Answer<Said> {
-        let supervisor = self.queues.node.supervisor.clone();
-        let doing = supervisor.spawn("queue request", async move {
-            Ok(self.act().await?.map(|members| self.say(0).with(&members)))
-        });
-        let stopped = |_| Fault::new(fault::UNAVAILABLE, "The node is stopping.");
-        doing.await.map_err(stopped)?
     }
 
     fn fields(&self) -> Fields<'_> {

@@ -15,6 +15,7 @@ use super::settings::is_fifo;
 use super::{Answer, Call, ITEM_BYTES, Said};
 use crate::amqp::FieldTable;
 use crate::base::Millis;
+use crate::broker::deadline::allow_wait;
 use crate::broker::fifo::{DEDUPLICATION, GROUP, SEQUENCE};
 use crate::broker::{Receive, Received};
 use crate::http::api;
@@ -88,6 +89,7 @@ impl Call {
         let attempt = id(fields, "ReceiveRequestAttemptId")?.filter(|_| is_fifo(&queue));
         let attempt = attempt.map(str::to_owned);
         self.members = None;
+        allow_wait(wish.wait);
         let direct = self.direct(&queue.vhost);
         let received = match attempt.as_deref() {
             Some(attempt) => {

@@ -14,7 +14,7 @@ use crate::amqp::{AMQPValue, FieldTable, LongString, PERSISTENT, Properties, Raw
 use crate::base::uuid::uuid_in;
 use crate::base::{Clock, WallClock};
 use crate::broker::fifo::{DEDUPLICATION, GROUP, SCOPE, SEQUENCE};
-use crate::broker::{PATIENT_WAIT, Publication, Sending};
+use crate::broker::{MessageOrigin, PATIENT_WAIT, Publication, Sending};
 use crate::http::queues::attributes::{self, Attributes, TRACE};
 use crate::http::queues::given::{number, word};
 use crate::http::queues::messages::SENDER;
@@ -250,14 +250,6 @@ impl Call {
         }
     }
 
-    /// While an alarm blocks publishers, nothing is taken: SDKs try again.
-    fn check_alarm(&self) -> Result<(), Fault> {
-        match self.queues.blocked() {
-            None => Ok(()),
-            Some(reason) => Err(Fault::new(fault::UNAVAILABLE, reason)),
-        }
-    }
-
     pub async fn send(self) -> Answer<Said> {
         let (queue, fields) = (self.queue()?, self.fields());
         let digest = digest::of_body(body_of(fields));
@@ -266,8 +258,10 @@ impl Call {
             answer,
             ..
         } = self.outgoing(&self.destination(&queue), fields, digest)?;
-        self.check_alarm()?;
-        let sending = self.direct(&queue.vhost).send(&[publication]);
+        let direct = self.direct(&queue.vhost);
+        let sending = direct
+            .send(MessageOrigin::Client, &[publication], PATIENT_WAIT)
+            .await?;
         let mut said = self.say(2 * ITEM_BYTES);
         drop(self);
         for taken in confirmed(sending, vec![Ok(answer)]).await {
@@ -277,13 +271,15 @@ impl Call {
     }
 
     pub async fn send_batch(self) -> Answer<Said> {
-        let (ids, sending, answers) = self.batch_on_its_way()?;
+        let (ids, sending, answers) = self.batch_on_its_way().await?;
         Ok(Some(
             ids.answer(&confirmed(sending, answers).await, Taken::say),
         ))
     }
 
-    fn batch_on_its_way(self) -> Result<(BatchIds, Sending, Vec<Result<Taken, Fault>>), Fault> {
+    async fn batch_on_its_way(
+        self,
+    ) -> Result<(BatchIds, Sending, Vec<Result<Taken, Fault>>), Fault> {
         let queue = self.queue()?;
         let entries = self.fields().entries(self.action, ENTRIES_MAX)?;
         let bodies = || entries.iter().map(|(_, fields)| body_of(*fields));
@@ -312,7 +308,6 @@ impl Call {
         if all as u64 > SIZE_BYTES {
             return too_long(all);
         }
-        self.check_alarm()?;
         let (mut publications, mut answers) = (
             Vec::with_capacity(ready.len()),
             Vec::with_capacity(ready.len()),
@@ -323,11 +318,11 @@ impl Call {
                 outgoing.answer
             }));
         }
-        Ok((
-            BatchIds::of(&self, &entries),
-            self.direct(&queue.vhost).send(&publications),
-            answers,
-        ))
+        let direct = self.direct(&queue.vhost);
+        let sending = direct
+            .send(MessageOrigin::Client, &publications, PATIENT_WAIT)
+            .await?;
+        Ok((BatchIds::of(&self, &entries), sending, answers))
     }
 }
 
@@ -342,7 +337,7 @@ async fn confirmed(
             answer.number = Some(written(first.number));
         }
     };
-    let sent = sending.confirmed(PATIENT_WAIT, repeats).await;
+    let sent = sending.confirmed(repeats).await;
     for (answer, sent) in answers.iter_mut().filter(|answer| answer.is_ok()).zip(sent) {
         match sent {
             Ok(true) => {}

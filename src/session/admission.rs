@@ -1,0 +1,199 @@
+//! The rules for a new message's size and properties. Every publisher is checked by these functions, whatever its protocol.
+//!
+//! The error texts are RabbitMQ's. Alarms and back-pressure need the node's state and belong to the broker.
+
+use bytes::Bytes;
+
+use crate::amqp::value::type_name;
+use crate::amqp::{AMQPValue, ProtocolError, RawProperties, ReplyCode};
+use crate::base::limits::{BODY_SIZE_CEILING_BYTES, TTL_MS_MAX};
+
+/// The user tag that allows any `user_id` property.
+pub const IMPERSONATOR_TAG: &str = "impersonator";
+
+pub(super) fn precondition(text: impl Into<String>) -> ProtocolError {
+    ProtocolError::new(ReplyCode::PreconditionFailed, text)
+}
+
+/// The values that routing and expiry need from a message's properties.
+#[derive(Debug)]
+pub struct Admitted {
+    /// The `expiration` property in milliseconds.
+    pub ttl_ms: Option<u64>,
+    /// The routing keys of the `CC` header, followed by those of `BCC`.
+    pub more_keys: Vec<Bytes>,
+    /// The number of keys that come from `BCC`.
+    pub blind: usize,
+}
+
+/// Checks the size of a body against `max_message_size`.
+///
+/// # Errors
+/// 406 if it is larger.
+#[inline]
+pub fn check_size(size: u64, max: u64) -> Result<(), ProtocolError> {
+    match size > max {
+        true => Err(too_large(size, max)),
+        false => Ok(()),
+    }
+}
+
+#[cold]
+fn too_large(size: u64, max: u64) -> ProtocolError {
+    let word = match max >= BODY_SIZE_CEILING_BYTES {
+        true => "",
+        false => "configured ",
+    };
+    precondition(format!(
+        "message size {size} is larger than {word}max size {max}"
+    ))
+}
+
+/// Checks the properties of a message that `user` publishes. `is_impersonator` is called only if `user_id` names another user.
+///
+/// # Errors
+/// 406 for an invalid `expiration`, `CC`, `BCC` or `user_id`, in that order.
+#[inline]
+pub fn check_properties(
+    properties: &RawProperties,
+    user: &str,
+    is_impersonator: impl FnOnce() -> bool,
+) -> Result<Admitted, ProtocolError> {
+    let ttl_ms = match properties.expiration() {
+        Some(text) => Some(expiration(&text)?),
+        None => None,
+    };
+    let (more_keys, blind) = match properties.has_headers() {
+        true => copy_keys(properties)?,
+        false => (Vec::new(), 0),
+    };
+    if let Some(id) = properties.user_id()
+        && id[..] != *user.as_bytes()
+        && !is_impersonator()
+    {
+        return Err(precondition(format!(
+            "user_id property set to '{}' but authenticated user was '{user}'",
+            String::from_utf8_lossy(&id),
+        )));
+    }
+    Ok(Admitted {
+        ttl_ms,
+        more_keys,
+        blind,
+    })
+}
+
+/// Reads the same values from a message that the broker accepted earlier. An `expiration` above the limit, which older releases
+/// accepted over HTTP, is ignored.
+///
+/// # Errors
+/// 406 for an invalid `CC` or `BCC`.
+pub fn read_stored(properties: &RawProperties) -> Result<Admitted, ProtocolError> {
+    let (more_keys, blind) = copy_keys(properties)?;
+    let text = properties.expiration();
+    Ok(Admitted {
+        ttl_ms: text.and_then(|text| expiration(&text).ok()),
+        more_keys,
+        blind,
+    })
+}
+
+/// The keys of CC and BCC, in order, and how many of them are BCC's.
+///
+/// # Errors
+/// 406 if one of the two is no array.
+pub fn copy_keys(properties: &RawProperties) -> Result<(Vec<Bytes>, usize), ProtocolError> {
+    let mut all = keys(properties, "CC")?;
+    let blind = keys(properties, "BCC")?;
+    let count = blind.len();
+    all.extend(blind);
+    Ok((all, count))
+}
+
+/// The routing keys of a CC or BCC header. Elements that are no long strings are skipped, as RabbitMQ does.
+fn keys(properties: &RawProperties, name: &str) -> Result<Vec<Bytes>, ProtocolError> {
+    match properties.header(name.as_bytes()) {
+        None => Ok(Vec::new()),
+        Some(AMQPValue::FieldArray(keys)) => Ok(keys
+            .as_slice()
+            .iter()
+            .filter_map(|key| match key {
+                AMQPValue::LongString(key) => Some(Bytes::copy_from_slice(key.as_bytes())),
+                _ => None,
+            })
+            .collect()),
+        Some(value) => Err(precondition(format!(
+            "invalid message: {{unacceptable_type_in_header,\"{name}\",{}}}",
+            type_name(&value)
+        ))),
+    }
+}
+
+/// Reads `expiration`: an optional sign and decimal digits, 0 to ten years in milliseconds.
+fn expiration(text: &[u8]) -> Result<u64, ProtocolError> {
+    let shown = String::from_utf8_lossy(text);
+    let invalid = |reason: String| precondition(format!("invalid expiration '{shown}': {reason}"));
+    let (negative, unsigned) = match shown.as_bytes() {
+        [b'-', rest @ ..] => (true, rest),
+        [b'+', rest @ ..] => (false, rest),
+        all => (false, all),
+    };
+    let digits = unsigned
+        .iter()
+        .take_while(|byte| byte.is_ascii_digit())
+        .count();
+    if digits == 0 {
+        return Err(invalid("no_integer".to_owned()));
+    }
+    let (number, rest) = unsigned.split_at(digits);
+    if !rest.is_empty() {
+        let rest = String::from_utf8_lossy(rest);
+        return Err(invalid(format!("{{leftover_string,\"{rest}\"}}")));
+    }
+    let number = String::from_utf8_lossy(number);
+    let number = match number.trim_start_matches('0') {
+        "" => "0",
+        significant => significant,
+    };
+    match number.parse() {
+        Ok(0) => Ok(0),
+        _ if negative => Err(invalid(format!("{{value_negative,-{number}}}"))),
+        Ok(ms) if ms <= TTL_MS_MAX => Ok(ms),
+        _ => Err(invalid(format!("{{value_too_large,{number}}}"))),
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn expirations_read_as_rabbitmq_reads_them() {
+        for (text, expected) in [
+            ("0", Ok(0)),
+            ("-0", Ok(0)),
+            ("+60", Ok(60)),
+            ("007", Ok(7)),
+            ("315360000000", Ok(315_360_000_000)),
+            ("", Err("'': no_integer")),
+            ("ms", Err("'ms': no_integer")),
+            ("-", Err("'-': no_integer")),
+            ("10ms", Err("'10ms': {leftover_string,\"ms\"}")),
+            ("1.5", Err("'1.5': {leftover_string,\".5\"}")),
+            ("-1", Err("'-1': {value_negative,-1}")),
+            (
+                "315360000001",
+                Err("'315360000001': {value_too_large,315360000001}"),
+            ),
+            (
+                "99999999999999999999999",
+                Err("'99999999999999999999999': {value_too_large,99999999999999999999999}"),
+            ),
+        ] {
+            let read = expiration(text.as_bytes()).map_err(|error| error.to_string());
+            let expected = expected
+                .map_err(|text| format!("406 PRECONDITION_FAILED - invalid expiration {text}"));
+            assert_eq!(read, expected);
+        }
+    }
+}
