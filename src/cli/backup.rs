@@ -136,14 +136,14 @@ pub fn restore(loaded: &Loaded, file: &Path) -> Result<String, String> {
     let dir = &config.data_dir;
     let input: Box<dyn Read> = match file == Path::new("-") {
         true => Box::new(io::stdin().lock()),
-        false => {
-            Box::new(File::open(file).map_err(|error| format!("{}: {error}", file.display()))?)
-        }
+        false => Box::new(
+            File::open(file).map_err(|error| format!("cannot read {}: {error}", file.display()))?,
+        ),
     };
     let folder = Folder::take(dir, Duration::ZERO).map_err(|error| error.to_string())?;
     if dir.join("node.meta").exists() || folder.has_sets() {
         return Err(format!(
-            "{} belongs to a node: name an empty directory with --data-dir",
+            "{} already belongs to a node: restore into an empty directory with --data-dir",
             dir.display()
         ));
     }
@@ -166,12 +166,14 @@ pub fn restore(loaded: &Loaded, file: &Path) -> Result<String, String> {
             true => "the topology",
             false => "its queues",
         };
-        out.push_str(&format!("set {set}: {what} up to entry {last}\n"));
+        out.push_str(&format!(
+            "set {set}: restored {what} up to log entry {last}\n"
+        ));
     }
     Identity::found(&folder, founder.token, restored.membership, restored.level)
         .map_err(|error| error.to_string())?;
     out.push_str(&format!(
-        "Start {} with this configuration; other nodes may join it.\n",
+        "Start {} with this configuration. Other nodes can then join it.\n",
         founder.name
     ));
     Ok(out)

@@ -24,7 +24,9 @@ pub enum LogError {
     /// An earlier write or sync failed, so nothing is written any more. After a failed fsync the kernel may have
     /// dropped the dirty pages and call the next one a success (Rebello et al., "Can Applications Recover from fsync
     /// Failures?", USENIX ATC 2020), so it is never tried again.
-    #[error("the log is poisoned by an earlier failed write")]
+    #[error(
+        "the log accepts no more writes because an earlier write or fsync failed: check the disk, then restart the node"
+    )]
     Poisoned,
     /// Bytes that were once durable do not check out.
     #[error("{path}: damaged at byte {offset}, records {first} to {last}")]
@@ -39,7 +41,7 @@ pub enum LogError {
         last: u64,
     },
     /// The newest segment is not there, though it was begun.
-    #[error("{path}: missing, with all records from {first} on")]
+    #[error("the segment file {path} is missing; it held the records from {first} on")]
     EndLost {
         /// The file.
         path: PathBuf,
@@ -47,25 +49,25 @@ pub enum LogError {
         first: u64,
     },
     /// The record was deleted with its segment, or dropped by a compaction.
-    #[error("record {index} is gone")]
+    #[error("log record {index} has been deleted")]
     Gone {
         /// Its index.
         index: u64,
     },
     /// No such record was ever appended, or it was truncated.
-    #[error("there is no record {index}")]
+    #[error("the log has no record {index}")]
     Missing {
         /// Its index.
         index: u64,
     },
     /// A record's header or payload is longer than the format can say.
-    #[error("record {index} is too large")]
+    #[error("log record {index} is too large for the segment format")]
     TooLarge {
         /// Its index.
         index: u64,
     },
     /// A record does not follow the last one.
-    #[error("record {index} does not follow; expected {expected}")]
+    #[error("log record {index} is out of order; expected record {expected}")]
     NotContiguous {
         /// Its index.
         index: u64,
@@ -73,19 +75,19 @@ pub enum LogError {
         expected: u64,
     },
     /// The segment is still written, or holds records that are not purged, or does not exist.
-    #[error("no sealed and purged segment begins at {first}")]
+    #[error("the segment that starts at record {first} is still in use, or does not exist")]
     SegmentInUse {
         /// The index asked for.
         first: u64,
     },
     /// Another log is on its way to take this one's place.
-    #[error("an install is in progress")]
+    #[error("another snapshot is already being installed")]
     Installing,
     /// The log was closed.
     #[error("the log is closed")]
     Closed,
     /// The file has a version or kind this program does not know.
-    #[error("{path}: unknown format")]
+    #[error("{path} has an unknown format; a newer release may have written it")]
     Format {
         /// The file.
         path: PathBuf,

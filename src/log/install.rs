@@ -205,7 +205,7 @@ impl Drop for Install {
         if !self.handed_over
             && let Err(error) = remove_staged(&*shared.disk, &shared.dir)
         {
-            tracing::warn!(dir = %shared.dir.display(), %error, "a broken transfer left files behind");
+            tracing::warn!(dir = %shared.dir.display(), %error, "cannot delete the files of an interrupted snapshot transfer");
         }
         self.log.installing().store(false, Ordering::Release);
     }

@@ -217,7 +217,7 @@ impl PageFiles {
         let Ok(bytes) = unseal(&*self.disk, &self.copy_path(id), MAGIC) else {
             return Err(error);
         };
-        tracing::warn!(%error, "an index page is damaged; its copy stands in");
+        tracing::warn!(%error, "an index page is damaged; restoring it from its copy");
         write_aside(&*self.disk, &path, &seal(MAGIC, &bytes), None)
             .map_err(|error| LogError::io(&path, error))?;
         self.state.lock().unsynced.insert(id);

@@ -269,7 +269,7 @@ impl Spares {
             }
             drop(wish);
             if let Err(error) = self.free_some() {
-                tracing::warn!(dir = %self.dir.display(), %error, "a dead segment cannot be removed");
+                tracing::warn!(dir = %self.dir.display(), %error, "cannot delete an unused segment file");
             }
         }
     }
@@ -299,11 +299,11 @@ impl Spares {
             }
             drop(wish);
             if rested && let Err(error) = self.shrink() {
-                tracing::warn!(dir = %self.dir.display(), %error, "a spare segment cannot be removed");
+                tracing::warn!(dir = %self.dir.display(), %error, "cannot delete a spare segment file");
             }
             while self.ready.lock().files.len() < self.wanted && !self.wish.lock().stop {
                 if let Err(error) = self.fill() {
-                    tracing::warn!(dir = %self.dir.display(), %error, "no spare segment");
+                    tracing::warn!(dir = %self.dir.display(), %error, "cannot preallocate a segment file; check the free disk space");
                     // The writer asks again and again, and the disk is probably full.
                     self.wait_while(|_| true, REST);
                     break;

@@ -206,7 +206,7 @@ impl LogWriter {
             return;
         }
         if let Err(error) = self.vouch() {
-            tracing::error!(%error, "the log cannot be written");
+            tracing::error!(%error, "cannot write to the log; check the disk");
             self.shared.poisoned.store(true, Relaxed);
         }
     }

@@ -52,20 +52,23 @@ pub enum IdentityError {
         error: io::Error,
     },
     /// Another process has it.
-    #[error("{0} is in use by another process")]
+    #[error(
+        "the data directory {0} is in use by another process: stop that process, or choose another directory"
+    )]
     InUse(PathBuf),
     /// It was not written by this program, by a newer one, or it is damaged.
     #[error("{0} is damaged or has an unknown version; the file was not changed")]
     Unknown(PathBuf),
     /// There are sets, and nobody they belong to.
     #[error(
-        "{0} has sets but no node.meta: a restore did not end, or the file was removed. Put the file back, or remove what is there"
+        "the data directory {0} has broker sets but no node.meta: a restore was interrupted, or the file was deleted. \
+         Put the file back, or empty the directory and restore again"
     )]
     Halfway(PathBuf),
     /// A newer release had it.
     #[error(
-        "{path} belongs to a cluster at level {level}, and this release knows levels up to {newest}: start the release \
-         that had it last, or a newer one; nothing is touched",
+        "{path} belongs to a cluster at feature level {level}, but this release knows levels up to {newest} only. \
+         Start the release that last used this data directory, or a newer one. No file was changed",
         newest = ClusterLevel::NEWEST
     )]
     Newer {

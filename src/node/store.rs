@@ -57,7 +57,7 @@ pub fn group_options(config: &Config, node: NodeId, known: KnownToPeers) -> SetO
         options.snapshot_every_bytes = snapshot;
         options.on_fatal = Arc::new(|set, reason| {
             // What was acknowledged is on disk; going on could acknowledge what is not.
-            tracing::error!(%set, reason, "the node must stop");
+            tracing::error!(%set, reason, "the node must stop, because a replica failed and cannot safely continue");
             std::process::exit(70);
         });
         options

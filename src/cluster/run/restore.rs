@@ -128,7 +128,9 @@ pub fn restore_with(
         next: None,
         failure: None,
     };
-    let whole = |error: &dyn std::fmt::Display| format!("the backup is not whole: {error}");
+    let whole = |error: &dyn std::fmt::Display| {
+        format!("the backup file is not whole; it was truncated or damaged: {error}")
+    };
     parts.advance().map_err(|error| whole(&error))?;
     let mut node = None;
     let mut done: Vec<(SetId, u64)> = Vec::new();
