@@ -10,7 +10,7 @@ tests:
         values: "1x10 0x90"
       - series: leveret_node_silent_seconds{job="leveret", instance="a", peer="rabbit@b"}
         values: "0x10 0+15x90"
-      # Of three who have set 1, one knows its leader; set 2 has none.
+      # One replica of broker set 1 knows a leader. Broker set 2 loses its leader.
       - series: leveret_set_leader{job="leveret", instance="a", set="1"}
         values: "3x100"
       - series: leveret_set_leader{job="leveret", instance="b", set="1"}
@@ -30,44 +30,44 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: leveret, instance: b }
             exp_annotations:
-              summary: "b gives no metrics"
-              description: "Its sets go on with the others. One more node away, and some may not."
+              summary: "b is not responding to scrapes"
+              description: "Its broker sets continue on the other nodes. If another node fails, some may lose their quorum."
       - { eval_time: 3m, alertname: LeveretNodeAway }
       - eval_time: 5m
         alertname: LeveretNodeAway
         exp_alerts:
           - exp_labels: { severity: critical, job: leveret, peer: "rabbit@b" }
             exp_annotations:
-              summary: "rabbit@b has answered another node nothing for 2m 15s"
-              description: "See whether its process runs and whether the others reach its port for peers."
+              summary: "rabbit@b has been unreachable from another node for 2m 15s"
+              description: "Check that its process is running and that the other nodes can reach its inter-node port."
       - { eval_time: 2m, alertname: LeveretNoMajority }
       - eval_time: 5m
         alertname: LeveretNoMajority
         exp_alerts:
           - exp_labels: { severity: critical, job: leveret, set: "2" }
             exp_annotations:
-              summary: "Nobody leads set 2: its queues stand still (0 is the topology)"
-              description: "Get the nodes that are away running again. Restarting those that answer does not help."
+              summary: "Broker set 2 has no leader, so its queues are unavailable (set 0 is the topology)"
+              description: "Start the unreachable nodes or repair the network. Restarting the healthy nodes does not help."
       - { eval_time: 5m, alertname: LeveretLeasesExpire }
       - eval_time: 20m
         alertname: LeveretLeasesExpire
         exp_alerts:
           - exp_labels: { severity: warning, job: leveret, set: "1" }
             exp_annotations:
-              summary: "Consumers of set 1 let messages run out of time: others get them again"
+              summary: "Leases are expiring in broker set 1: consumers do not acknowledge in time, so messages are redelivered"
       - { eval_time: 5m, alertname: LeveretMessagesWait }
       - eval_time: 8m
         alertname: LeveretMessagesWait
         exp_alerts:
           - exp_labels: { severity: warning, job: leveret }
             exp_annotations:
-              summary: "A message has waited for 1h 6m 20s"
-              description: "The dashboard of alerts shows in which queue."
-      # The test begins in 1970: 1,210,000 s are 14 days and 400 s.
+              summary: "A message has been waiting for 1h 6m 20s"
+              description: "The dashboard 'Alerts and queues' shows which queue it is in."
+      # The test starts at Unix time 0, and 1,210,000 s is 14 days plus 400 s.
       - { eval_time: 5m, alertname: LeveretCertificateEnds }
       - eval_time: 10m
         alertname: LeveretCertificateEnds
         exp_alerts:
           - exp_labels: { severity: warning, job: leveret, instance: a, protocol: amqp/ssl }
             exp_annotations:
-              summary: "The certificate for amqp/ssl on a ends within two weeks, or has ended"
+              summary: "The certificate for amqp/ssl on a expires within two weeks or has expired"

@@ -1,4 +1,5 @@
-# One node, its own majority; with --profile monitoring Prometheus and Grafana too. RABBITMQ_DEFAULT_PASS must be set: docker compose -f compose.single.yaml up -d
+# A single node. Set RABBITMQ_DEFAULT_PASS, then run: docker compose -f compose.single.yaml up -d
+# Add --profile monitoring to start Prometheus and Grafana too.
 
 services:
   leveret:
@@ -9,7 +10,7 @@ services:
     hostname: leveret
     environment:
       RABBITMQ_DEFAULT_USER: ${RABBITMQ_DEFAULT_USER:-leveret}
-      RABBITMQ_DEFAULT_PASS: ${RABBITMQ_DEFAULT_PASS:?the password of the first user}
+      RABBITMQ_DEFAULT_PASS: ${RABBITMQ_DEFAULT_PASS:?set it to the password of the first user}
       RABBITMQ_DEFAULT_VHOST: ${RABBITMQ_DEFAULT_VHOST:-/}
     restart: unless-stopped
     stop_grace_period: 60s
@@ -37,7 +38,7 @@ services:
     restart: unless-stopped
     profiles: [monitoring]
     environment:
-      # Whoever reaches it may look; only this machine does.
+      # Grafana allows anonymous read access, so its port is bound to localhost.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_AUTH_DISABLE_LOGIN_FORM: "true"

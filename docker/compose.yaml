@@ -1,4 +1,4 @@
-# Three nodes that are one broker, Prometheus and Grafana. See README.md; cluster.env must be there first.
+# A three-node cluster with Prometheus and Grafana. Create cluster.env first; see README.md.
 
 x-node: &node
   image: ${LEVERET_IMAGE:-leveret}
@@ -7,7 +7,7 @@ x-node: &node
     dockerfile: docker/Dockerfile
   env_file: [cluster.env]
   restart: unless-stopped
-  # A node hands its leaderships over and syncs its logs before it ends.
+  # A node transfers its leaderships and syncs its logs before it exits.
   stop_grace_period: 60s
   read_only: true
   cap_drop: [ALL]
@@ -53,7 +53,7 @@ services:
   prometheus:
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.5.0}
     restart: unless-stopped
-    # Metrics are not for everybody: only this machine reaches them.
+    # Prometheus has no authentication, so its port is bound to localhost.
     ports: ["127.0.0.1:9090:9090"]
     volumes:
       - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
@@ -64,7 +64,7 @@ services:
     image: ${GRAFANA_IMAGE:-grafana/grafana:12.1.0}
     restart: unless-stopped
     environment:
-      # Whoever reaches it may look; only this machine does.
+      # Grafana allows anonymous read access, so its port is bound to localhost.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_AUTH_DISABLE_LOGIN_FORM: "true"

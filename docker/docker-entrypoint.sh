@@ -1,6 +1,6 @@
 #!/bin/bash
-# As the entry point of RabbitMQ's image: what is given is run; an option alone is one of the broker's. Started as root, the
-# broker's folder becomes the broker's own and the broker runs under its own account. The broker itself is process 1.
+# Works like the entry point of RabbitMQ's image: it runs the given command, or the broker if the first argument is an option.
+# When started as root, it gives the data to the rabbitmq user and switches to that user. The broker runs as process 1.
 set -euo pipefail
 
 if [ "${1:-}" = "" ] || [ "${1#-}" != "${1:-}" ]; then
@@ -9,7 +9,7 @@ fi
 
 case "$1" in
     rabbitmq-server | leveret)
-        # Messages and password hashes are nobody else's to read.
+        # Other users must not be able to read messages or password hashes.
         umask 027
         ;;
 esac

@@ -8,7 +8,7 @@ scrape_configs:
     static_configs:
       - targets: [node1:15692, node2:15692, node3:15692]
 
-  # Each queue: a few lines for every one.
+  # Per-queue metrics, with a few series for each queue.
   - job_name: leveret-queues
     scrape_interval: 30s
     metrics_path: /metrics/detailed

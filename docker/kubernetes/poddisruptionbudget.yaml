@@ -1,4 +1,4 @@
-# Two of three nodes are a majority.
+# A quorum needs two of the three nodes, so only one may be disrupted at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,4 +1,4 @@
-# Copy to secret.yaml and fill in; that file stays out of the repository.
+# Copy this file to secret.yaml and fill it in. Git ignores secret.yaml.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -7,5 +7,5 @@ type: Opaque
 stringData:
   username: ""
   password: ""
-  # What the nodes know each other by: any long text, for example of `openssl rand -hex 32`.
+  # The cluster secret. Use a long random string, such as the output of `openssl rand -hex 32`.
   cookie: ""

@@ -1,4 +1,4 @@
-# The nodes' own names. They must resolve before a node is ready: that is how the nodes find each other.
+# DNS names for the nodes. They must resolve before a node is ready, because peer discovery uses them.
 apiVersion: v1
 kind: Service
 metadata:
@@ -13,7 +13,7 @@ spec:
     - { name: amqp, port: 5672 }
     - { name: metrics, port: 15692 }
 ---
-# Clients: any node that serves.
+# The service for clients. It routes to any ready node.
 apiVersion: v1
 kind: Service
 metadata:

@@ -5,7 +5,7 @@ metadata:
 spec:
   serviceName: leveret-nodes
   replicas: 3
-  # All at once: the first start needs all of them, later ones a majority.
+  # Start the pods in parallel: the first start needs all nodes, and later starts need a majority.
   podManagementPolicy: Parallel
   updateStrategy: { type: RollingUpdate }
   selector:
@@ -72,7 +72,7 @@ spec:
             periodSeconds: 20
             failureThreshold: 3
             timeoutSeconds: 10
-          # A node whose sets have no majority gets no clients; the probes above leave it alone.
+          # A node without a quorum gets no clients. The probes above do not restart it.
           readinessProbe:
             exec: { command: [leveret, check, --ready] }
             periodSeconds: 5
