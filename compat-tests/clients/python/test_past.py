@@ -51,6 +51,7 @@ def test_what_a_consumer_has_does_not_come_twice(channel, keeping):
     assert rewound(keeping, to=0) == 1
     assert drained(channel, keeping) == [b"acked"]
     channel.basic_ack(held.delivery_tag)
+    eventually(lambda: rewound(keeping, to=0, dry_run=True) == 2, deadline=60)
     assert rewound(keeping, to=0) == 2
 
 
