@@ -52,6 +52,8 @@ pub const VISIBILITY_TIMEOUT_MS_MIN: u64 = 1_000;
 pub const VISIBILITY_TIMEOUT_MS_MAX: u64 = 43_200_000;
 /// Whole numbers from here on are a time in milliseconds since 1970, smaller ones are seconds: the year 5138, or March 1973.
 pub const TIME_MS_FROM: u64 = 100_000_000_000;
+/// The smallest number that is read as a Unix timestamp in seconds (September 2001). Smaller ones are durations (31 years).
+pub const TIME_SECONDS_FROM: u64 = 1_000_000_000;
 /// Ten years, the most a TTL or expiry may be, in milliseconds (RabbitMQ's bound).
 pub const TTL_MS_MAX: u64 = 315_360_000_000;
 /// Dead letters and vanished queues told to the worker and not taken yet; past it the worker asks the machine.

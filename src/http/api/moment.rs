@@ -1,20 +1,35 @@
-//! A moment as people write it.
+//! Parsing of the points in time that users give to the API and the command line.
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::error::ApiError;
 use crate::base::Millis;
+use crate::base::limits::{TIME_MS_FROM, TIME_SECONDS_FROM};
 use crate::config::value::duration_ms;
 
-/// `2027-01-31T12:00:00Z`, or without the parts behind its day or minute, in UTC unless it says otherwise; seconds or
-/// milliseconds since 1970; or `1h30m`, so long ago.
+/// Parses a date (`2027-01-31T12:00:00Z`; the time, the seconds and the zone are optional, and the default zone is UTC), a Unix
+/// timestamp in seconds or milliseconds, a duration before `now` (`1h30m`), or `0` for the beginning.
 ///
 /// # Errors
-/// 400.
+/// 400, also for a number that is too small for a timestamp: it is a duration whose unit was forgotten.
 pub fn read(text: &str, now: Millis) -> Result<Millis, ApiError> {
-    let text = text.trim();
+    let time = parse(text.trim(), now)?;
+    // Nodes pass times to each other as numbers, and so small a number would not be read back as milliseconds.
+    Ok(if time.0 < TIME_MS_FROM {
+        Millis(0)
+    } else {
+        time
+    })
+}
+
+fn parse(text: &str, now: Millis) -> Result<Millis, ApiError> {
     if let Ok(number) = text.parse::<u64>() {
+        if (1..TIME_SECONDS_FROM).contains(&number) {
+            return Err(ApiError::bad_request(format!(
+                "the time '{text}' has no unit: write {text}s, {text}m or {text}h for that long ago, or give a date or a Unix timestamp"
+            )));
+        }
         return Ok(Millis::named(number));
     }
     if let Ok(ago) = duration_ms(text, 0) {
@@ -28,7 +43,7 @@ pub fn read(text: &str, now: Millis) -> Result<Millis, ApiError> {
     });
     read.next().map(Millis).ok_or_else(|| {
         ApiError::bad_request(format!(
-            "'{text}' is no time: write 2027-01-31T12:00:00Z, seconds since 1970, or how long ago, as 1h30m"
+            "'{text}' is not a valid time: give a date (2027-01-31T12:00:00Z), a Unix timestamp, or a duration before now (1h30m)"
         ))
     })
 }
@@ -52,10 +67,22 @@ mod test {
             ("1801396800250", noon + 250),
             ("1h30m", now.0 - 5_400_000),
             ("0s", now.0),
+            ("0", 0),
+            ("1970-01-02", 0),
         ] {
             assert_eq!(read(text, now).ok(), Some(Millis(want)), "{text}");
         }
-        for text in ["", "yesterday", "2027-02-30", "-5", "12:00"] {
+        for text in [
+            "",
+            "yesterday",
+            "2027-02-30",
+            "-5",
+            "12:00",
+            "1",
+            "60",
+            "20270131",
+            "999999999",
+        ] {
             assert!(read(text, now).is_err(), "{text}");
         }
     }

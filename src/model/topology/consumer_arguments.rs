@@ -9,7 +9,7 @@ use super::table::{Value, binary, integer, lookup, show, text, view};
 use crate::amqp::value::type_name;
 use crate::amqp::{AMQPValue, FieldTable, ProtocolError};
 use crate::base::Millis;
-use crate::base::limits::TIME_MS_FROM;
+use crate::base::limits::TIME_SECONDS_FROM;
 use crate::model::set::{Overdue, StreamStart};
 
 /// Arguments of streams only.
@@ -162,7 +162,7 @@ impl ConsumerArguments {
     }
 }
 
-/// Where a reader of the past begins: a timestamp, ms since 1970, so many seconds ago (a smaller number), or a span such as `1h`.
+/// Where a reader of the past begins: a timestamp, Unix seconds or milliseconds, seconds ago (a smaller number), or a span (`1h`).
 fn moment(value: &AMQPValue) -> Option<StreamStart> {
     if let AMQPValue::Timestamp(seconds) = value {
         return Some(StreamStart::Time(Millis(seconds.saturating_mul(1_000))));
@@ -171,8 +171,8 @@ fn moment(value: &AMQPValue) -> Option<StreamStart> {
         return max_age(value).ok().map(StreamStart::Ago);
     }
     let whole = u64::try_from(integer(value)?).ok()?;
-    Some(match whole >= TIME_MS_FROM {
-        true => StreamStart::Time(Millis(whole)),
+    Some(match whole >= TIME_SECONDS_FROM {
+        true => StreamStart::Time(Millis::named(whole)),
         false => StreamStart::Ago(Millis(whole * 1_000)),
     })
 }
