@@ -24,7 +24,6 @@ use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use fancy_regex::Regex;
 use prometheus::TextEncoder;
 use tokio::sync::Semaphore;
 
@@ -34,6 +33,7 @@ use super::api::Api;
 use super::aside::aside;
 use super::web::{ClientAddress, WebListener};
 use crate::broker::{Failures, Node, alarm};
+use crate::model::topology::Pattern;
 use crate::shovel::Shovels;
 
 pub(super) use self::node::{max_fds, open_fds, tasks};
@@ -221,7 +221,7 @@ fn counters(text: &mut Text, state: &MetricsState, wanted: impl Fn(&str) -> bool
 #[derive(Debug, Default)]
 struct Scope {
     vhosts: Option<Vec<String>>,
-    queue: Option<Regex>,
+    queue: Option<Pattern>,
 }
 
 impl Scope {
@@ -231,8 +231,7 @@ impl Scope {
     }
 
     fn has_queue(&self, vhost: &str, queue: &str) -> bool {
-        // A pattern that takes too many steps matches nothing.
-        let fits = |pattern: &Regex| pattern.is_match(queue).unwrap_or(false);
+        let fits = |pattern: &Pattern| pattern.search(queue);
         self.has_vhost(vhost) && self.queue.as_ref().is_none_or(fits)
     }
 }
@@ -311,11 +310,12 @@ fn wanted(state: &MetricsState, query: &str) -> Result<(Vec<String>, Scope), &'s
                     wanted.push(value);
                 }
             }
-            "queue" if scope.queue.is_some() => return Err("only one queue pattern is taken"),
+            "queue" if scope.queue.is_some() => return Err("only one queue pattern is allowed"),
             "queue" if value.len() > PATTERN_MAX => return Err("the queue pattern is too long"),
             "queue" => {
-                let pattern = Regex::new(&value).map_err(|_| "the queue pattern is none")?;
-                scope.queue = Some(pattern);
+                Pattern::check(&value)
+                    .map_err(|_| "the queue pattern is not a supported regular expression")?;
+                scope.queue = Some(Pattern::new(value));
             }
             _ => {}
         }

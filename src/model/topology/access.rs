@@ -171,7 +171,9 @@ impl Topology {
             .users
             .get(user)
             .and_then(|user| user.permissions.get(vhost));
-        if user == OPERATOR || rights.is_some_and(|rights| rights.of(permission).matches(name)) {
+        if user == OPERATOR
+            || rights.is_some_and(|rights| rights.of(permission).matches(self.level, name))
+        {
             return Ok(());
         }
         let title = match resource {
@@ -232,7 +234,7 @@ impl Topology {
         };
         for key in keys {
             let key = String::from_utf8_lossy(key);
-            if !pattern.matches_with([user, vhost, ""], &key) {
+            if !pattern.matches_with(self.level, [user, vhost, ""], &key) {
                 let text = format!(
                     "{} access to topic '{key}' in {} refused for user '{user}'",
                     permission.name(),

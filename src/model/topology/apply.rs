@@ -80,7 +80,15 @@ impl Topology {
                 write,
                 read,
             } => self.set_permissions(&user, vhost, Permissions::new(configure, write, read)),
-            TopologyCommand::Members(command) => self.change_members(command),
+            TopologyCommand::Members(command) => {
+                let before = self.level;
+                let reply = self.change_members(command);
+                if before < ClusterLevel::SIXTH && self.level >= ClusterLevel::SIXTH {
+                    // Patterns that needed too many steps match from this level on, as they do on a replica that loads a snapshot.
+                    self.match_all_policies();
+                }
+                reply
+            }
             TopologyCommand::ClearPermissions { user, vhost } => {
                 let user = self.users.get_mut(&user);
                 if user.is_some_and(|user| user.permissions.remove(&vhost).is_some()) {

@@ -63,7 +63,7 @@ impl Topology {
         let effective = kind.and_then(|kind| {
             vhost
                 .policies
-                .effective(Subject::Queue(kind), &declare.name)
+                .effective(self.level, Subject::Queue(kind), &declare.name)
         });
         self.check_dead_letter(&declare)?;
         let title = queue_title(&declare.vhost, &declare.name);

@@ -200,7 +200,9 @@ impl Topology {
         }
         self.check_alternate(&declare)?;
         check_kind(kind, &declare.arguments)?;
-        let effective = vhost.policies.effective(Subject::Exchange, &declare.name);
+        let effective = vhost
+            .policies
+            .effective(self.level, Subject::Exchange, &declare.name);
         let name: Arc<str> = Arc::from(declare.name.as_str());
         let mut record = Exchange {
             vhost: vhost.name.clone(),

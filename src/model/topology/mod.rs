@@ -10,6 +10,7 @@ mod access;
 mod accounts;
 mod apply;
 mod arguments;
+mod automaton;
 mod binding;
 mod command;
 mod consumer_arguments;

@@ -111,7 +111,7 @@ pub fn validate_policy(
     policy: &Policy,
     level: ClusterLevel,
 ) -> Result<(), String> {
-    if let Err(error) = Pattern::check(policy.pattern.source()) {
+    if let Err(error) = Pattern::check_at(level, policy.pattern.source()) {
         return Err(format!(
             "pattern should be a regular expression but is invalid: {error}"
         ));
@@ -159,7 +159,7 @@ fn bit(kind: QueueKind) -> u8 {
 }
 
 impl Policy {
-    fn matches(&self, subject: Subject, name: &str) -> bool {
+    fn matches(&self, level: ClusterLevel, subject: Subject, name: &str) -> bool {
         let meant = match (self.apply_to, subject) {
             (ApplyTo::All, _)
             | (ApplyTo::Queues, Subject::Queue(_))
@@ -167,7 +167,12 @@ impl Policy {
             (ApplyTo::Kind(kind), Subject::Queue(of)) => kind == of,
             _ => false,
         };
-        meant && self.suits(subject) && self.pattern.search(name)
+        meant && self.suits(subject) && self.pattern.search_at(level, name)
+    }
+
+    /// Returns whether this policy wins over `other` when both match.
+    fn outranks(&self, other: Option<&Arc<Self>>) -> bool {
+        other.is_none_or(|other| (self.priority, &other.name) > (other.priority, &self.name))
     }
 
     fn suits(&self, subject: Subject) -> bool {
@@ -208,28 +213,34 @@ impl Policies {
         self.user.is_empty() && self.operator.is_empty()
     }
 
-    fn best(&self, scope: PolicyScope, subject: Subject, name: &str) -> Option<Arc<Policy>> {
-        let matching = self
-            .of(scope)
-            .values()
-            .filter(|policy| policy.matches(subject, name));
-        // Of equals the last is taken by `max_by_key`, so the order is turned.
-        matching.rev().max_by_key(|policy| policy.priority).cloned()
-    }
-
-    fn pair(&self, subject: Subject, name: &str) -> Pair {
-        (
-            self.best(PolicyScope::User, subject, name),
-            self.best(PolicyScope::Operator, subject, name),
-        )
+    fn best(
+        &self,
+        level: ClusterLevel,
+        scope: PolicyScope,
+        subject: Subject,
+        name: &str,
+    ) -> Option<Arc<Policy>> {
+        let mut best: Option<&Arc<Policy>> = None;
+        for policy in self.of(scope).values() {
+            if policy.outranks(best) && policy.matches(level, subject, name) {
+                best = Some(policy);
+            }
+        }
+        best.cloned()
     }
 
     /// What applies to a queue or exchange of this name.
-    pub fn effective(&self, subject: Subject, name: &str) -> Option<Arc<Effective>> {
+    pub fn effective(
+        &self,
+        level: ClusterLevel,
+        subject: Subject,
+        name: &str,
+    ) -> Option<Arc<Effective>> {
         if self.is_empty() {
             return None;
         }
-        effective(&self.pair(subject, name))
+        let best = |scope| self.best(level, scope, subject, name);
+        effective(&(best(PolicyScope::User), best(PolicyScope::Operator)))
     }
 }
 
@@ -274,23 +285,63 @@ pub(super) fn least_limit(a: i64, b: i64) -> i64 {
     if a < 0 || b < 0 { a.max(b) } else { a.min(b) }
 }
 
-/// [`Effective`]s of many names at once: those of the same policies are one.
-#[derive(Default)]
-pub(super) struct Matcher {
+/// Computes the [`Effective`] policies of many objects. Objects under the same policies share one value.
+pub(super) struct Matcher<'a> {
+    level: ClusterLevel,
+    /// The only policy that was set or deleted since the objects were last matched; `None` matches all policies again.
+    changed: Option<(PolicyScope, &'a str)>,
     made: Vec<(Pair, Option<Arc<Effective>>)>,
 }
 
-impl Matcher {
+impl<'a> Matcher<'a> {
+    pub fn new(level: ClusterLevel, changed: Option<(PolicyScope, &'a str)>) -> Self {
+        let made = Vec::new();
+        Self {
+            level,
+            changed,
+            made,
+        }
+    }
+
+    /// Finds the policy of one scope. Only the changed policy's pattern is evaluated, unless that policy applied `before`.
+    fn best(
+        &self,
+        policies: &Policies,
+        (scope, before): (PolicyScope, Option<&str>),
+        subject: Subject,
+        name: &str,
+    ) -> Option<Arc<Policy>> {
+        let Some(changed) = self
+            .changed
+            .filter(|changed| Some(*changed) != before.map(|before| (scope, before)))
+        else {
+            return policies.best(self.level, scope, subject, name);
+        };
+        let all = policies.of(scope);
+        let before = before.and_then(|before| all.get(before));
+        let rival = all.get(changed.1).filter(|rival| {
+            changed.0 == scope && rival.outranks(before) && rival.matches(self.level, subject, name)
+        });
+        rival.or(before).cloned()
+    }
+
+    /// Returns the policies that now apply to an object to which `before` applied.
     pub fn effective(
         &mut self,
         policies: &Policies,
         subject: Subject,
         name: &str,
+        before: Option<&Effective>,
     ) -> Option<Arc<Effective>> {
         if policies.is_empty() {
             return None;
         }
-        let pair = policies.pair(subject, name);
+        let user = before.and_then(|before| before.policy.as_deref());
+        let operator = before.and_then(|before| before.operator.as_deref());
+        let pair = (
+            self.best(policies, (PolicyScope::User, user), subject, name),
+            self.best(policies, (PolicyScope::Operator, operator), subject, name),
+        );
         let same = |a: &Option<Arc<Policy>>, b: &Option<Arc<Policy>>| match (a, b) {
             (Some(a), Some(b)) => Arc::ptr_eq(a, b),
             (None, None) => true,

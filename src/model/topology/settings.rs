@@ -190,7 +190,7 @@ impl Topology {
             SettingsCommand::DeletePolicy { scope, vhost, name } => {
                 let known = self.vhosts.get_mut(&vhost);
                 if known.is_some_and(|known| known.policies.of_mut(scope).remove(&name).is_some()) {
-                    self.apply_policies(&vhost);
+                    self.match_policies(&vhost, Some((scope, &name)));
                 }
             }
             SettingsCommand::PutParameter {
@@ -261,27 +261,44 @@ impl Topology {
         let vhost = self.vhosts.get_mut(&name).ok_or_else(|| no_vhost(&name))?;
         validate_policy(scope, &policy, self.level).map_err(precondition)?;
         let policies = vhost.policies.of_mut(scope);
-        policies.insert(policy.name.clone(), policy.into());
-        self.apply_policies(&name);
+        let changed = policy.name.clone();
+        policies.insert(changed.clone(), policy.into());
+        self.match_policies(&name, Some((scope, &changed)));
         Ok(())
     }
 
-    /// Lets a vhost's policies act on all that is in it.
-    pub(super) fn apply_policies(&mut self, name: &str) {
+    /// Matches every policy against every queue and exchange of its vhost.
+    pub(super) fn match_all_policies(&mut self) {
+        let governed = self
+            .vhosts
+            .iter()
+            .filter(|(_, vhost)| !vhost.policies.is_empty());
+        let governed: Vec<String> = governed.map(|(name, _)| name.clone()).collect();
+        for vhost in governed {
+            self.match_policies(&vhost, None);
+        }
+    }
+
+    /// Updates the effective policies of a vhost's queues and exchanges, after one policy has `changed` or from scratch.
+    fn match_policies(&mut self, name: &str, changed: Option<(PolicyScope, &str)>) {
         let Some(vhost) = self.vhosts.get_mut(name) else {
             return;
         };
         self.policies_version = self.policies_version.wrapping_add(1);
-        let mut matcher = Matcher::default();
+        let mut matcher = Matcher::new(self.level, changed);
         for state in vhost.exchanges.values_mut() {
             let exchange = &mut state.exchange;
-            let found = matcher.effective(&vhost.policies, Subject::Exchange, &exchange.name);
+            let before = exchange.effective.as_deref();
+            let found =
+                matcher.effective(&vhost.policies, Subject::Exchange, &exchange.name, before);
             exchange.set_effective(found);
         }
         for queue in self.queues.values_mut().map(Arc::make_mut) {
             if queue.vhost == vhost.name {
                 let subject = Subject::Queue(queue.kind);
-                queue.set_effective(matcher.effective(&vhost.policies, subject, &queue.name));
+                let before = queue.effective.as_deref();
+                let found = matcher.effective(&vhost.policies, subject, &queue.name, before);
+                queue.set_effective(found);
                 match queue.takes_once() {
                     true => self.once.insert(queue.id),
                     false => self.once.remove(&queue.id),

@@ -402,6 +402,78 @@ fn patterns_may_look_ahead_and_a_costly_one_matches_nothing() {
     assert!(!costly.search(&"a".repeat(64)));
 }
 
+fn applied(topology: &Topology, name: &str) -> Option<Effective> {
+    topology
+        .queue("/", name)
+        .unwrap()
+        .effective
+        .as_deref()
+        .cloned()
+}
+
+#[test]
+fn changing_one_policy_gives_the_same_result_as_matching_all_of_them() {
+    let mut topology = open();
+    let names = ["a", "ab", "b", "c"];
+    for name in names {
+        declare(&mut topology, queue(name, none())).unwrap();
+    }
+    let mut seed = 1u64;
+    let mut draw = |bound: u64| {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        ((seed >> 33) % bound) as usize
+    };
+    for step in 0..300 {
+        let scope = [PolicyScope::User, PolicyScope::Operator][draw(2)];
+        let name = ["p", "q", "r"][draw(3)];
+        if draw(4) == 0 {
+            let (vhost, name) = ("/".to_owned(), name.to_owned());
+            set(
+                &mut topology,
+                SettingsCommand::DeletePolicy { scope, vhost, name },
+            )
+            .unwrap();
+        } else {
+            let (pattern, priority) = (["a", "b", "c", ".*"][draw(4)], [0, 1][draw(2)]);
+            let definition = args(&[("max-length", int(step))]);
+            put(
+                &mut topology,
+                scope,
+                policy(name, pattern, priority, definition),
+            )
+            .unwrap();
+        }
+        let restored = again(&topology);
+        for name in names {
+            assert_eq!(
+                applied(&topology, name),
+                applied(&restored, name),
+                "step {step}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_stored_pattern_that_ran_out_of_steps_matches_once_the_cluster_reaches_level_6() {
+    let (mut topology, name) = (open(), "a".repeat(100));
+    declare(&mut topology, queue(&name, none())).unwrap();
+    let definition = args(&[("max-length", int(1))]);
+    user_policy(
+        &mut topology,
+        policy("p", "^((a|a)+(?<!a)b|a+)$", 0, definition),
+    );
+    assert_eq!(applied(&topology, &name), None);
+    let level = ClusterLevel::SIXTH;
+    run(
+        &mut topology,
+        TopologyCommand::Members(MembersCommand::Raise { level }),
+    )
+    .unwrap();
+    assert!(applied(&topology, &name).is_some());
+    assert_eq!(applied(&again(&topology), &name), applied(&topology, &name));
+}
+
 #[test]
 fn a_vhost_takes_as_many_queues_as_it_may_have() {
     let mut topology = open();

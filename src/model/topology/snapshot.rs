@@ -192,14 +192,7 @@ impl Topology {
             }
         }
         topology.number_vhosts();
-        let governed = topology
-            .vhosts
-            .iter()
-            .filter(|(_, vhost)| !vhost.policies.is_empty());
-        let governed: Vec<String> = governed.map(|(name, _)| name.clone()).collect();
-        for vhost in governed {
-            topology.apply_policies(&vhost);
-        }
+        topology.match_all_policies();
         Ok(topology)
     }
 
