@@ -125,8 +125,9 @@ const QUEUE_CHEAP: [&str; 19] = [
     "exclusive_consumer_pid",
 ];
 
-const QUEUE_DEAR: [&str; 28] = [
+const QUEUE_DEAR: [&str; 29] = [
     "consumers",
+    "messages_delayed",
     "slave_pids",
     "synchronised_slave_pids",
     "mirror_pids",

@@ -349,6 +349,7 @@ fn counts(
 ) {
     let values = figures.values();
     let lengths = &values[QUEUE.len()..];
+    row.insert("messages_delayed".to_owned(), json!(figures.stats.delayed));
     if !detailed {
         for (name, value) in LENGTHS.iter().zip(lengths) {
             row.insert((*name).to_owned(), json!(value));
@@ -379,10 +380,9 @@ fn counts(
 }
 
 fn details(context: &Context, row: &mut Value, record: &QueueRecord, stats: &QueueStats) {
-    let ready = stats.ready + stats.delayed;
     let all_bytes = stats.ready_bytes + stats.unsettled_bytes;
     let persistent = if record.durable {
-        ready + stats.unsettled
+        stats.ready + stats.unsettled
     } else {
         0
     };

@@ -148,7 +148,7 @@ fn churn(stats: &Stats) -> [u64; 7] {
 /// In the order of [`QUEUE`] and [`LENGTHS`].
 pub fn queue_values(flow: &Flow, stats: &QueueStats) -> [u64; 11] {
     let all = flow.delivered + flow.delivered_auto + flow.got + flow.got_auto;
-    let ready = stats.ready + stats.delayed;
+    let ready = stats.ready;
     [
         flow.published,
         flow.delivered,
@@ -477,7 +477,7 @@ fn leads(handle: &SetHandle) -> bool {
 }
 
 fn add_lengths(sum: &mut [u64; 3], stats: &QueueStats) {
-    let ready = stats.ready + stats.delayed;
+    let ready = stats.ready;
     for (sum, value) in sum
         .iter_mut()
         .zip([ready + stats.unsettled, ready, stats.unsettled])

@@ -14,6 +14,7 @@ use crate::model::topology::QueueKind;
 pub const FAMILIES: &[&str] = &[
     "queue_coarse_metrics",
     "queue_age_metrics",
+    "queue_delay_metrics",
     "queue_past_metrics",
     "queue_metrics",
     "queue_delivery_metrics",
@@ -23,6 +24,7 @@ pub const FAMILIES: &[&str] = &[
 pub const ALL: &[&str] = &[
     "queue_coarse_metrics",
     "queue_age_metrics",
+    "queue_delay_metrics",
     "queue_past_metrics",
     "queue_consumer_count",
     "queue_metrics",
@@ -162,12 +164,8 @@ fn join(row: &mut Row, led: bool, stats: &QueueStats, flow: &Flow) {
     row.flow.acked += flow.acked;
 }
 
-fn ready(row: &Row) -> u64 {
-    row.stats.ready + row.stats.delayed
-}
-
 fn all(row: &Row) -> u64 {
-    ready(row) + row.stats.unsettled
+    row.stats.ready + row.stats.unsettled
 }
 
 fn bytes(row: &Row) -> u64 {
@@ -182,7 +180,7 @@ const COARSE: &[Metric<Row, u64>] = &[
     (
         "queue_messages_ready",
         "Messages ready to be delivered to consumers",
-        ready,
+        |row| row.stats.ready,
     ),
     (
         "queue_messages_unacked",
@@ -200,6 +198,12 @@ const WAITS: &[Metric<Row, f64>] = &[(
     "queue_oldest_message_age_seconds",
     "How long the first ready message of a queue has waited",
     |row| row.waits.map_or(0.0, age),
+)];
+
+const DELAYED: &[Metric<Row, u64>] = &[(
+    "queue_messages_delayed",
+    "Messages that are waiting for their delay to end; they do not count as ready",
+    |row| row.stats.delayed,
 )];
 
 /// Of queues that have any.
@@ -299,7 +303,7 @@ const PUBLISHED: &[Metric<Row, u64>] = &[(
 pub fn objects(text: &mut Text, rows: &[Row], family: &str) {
     let families: &[&[Metric<Row, u64>]] = match family {
         "queue_coarse_metrics" => &[COARSE],
-        "queue_age_metrics" | "queue_past_metrics" => &[],
+        "queue_age_metrics" | "queue_delay_metrics" | "queue_past_metrics" => &[],
         "queue_consumer_count" => &[CONSUMERS],
         "queue_metrics" => &[CONSUMERS, MORE],
         "queue_delivery_metrics" => &[DELIVERY],
@@ -313,6 +317,7 @@ pub fn objects(text: &mut Text, rows: &[Row], family: &str) {
     }
     match family {
         "queue_age_metrics" => text.families(Some("leveret_"), WAITS, led),
+        "queue_delay_metrics" => text.families(Some("leveret_"), DELAYED, led),
         "queue_past_metrics" => {
             let kept = led.filter(|(_, row)| row.stats.kept > 0 || row.flow.repeats > 0);
             text.families(Some("leveret_"), PAST, kept);
