@@ -409,7 +409,12 @@ impl Ends<'_> {
             false => std::mem::take(&mut delivery.properties),
         };
         let options = BasicPublishOptions {
-            mandatory: self.definition.destination == Destination::Home,
+            // A queue that was deleted meanwhile must not swallow messages that are then acknowledged at the source.
+            mandatory: self.definition.ack_mode == AckMode::OnConfirm
+                && matches!(
+                    self.definition.destination,
+                    Destination::Home | Destination::Queue { .. }
+                ),
             ..BasicPublishOptions::default()
         };
         let properties = self.properties(properties);
@@ -511,6 +516,9 @@ impl Ends<'_> {
             // Up to here, before it is one that would be acked too.
             if let Some(tag) = acked.take() {
                 self.ack(tag).await?;
+            }
+            if returned && self.definition.destination != Destination::Home {
+                return Err(Fault::Other("the destination queue no longer exists"));
             }
             if returned {
                 self.held.homeless += 1;

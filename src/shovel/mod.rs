@@ -35,7 +35,7 @@ use crate::broker::Node;
 
 pub use definition::{Definition, Destination, Source};
 pub use results::Ended;
-pub use status::{Progress, State, View};
+pub use status::{Declared, Progress, State, View};
 pub use uri::Uri;
 
 use results::Results;

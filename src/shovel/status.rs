@@ -7,10 +7,19 @@ use parking_lot::Mutex;
 
 use crate::base::{Clock, Millis, WallClock};
 
-use super::definition::Definition;
+use super::definition::{Definition, Source};
 
 /// No end is set.
 const UNLIMITED: u64 = u64::MAX;
+
+/// The queues that a shovel had to declare. RabbitMQ's shovel does the same, so a mistyped name is not an error.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Declared {
+    /// The source queue.
+    pub source: bool,
+    /// The destination queue.
+    pub destination: bool,
+}
 
 /// Where it stands.
 #[derive(Clone, Debug, Default)]
@@ -26,6 +35,8 @@ pub enum State {
         destination: String,
         /// What it does.
         definition: Box<Definition>,
+        /// The queues that did not exist, so that the shovel declared them.
+        declared: Declared,
     },
     /// It failed, and is tried again after a while if its definition says so.
     Terminated {
@@ -92,6 +103,27 @@ pub struct View {
     pub blocked: bool,
     /// How far it is.
     pub progress: Progress,
+}
+
+impl View {
+    /// Returns a warning if the shovel runs, but probably not as intended.
+    #[must_use]
+    pub fn warning(&self) -> Option<String> {
+        let State::Running {
+            definition,
+            declared,
+            ..
+        } = &self.state
+        else {
+            return None;
+        };
+        let Source::Queue { name, .. } = &definition.source else {
+            return None;
+        };
+        (declared.source && self.progress.looked == 0).then(|| {
+            format!("the source queue '{name}' did not exist, so the shovel declared it, and no message has arrived; check src-queue")
+        })
+    }
 }
 
 #[derive(Default)]

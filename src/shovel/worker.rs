@@ -18,7 +18,7 @@ use super::carry::{End, Ends, Held, consume};
 use super::client::{Fault, connect};
 use super::definition::{AckMode, Definition, DeleteAfter, Destination, Source};
 use super::results::{Ended, Results};
-use super::status::{Progress, State, Status};
+use super::status::{Declared, Progress, State, Status};
 use super::uri::Uri;
 use crate::base::{Clock, WallClock};
 use crate::broker::{Direct, Node};
@@ -172,12 +172,20 @@ impl Worker {
         let destination = connect(&self.node, "destination", &destination_uri, &title).await?;
         let from = source.create_channel().await?;
         let to = destination.create_channel().await?;
+        // The source comes first: if it is missing and must exist, no destination queue is left behind.
+        let (queue, found) = prepare(&source, &from, definition, self.predeclared).await?;
+        let mut declared = Declared {
+            source: found.is_none(),
+            destination: false,
+        };
+        let ready = found.unwrap_or(0);
         if let Destination::Queue { name, arguments } = &definition.destination {
             let predeclared = definition.destination_predeclared;
             let predeclared = predeclared.unwrap_or(self.predeclared);
-            ensure(&destination, name, arguments, predeclared).await?;
+            declared.destination = ensure(&destination, name, arguments, predeclared)
+                .await?
+                .is_none();
         }
-        let (queue, ready) = prepare(&source, &from, definition, self.predeclared).await?;
         let progress = Progress {
             remaining: match definition.delete_after {
                 DeleteAfter::Never => None,
@@ -199,6 +207,7 @@ impl Worker {
             source: source_uri.shown.clone(),
             destination: destination_uri.shown.clone(),
             definition: Box::new(definition.clone()),
+            declared,
         };
         self.status.set(state, Some(destination.status().clone()));
         let (vhost, name) = (&self.vhost, &self.name);
@@ -209,6 +218,15 @@ impl Worker {
             to = destination_uri.shown,
             "a shovel runs"
         );
+        if declared.source {
+            let queue = queue.as_str();
+            tracing::warn!(
+                vhost,
+                name,
+                queue,
+                "shovel declared its source queue, which did not exist; check src-queue for a typo"
+            );
+        }
         let ends = Ends {
             definition,
             from,
@@ -251,13 +269,13 @@ impl Worker {
     }
 }
 
-/// Makes sure that a queue is there; how many messages are ready in it.
+/// Returns the number of ready messages in a queue, or `None` if the queue did not exist and was declared.
 async fn ensure(
     connection: &Connection,
     queue: &str,
     arguments: &FieldTable,
     predeclared: bool,
-) -> Result<u64, Fault> {
+) -> Result<Option<u64>, Fault> {
     let passive = QueueDeclareOptions {
         passive: true,
         ..QueueDeclareOptions::default()
@@ -267,9 +285,9 @@ async fn ensure(
     let found = channel
         .queue_declare(queue.into(), passive, FieldTable::default())
         .await;
-    let queue = match found {
-        Ok(found) => found,
-        Err(error) if predeclared => return Err(error.into()),
+    match found {
+        Ok(found) => Ok(Some(u64::from(found.message_count()))),
+        Err(error) if predeclared => Err(error.into()),
         Err(_) => {
             let channel = connection.create_channel().await?;
             let durable = QueueDeclareOptions {
@@ -278,19 +296,19 @@ async fn ensure(
             };
             channel
                 .queue_declare(queue.into(), durable, arguments.clone())
-                .await?
+                .await?;
+            Ok(None)
         }
-    };
-    Ok(u64::from(queue.message_count()))
+    }
 }
 
-/// Makes the source ready; its queue, and how many messages are ready in it.
+/// Prepares the source. Returns its queue, and the result of [`ensure`] for it.
 async fn prepare(
     connection: &Connection,
     channel: &Channel,
     definition: &Definition,
     predeclared: bool,
-) -> Result<(ShortString, u64), Fault> {
+) -> Result<(ShortString, Option<u64>), Fault> {
     match &definition.source {
         Source::Queue { name, arguments } => {
             let predeclared = definition.source_predeclared.unwrap_or(predeclared);
@@ -311,7 +329,7 @@ async fn prepare(
             channel
                 .queue_bind(queue.clone(), exchange, key, options, FieldTable::default())
                 .await?;
-            Ok((queue, 0))
+            Ok((queue, Some(0)))
         }
         Source::Address(_) => Err(Fault::Other(NOT_SPOKEN)),
     }

@@ -35,7 +35,7 @@ pub static COMMANDS: &[Spec] = &[
 ];
 
 /// The tool's columns, and the fields of the API's rows.
-const COLUMNS: [(&str, &str); 19] = [
+const COLUMNS: [(&str, &str); 20] = [
     ("name", "name"),
     ("vhost", "vhost"),
     ("type", "type"),
@@ -55,6 +55,7 @@ const COLUMNS: [(&str, &str); 19] = [
     ("remaining", "remaining"),
     ("forwarded", "forwarded"),
     ("termination_reason", "reason"),
+    ("warning", "warning"),
 ];
 
 fn shovel_status(call: &Call) -> Result<Output, Failure> {

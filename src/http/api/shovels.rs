@@ -200,6 +200,7 @@ fn row(api: &Api, view: &View) -> Value {
             source,
             destination,
             definition,
+            declared,
         } => {
             let remaining = view.progress.remaining;
             row["src_uri"] = json!(source);
@@ -211,6 +212,11 @@ fn row(api: &Api, view: &View) -> Value {
             }
             row["blocked_status"] = json!(if view.blocked { "blocked" } else { "running" });
             row["remaining"] = remaining.map_or_else(|| json!("unlimited"), |count| json!(count));
+            row["src_queue_declared"] = json!(declared.source);
+            row["dest_queue_declared"] = json!(declared.destination);
+            if let Some(warning) = view.warning() {
+                row["warning"] = json!(warning);
+            }
             row["pending"] = json!(view.progress.pending);
             row["forwarded"] = json!(view.progress.forwarded);
             row["looked_at"] = json!(view.progress.looked);
