@@ -96,6 +96,8 @@ pub(super) struct Holder {
     /// Vhost, queue and consumer.
     place: Arc<[u8]>,
     held: AllHeld,
+    /// The consumer reads retained copies (`x-rewind-to`), so its acknowledgements settle nothing in the queue.
+    reads: bool,
 }
 
 impl Connection {
@@ -108,7 +110,8 @@ impl Connection {
         let entry = consumer.and_then(|consumer| self.consumers.all.get(&consumer));
         let own = entry.and_then(|entry| entry.config?.visibility);
         let lease = own.unwrap_or_else(|| self.node.cluster.config_of(&record).visibility);
-        let leases = entry.is_some_and(|entry| !entry.stream && !entry.no_ack);
+        let reads = entry.is_some_and(|entry| entry.reads && !entry.stream);
+        let leases = entry.is_some_and(|entry| !entry.stream && !entry.no_ack) && !reads;
         let tag = entry.and_then(|entry| self.session.tag_of(channel, entry.main));
         let who = self.who();
         Some(Holder {
@@ -135,6 +138,7 @@ impl Connection {
             })
             .into(),
             held: AllHeld::default(),
+            reads,
         })
     }
 
@@ -188,8 +192,13 @@ impl Connection {
         };
         let (trace, now) = (&self.node.trace, SystemClock.now());
         let gathered = &mut self.story.gathered;
+        let kind = if holder.reads {
+            Kind::Read
+        } else {
+            Kind::Delivered
+        };
         for Delivered { held, .. } in &*all {
-            let run = gathered.run(trace, Kind::Delivered, now, &holder.whole);
+            let run = gathered.run(trace, kind, now, &holder.whole);
             run.add(&held.row, |fields| {
                 if redelivered {
                     fields.number(Field::Redelivered, 1);
@@ -230,7 +239,12 @@ impl Connection {
     }
 
     fn note_extended(&mut self, consumer: ConsumerId, range: (u64, u64), by: Millis) {
-        let Some(holder) = self.story.holders.get(&consumer) else {
+        let Some(holder) = self
+            .story
+            .holders
+            .get(&consumer)
+            .filter(|holder| !holder.reads)
+        else {
             return;
         };
         let (trace, now) = (&self.node.trace, SystemClock.now());
@@ -261,13 +275,18 @@ impl Connection {
         if self.story.holders.is_empty() {
             return;
         }
-        let Some(Holder { place, held, .. }) = self.story.holders.get_mut(&consumer) else {
+        let Some(Holder {
+            place, held, reads, ..
+        }) = self.story.holders.get_mut(&consumer)
+        else {
             return;
         };
         let (trace, now) = (&self.node.trace, SystemClock.now());
         let gathered = &mut self.story.gathered;
         held.take(range, |row, span| {
-            gathered.run(trace, kind, now, place).add(&row, |_| {});
+            if !*reads {
+                gathered.run(trace, kind, now, place).add(&row, |_| {});
+            }
             if let (Some(spans), Some(span)) = (&trace.spans, span) {
                 let failed = (kind != Kind::Acked).then(|| kind.name());
                 spans.tell(span.end(SystemClock.now(), failed));

@@ -11,7 +11,6 @@ use crate::cluster::{ReadError, SetHandle};
 use crate::model::batch::{self, Message};
 use crate::model::set::{Command, Reply, Rewind, Rewound, Seen, State};
 use crate::model::topology::{ConsumerArguments, Permission, QueueRecord};
-use crate::trace;
 
 use super::connection::Connection;
 use super::direct::Direct;
@@ -295,8 +294,7 @@ impl Direct {
             }
         }
         if !dry {
-            let node = &self.0.node;
-            node.note_queue(trace::Kind::Rewound, &record, &self.0.user, all.messages);
+            self.0.node.note_rewind(&record, &self.0.user, to, &all);
         }
         Ok(all)
     }

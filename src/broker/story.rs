@@ -14,7 +14,7 @@ use bytes::Bytes;
 use crate::amqp::{AMQPValue, RawProperties};
 use crate::base::{ChannelId, Clock, ConsumerId, HashMap, Millis, QueueId, SetId, SystemClock};
 use crate::model::batch::MessageFlags;
-use crate::model::set::DeathReason;
+use crate::model::set::{DeathReason, Rewind, Rewound};
 use crate::model::topology::{QueueRecord, Traces, user_shown};
 use crate::session::PublishRequest;
 use crate::trace::{Field, Gathered, Kind, Row, Run, Span, SpanKind, Uid, fields};
@@ -169,13 +169,43 @@ impl Node {
         })
     }
 
-    /// Notes that something was done to a queue that is traced.
+    /// Records an operation on a traced queue.
     pub(super) fn note_queue(&self, kind: Kind, record: &QueueRecord, user: &str, messages: u64) {
+        self.note_queue_with(kind, record, user, messages, &[]);
+    }
+
+    /// Records a rewind of a traced queue, with the details that tell which messages it affected.
+    pub(super) fn note_rewind(
+        &self,
+        record: &QueueRecord,
+        user: &str,
+        to: Rewind,
+        rewound: &Rewound,
+    ) {
+        let details = fields(|fields| {
+            if let Some(first) = rewound.first {
+                fields.number(Field::FirstPublished, first.0);
+            }
+            if matches!(to, Rewind::Undo) {
+                fields.text(Field::Reason, "undo");
+            }
+        });
+        self.note_queue_with(Kind::Rewound, record, user, rewound.messages, &details);
+    }
+
+    fn note_queue_with(
+        &self,
+        kind: Kind,
+        record: &QueueRecord,
+        user: &str,
+        messages: u64,
+        details: &[u8],
+    ) {
         if record.is_traced() {
             self.trace.note(kind, None, |fields| {
                 fields.ready(&who(&record.vhost, user, None, ""));
                 fields.text(Field::Queue, &record.name);
-                fields.number(Field::Messages, messages);
+                fields.number(Field::Messages, messages).ready(details);
             });
         }
     }

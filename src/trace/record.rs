@@ -88,6 +88,8 @@ table! {
         Settled = 13 "settled",
         /// A queue moved to another set.
         Moved = 14 "moved",
+        /// A consumer with `x-rewind-to` read the retained copy. The message's state in the queue did not change.
+        Read = 15 "read",
     }
 }
 
@@ -139,6 +141,8 @@ table! {
         LeasedFor = 0x89 "leased_for",
         /// It stands for so many messages: each further one has the next uid and, of a lease, the next number.
         Times = 0x8a "times",
+        /// Publish time of the oldest message that a rewind affected, in Unix milliseconds.
+        FirstPublished = 0x8b "first_published_at",
     }
 }
 

@@ -12,6 +12,8 @@ use crate::base::Millis;
 
 /// Something that is over for less than this may still be noted, ms.
 const SLACK: u64 = 1_000;
+/// Time allowed between the trace's record of a publish and the timestamp that the broker set gives it, in ms.
+const PUBLISH_LAG: u64 = 50;
 
 /// How a message stands in a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +27,10 @@ enum State {
 struct Place {
     state: State,
     expires: Option<u64>,
+    /// The latest time at which it can have become visible for the first time.
+    visible_by: u64,
+    /// It is waiting only because of a rewind.
+    rewound: bool,
 }
 
 /// By message and queue.
@@ -55,6 +61,12 @@ fn arrivals(event: &Value) -> Vec<(String, Place)> {
         Place {
             state: State::Waiting { since: at },
             expires: ttl.map(|ttl| at.saturating_add(ttl)),
+            visible_by: if held_back {
+                u64::MAX
+            } else {
+                at.saturating_add(PUBLISH_LAG)
+            },
+            rewound: false,
         }
     };
     let queues = queues.filter_map(Value::as_str);
@@ -103,8 +115,12 @@ pub fn told(events: Vec<Value>, now: Option<Millis>) -> Vec<Value> {
             let place = places.entry(key).or_insert(Place {
                 state: State::Gone,
                 expires: None,
+                visible_by: at,
+                rewound: false,
             });
             place.state = state;
+            place.visible_by = place.visible_by.min(at);
+            place.rewound = false;
         }
         if event["event"] == "refused" {
             // It may be in some of its queues; nobody knows in which.
@@ -138,14 +154,25 @@ fn of_queue(event: &Value, queue: &str, places: &mut Places, told: &mut Vec<Valu
         }));
         return;
     }
+    if !purged && event["messages"] == 0 {
+        return;
+    }
+    let undone = event["reason"] == "undo";
+    let first = event["first_published_at"].as_u64().unwrap_or_default();
     for ((uid, _), place) in places.iter_mut().filter(|((_, of), _)| of == queue) {
-        let waits = matches!(place.state, State::Waiting { .. });
-        if purged != waits || matches!(place.state, State::Leased { .. }) {
+        let affected = match place.state {
+            State::Waiting { .. } => purged || (undone && place.rewound),
+            State::Gone => !purged && !undone && place.visible_by >= first,
+            State::Leased { .. } => false,
+        };
+        if !affected {
             continue;
         }
-        place.state = match purged {
-            true => State::Gone,
-            false => State::Waiting { since: time(event) },
+        place.rewound = place.state == State::Gone;
+        place.state = if place.rewound {
+            State::Waiting { since: time(event) }
+        } else {
+            State::Gone
         };
         let mut event = event.clone();
         event["uid"] = json!(uid);
@@ -234,6 +261,29 @@ mod test {
             ["10 published", "12 delivered", "13 acked"]
         );
         assert_eq!(names(vec![published(5)], 1_000), ["10 published"]);
+    }
+
+    #[test]
+    fn a_rewind_concerns_only_the_messages_that_it_brought_back() {
+        let consumed = || vec![published(90_000_000), event(12, "delivered", &Value::Null)];
+        let after = |more: &[Value]| {
+            let rewinds = (200..).zip(more).map(|(at, more)| {
+                let mut rewind = event(at, "rewound", more);
+                rewind["uid"] = json!("");
+                rewind
+            });
+            names(consumed().into_iter().chain(rewinds).collect(), 1_000).split_off(2)
+        };
+        let (undo, none) = (
+            json!({"messages": 1, "reason": "undo"}),
+            json!({"messages": 0}),
+        );
+        let from = |first: u64| json!({"messages": 1, "first_published_at": first});
+        assert!(after(&[none, from(100), undo.clone()]).is_empty());
+        assert_eq!(
+            after(&[from(11), undo.clone(), undo, from(5)]),
+            ["200 rewound", "201 rewound", "203 rewound"]
+        );
     }
 
     #[test]
