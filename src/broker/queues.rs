@@ -94,6 +94,11 @@ impl Asker {
         }
         self.node.stats.queues_created.inc();
         self.create(&record).await?;
+        tracing::debug!(
+            vhost = &*record.vhost,
+            queue = record.name,
+            "queue declared"
+        );
         Ok((
             ChannelAnswer::QueueDeclared {
                 queue: record.name,
@@ -317,6 +322,12 @@ impl Asker {
             _ => 0,
         };
         self.node.stats.queues_deleted.inc();
+        tracing::debug!(
+            vhost = &*record.vhost,
+            queue = record.name,
+            messages,
+            "queue deleted"
+        );
         self.change(TopologyCommand::DeleteQueue { id: record.id })
             .await?;
         Ok(ChannelAnswer::Count(count(messages)))

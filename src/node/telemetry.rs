@@ -132,7 +132,23 @@ fn word(level: LogLevel) -> &'static str {
     }
 }
 
-/// RabbitMQ's categories by the modules that speak of them. The libraries below us say more only where they are named.
+/// RabbitMQ's log categories, each with the modules that log its events.
+const CATEGORIES: [(&str, &str); 5] = [
+    (
+        "connection",
+        "leveret::broker::connection leveret::broker::login leveret::broker::listener leveret::broker::clients leveret::broker::tls",
+    ),
+    ("channel", "leveret::session leveret::broker::consumer"),
+    (
+        "queue",
+        "leveret::broker::queues leveret::broker::dead_letter leveret::broker::deliver leveret::broker::get \
+         leveret::broker::receive leveret::broker::pick leveret::cluster::run::moves",
+    ),
+    ("ra", "openraft"),
+    ("prometheus", "leveret::http"),
+];
+
+/// Builds the log filter. Libraries log at debug level only if they are named as a category.
 fn filter(config: &Config) -> Result<EnvFilter, TelemetryError> {
     let level = word(config.log_level);
     let mut directives = match config.log_level {
@@ -149,15 +165,11 @@ fn filter(config: &Config) -> Result<EnvFilter, TelemetryError> {
         {
             return Err(wrong());
         }
-        let module = match category.as_str() {
-            "connection" => "leveret::broker::connection",
-            "channel" => "leveret::session",
-            "queue" => "leveret::model",
-            "ra" => "openraft",
-            "prometheus" => "leveret::http",
-            other => other,
-        };
-        write!(directives, ",{module}={}", word(*level)).map_err(|_| wrong())?;
+        let known = CATEGORIES.iter().find(|(name, _)| name == category);
+        let targets = known.map_or(category.as_str(), |(_, targets)| targets);
+        for target in targets.split_whitespace() {
+            write!(directives, ",{target}={}", word(*level)).map_err(|_| wrong())?;
+        }
     }
     EnvFilter::try_new(&directives).map_err(|_| TelemetryError::Category(directives))
 }

@@ -331,6 +331,7 @@ impl Channel {
 
     /// An error closes the channel: the broker tidies up first.
     pub fn fail(&mut self, core: &mut Core, error: ProtocolError, ids: (u16, u16)) {
+        tracing::info!(channel = self.id.0, %error, "closing channel after an error");
         self.flush_confirms(core);
         let dropped = self.take_backlog(core);
         self.closes |= (dropped.iter())
