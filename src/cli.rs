@@ -1,4 +1,4 @@
-//! The command line. What it says wins over the environment and over files.
+//! The command line. Its options override the environment and the configuration files.
 
 mod backup;
 mod cluster;
@@ -47,154 +47,154 @@ pub struct Cli {
 /// Options of every subcommand.
 #[derive(Debug, Default, Args)]
 pub struct Options {
-    /// Folder of all state [default: ./data]
-    #[arg(long, global = true, value_name = "FOLDER")]
+    /// Data directory [default: ./data]
+    #[arg(long, global = true, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Configuration in RabbitMQ's `key = value` format
+    /// Configuration file in RabbitMQ's `key = value` format
     #[arg(long, global = true, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Listen for AMQP here, in place of what the configuration says; may be repeated. Port 0 is any that is free: the log says
-    /// which, here and below
+    /// Address of the AMQP listener; overrides the configuration and may be repeated. With port 0, here and in the options
+    /// below, a free port is chosen and logged
     #[arg(long, global = true, value_name = "ADDR:PORT")]
     pub listen: Vec<SocketAddr>,
-    /// Serve the management API here, or nowhere: off [default: 0.0.0.0:15672]
+    /// Address of the management API and web UI, or `off` [default: 0.0.0.0:15672]
     #[arg(long, global = true, value_name = "ADDR:PORT", value_parser = value::door)]
     pub management: Option<Door>,
-    /// Serve metrics here, or nowhere: off [default: 0.0.0.0:15692]
+    /// Address of the Prometheus endpoint, or `off` [default: 0.0.0.0:15692]
     #[arg(long, global = true, value_name = "ADDR:PORT", value_parser = value::door)]
     pub prometheus: Option<Door>,
-    /// Serve queues over HTTP here (Amazon SQS), or nowhere: off [default: 0.0.0.0:9324]
+    /// Address of the SQS, SNS and CMQ endpoint, or `off` [default: 0.0.0.0:9324]
     #[arg(long, global = true, value_name = "ADDR:PORT", value_parser = value::door)]
     pub http: Option<Door>,
-    /// Least severe line to log: debug, info, warning, error, none [default: info]
+    /// Log level: debug, info, warning, error or none [default: info]
     #[arg(long, global = true, value_name = "LEVEL", value_parser = value::level)]
     pub log_level: Option<LogLevel>,
 }
 
-/// What to do; to serve when nothing is said.
+/// The subcommands. The default is `serve`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run the broker (the default)
     Serve,
-    /// Ask or tell a running cluster, by the node of this data folder or by any other
+    /// Inspect or change a running cluster
     Cluster {
-        /// Another node to ask, host:port of its listener for peers; needs the cluster's secret, from the configuration or
-        /// RABBITMQ_ERLANG_COOKIE [default: the node of the data folder, or the configured one]
+        /// Inter-node address of the node to contact. Requires the cluster secret, from the configuration or
+        /// RABBITMQ_ERLANG_COOKIE [default: the node of the data directory, or the configured node]
         #[arg(long, global = true, value_name = "HOST:PORT")]
         node: Option<String>,
         #[command(subcommand)]
         command: ClusterCommand,
     },
-    /// Let the node of a data folder, which must not run, go on without what is lost for good: most other nodes, or a part of
-    /// its own files
+    /// Recover a stopped node after permanent loss of quorum or disk corruption. May lose messages
     Rescue {
-        /// The other nodes will never run again
+        /// Make this node a cluster of its own, because the other nodes will never run again
         #[arg(long)]
         others_are_lost: bool,
-        /// What was in damaged files of a node without others is given up
+        /// Discard the contents of corrupt files on a node that has no peers to repair them from
         #[arg(long, conflicts_with = "others_are_lost")]
         damage_is_lost: bool,
     },
-    /// Publish a message to a queue, which is declared if there is none
+    /// Publish a message to a queue, declaring the queue if it does not exist
     Publish {
-        /// The queue
+        /// Queue name
         queue: String,
-        /// The message [default: standard input]
+        /// Message body [default: standard input]
         text: Option<String>,
-        /// The queue's vhost
-        #[arg(long, default_value = "/")]
+        /// Virtual host
+        #[arg(short = 'p', long, default_value = "/")]
         vhost: String,
     },
-    /// Take messages from a queue and print them
+    /// Remove messages from a queue and print their bodies
     Get {
-        /// The queue
+        /// Queue name
         queue: String,
-        /// How many at most
+        /// Maximum number of messages
         #[arg(long, default_value_t = 1)]
         count: u32,
-        /// Put them back
-        #[arg(long)]
+        /// Requeue the messages instead of removing them
+        #[arg(long = "requeue", alias = "keep")]
         keep: bool,
-        /// The queue's vhost
-        #[arg(long, default_value = "/")]
+        /// Virtual host
+        #[arg(short = 'p', long, default_value = "/")]
         vhost: String,
     },
-    /// Look at a queue's messages: nothing is taken, leased or counted
+    /// Show a queue's messages without consuming them or changing their delivery counts
     Peek(Peek),
-    /// Take a queue back in time: what was published since comes again, also if it was consumed
+    /// Deliver again the retained messages that were published since a given time (requires x-rewind)
     Rewind(Back),
-    /// Settle a message by its receipt, whoever has it: from any host, also when its consumer's connection is gone
+    /// Acknowledge, requeue or reject a message by its receipt handle, even if its consumer has disconnected
     Settle(Settle),
-    /// Tell what became of messages that are traced: who published, got and settled them, when and where
+    /// Show the history of traced messages: who published, received and acknowledged them, and when
     #[command(after_help = trace::EXAMPLES)]
     Trace(Tracked),
-    /// Send dead letters home, to the queues they died in, or elsewhere
+    /// Move dead-lettered messages back to their source queues, or to another queue
     Redrive(Redrive),
-    /// Access keys, by which programs sign requests instead of sending a password: list, make, import and end them
+    /// Manage the access keys with which SQS, SNS and CMQ clients sign their requests
     Keys {
         #[command(subcommand)]
         command: Option<Keys>,
     },
-    /// Save all that the cluster has, while it works: definitions, queues and messages
+    /// Back up the definitions, queues and messages of a running cluster
     Backup {
-        /// Where to; `-` is standard output
+        /// Backup file to write, or `-` for standard output
         file: PathBuf,
         /// Replace the file if it exists
         #[arg(long)]
         force: bool,
     },
-    /// Make an empty data folder a node that has all of a backup: the first of another cluster, which others may join
+    /// Restore a backup into an empty data directory. The node starts a new cluster, which other nodes can join
     Restore {
-        /// What `backup` wrote; `-` is standard input
+        /// Backup file to read, or `-` for standard input
         file: PathBuf,
     },
-    /// Ask the node of this configuration, from its own machine, whether it takes clients; within 5 s, without an account
+    /// Check that the local node accepts client connections. Needs no credentials and returns within 5 seconds
     Check {
-        /// And whether its broker sets have a majority: a node without one is to get no clients, and no restart
+        /// Also require quorum. Use this for readiness probes, not liveness probes
         #[arg(long)]
         ready: bool,
     },
-    /// Say what is wrong with the cluster, the worst first, and what to do about it; 0: nothing, 3: something
+    /// Diagnose the cluster and suggest fixes, most severe problem first. Exits with 3 if there are problems
     Doctor(doctor::DoctorArgs),
-    /// The commands of rabbitmqctl; `leveret ctl help` lists them
+    /// Run a command of rabbitmqctl; `leveret ctl help` lists them
     #[command(disable_help_flag = true)]
     Ctl(Words),
-    /// The commands of rabbitmq-diagnostics
+    /// Run a command of rabbitmq-diagnostics
     #[command(disable_help_flag = true)]
     Diagnostics(Words),
-    /// The commands of rabbitmq-queues
+    /// Run a command of rabbitmq-queues
     #[command(disable_help_flag = true)]
     Queues(Words),
-    /// The commands of rabbitmq-streams
+    /// Run a command of rabbitmq-streams
     #[command(disable_help_flag = true)]
     Streams(Words),
-    /// The commands of rabbitmq-plugins
+    /// Run a command of rabbitmq-plugins
     #[command(disable_help_flag = true)]
     Plugins(Words),
-    /// The commands of rabbitmq-upgrade
+    /// Run a command of rabbitmq-upgrade
     #[command(disable_help_flag = true)]
     Upgrade(Words),
-    /// Print what a shell needs to complete commands
+    /// Print a shell completion script
     Completions {
-        /// The shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
-        /// The program: leveret, or one of RabbitMQ's names it is called by
+        /// Program to complete: leveret, or a RabbitMQ tool such as rabbitmqctl
         #[arg(long, default_value = "leveret")]
         tool: String,
     },
-    /// Write manual pages, of this program and of RabbitMQ's names it is called by
+    /// Write man pages for leveret and for the RabbitMQ tools that it replaces
     Man {
-        /// Where
+        /// Output directory
+        #[arg(value_name = "DIR")]
         folder: PathBuf,
     },
-    /// Look at configuration
+    /// Check, show or document the configuration
     Config {
         #[command(subcommand)]
         command: ConfigCommand,
     },
 }
 
-/// What comes after the name of a tool.
+/// The arguments that follow the name of a tool.
 #[derive(Debug, Args)]
 pub struct Words {
     /// The command, its arguments and options
@@ -249,14 +249,14 @@ pub fn manuals(folder: &std::path::Path) -> std::io::Result<()> {
 /// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Print each problem of a file, and each key that is accepted without effect
+    /// Check a configuration file for errors, likely typos and keys that have no effect
     Check {
-        /// The file
+        /// Configuration file to check
         file: PathBuf,
     },
-    /// Print the keys that are set on the node beside this, who set them, and what waits for a restart
+    /// Show the local node's effective configuration, the source of each value, and changes that need a restart
     Show(Show),
-    /// Print docs/configuration.md: every key and environment variable, as this program knows them
+    /// Print the reference of all configuration keys and environment variables, as Markdown
     Docs,
 }
 
@@ -301,12 +301,15 @@ pub fn check(options: &Options, file: PathBuf) -> (String, bool) {
             note.place, note.key, note.why
         ));
     }
+    for warning in &loaded.warnings {
+        out.push_str(&format!("{warning}\n"));
+    }
     let unserved = unserved(&loaded.config);
     for error in &unserved {
         out.push_str(&format!("{error}\n"));
     }
     if unserved.is_empty() {
-        out.push_str("the configuration can be used\n");
+        out.push_str("the configuration is valid\n");
     }
     (out, unserved.is_empty())
 }
@@ -351,6 +354,28 @@ mod tests {
     }
 
     #[test]
+    fn conventional_names_earlier_names_and_values_that_start_with_a_dash_are_accepted() {
+        for line in [
+            "keys create guest -p v",
+            "keys make guest --vhost v",
+            "keys delete id",
+            "keys end id",
+            "get q --requeue -p v",
+            "get q --keep",
+            "publish q -p v",
+            "peek q -p v --message-id -1",
+            "rewind q 1h -p v",
+            "redrive q -p v",
+            "trace --uid -mP5kSj8 -p v",
+            "trace --receipt -abc",
+            "settle -abc --requeue",
+        ] {
+            let parsed = Cli::try_parse_from(std::iter::once("leveret").chain(line.split(' ')));
+            assert!(parsed.is_ok(), "{line}: {parsed:?}");
+        }
+    }
+
+    #[test]
     fn a_level_that_does_not_exist_is_refused() {
         assert!(Cli::try_parse_from(["leveret", "--log-level", "loud"]).is_err());
     }
@@ -374,6 +399,31 @@ mod tests {
                 "load_definitions = /nowhere/d.json",
                 false,
                 "definitions in /nowhere/d.json",
+            ),
+            (
+                "listeners.tcp.defualt = 5673",
+                true,
+                "did you mean `listeners.tcp.default`?",
+            ),
+            (
+                "loopback_users.guset = false",
+                true,
+                "did you mean `loopback_users.guest`?",
+            ),
+            (
+                "listeners.tcp.default2 = 5673",
+                true,
+                "the configuration is valid",
+            ),
+            (
+                "default_pass = \"secret\"",
+                true,
+                "x.conf:1: warning: `default_pass`: double quotes are part of the value",
+            ),
+            (
+                "heartbeat = \"10\"",
+                false,
+                "double quotes are part of the value",
             ),
             ("hartbeat = 1", false, "did you mean `heartbeat`?"),
         ] {

@@ -59,7 +59,7 @@ impl Typed {
     fn through(&self, command: &str) {
         eventually(PATIENCE, || {
             let said = self.0.tool(0, &format!("{command} --status")).unwrap();
-            said.starts_with("none runs").then_some(())
+            said.starts_with("not running").then_some(())
         });
     }
 
@@ -86,7 +86,7 @@ fn a_queue_is_taken_back_and_copied_from_the_command_line() {
     }
     node.says("leveret peek orders --count 1", "one");
     node.says("leveret get orders --count 3", "one\ntwo\nthree\n");
-    node.fails("leveret peek orders", "no such message");
+    node.fails("leveret peek orders", "no matching messages");
     node.says("leveret peek orders --state consumed --text two", "two");
     node.says(
         "leveret rewind orders 1h --dry-run",
@@ -102,15 +102,12 @@ fn a_queue_is_taken_back_and_copied_from_the_command_line() {
     assert!(node.bodies("orders").is_empty());
 
     let copies = "leveret rewind orders 1h --to replay";
-    node.says(
-        &format!("{copies} --dry-run"),
-        "copies would go of 3 messages",
-    );
+    node.says(&format!("{copies} --dry-run"), "would copy 3 messages");
     node.says(
         &format!("{copies} --dry-run --text t"),
-        "copies would go of 2 messages, 8 bytes",
+        "would copy 2 messages (8 bytes)",
     );
-    node.says(copies, "'replay'");
+    node.says(copies, "queue 'replay' does not exist and will be declared");
     node.through("leveret rewind orders");
     assert_eq!(node.bodies("replay"), ["one", "two", "three"]);
     assert!(node.bodies("orders").is_empty());
@@ -123,11 +120,11 @@ fn a_queue_is_taken_back_and_copied_from_the_command_line() {
     node.through("leveret rewind orders");
     assert_eq!(node.bodies("orders"), ["four", "two"]);
 
-    node.fails("leveret rewind orders yesterday", "is no time");
+    node.fails("leveret rewind orders yesterday", "is not a valid time");
     node.fails("leveret rewind orders 1h --header order", "NAME=VALUE");
     node.fails("leveret rewind replay 1h", "x-rewind");
     node.fails("leveret rewind nowhere 1h --to replay", "nowhere");
-    node.fails("leveret rewind orders --stop", "no rewind orders runs");
+    node.fails("leveret rewind orders --stop", "nothing to stop");
 }
 
 async fn bury(channel: &Channel, queue: &str, bodies: &[String]) {
@@ -183,7 +180,7 @@ fn chosen_dead_letters_go_home_from_the_command_line_and_the_others_stay() {
     node.fails("leveret redrive failed --header x", "NAME=VALUE");
     node.fails("leveret redrive nowhere", "no queue 'nowhere'");
     node.says("leveret redrive failed --rate 1", "started");
-    node.fails("leveret redrive failed", "runs already");
+    node.fails("leveret redrive failed", "is already running");
     node.says("leveret redrive failed --stop", "stopped");
     eventually(PATIENCE, || {
         let mut found = [node.bodies("failed"), node.bodies("jobs")].concat();
@@ -191,6 +188,7 @@ fn chosen_dead_letters_go_home_from_the_command_line_and_the_others_stay() {
         found.dedup();
         (found == all).then_some(())
     });
+    node.says("leveret publish elsewhere first", "declared");
     node.says("leveret redrive failed --to elsewhere", "started");
     node.through("leveret redrive failed");
     eventually(PATIENCE, || node.bodies("failed").is_empty().then_some(()));

@@ -1,4 +1,4 @@
-//! `leveret config show`: the configuration that the node beside it is at, and who said it.
+//! `leveret config show`: the local node's effective configuration, and the source of each value.
 
 use clap::Args;
 use leveret::config::Config;
@@ -9,10 +9,10 @@ use super::message::{ask, good};
 /// What is shown, and how.
 #[derive(Debug, Args)]
 pub struct Show {
-    /// Also the keys that are as they are by default
+    /// Include keys that have their default value
     #[arg(long)]
     all: bool,
-    /// As JSON, for programs
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }

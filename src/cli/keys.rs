@@ -14,37 +14,40 @@ const SECRET_BYTES_MAX: u64 = 4096;
 /// What is done about keys.
 #[derive(Debug, Subcommand)]
 pub enum Keys {
-    /// Whose they are, not their secrets (the default)
+    /// List access keys without their secrets (the default)
     List,
-    /// Make a key, and show its secret, once
-    Make {
-        /// The user whose rights it has
+    /// Create an access key. Its secret is shown only once
+    #[command(alias = "make")]
+    Create {
+        /// User whose permissions the key has
         user: String,
-        /// What it is for
+        /// Description of the key
         #[arg(long, default_value = "")]
         note: String,
-        /// The vhost it is for
-        #[arg(long, default_value = "/")]
+        /// Virtual host that the key gives access to
+        #[arg(short = 'p', long, default_value = "/")]
         vhost: String,
     },
-    /// Take over the key of a program that cannot change it; again with another secret to change that
+    /// Import an existing access key, or replace the secret of an imported one
     Import {
-        /// The user whose rights it has
+        /// User whose permissions the key has
         user: String,
-        /// The key's id
+        /// Access key id
         id: String,
-        /// Its secret; without it the first line of standard input
+        /// Secret access key [default: the first line of standard input]
+        #[arg(allow_hyphen_values = true)]
         secret: Option<String>,
-        /// What it is for
+        /// Description of the key
         #[arg(long, default_value = "")]
         note: String,
-        /// The vhost it is for
-        #[arg(long, default_value = "/")]
+        /// Virtual host that the key gives access to
+        #[arg(short = 'p', long, default_value = "/")]
         vhost: String,
     },
-    /// End a key: what is signed with it is refused from now on
-    End {
-        /// The key's id
+    /// Delete an access key. Requests signed with it are refused from then on
+    #[command(alias = "end")]
+    Delete {
+        /// Access key id
         id: String,
     },
 }
@@ -61,7 +64,7 @@ pub fn keys(config: &Config, wanted: Option<Keys>) -> Result<String, String> {
                 rows.as_array().map(Vec::as_slice).unwrap_or_default(),
             ))
         }
-        Keys::Make { user, note, vhost } => {
+        Keys::Create { user, note, vhost } => {
             let body = json!({"user": user, "note": note, "vhost": vhost});
             let made = good(ask(config, "POST", &at(&["leveret", "keys"]), &body)?)?;
             let text = |key: &str| made[key].as_str().unwrap_or_default().to_owned();
@@ -83,11 +86,11 @@ pub fn keys(config: &Config, wanted: Option<Keys>) -> Result<String, String> {
             good(ask(config, "PUT", &at(&["leveret", "keys", &id]), &body)?)?;
             Ok("imported\n".to_owned())
         }
-        Keys::End { id } => {
+        Keys::Delete { id } => {
             let path = at(&["leveret", "keys", &id]);
             match ask(config, "DELETE", &path, &Value::Null)? {
                 reply if reply.status == 404 => Err(format!("there is no access key '{id}'")),
-                reply => good(reply).map(|_| "ended\n".to_owned()),
+                reply => good(reply).map(|_| "deleted\n".to_owned()),
             }
         }
     }

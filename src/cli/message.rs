@@ -24,7 +24,7 @@ pub fn ask(config: &Config, method: &str, path: &str, body: &Value) -> Result<Re
         _ => body.to_string(),
     };
     let reply = client.ask(method, path, body.as_bytes());
-    reply.map_err(|_| format!("no node serves in {}", config.data_dir.display()))
+    reply.map_err(|_| format!("cannot reach a running node with the data directory {}; start the node, or check --data-dir", config.data_dir.display()))
 }
 
 /// An answer that is none of an error.
@@ -36,6 +36,31 @@ pub fn good(reply: Reply) -> Result<Value, String> {
         true => Ok(reply.value),
         false => Err(reply.reason()),
     }
+}
+
+/// Returns whether a queue exists.
+///
+/// # Errors
+/// The node is not running, or cannot tell.
+pub fn queue_exists(config: &Config, vhost: &str, queue: &str) -> Result<bool, String> {
+    let path = format!("{}?disable_stats=true", at(&["queues", vhost, queue]));
+    match ask(config, "GET", &path, &Value::Null)? {
+        reply if reply.status == 404 => Ok(false),
+        reply => good(reply).map(|_| true),
+    }
+}
+
+/// Checks that a queue exists.
+///
+/// # Errors
+/// It does not, or the node cannot tell.
+pub fn require_queue(config: &Config, vhost: &str, queue: &str) -> Result<(), String> {
+    if queue_exists(config, vhost, queue)? {
+        return Ok(());
+    }
+    Err(format!(
+        "no queue '{queue}' in vhost '{vhost}'; check the name with `leveret ctl list_queues`, or declare the queue first"
+    ))
 }
 
 /// Publishes `text`, or standard input, to a queue, which is declared if there is none.
@@ -58,10 +83,10 @@ pub fn publish(
         }
     };
     let mut told = String::new();
-    let path = at(&["queues", vhost, queue]);
-    if ask(config, "GET", &path, &Value::Null)?.status == 404 {
+    if !queue_exists(config, vhost, queue)? {
+        let path = at(&["queues", vhost, queue]);
         good(ask(config, "PUT", &path, &json!({"durable": true}))?)?;
-        told = format!("there was no queue '{queue}': it is declared\n");
+        told = format!("declared queue '{queue}', which did not exist\n");
     }
     let (payload, encoding) = match String::from_utf8(body) {
         Ok(text) => (text, "string"),
@@ -77,7 +102,7 @@ pub fn publish(
     let answer = good(ask(config, "POST", &path, &message)?)?;
     match answer["routed"].as_bool() {
         Some(true) => Ok(told + "published\n"),
-        _ => Err(format!("'{queue}' does not take it")),
+        _ => Err(format!("queue '{queue}' did not accept the message")),
     }
 }
 
@@ -106,11 +131,12 @@ pub fn get(
         "ackmode": if keep { "ack_requeue_true" } else { "ack_requeue_false" },
         "encoding": "auto",
     });
+    require_queue(config, vhost, queue)?;
     let path = at(&["queues", vhost, queue, "get"]);
     let messages = good(ask(config, "POST", &path, &wanted)?)?;
     let messages = messages.as_array().map(Vec::as_slice).unwrap_or_default();
     if messages.is_empty() {
-        return Err(format!("'{queue}' has no message"));
+        return Err(format!("queue '{queue}' has no ready messages"));
     }
     let mut out = io::stdout().lock();
     for message in messages {

@@ -1,4 +1,4 @@
-//! `leveret peek` and `leveret rewind`: a queue's messages seen without taking any, and those consumed brought back.
+//! `leveret peek` and `leveret rewind`: browse a queue's messages, and deliver consumed messages again.
 
 use std::io::{self, Write};
 
@@ -9,91 +9,91 @@ use leveret::config::Config;
 use serde_json::{Value, json};
 
 use super::ctl::client::at;
-use super::message::{ask, body_of, good};
+use super::message::{ask, body_of, good, queue_exists};
 use super::redrive::{Fits, Going};
 
 /// Which messages of a queue.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub enum Shown {
-    /// Those that consumers get next
+    /// Messages that are ready for delivery
     #[default]
     Ready,
-    /// Those that consumers have
+    /// Delivered messages that are not yet acknowledged
     Leased,
-    /// Those that become visible later
+    /// Messages that are waiting for their delay to end
     Delayed,
-    /// Dead letters that have not gone yet
+    /// Dead-lettered messages that have not yet left the queue
     Dead,
-    /// Those that a rewind would bring; the queue needs x-rewind
+    /// Consumed messages that a rewind would deliver again (requires x-rewind)
     Consumed,
-    /// All that it keeps, wherever they are by now; the queue needs x-rewind
+    /// All retained messages, consumed or not (requires x-rewind)
     Kept,
 }
 
 /// What `peek` looks for.
 #[derive(Debug, Args)]
 pub struct Peek {
-    /// The queue
+    /// Queue name
     queue: String,
-    /// Which of its messages
+    /// State of the messages to show
     #[arg(long, value_enum, default_value_t)]
     state: Shown,
-    /// Pass over so many
+    /// Number of messages to skip
     #[arg(long, default_value_t = 0)]
     skip: u64,
-    /// How many at most
+    /// Maximum number of messages
     #[arg(long, default_value_t = 10)]
     count: u64,
-    /// None that are older: 2027-01-31T12:00, seconds since 1970, or how long ago, as 1h30m
+    /// Only messages published since this time: a date (2027-01-31T12:00), a Unix timestamp, or a duration before now (1h30m)
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// None that are younger
+    /// Only messages published until this time
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
     #[command(flatten)]
     fits: Fits,
-    /// A line of JSON for each
+    /// Print each message as a line of JSON
     #[arg(long)]
     json: bool,
-    /// The queue's vhost
-    #[arg(long, default_value = "/")]
+    /// Virtual host
+    #[arg(short = 'p', long, default_value = "/")]
     vhost: String,
 }
 
 /// How far `rewind` goes.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "With --to, --rate or a choice of messages the queue stays as it is, and copies of what it keeps are sent.
+    after_help = "With --to, --rate or a message filter, the queue is not rewound: copies of its retained messages are published instead.
 
 Examples:
-  leveret rewind orders 1h --dry-run              how many would come again
-  leveret rewind orders 2027-01-31T12:00          they are visible again, in the order they were published
-  leveret rewind orders --undo                    but for what consumers have got since
-  leveret rewind orders 1h --to replay            copies to another queue: the consumers of this one see nothing
-  leveret rewind orders 1h --header order=4711    a copy of that one comes behind what waits
-  leveret rewind orders --status                  how far the copies are; --stop ends them"
+  leveret rewind orders 1h --dry-run              count the messages that would be delivered again
+  leveret rewind orders 2027-01-31T12:00          make them ready again, in their original order
+  leveret rewind orders --undo                    undo the rewind for messages not yet delivered again
+  leveret rewind orders 1h --to replay            copy them to another queue, leaving this one unchanged
+  leveret rewind orders 1h --header order=4711    append a copy of one message to the queue
+  leveret rewind orders --status                  show the progress of a copy; --stop cancels it"
 )]
 pub struct Back {
-    /// The queue
+    /// Queue name
     queue: String,
-    /// Bring back what was published since: 2027-01-31T12:00, seconds since 1970, or how long ago, as 1h30m
+    /// Time to rewind to: a date (2027-01-31T12:00), a Unix timestamp, a duration before now (60s, 1h30m), or 0 for the beginning
     #[arg(required_unless_present_any = ["undo", "status", "stop"], conflicts_with_all = ["undo", "status", "stop"])]
     time: Option<String>,
-    /// Take the last rewind back, but for what consumers have got since
+    /// Undo the last rewind. Messages that were already delivered again are not affected
     #[arg(long, conflicts_with_all = ["to", "rate", "status", "stop", "Fits"])]
     undo: bool,
-    /// Only say what would come
+    /// Show the number of affected messages without changing anything
     #[arg(long, conflicts_with_all = ["status", "stop"])]
     dry_run: bool,
-    /// Send copies to this queue, which is declared if there is none
+    /// Publish copies to this queue, declaring it if it does not exist
     #[arg(long, value_name = "QUEUE")]
     to: Option<String>,
     #[command(flatten)]
     fits: Fits,
     #[command(flatten)]
     going: Going,
-    /// The queue's vhost
-    #[arg(long, default_value = "/")]
+    /// Virtual host
+    #[arg(short = 'p', long, default_value = "/")]
     vhost: String,
 }
 
@@ -151,7 +151,7 @@ pub fn peek(config: &Config, wanted: &Peek) -> Result<String, String> {
     }
     match left < wanted.count {
         true => Ok(String::new()),
-        false => Err(format!("'{}' has no such message", wanted.queue)),
+        false => Err(format!("queue '{}' has no matching messages", wanted.queue)),
     }
 }
 
@@ -166,9 +166,9 @@ fn line(message: &Value) -> String {
     add("key", &message["routing_key"]);
     add("id", &message["properties"]["message_id"]);
     add("bytes", &message["payload_bytes"]);
-    add("handed out", &message["acquired_count"]);
+    add("deliveries", &message["acquired_count"]);
     add("failed", &message["delivery_count"]);
-    add("died", &message["reason"]);
+    add("dead-lettered", &message["reason"]);
     add("by", &message["consumer"]["consumer_tag"]);
     for until in ["leased_until", "visible_at", "expires_at"] {
         if message[until].is_u64() {
@@ -186,22 +186,22 @@ fn copies(config: &Config, back: &Back, told: &Value) -> Result<String, String> 
         Some(to) => format!("to '{to}'"),
         None => format!("to the end of '{queue}'"),
     };
-    let all = format!("{kept} messages that '{queue}' keeps since {since} UTC");
+    let all = format!("{kept} messages retained by '{queue}' since {since} UTC");
     if !back.dry_run {
         let which = match back.fits.given().next() {
-            Some(_) => "copies go of those that fit among",
-            None => "copies go of",
+            Some(_) => "copying the matches among",
+            None => "copying",
         };
         return Ok(format!(
-            "{which} {all}, {to}; how far they are: leveret rewind {queue} --status\n"
+            "{which} {all} {to}; check progress with: leveret rewind {queue} --status\n"
         ));
     }
     if back.fits.given().next().is_none() {
-        return Ok(format!("copies would go of {all}, {to}\n"));
+        return Ok(format!("would copy {all} {to}\n"));
     }
     let (count, bytes) = fitting(config, back, &told["kept_since"])?;
     Ok(format!(
-        "copies would go of {count} messages, {bytes} bytes, among {all}, {to}\n"
+        "would copy {count} messages ({bytes} bytes) of the {all} {to}\n"
     ))
 }
 
@@ -245,9 +245,16 @@ pub fn rewind(config: &Config, back: &Back) -> Result<String, String> {
     for (name, value) in back.fits.given() {
         wanted[name] = json!(value);
     }
+    let declared = match &back.to {
+        Some(to) if !queue_exists(config, &back.vhost, to)? => {
+            let verb = if back.dry_run { "would be" } else { "will be" };
+            format!("queue '{to}' does not exist and {verb} declared\n")
+        }
+        _ => String::new(),
+    };
     let told = good(ask(config, "POST", &path, &wanted)?)?;
     if told["shovel"].is_string() {
-        return copies(config, back, &told);
+        return Ok(declared + &copies(config, back, &told)?);
     }
     let (messages, bytes) = (&told["messages"], &told["message_bytes"]);
     let what = match (back.undo, back.dry_run) {

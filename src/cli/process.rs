@@ -130,6 +130,9 @@ pub async fn serve(options: &Options, loaded: Loaded, tail: Arc<Tail>) -> ExitCo
     for note in &loaded.notes {
         tracing::info!(key = %note.key, at = %note.place, "{}", note.why);
     }
+    for warning in &loaded.warnings {
+        tracing::warn!("{warning}");
+    }
     let (control, wishes) = Control::new(node::about(&loaded), tail);
     let ears = match Ears::new(wishes) {
         Ok(ears) => ears,

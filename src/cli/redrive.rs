@@ -1,7 +1,7 @@
-//! `leveret redrive`: dead letters go back to the queues they died in, or to another.
+//! `leveret redrive`: moves dead-lettered messages back to their source queues, or to another queue.
 //!
-//! Shape: a shovel of a name that says what it is for; the cluster runs it, and this only starts it, looks, or stops it. So it is
-//! with the copies of `leveret rewind`, which asks here how they are.
+//! The cluster runs a redrive as a shovel with a well-known name; this module starts, inspects and stops that shovel.
+//! `leveret rewind` uses the same options for its copies.
 
 use clap::Args;
 use leveret::base::text::escaped;
@@ -9,24 +9,29 @@ use leveret::config::Config;
 use serde_json::{Map, Value, json};
 
 use super::ctl::client::at;
-use super::message::{ask, good};
+use super::message::{ask, good, require_queue};
 
 /// Which messages are meant, where not all are.
 #[derive(Debug, Default, Args)]
 pub struct Fits {
-    /// Only those with such a routing key; `*` is a word, `#` any number of them
+    /// Only messages whose routing key matches this topic pattern (`*` is one word, `#` is zero or more)
     #[arg(long, alias = "key", value_name = "PATTERN")]
     routing_key: Option<String>,
-    /// Only those with this header
+    /// Only messages with this header
     #[arg(long, value_name = "NAME=VALUE")]
     header: Option<String>,
-    /// Only the one with this message id
-    #[arg(long, alias = "id", value_name = "ID")]
+    /// Only messages with this message id
+    #[arg(long, alias = "id", value_name = "ID", allow_hyphen_values = true)]
     message_id: Option<String>,
-    /// Only those with this correlation id
-    #[arg(long, alias = "correlation", value_name = "ID")]
+    /// Only messages with this correlation id
+    #[arg(
+        long,
+        alias = "correlation",
+        value_name = "ID",
+        allow_hyphen_values = true
+    )]
     correlation_id: Option<String>,
-    /// Only those with this text in their body
+    /// Only messages whose body contains this text
     #[arg(long)]
     text: Option<String>,
 }
@@ -49,13 +54,13 @@ impl Fits {
 /// How messages go that a shovel sends, or whether they do.
 #[derive(Debug, Default, Args)]
 pub struct Going {
-    /// Send at most so many a second
+    /// Maximum number of messages per second
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: Option<u32>,
-    /// Only say how far it is
+    /// Show the progress of the running operation
     #[arg(long, conflicts_with_all = ["to", "rate", "stop", "Fits"])]
     pub status: bool,
-    /// Stop; what has not gone stays where it is
+    /// Stop the running operation. The remaining messages stay in the queue
     #[arg(long, conflicts_with_all = ["to", "rate", "Fits"])]
     pub stop: bool,
 }
@@ -77,22 +82,22 @@ impl Going {
 /// What is sent home.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  leveret redrive failed                          all, each to the queue it died in last
-  leveret redrive failed --header order=4711      that one; the others stay in their order
-  leveret redrive failed --to orders --rate 100   to another queue, at most 100 a second
-  leveret redrive failed --status                 how far it is; --stop ends it")]
+  leveret redrive failed                          move every message back to its source queue
+  leveret redrive failed --header order=4711      move one message; the others keep their order
+  leveret redrive failed --to orders --rate 100   move them to 'orders', at most 100 per second
+  leveret redrive failed --status                 show the progress; --stop cancels the redrive")]
 pub struct Redrive {
-    /// The queue they are in
+    /// Dead-letter queue
     queue: String,
-    /// Send them here, and not to the queue each died in last
+    /// Move the messages to this existing queue instead of their source queues
     #[arg(long, value_name = "QUEUE")]
     to: Option<String>,
     #[command(flatten)]
     fits: Fits,
     #[command(flatten)]
     going: Going,
-    /// The vhost
-    #[arg(long, default_value = "/")]
+    /// Virtual host
+    #[arg(short = 'p', long, default_value = "/")]
     vhost: String,
 }
 
@@ -106,9 +111,8 @@ pub fn redrive(config: &Config, wanted: &Redrive) -> Result<String, String> {
     if let Some(said) = wanted.going.only(config, vhost, &name)? {
         return Ok(said);
     }
-    let there = ask(config, "GET", &at(&["queues", vhost, queue]), &Value::Null)?;
-    if there.status == 404 {
-        return Err(format!("no queue '{queue}' in vhost '{vhost}'"));
+    for queue in std::iter::once(queue).chain(&wanted.to) {
+        require_queue(config, vhost, queue)?;
     }
     let before = row(config, vhost, &name)?;
     if before
@@ -116,7 +120,7 @@ pub fn redrive(config: &Config, wanted: &Redrive) -> Result<String, String> {
         .is_some_and(|row| row["state"] != "terminated")
     {
         return Err(format!(
-            "a redrive of '{queue}' runs already: --status says how far it is, --stop ends it"
+            "a redrive of '{queue}' is already running; use --status to see its progress, or --stop to cancel it"
         ));
     }
     let address = format!("amqp:///{}", escaped(vhost));
@@ -126,6 +130,7 @@ pub fn redrive(config: &Config, wanted: &Redrive) -> Result<String, String> {
         "src-queue": queue,
         "src-delete-after": "queue-length",
         "src-predeclared": true,
+        "dest-predeclared": true,
     });
     match &wanted.to {
         Some(to) => shovel["dest-queue"] = json!(to),
@@ -149,7 +154,7 @@ pub fn redrive(config: &Config, wanted: &Redrive) -> Result<String, String> {
         ask(config, "DELETE", &path, &Value::Null)?;
     }
     Ok(format!(
-        "started; how far it is: leveret redrive {queue} --status\n"
+        "started; check progress with: leveret redrive {queue} --status\n"
     ))
 }
 
@@ -157,7 +162,9 @@ pub fn redrive(config: &Config, wanted: &Redrive) -> Result<String, String> {
 fn stop(config: &Config, vhost: &str, name: &str) -> Result<String, String> {
     let path = at(&["parameters", "shovel", vhost, name]);
     match ask(config, "DELETE", &path, &Value::Null)? {
-        reply if reply.status == 404 => Err(format!("no {name} runs")),
+        reply if reply.status == 404 => Err(format!(
+            "nothing to stop: '{name}' is not running in vhost '{vhost}'"
+        )),
         reply => good(reply).map(|_| "stopped\n".to_owned()),
     }
 }
@@ -178,7 +185,7 @@ fn row(config: &Config, vhost: &str, name: &str) -> Result<Option<Value>, String
 /// How far a shovel is.
 fn status(config: &Config, vhost: &str, name: &str) -> Result<String, String> {
     let Some(row) = row(config, vhost, name)? else {
-        return Ok("none runs: it is done, or was stopped\n".to_owned());
+        return Ok("not running: finished or stopped\n".to_owned());
     };
     let number = |key: &str| row[key].as_u64().unwrap_or_default();
     Ok(match row["state"].as_str() {
@@ -189,12 +196,9 @@ fn status(config: &Config, vhost: &str, name: &str) -> Result<String, String> {
                 number("remaining"),
             );
             let all = looked + left;
-            format!("running: {sent} sent, {looked} of {all} looked at\n")
+            format!("running: {sent} sent, {looked} of {all} examined\n")
         }
-        Some("terminated") => format!(
-            "not running: {}\n",
-            row["reason"].as_str().unwrap_or_default()
-        ),
+        Some("terminated") => format!("failed: {}\n", row["reason"].as_str().unwrap_or_default()),
         state => format!("{}\n", state.unwrap_or_default()),
     })
 }

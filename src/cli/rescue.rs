@@ -1,4 +1,4 @@
-//! `leveret rescue`: the last node of a cluster goes on alone, or a node without others goes on without what its disk lost.
+//! `leveret rescue`: recovers a stopped node after permanent loss of quorum, or after disk corruption without peers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use leveret::node::identity::{Folder, Identity};
 use leveret::raft::{self, GroupOptions};
 
 const WARNING: &str = "\
-Nothing was changed. Copy the data folder, then say what is lost for good:
+Nothing was changed. Make a copy of the data directory, then run the command again with one of these options:
 
---others-are-lost  So many other nodes that the rest has no majority. The node of this data folder becomes a cluster of its own, with
-                   what it holds; what the others had confirmed and it had not received yet is missing then. Should they ever run
-                   again, they are another cluster with the same messages: delete their data folders first.
---damage-is-lost   A part of this node's files, and it has no others that still have it (a node with others has it from them when it
-                   starts). Each damaged log is cut there: what was published later is missing, what was acked later comes again.";
+--others-are-lost  Quorum is lost permanently. This node becomes a cluster of its own, with the data that it holds. Messages that
+                   the other nodes confirmed but had not yet replicated to it are lost. Delete the other nodes' data directories:
+                   if those nodes run again, they form a second cluster with the same messages.
+--damage-is-lost   Files of this node are corrupt, and it has no peers (a node with peers repairs itself when it starts). Each
+                   corrupt log is truncated at the damage: later publishes are lost, and later acknowledgements are undone.";
 
 /// What was done; the node must not run.
 ///
@@ -26,7 +26,10 @@ Nothing was changed. Copy the data folder, then say what is lost for good:
 pub fn rescue(config: &Config, others: bool, damage: bool) -> Result<String, String> {
     let dir = &config.data_dir;
     if !dir.join("node.meta").exists() {
-        return Err(format!("{}: no node's data folder", dir.display()));
+        return Err(format!(
+            "{} is not the data directory of a node; check --data-dir",
+            dir.display()
+        ));
     }
     let folder = Folder::take(dir, Duration::ZERO).map_err(|error| error.to_string())?;
     if !others && !damage {
@@ -34,7 +37,7 @@ pub fn rescue(config: &Config, others: bool, damage: bool) -> Result<String, Str
     }
     let identity = Identity::open(&folder).map_err(|error| error.to_string())?;
     let membership = identity.membership.as_ref();
-    let membership = membership.ok_or("the node never was a member of a cluster")?;
+    let membership = membership.ok_or("the node has never been a member of a cluster")?;
     if damage {
         return without_damage(dir, membership.node);
     }
@@ -56,7 +59,7 @@ pub fn rescue(config: &Config, others: bool, damage: bool) -> Result<String, Str
         out.push_str(&format!("set {set}: {what} up to entry {last}\n"));
     }
     out.push_str(
-        "Queues of other sets are lost. Start the node, then give up each of the others (`leveret cluster status` names them):\n",
+        "Queues of other broker sets are lost. Start the node, then remove each lost node (`leveret cluster status` lists them):\n",
     );
     for node in nodes.iter().filter(|node| node.id != membership.node) {
         out.push_str(&format!("  leveret cluster forget {}\n", node.name));

@@ -10,15 +10,16 @@ use super::message::{ask, good};
 /// Which lease, and what becomes of it.
 #[derive(Debug, Args)]
 pub struct Settle {
-    /// What the message came with in its header x-receipt-handle
+    /// Receipt handle, from the message's x-receipt-handle header. Without options the message is acknowledged
+    #[arg(allow_hyphen_values = true)]
     receipt: String,
-    /// It is visible again at once
+    /// Requeue the message
     #[arg(long, conflicts_with_all = ["reject", "extend"])]
     requeue: bool,
-    /// It is a dead letter, or dropped
+    /// Reject the message: it is dead-lettered or dropped
     #[arg(long, conflicts_with = "extend")]
     reject: bool,
-    /// Its consumer has so many seconds from now on, at most 43200
+    /// Extend the visibility timeout to this many seconds from now (at most 43200)
     #[arg(long, value_name = "SECONDS")]
     extend: Option<u32>,
 }
@@ -29,7 +30,7 @@ pub struct Settle {
 /// The lease had ended, or this is no receipt.
 pub fn settle(config: &Config, wanted: &Settle) -> Result<String, String> {
     let (action, told) = match (wanted.requeue, wanted.reject, wanted.extend) {
-        (true, ..) => ("requeue", "it is visible again\n"),
+        (true, ..) => ("requeue", "requeued\n"),
         (_, true, _) => ("reject", "rejected\n"),
         (.., Some(_)) => ("extend", "extended\n"),
         _ => ("ack", "settled\n"),

@@ -1,4 +1,4 @@
-//! `leveret trace`: the lives of messages, in words.
+//! `leveret trace`: prints the history of traced messages.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -13,51 +13,53 @@ use super::ctl::client::at;
 use super::message::{ask, good};
 
 pub const EXAMPLES: &str = "Examples:
-  leveret trace --message-id order-4711          the whole life of a message, across queues and nodes
-  leveret trace --header customer=17 --since 2h  of each that a publisher wrote this into
-  leveret trace --receipt HANDLE                 of the one that somebody has a receipt of
-  leveret trace --queue orders --since 10m       what happened in a queue
+  leveret trace --message-id order-4711          the history of a message, across queues and nodes
+  leveret trace --header customer=17 --since 2h  the history of each message with this header
+  leveret trace --receipt HANDLE                 the history of the message with this receipt handle
+  leveret trace --queue orders --since 10m       recent events in a queue
 
-Traced are queues and exchanges with x-trace, or a policy's `trace`, and messages with the header x-trace: true.";
+A message is traced if it has the header x-trace: true, or if its queue or exchange has the x-trace argument
+or the `trace` policy key.";
 
 /// What `trace` looks for.
 #[derive(Debug, Args)]
 pub struct Tracked {
     /// Messages with this message id
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", allow_hyphen_values = true)]
     message_id: Option<String>,
     /// Messages with this correlation id
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", allow_hyphen_values = true)]
     correlation_id: Option<String>,
     /// Messages with this header
     #[arg(long, value_name = "NAME=VALUE")]
     header: Option<String>,
-    /// The message with this in its header x-message-uid
-    #[arg(long)]
+    /// The message with this x-message-uid header
+    #[arg(long, allow_hyphen_values = true)]
     uid: Option<String>,
-    /// The message that this receipt handle is of, also if it was settled long ago
-    #[arg(long, value_name = "HANDLE")]
+    /// The message with this receipt handle, even if it is already acknowledged
+    #[arg(long, value_name = "HANDLE", allow_hyphen_values = true)]
     receipt: Option<String>,
-    /// What happened in this queue, and what was published to it
+    /// Events in this queue, including publishes to it
     #[arg(long)]
     queue: Option<String>,
-    /// What was published to this exchange
+    /// Publishes to this exchange
     #[arg(long)]
     exchange: Option<String>,
-    /// From when on: 2027-01-31T12:00, seconds since 1970, or how long ago, as 1h30m [default: all for messages, else 1h]
+    /// Start time: a date (2027-01-31T12:00), a Unix timestamp, or a duration before now (1h30m) [default: no limit when
+    /// messages are selected, otherwise 1h]
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Until when
+    /// End time
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
-    /// How many messages, or if none are named events [default: 10, or 100]
+    /// Maximum number of messages, or of events if no messages are selected [default: 10 messages or 100 events]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// A line of JSON for each event
+    /// Print each event as a line of JSON
     #[arg(long)]
     json: bool,
-    /// Their vhost
-    #[arg(long, default_value = "/")]
+    /// Virtual host
+    #[arg(short = 'p', long, default_value = "/")]
     vhost: String,
 }
 
@@ -123,7 +125,9 @@ pub fn trace(config: &Config, wanted: Tracked) -> Result<String, String> {
             }
         }
         if page["incomplete"] == true {
-            eprintln!("there is more of these messages: ask for each by --uid");
+            eprintln!(
+                "the history is incomplete; query each message with --uid to see all of its events"
+            );
         }
         match page["next"].as_u64() {
             Some(next) => since = Some(next.to_string()),
@@ -132,7 +136,7 @@ pub fn trace(config: &Config, wanted: Tracked) -> Result<String, String> {
     }
     match found {
         true => Ok(String::new()),
-        false => Err("nothing of that is in the trace".to_owned()),
+        false => Err("no matching events in the trace; check that the queue, exchange or message is traced (x-trace)".to_owned()),
     }
 }
 
@@ -192,7 +196,7 @@ fn line(event: &Value, with_uid: bool) -> String {
         false => queues.join(", "),
     };
     let sent = format!(
-        "to {place} with key '{}', which led to {went}",
+        "to {place} with key '{}', routed to {went}",
         text("routing_key")
     );
     let queue = text("queue");
@@ -216,7 +220,7 @@ fn line(event: &Value, with_uid: bool) -> String {
         }
         "acked" => format!("acked in {queue}"),
         "settled" => format!("settled by receipt in {queue}"),
-        "requeued" => format!("given back to {queue}"),
+        "requeued" => format!("requeued in {queue}"),
         "rejected" => format!("rejected in {queue}"),
         "released" => {
             format!("visible again in {queue}: its consumer, channel or connection ended")
@@ -225,10 +229,13 @@ fn line(event: &Value, with_uid: bool) -> String {
             let until = event["leased_until"].as_u64().map(time).unwrap_or_default();
             format!("leased until {until} in {queue}")
         }
-        "dead-lettered" => format!("dead in {queue} ({}), sent {sent}", text("reason")),
-        "rewound" => format!("{queue} was taken back in time{who}"),
+        "dead-lettered" => format!("dead-lettered from {queue} ({}) {sent}", text("reason")),
+        "read" => format!("retained copy read from {queue}{who}"),
+        "rewound" if text("reason") == "undo" => format!("rewind of {queue} undone{who}"),
+        "moved" => format!("{queue} was moved to another broker set"),
+        "rewound" => format!("{queue} was rewound{who}"),
         "purged" => format!("{queue} was purged{who}"),
-        "lease-expired" => format!("visible again in {queue}: its lease ended"),
+        "lease-expired" => format!("visible again in {queue}: its visibility timeout expired"),
         "expired" => format!("expired in {queue}"),
         other => other.to_owned(),
     };

@@ -103,6 +103,23 @@ pub fn nearest(key: &str) -> Option<String> {
     best.1.or(begun)
 }
 
+/// Returns the key that was probably meant by a valid key whose freely chosen name is a near miss of a conventional one, such as
+/// `listeners.tcp.defualt`.
+#[must_use]
+pub fn mistyped_name(key: &str) -> Option<String> {
+    let (row, name) = find(key)?;
+    let conventional = match row.pattern {
+        "listeners.tcp.$n" | "listeners.ssl.$n" => "default",
+        "loopback_users.$user" => "guest",
+        "default_user_tags.$tag" => "administrator",
+        _ => return None,
+    };
+    // `default2` and `guests` are names of their own.
+    let mistyped = !name.starts_with(conventional) && is_near(&name, conventional);
+    let prefix = row.pattern.split('$').next()?;
+    mistyped.then(|| format!("{prefix}{conventional}"))
+}
+
 fn is_close(edits: usize, length: usize) -> bool {
     edits <= 1 + length / 6
 }

@@ -10,7 +10,7 @@ use super::environment::{self, Env};
 use super::file::{Assignment, ConfigError, Place, Problems};
 use super::in_force::InForce;
 use super::keys::Effect;
-use super::lookup::{find, nearest};
+use super::lookup::{find, mistyped_name, nearest};
 use super::read::Said;
 use super::value::Expected;
 use super::{Config, LogLevel};
@@ -63,6 +63,8 @@ pub struct Loaded {
     pub config: Config,
     /// Keys without effect.
     pub notes: Vec<Note>,
+    /// Lines that are valid, but probably not what their author meant.
+    pub warnings: Vec<String>,
     /// Files read, in order.
     pub files: Vec<PathBuf>,
     /// What all sources say, key by key.
@@ -87,6 +89,7 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, Problems> {
     draft.cluster.cookie = said.cookie;
     let said = latest(said.assignments);
     let in_force = InForce::new(&said, env, sources);
+    let warnings = said.iter().flat_map(warnings).collect();
     // What values are decrypted with may stand behind them.
     let (decoder, said) = said
         .into_iter()
@@ -134,6 +137,7 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, Problems> {
     Ok(Loaded {
         config,
         notes,
+        warnings,
         files,
         in_force,
     })
@@ -154,7 +158,26 @@ fn node_name(env: &dyn Fn(&str) -> Option<String>) -> String {
     )
 }
 
-/// Of several lines with the same key the last.
+/// Explains why a value in double quotes is not what its author expects.
+const DOUBLE_QUOTES: &str =
+    "double quotes are part of the value, as in RabbitMQ; remove them, or use single quotes";
+
+fn is_double_quoted(value: &str) -> bool {
+    value.len() >= 2 && value.starts_with('"') && value.ends_with('"')
+}
+
+/// Finds likely mistakes in a valid line. The value is not repeated, because it may be a secret.
+fn warnings(Assignment { key, value, place }: &Assignment) -> Vec<String> {
+    let typo = mistyped_name(key).map(|meant| {
+        format!("the name in this key is free to choose, but did you mean `{meant}`?")
+    });
+    let quotes = is_double_quoted(value).then(|| DOUBLE_QUOTES.to_owned());
+    let all = typo.into_iter().chain(quotes);
+    all.map(|text| format!("{place}: warning: `{key}`: {text}"))
+        .collect()
+}
+
+/// Keeps the last of several lines with the same key.
 fn latest(mut said: Vec<Assignment>) -> Vec<Assignment> {
     let mut seen = BTreeSet::new();
     said.reverse();
@@ -195,6 +218,11 @@ fn assign(
             Effect::Set(f) => match f(draft, &name, &value) {
                 Ok(None) => {}
                 Ok(Some(why)) => notes.push(Note { place, key, why }),
+                Err(expected) if is_double_quoted(&value) => problems.push(ConfigError::BadValue {
+                    place,
+                    key,
+                    expected: format!("{expected} ({DOUBLE_QUOTES})"),
+                }),
                 Err(expected) => problems.push(ConfigError::BadValue {
                     place,
                     key,

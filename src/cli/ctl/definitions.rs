@@ -1,6 +1,7 @@
 //! Definitions in and out.
 
 use std::io::{Read, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 
 use serde_json::Value;
 
@@ -54,7 +55,16 @@ fn export_definitions(call: &Call) -> Result<Output, Failure> {
         "Exporting definitions in JSON to a file at \"{path}\" ..."
     ));
     let document = call.get("/api/definitions")?;
-    std::fs::write(path, document.to_string()).map_err(failed)?;
+    // Definitions contain password hashes, so only the owner may read the file.
+    let mut options = std::fs::OpenOptions::new();
+    let options = options.write(true).create(true).truncate(true).mode(0o600);
+    let mut file = options.open(path).map_err(failed)?;
+    if file.metadata().is_ok_and(|found| found.is_file()) {
+        // The mode above applies only to a new file. Another user's file cannot be changed.
+        drop(file.set_permissions(std::fs::Permissions::from_mode(0o600)));
+    }
+    file.write_all(document.to_string().as_bytes())
+        .map_err(failed)?;
     Ok(Output::Nothing)
 }
 
