@@ -348,10 +348,10 @@ fn a_signal_takes_over_what_can_change_names_what_cannot_and_refuses_what_is_wro
         ("leveret.segment_size", "32MiB"),
     ]);
     broker.signal("HUP");
-    said(&broker, "the configuration was read again");
+    said(&broker, "configuration reloaded");
     assert!(limit(&broker, 2_000_000));
     let log = broker.log();
-    let restart = log.lines().find(|line| line.contains("it needs a restart"));
+    let restart = log.lines().find(|line| line.contains("requires a restart"));
     assert!(
         restart.is_some_and(|line| line.contains("leveret.segment_size")),
         "{log}"
@@ -363,7 +363,7 @@ fn a_signal_takes_over_what_can_change_names_what_cannot_and_refuses_what_is_wro
     broker.reconfigure(&[("disk_free_limit.absolute", "3MB"), ("hartbeat", "1")]);
     broker.signal("HUP");
     said(&broker, "did you mean `heartbeat`?");
-    said(&broker, "the configuration stays as it was");
+    said(&broker, "failed to reload the configuration");
     assert!(limit(&broker, 2_000_000));
     broker.stop();
 }

@@ -220,8 +220,7 @@ impl Look<'_> {
 
 /// Refuses what a cluster that is being upgraded cannot do.
 pub(super) fn not_known_yet() -> ProtocolError {
-    let text =
-        "x-rewind-to and x-lease-mode are known once every node runs a release that knows them";
+    let text = "x-rewind-to and x-lease-mode are unavailable until every node has been upgraded to a release that supports them";
     soft(ReplyCode::PreconditionFailed, text.to_owned())
 }
 
@@ -232,7 +231,7 @@ impl Asker {
             return Ok(());
         }
         let text = format!(
-            "{} keeps no consumed messages: it has no x-rewind, and no policy gives it one",
+            "{} does not retain consumed messages; set the x-rewind argument or the rewind policy key",
             record.title()
         );
         Err(soft(ReplyCode::PreconditionFailed, text))

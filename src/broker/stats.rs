@@ -56,7 +56,7 @@ pub struct Stats {
     pub message_size: Histogram,
     /// Requests to queues over HTTP, by API, action and whether they were good.
     pub queue_requests: HistogramVec,
-    /// What became of messages that topics push, by protocol and outcome.
+    /// Push deliveries to topic subscriptions, by outcome, by protocol and outcome.
     pub pushes: IntCounterVec,
     /// Died by a length limit, by time, rejected, by the delivery limit; counted by who leads the queue's set.
     pub dead_lettered: [IntCounter; 4],
@@ -172,7 +172,7 @@ impl Maker {
     /// Dead letters. Machines do not tell types of queues and strategies apart: all count as one.
     fn letters(&self, reason: &str) -> IntCounter {
         let name = format!("rabbitmq_global_messages_dead_lettered_{reason}_total");
-        let opts = Opts::new(name, "Messages that died");
+        let opts = Opts::new(name, "Messages dead-lettered or dropped");
         let family = self.add(IntCounterVec::new(
             opts,
             &["queue_type", "dead_letter_strategy"],
@@ -200,7 +200,7 @@ impl Default for Stats {
             .const_label("protocol", "amqp091");
         let requests = HistogramOpts::new(
             "leveret_queue_requests_seconds",
-            "How long requests to queues over HTTP took, waiting for messages included",
+            "Duration of SQS, SNS and CMQ requests, including long polling",
         );
         let requests = requests.buckets(SECONDS_BOUNDS.to_vec());
         let [auth_attempts, http_auth_attempts] =
@@ -237,11 +237,11 @@ impl Default for Stats {
             http_auth_attempts_failed,
             received: make.protocol(
                 "rabbitmq_global_messages_received_total",
-                "Messages from publishers",
+                "Messages received from publishers",
             ),
             received_confirm: make.protocol(
                 "rabbitmq_global_messages_received_confirm_total",
-                "Messages from publishers that want confirms",
+                "Messages received from publishers in confirm mode",
             ),
             routed: make.protocol(
                 "rabbitmq_global_messages_routed_total",
@@ -257,11 +257,11 @@ impl Default for Stats {
             ),
             unroutable_dropped: make.protocol(
                 "rabbitmq_global_messages_unroutable_dropped_total",
-                "Messages without a queue, dropped",
+                "Unroutable messages that were dropped",
             ),
             unroutable_returned: make.protocol(
                 "rabbitmq_global_messages_unroutable_returned_total",
-                "Messages without a queue, returned",
+                "Unroutable messages that were returned to the publisher",
             ),
             delivered: make.queue_type(
                 "rabbitmq_global_messages_delivered_total",
@@ -269,19 +269,19 @@ impl Default for Stats {
             ),
             delivered_manual: make.queue_type(
                 "rabbitmq_global_messages_delivered_consume_manual_ack_total",
-                "Messages sent to consumers that acknowledge",
+                "Messages delivered to consumers in manual acknowledgement mode",
             ),
             delivered_auto: make.queue_type(
                 "rabbitmq_global_messages_delivered_consume_auto_ack_total",
-                "Messages sent to consumers that do not acknowledge",
+                "Messages delivered to consumers in automatic acknowledgement mode",
             ),
             get_manual: make.queue_type(
                 "rabbitmq_global_messages_delivered_get_manual_ack_total",
-                "Messages got, to be acknowledged",
+                "Messages fetched with basic.get in manual acknowledgement mode",
             ),
             get_auto: make.queue_type(
                 "rabbitmq_global_messages_delivered_get_auto_ack_total",
-                "Messages got, not to be acknowledged",
+                "Messages fetched with basic.get in automatic acknowledgement mode",
             ),
             get_empty: make.queue_type(
                 "rabbitmq_global_messages_get_empty_total",
@@ -289,7 +289,7 @@ impl Default for Stats {
             ),
             redelivered: make.queue_type(
                 "rabbitmq_global_messages_redelivered_total",
-                "Messages sent again",
+                "Messages redelivered",
             ),
             acknowledged: make.queue_type(
                 "rabbitmq_global_messages_acknowledged_total",
@@ -318,7 +318,7 @@ impl Default for Stats {
             pushes: make.add(IntCounterVec::new(
                 Opts::new(
                     "leveret_pushes_total",
-                    "What became of messages that topics push",
+                    "Push deliveries to topic subscriptions, by outcome",
                 ),
                 &["protocol", "outcome"],
             )),

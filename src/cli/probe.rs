@@ -39,7 +39,7 @@ pub enum ProbeError {
         error: io::Error,
     },
     /// Somebody is there who does not begin an AMQP connection.
-    #[error("{at}: the answer is not connection.start")]
+    #[error("{at}: the response is not connection.start")]
     Stranger {
         /// Where it was asked.
         at: SocketAddr,
@@ -128,7 +128,7 @@ fn left(until: Instant) -> io::Result<Duration> {
 }
 
 fn late() -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, "no answer in time")
+    io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for a response")
 }
 
 fn is_start(answer: &[u8; ANSWER_BYTES]) -> bool {

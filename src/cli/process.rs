@@ -79,7 +79,7 @@ impl Ears {
             _ = self.hangup.recv() => {
                 // Whatever the node is at: who moved the file away waits for another.
                 if let Err(error) = telemetry::rotate(true) {
-                    tracing::error!(%error, "the log file cannot be opened anew");
+                    tracing::error!(%error, "failed to reopen the log file");
                 }
                 Told::Reload
             }
@@ -203,8 +203,10 @@ impl Process<'_> {
         let app = wish.as_ref().is_some_and(|wish| wish.verb == Verb::StopApp);
         match leaving {
             None => tracing::info!("the node is asked to stop"),
-            Some(Leaving::Joins) => tracing::info!("the node leaves its cluster to join another"),
-            Some(Leaving::Removed) => tracing::error!("the node can serve no longer as a member"),
+            Some(Leaving::Joins) => tracing::info!("leaving the cluster to join another one"),
+            Some(Leaving::Removed) => {
+                tracing::error!("the node can no longer run as a member of its cluster")
+            }
         }
         if !app && leaving != Some(Leaving::Joins) {
             self.systemd.stopping();
@@ -243,10 +245,12 @@ impl Process<'_> {
             // Whatever had begun is as after a crash: nothing was acknowledged that is not on disk.
             match told {
                 Told::End => {
-                    tracing::info!("asked to stop before the start was complete");
+                    tracing::info!("stop requested before startup was complete");
                     return Err(ExitCode::SUCCESS);
                 }
-                Told::Reload => tracing::warn!("the node starts; its configuration is as it was"),
+                Told::Reload => {
+                    tracing::warn!("configuration not reloaded: the node is still starting")
+                }
                 Told::Wish(wish) if wish.verb == Verb::Stop => {
                     tell(wish, Ok(()));
                     return Err(ExitCode::SUCCESS);
@@ -283,7 +287,7 @@ impl Process<'_> {
                     }
                     _ => self.other(
                         wish,
-                        "this needs a node that does not serve: stop it with 'rabbitmqctl stop_app'",
+                        "this command requires a stopped broker; stop it with 'rabbitmqctl stop_app'",
                     ),
                 },
             }
@@ -353,7 +357,7 @@ impl Process<'_> {
             let wish = match told {
                 Told::End => return None,
                 Told::Reload => {
-                    tracing::warn!("the node does not serve; its configuration is as it was");
+                    tracing::warn!("configuration not reloaded: the broker is stopped");
                     continue;
                 }
                 Told::Wish(wish) => wish,
@@ -366,7 +370,10 @@ impl Process<'_> {
                 Verb::StopApp => tell(wish, Ok(())),
                 Verb::LogLevel(_) | Verb::RotateLogs => self.other(wish, ""),
                 Verb::MemoryHighWatermark(_) | Verb::DiskFreeLimit(_) => {
-                    self.other(wish, "the node does not serve");
+                    self.other(
+                        wish,
+                        "the broker is stopped; start it with 'rabbitmqctl start_app'",
+                    );
                 }
                 _ if reset.is_some() => self.other(wish, "the node is leaving its cluster"),
                 Verb::StartApp => return Some(wish),
@@ -396,7 +403,7 @@ impl Process<'_> {
     fn forget(&mut self) -> Result<(), String> {
         self.folder.forget().map_err(|error| error.to_string())?;
         self.standing = Standing::default();
-        tracing::warn!("the node's data is gone: it was told to reset");
+        tracing::warn!("node reset on request; all of its data was deleted");
         Ok(())
     }
 
@@ -408,12 +415,12 @@ impl Process<'_> {
                 for problem in &problems.0 {
                     tracing::error!("{problem}");
                 }
-                tracing::error!("the configuration stays as it was");
+                tracing::error!("failed to reload the configuration; keeping the previous one");
                 return;
             }
         };
         if let Err(error) = telemetry::relevel(&new.config) {
-            tracing::error!(%error, "log levels stay as they were");
+            tracing::error!(%error, "failed to change the log levels; keeping the previous ones");
         }
         new.config.data_dir = self.folder.path().to_owned();
         running.reload(&new.config);
@@ -421,12 +428,12 @@ impl Process<'_> {
         for (key, live) in in_force.reread(new.in_force) {
             match live {
                 true => tracing::info!(key, "changed"),
-                false => tracing::warn!(key, "changed in the configuration: it needs a restart"),
+                false => tracing::warn!(key, "configuration change requires a restart"),
             }
         }
         self.loaded = Loaded { in_force, ..new };
         self.control.describe(node::about(&self.loaded));
-        tracing::info!("the configuration was read again");
+        tracing::info!("configuration reloaded");
     }
 }
 

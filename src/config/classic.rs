@@ -13,8 +13,9 @@ use super::source::Note;
 use super::terms::{Reader, Term, Wrong, read};
 
 const UNKNOWN: &str =
-    "this setting in Erlang terms is not taken; rabbitmq.conf may have a key for it";
-const VIRTUAL_MACHINE: &str = "it is an argument of Erlang's, which is not there";
+    "this Erlang-term setting is not supported; rabbitmq.conf may have an equivalent key";
+const VIRTUAL_MACHINE: &str =
+    "it is an argument for the Erlang runtime, which Leveret does not use";
 
 /// Settings that have another name in `rabbitmq.conf`; the first that a path begins with counts.
 const RENAMED: &[(&str, &str)] = &[

@@ -57,7 +57,7 @@ impl Default for Cluster {
 /// Each set costs every member a heartbeat and a log of its own.
 const SETS_PER_NODE_MAX: u64 = 64;
 
-const PEERS: &str = "peers are found by a list (classic_config) or by DNS only";
+const PEERS: &str = "only classic_config and DNS peer discovery are supported";
 
 /// The keys about peers.
 pub(super) static KEYS: &[Key] = &[
@@ -65,7 +65,7 @@ pub(super) static KEYS: &[Key] = &[
         "cluster_formation.peer_discovery_backend",
         "classic_config or dns",
         "classic_config",
-        "how peers are found",
+        "peer discovery mechanism",
         |d, _, v| {
             let name = v.trim_start_matches("rabbit_peer_discovery_");
             d.cluster.by_dns = name == "dns";
@@ -89,7 +89,7 @@ pub(super) static KEYS: &[Key] = &[
         "cluster_formation.dns.hostname",
         "host name",
         "",
-        "a name that stands for all nodes' addresses",
+        "DNS name that resolves to the addresses of all nodes",
         |d, _, v| {
             d.cluster.dns = Some(v.to_owned());
             Ok(None)
@@ -99,7 +99,7 @@ pub(super) static KEYS: &[Key] = &[
         "cluster_formation.target_cluster_size_hint",
         "count",
         "1",
-        "nodes that must run until `reached-target-cluster-size` is true",
+        "number of running nodes at which `reached-target-cluster-size` becomes true",
         |d, _, v| {
             let size = value::number(v, 0, 1_023)?;
             d.config.api.target_size = usize::try_from(size).unwrap_or(1);
@@ -108,7 +108,7 @@ pub(super) static KEYS: &[Key] = &[
     ),
     ignored(
         "cluster_formation.*",
-        "a node looks for its peers until it finds them, and stays what it became",
+        "peer discovery retries until it succeeds, and runs only at a node's first start",
     )
     .named(&[
         "discovery_retry_interval discovery_retry_limit internal_lock_retries lock_retry_limit lock_retry_timeout",
@@ -124,7 +124,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.cluster.listener",
         "port, or ip:port",
         "",
-        "where peers reach this node; without it and without peers it stays alone",
+        "address of the inter-node listener; without it and without configured peers, the node runs alone",
         |d, _, v| {
             d.cluster.config.listener = Some(value::address(v, ANY)?);
             Ok(None)
@@ -134,7 +134,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.cluster.replace_after",
         "seconds",
         "600",
-        "silence of a node after which another takes its replicas",
+        "time after which the replicas of an unreachable node are rebuilt on other nodes",
         |d, _, v| {
             let silence = value::number(v, 1, u64::MAX)?;
             d.config.patience.replicas = Duration::from_secs(silence);
@@ -145,7 +145,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.cluster.heartbeat",
         "milliseconds",
         "100",
-        "time between a leader's heartbeats, within which each must be answered, 20 to 2000; the same at all nodes",
+        "interval and timeout of Raft heartbeats, 20 to 2000; must be the same on all nodes",
         |d, _, v| {
             d.cluster.config.heartbeat_ms = value::number(v, 20, 2_000)?;
             Ok(None)
@@ -155,7 +155,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.cluster.sets_per_node",
         "count",
         "1",
-        "broker sets for each node that takes its share; more are made, none are removed",
+        "number of broker sets per active node; raising it creates sets, but lowering it removes none",
         |d, _, v| {
             let count = value::number(v, 1, SETS_PER_NODE_MAX)?;
             d.cluster.config.sets_per_node = usize::try_from(count).unwrap_or(1);
@@ -166,7 +166,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.cluster.address",
         "host:port",
         "",
-        "what peers are told to reach it by",
+        "address that this node advertises to its peers",
         |d, _, v| {
             d.cluster.config.address = Some(v.to_owned());
             Ok(None)
@@ -176,7 +176,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.cluster.join",
         "host:port",
         "",
-        "a member of the cluster to join; then none is ever formed",
+        "a member of an existing cluster to join; if set, this node never forms a new cluster",
         |d, _, v| {
             d.cluster.config.join = Some(v.to_owned());
             Ok(None)
@@ -186,21 +186,21 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.cluster.secret",
         "text",
         "",
-        "what all nodes share (or RABBITMQ_ERLANG_COOKIE, or the file .erlang.cookie in the home folder)",
+        "shared secret of the cluster; alternatively `RABBITMQ_ERLANG_COOKIE` or `~/.erlang.cookie`",
         |d, _, v| text(&mut d.cluster.config.secret, v),
     ),
     set(
         "leveret.cluster.former_secret",
         "text",
         "",
-        "what they shared before, until every node was started with the new one: access keys are sealed with it",
+        "the previous shared secret, needed to decrypt access keys until every node has restarted with the new one",
         |d, _, v| text(&mut d.cluster.config.former_secret, v),
     ),
     set(
         "leveret.cluster.tls.cacertfile",
         "file",
         "",
-        "authority of the certificates between nodes; all three or none",
+        "CA certificate for inter-node TLS; set all three TLS keys or none",
         |d, _, v| {
             d.cluster.config.tls[0] = Some(v.into());
             Ok(None)
@@ -220,7 +220,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.cluster.tls.keyfile",
         "file",
         "",
-        "its key",
+        "private key of this node's certificate",
         |d, _, v| {
             d.cluster.config.tls[2] = Some(v.into());
             Ok(None)
@@ -332,7 +332,10 @@ impl Written {
         }
         let given = config.tls.iter().flatten().count();
         if given != 0 && given != config.tls.len() {
-            return Err("an authority, a certificate and a key for peers, or none".into());
+            return Err(
+                "all of cacertfile, certfile and keyfile for inter-node TLS, or none of them"
+                    .into(),
+            );
         }
         Ok(config)
     }

@@ -81,7 +81,7 @@ impl Tls {
             ));
         }
         if named.1 && self.options.ciphers.is_empty() {
-            return Err((key, "at least one cipher suite that is served".to_owned()));
+            return Err((key, "at least one supported cipher suite".to_owned()));
         }
         Ok(self.options)
     }
@@ -187,7 +187,7 @@ impl Draft {
                 let key = "credential_validator.regexp";
                 return Err((
                     key,
-                    "a regular expression, which validation_backend names".to_owned(),
+                    "a regular expression, because validation_backend requires one".to_owned(),
                 ));
             }
             ("password_regexp", _) => PasswordRule::Like(self.validator.2),
@@ -205,7 +205,7 @@ impl Draft {
             mechanisms.retain(|name| name != "ANONYMOUS");
         }
         if mechanisms.is_empty() {
-            let expected = "at least one mechanism that is offered".to_owned();
+            let expected = "at least one supported mechanism".to_owned();
             return Err(("auth_mechanisms", expected));
         }
         complete(&self.config)?;
@@ -222,7 +222,10 @@ fn complete(config: &Config) -> Result<(), Wrong> {
             options if options.verify && options.authorities.is_none() => "cacertfile",
             _ => continue,
         };
-        return Err((key, format!("`{key}.{missing}` for what it is to serve")));
+        return Err((
+            key,
+            format!("`{key}.{missing}` to be set, because a TLS listener needs it"),
+        ));
     }
     Ok(())
 }

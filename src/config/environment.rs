@@ -22,74 +22,77 @@ pub type Env<'a> = dyn Fn(&str) -> Option<String> + 'a;
 pub static VARIABLES: &[(&str, &str)] = &[
     (
         "RABBITMQ_CONFIG_FILE",
-        "the configuration file, with or without its ending; default `/etc/rabbitmq/rabbitmq`",
+        "configuration file, with or without its extension; default `/etc/rabbitmq/rabbitmq`",
     ),
     (
         "RABBITMQ_CONFIG_FILES",
-        "folder of more files; default `/etc/rabbitmq/conf.d`",
+        "directory of additional configuration files; default `/etc/rabbitmq/conf.d`",
     ),
     (
         "RABBITMQ_CONF_ENV_FILE",
-        "file of these variables without their prefix; default `/etc/rabbitmq/rabbitmq-env.conf`",
+        "file that sets these variables, without the `RABBITMQ_` prefix; default `/etc/rabbitmq/rabbitmq-env.conf`",
     ),
     (
         "RABBITMQ_ADVANCED_CONFIG_FILE",
-        "settings in Erlang terms, default `/etc/rabbitmq/advanced.config`; they win over the other files",
+        "settings in Erlang terms, default `/etc/rabbitmq/advanced.config`; they override the other files",
     ),
     (
         "RABBITMQ_ENABLED_PLUGINS",
-        "as the file of that name, separated by commas",
+        "comma-separated list of plugins, instead of the enabled plugins file",
     ),
     (
         "RABBITMQ_ENABLED_PLUGINS_FILE",
-        "list of plugins, default `/etc/rabbitmq/enabled_plugins`; if there is one, `rabbitmq_management` and \
-         `rabbitmq_prometheus` are served only if they are in it, or needed by one that is",
+        "list of plugins, default `/etc/rabbitmq/enabled_plugins`; if it exists, `rabbitmq_management` and \
+         `rabbitmq_prometheus` are enabled only if they are listed, or required by a listed plugin",
     ),
     (
         "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
-        "of it `-rabbit key value …`, settings in Erlang terms, which files win over; also `_SERVER_ERL_ARGS`, `_SERVER_START_ARGS`",
+        "`-rabbit key value …` arguments are read as settings, which files override; likewise `_SERVER_ERL_ARGS`, `_SERVER_START_ARGS`",
     ),
     (
         "RABBITMQ_NODENAME",
-        "name of the node; default `rabbit@` and the host's name",
+        "node name; default `rabbit@` followed by the host name",
     ),
-    ("RABBITMQ_USE_LONGNAME", "`true`: the host's name in full"),
+    (
+        "RABBITMQ_USE_LONGNAME",
+        "if `true`, the node name contains the fully qualified host name",
+    ),
     (
         "RABBITMQ_NODE_IP_ADDRESS",
-        "where listeners listen that name only a port",
+        "IP address of the listeners that specify only a port",
     ),
     (
         "RABBITMQ_NODE_PORT",
-        "AMQP's port when no listener is configured",
+        "AMQP port if no listener is configured",
     ),
     (
         "RABBITMQ_DIST_PORT",
-        "port for peers; default AMQP's and 20000",
+        "inter-node port; default the AMQP port plus 20000",
     ),
     (
         "RABBITMQ_ERLANG_COOKIE",
-        "what all nodes share, as `leveret.cluster.secret`; without both it is read from `$HOME/.erlang.cookie`",
+        "shared secret of the cluster, like `leveret.cluster.secret`; if neither is set, it is read from `$HOME/.erlang.cookie`",
     ),
     ("RABBITMQ_DEFAULT_USER", "as `default_user`"),
     ("RABBITMQ_DEFAULT_PASS", "as `default_pass`"),
     ("RABBITMQ_DEFAULT_VHOST", "as `default_vhost`"),
-    ("RABBITMQ_MNESIA_DIR", "folder of all state"),
+    ("RABBITMQ_MNESIA_DIR", "data directory"),
     (
         "RABBITMQ_MNESIA_BASE",
-        "the folder above it; the state is in its `leveret`",
+        "parent of the data directory, which is then named `leveret`",
     ),
     (
         "RABBITMQ_LOG",
-        "levels and form: `debug`, `connection=debug`, `+json`, `-json`",
+        "log levels and format: `debug`, `connection=debug`, `+json`, `-json`",
     ),
     ("RABBITMQ_LOG_BASE", "as `log.dir`"),
     (
         "RABBITMQ_LOGS",
-        "`-`: standard output only; else the file, as `log.file`",
+        "log file, like `log.file`; `-` logs to standard output only",
     ),
     (
         "NOTIFY_SOCKET, WATCHDOG_USEC",
-        "set by systemd: readiness and signs of life are sent",
+        "set by systemd; enables readiness and watchdog notifications",
     ),
 ];
 
@@ -205,7 +208,7 @@ pub(super) fn apply(
     ];
     for (name, field) in texts {
         match env(name) {
-            Some(text) if text.is_empty() => wrong.add(name, "something that is not empty"),
+            Some(text) if text.is_empty() => wrong.add(name, "a non-empty value"),
             Some(text) => *field(&mut draft.config) = text,
             None => {}
         }
@@ -338,12 +341,12 @@ fn plugins(draft: &mut Draft, env: &Env<'_>, notes: &mut Vec<Note>, wrong: &mut 
         if out {
             notes.push(note(
                 name,
-                "it is not among the enabled plugins, so it is not served",
+                "it is not an enabled plugin, so its listener is off",
             ));
         }
     }
     for name in names.iter().filter(|name| !KNOWN.contains(&name.as_str())) {
-        notes.push(note(name, "there is no such plugin here"));
+        notes.push(note(name, "Leveret does not support this plugin"));
     }
 }
 

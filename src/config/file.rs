@@ -67,7 +67,7 @@ pub enum ConfigError {
         expected: String,
     },
     /// A key that asks for something this broker does not do, and that must not be passed over in silence.
-    #[error("{place}: `{key}` cannot be honoured: {why}")]
+    #[error("{place}: `{key}` is not supported: {why}")]
     Refused {
         /// Where.
         place: Place,

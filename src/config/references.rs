@@ -58,7 +58,7 @@ fn resolved(
         out.push_str(before);
         let name = name.trim();
         if way.iter().any(|other| other == name) {
-            return Err(format!("`$({name})` leads back to itself"));
+            return Err(format!("`$({name})` refers to itself"));
         }
         match (values.get(name), env(name)) {
             (Some((value, place)), _) => {
@@ -69,7 +69,7 @@ fn resolved(
             (None, Some(value)) => out.push_str(&value),
             (None, None) => {
                 return Err(format!(
-                    "environment variable {name} is not set, nor is there such a key"
+                    "environment variable {name} is not set, and no key has that name"
                 ));
             }
         }
@@ -138,7 +138,7 @@ mod tests {
                 &[("a", "$(MISSING)")],
                 "x.conf:1: environment variable MISSING",
             ),
-            (&[("a", "$(b)"), ("b", "$(a)")], "leads back to itself"),
+            (&[("a", "$(b)"), ("b", "$(a)")], "refers to itself"),
             (&[("a", "$(<nothere)")], "nothere: "),
         ] {
             let problem = load(lines, "x.conf").unwrap_err();

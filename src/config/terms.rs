@@ -35,7 +35,7 @@ pub fn read(text: &str) -> Result<Vec<Term>, Wrong> {
         terms.push(reader.term(0)?);
         reader.blank();
         if !reader.take(".") && !reader.rest.is_empty() {
-            return Err(reader.wrong("expected a dot behind the term"));
+            return Err(reader.wrong("expected a dot after the term"));
         }
         reader.blank();
     }
@@ -113,7 +113,7 @@ impl<'t> Reader<'t> {
     pub fn term(&mut self, depth: usize) -> Result<Term, Wrong> {
         self.blank();
         if depth > DEPTH_MAX {
-            return Err(self.wrong("terms within terms, without end"));
+            return Err(self.wrong("terms are nested too deeply"));
         }
         let line = self.line;
         if self.take("<<") {
@@ -148,7 +148,7 @@ impl<'t> Reader<'t> {
                 self.next();
                 let code = self.next().map(|letter| u32::from(letter).to_string());
                 code.map(Term::Number)
-                    .ok_or_else(|| self.wrong("expected a letter behind `$`"))
+                    .ok_or_else(|| self.wrong("expected a letter after `$`"))
             }
             Some(c) if c.is_ascii_digit() || c == '-' || c == '+' => self.number(),
             Some(c) if c.is_lowercase() => Ok(Term::Atom(self.word().to_owned())),
@@ -176,7 +176,7 @@ impl<'t> Reader<'t> {
             self.blank();
             match (more, self.rest.starts_with(end)) {
                 (true, false) | (false, true) => {}
-                (true, true) => return Err(self.wrong("expected a term behind the comma")),
+                (true, true) => return Err(self.wrong("expected a term after the comma")),
                 (false, false) => return Err(self.wrong(&format!("expected `,` or `{end}`"))),
             }
         }
@@ -254,7 +254,7 @@ impl<'t> Reader<'t> {
                 let text = String::from_utf8(bytes);
                 return text
                     .map(Term::Text)
-                    .map_err(|_| self.wrong("a binary that is no text"));
+                    .map_err(|_| self.wrong("a binary is not valid text"));
             }
             match self.term(DEPTH_MAX)? {
                 Term::Text(text) => bytes.extend(text.into_bytes()),
@@ -335,14 +335,14 @@ mod tests {
         for (written, line, why) in [
             ("[a\n b].", 2, "expected `,`"),
             ("[a,\n", 2, "cut off"),
-            ("{a,\n}.", 2, "behind the comma"),
+            ("{a,\n}.", 2, "after the comma"),
             ("{a, B}.", 1, "an Erlang term"),
             ("\n\"open\n\n", 2, "closing \""),
             ("a b", 1, "a dot"),
             ("heartbeat = 5", 1, "a dot"),
             ("1x.", 1, "a number"),
             ("<<a>>.", 1, "a text"),
-            (&deep, 1, "without end"),
+            (&deep, 1, "nested too deeply"),
         ] {
             let (at, found) = read(written).unwrap_err();
             assert!(at == line && found.contains(why), "{written}: {at} {found}");

@@ -170,7 +170,7 @@ pub fn part(value: &str, max: f64) -> Result<Threshold, Expected> {
     let within = read.filter(|part| part.is_finite() && *part > 0.0 && *part <= max);
     within
         .map(Threshold::Relative)
-        .ok_or_else(|| format!("a number more than 0, at most {max}"))
+        .ok_or_else(|| format!("a number greater than 0, at most {max}"))
 }
 
 /// A [`Threshold`] as the command line hands it on: `relative 0.4` (from 0 to `max`) or `absolute 1GB`.

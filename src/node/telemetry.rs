@@ -27,13 +27,13 @@ use outlets::Outlets;
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     /// The process logs already.
-    #[error("a subscriber is set already")]
+    #[error("logging is already initialised")]
     AlreadySet,
     /// The process does not log, so its levels cannot change.
-    #[error("there is no subscriber")]
+    #[error("logging is not initialised")]
     NotStarted,
     /// A category that is not a name.
-    #[error("log level for `{0}`: not a category")]
+    #[error("`{0}` is not a valid log category")]
     Category(String),
     /// The file that lines are to go to.
     #[error("log file {path}: {error}", path = path.display())]

@@ -46,7 +46,7 @@ const HELD_FOR: Duration = Duration::from_secs(11 * 3600);
 const QUIET: Duration = Duration::from_secs(1);
 /// What a queue had when a copy of its past began was published at most so long after, by the clocks of other nodes.
 const SKEW: Millis = Millis(5_000);
-const CLOSED: &str = "the source is gone: its consumer was cancelled";
+const CLOSED: &str = "the source queue is gone: the shovel's consumer was cancelled";
 
 /// Both ends, open.
 pub(super) struct Ends<'a> {
@@ -300,7 +300,7 @@ impl Ends<'_> {
         if left > 0 {
             tracing::warn!(
                 left,
-                "messages have no queue to go home to, and stay where they are"
+                "redrive left messages in the queue because their source queue is unknown or no longer exists"
             );
         }
         Ok(())

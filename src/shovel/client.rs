@@ -86,7 +86,7 @@ pub(super) async fn connect(
     let limit = uri.connection_timeout.map(Duration::from_millis);
     let limit = limit.unwrap_or(CONNECT_LIMIT).min(CONNECT_LIMIT);
     let connected = tokio::time::timeout(limit, connecting).await;
-    let connected = connected.unwrap_or(Err(Fault::Other("no connection in time")));
+    let connected = connected.unwrap_or(Err(Fault::Other("connection timed out")));
     connected.map_err(|fault| Fault::Unreached {
         end,
         address: uri.shown.clone(),
@@ -137,7 +137,8 @@ async fn under_tls(
 ) -> Result<TcpStream, Fault> {
     let config = build_client(options)?;
     let asked = options.server_name.as_deref().unwrap_or(host).to_owned();
-    let asked = ServerName::try_from(asked).map_err(|_| Fault::Other("no name TLS can ask for"))?;
+    let asked = ServerName::try_from(asked)
+        .map_err(|_| Fault::Other("the host is not a valid TLS server name"))?;
     let stream = TcpStream::connect((host, port)).await?;
     stream.set_nodelay(true)?;
     let mut outer = TlsConnector::from(Arc::new(config))

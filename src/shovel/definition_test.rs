@@ -287,7 +287,7 @@ fn a_choice_that_is_none_is_refused_with_the_reason() {
     for (rows, error) in [
         (
             vec![("filter", text("order=4711")), end()],
-            "filter should be an object that names something, actually was \"order=4711\"",
+            "filter should be a non-empty object, actually was \"order=4711\"",
         ),
         (
             vec![("filter", of("color", text("red"))), end()],
@@ -311,7 +311,7 @@ fn a_choice_that_is_none_is_refused_with_the_reason() {
         ),
         (
             vec![("src-rewind-to", AMQPValue::LongLongInt(-1))],
-            "src-rewind-to should be seconds back or milliseconds since 1970, actually was -1",
+            "src-rewind-to should be seconds ago or a Unix timestamp, actually was -1",
         ),
         (
             vec![("src-rewind-to", text("1h"))],

@@ -130,11 +130,11 @@ impl Shovels {
             let stays = now == Some(&running.value);
             if !stays {
                 let why = match now {
-                    Some(_) => "it was changed, and starts again",
+                    Some(_) => "its definition changed, so it restarts",
                     None if self.leads() => "it was deleted",
-                    None => "another node runs it now, the one that leads the topology",
+                    None => "the new topology leader runs it now",
                 };
-                tracing::info!(vhost, name, "a shovel ends here: {why}");
+                tracing::info!(vhost, name, "shovel stopped on this node: {why}");
                 running.stop.cancel();
             }
             stays

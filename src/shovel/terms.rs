@@ -109,7 +109,10 @@ pub(super) fn read(name: &str, value: &AMQPValue) -> Result<Definition, String> 
         AMQPValue::FieldTable(table) => (table, Vec::new()),
         other => (
             &empty,
-            vec![format!("{name} is no object: {}", said(other))],
+            vec![format!(
+                "{name} should be an object, actually was {}",
+                said(other)
+            )],
         ),
     };
     let mut reader = Reader {
@@ -357,7 +360,7 @@ impl Reader<'_> {
         let to = self.number(&["src-rewind-to"])?;
         if to < 0 {
             let text = format!(
-                "src-rewind-to should be seconds back or milliseconds since 1970, actually was {to}"
+                "src-rewind-to should be seconds ago or a Unix timestamp, actually was {to}"
             );
             self.errors.push(text);
         }
@@ -368,7 +371,7 @@ impl Reader<'_> {
         let table = match self.get("filter").cloned()? {
             AMQPValue::FieldTable(table) if !table.inner().is_empty() => table,
             other => {
-                self.wrong("filter", "an object that names something", &other);
+                self.wrong("filter", "a non-empty object", &other);
                 return None;
             }
         };

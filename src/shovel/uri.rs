@@ -46,7 +46,7 @@ fn decoded(text: &str) -> Result<String, String> {
 fn number<T: std::str::FromStr>(key: &str, value: &str) -> Result<T, String> {
     value
         .parse()
-        .map_err(|_| format!("{key} is no number that fits: {value}"))
+        .map_err(|_| format!("{key} is not a number in the allowed range: {value}"))
 }
 
 impl Uri {

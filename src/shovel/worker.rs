@@ -26,9 +26,9 @@ use crate::model::topology::{SettingsCommand, TopologyCommand};
 
 /// What is on its way when a shovel is stopped is waited for so long.
 const STOP_LIMIT: Duration = Duration::from_secs(5);
-const NOT_SPOKEN: &str = "AMQP 1.0 is not spoken here";
-const FULL: &str = "it has passed over as many messages as it can hold, and gave them back: those behind them can be looked \
-                    at when these are gone";
+const NOT_SPOKEN: &str = "AMQP 1.0 is not supported";
+const FULL: &str = "the shovel reached its limit of skipped messages and requeued them; remove them from the queue to reach the \
+                    messages behind them";
 
 pub(super) struct Worker {
     pub node: Arc<Node>,
@@ -79,7 +79,7 @@ impl Worker {
                 }
                 Ok(End::Stopped) => return self.note(false, before),
                 Ok(End::Full) => {
-                    tracing::warn!(vhost, name, "a shovel ends: {FULL}");
+                    tracing::warn!(vhost, name, "shovel stopped: {FULL}");
                     return self.terminated(FULL.to_owned());
                 }
                 Err(fault) => {
@@ -87,14 +87,14 @@ impl Worker {
                     self.status.progress(Progress::default());
                     let reason = fault.to_string();
                     let next = match definition.reconnect_delay {
-                        Some(delay) => format!("it starts again in {} s", delay.as_secs()),
-                        None => "it does not start again by itself".to_owned(),
+                        Some(delay) => format!("retrying in {} s", delay.as_secs()),
+                        None => "it will not restart automatically".to_owned(),
                     };
                     // What goes on is said once.
                     match reason == said {
-                        true => tracing::debug!(vhost, name, reason, "a shovel failed again"),
+                        true => tracing::debug!(vhost, name, reason, "shovel failed again"),
                         false => {
-                            tracing::warn!(vhost, name, error = reason, "a shovel failed; {next}");
+                            tracing::warn!(vhost, name, error = reason, "shovel failed; {next}");
                         }
                     }
                     said.clone_from(&reason);
@@ -141,7 +141,7 @@ impl Worker {
         if !same {
             return;
         }
-        tracing::info!(vhost, name, "a shovel has moved what it was to move");
+        tracing::info!(vhost, name, "shovel finished moving its messages");
         let delete = SettingsCommand::DeleteParameter {
             component: COMPONENT.to_owned(),
             vhost: vhost.clone(),
@@ -149,7 +149,7 @@ impl Worker {
         };
         let direct = Direct::operator(&self.node, &vhost);
         if let Err(error) = direct.change(TopologyCommand::Settings(delete)).await {
-            tracing::warn!(vhost, name, %error, "a shovel that is done could not be deleted");
+            tracing::warn!(vhost, name, %error, "failed to delete a finished shovel");
         }
     }
 
@@ -216,7 +216,7 @@ impl Worker {
             name,
             from = source_uri.shown,
             to = destination_uri.shown,
-            "a shovel runs"
+            "shovel started"
         );
         if declared.source {
             let queue = queue.as_str();

@@ -250,7 +250,7 @@ impl Content {
             }
             Err(error) => {
                 if error.kind() != io::ErrorKind::NotFound {
-                    tracing::warn!(path = %self.path.display(), %error, "a part of the trace cannot be read");
+                    tracing::warn!(path = %self.path.display(), %error, "failed to read a trace file");
                 }
                 (Vec::new(), 0)
             }

@@ -121,7 +121,7 @@ impl Trace {
                 }));
             }
             Err(error) => {
-                tracing::error!(dir, %error, "nothing is traced: the folder cannot be used");
+                tracing::error!(dir, %error, "message tracing is disabled: the trace directory is unusable");
             }
         }
         trace
@@ -207,7 +207,7 @@ impl Trace {
         let mut written = written.lock();
         written.alarm(short);
         if let Err(error) = written.files.make_room(SystemClock.now(), 0) {
-            tracing::warn!(%error, "old parts of the trace cannot be removed");
+            tracing::warn!(%error, "failed to delete old trace files");
         }
         self.bytes.store(written.files.bytes(), Relaxed);
     }
@@ -217,11 +217,11 @@ impl Written {
     fn alarm(&mut self, short: bool) {
         match (short, self.pause) {
             (true, pause) if pause != Pause::Alarm => {
-                tracing::warn!("nothing is traced: the disk is short");
+                tracing::warn!("message tracing is paused: disk space is low");
                 self.pause = Pause::Alarm;
             }
             (false, Pause::Alarm) => {
-                tracing::info!("traces are written again");
+                tracing::info!("message tracing resumed");
                 self.pause = Pause::None;
             }
             _ => {}
@@ -239,14 +239,14 @@ impl Written {
         match self.files.append(batch) {
             Ok(()) => {
                 if self.pause != Pause::None {
-                    tracing::info!("traces are written again");
+                    tracing::info!("message tracing resumed");
                 }
                 self.pause = Pause::None;
                 true
             }
             Err(error) => {
                 if self.pause == Pause::None {
-                    tracing::error!(%error, "nothing is traced for now: the disk refuses it");
+                    tracing::error!(%error, "message tracing is paused: failed to write a trace file");
                 }
                 self.pause = Pause::Until(Instant::now() + RETRY_AFTER);
                 false
@@ -292,7 +292,7 @@ async fn run(trace: Arc<Trace>, short: impl Fn() -> bool + Send + 'static, super
             writer.flush();
         });
         if let Err(error) = written.await {
-            tracing::error!(%error, "a batch of traces is lost");
+            tracing::error!(%error, "a batch of trace events was dropped");
         }
         if stopping {
             return;

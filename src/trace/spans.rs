@@ -312,13 +312,13 @@ pub async fn export(spans: Arc<Spans>, supervisor: Supervisor) {
                 Ok(()) => {
                     spans.sent.fetch_add(count, Relaxed);
                     if std::mem::take(&mut silent) {
-                        tracing::info!(endpoint, "the collector takes spans again");
+                        tracing::info!(endpoint, "the OpenTelemetry collector accepts spans again");
                     }
                 }
                 Err(error) => {
                     spans.dropped.fetch_add(count, Relaxed);
                     if !std::mem::replace(&mut silent, true) {
-                        tracing::warn!(endpoint, %error, "spans are dropped: the collector does not take them");
+                        tracing::warn!(endpoint, %error, "dropping spans: the OpenTelemetry collector does not accept them");
                     }
                     tokio::select! {
                         () = tokio::time::sleep(REST) => {}

@@ -154,7 +154,7 @@ def test_a_choice_that_is_stopped_midway_leaves_everything_somewhere(channel, sh
     ({"filter": {"message-id": "m"}}, "Cannot specify 'filter' without 'src-delete-after'"),
     ({"filter": {"header": "order"}, "src-delete-after": 1}, 'header of filter should be NAME=VALUE, actually was "order"'),
     ({"filter": {"colour": "red"}, "src-delete-after": 1}, "Unrecognised terms [colour] in filter"),
-    ({"filter": [], "src-delete-after": 1}, "filter should be an object that names something, actually was a list"),
+    ({"filter": [], "src-delete-after": 1}, "filter should be a non-empty object, actually was a list"),
     ({"src-rewind-to": "1h"}, 'src-rewind-to should be a number, actually was "1h"')])
 def test_a_filter_that_is_none_is_refused_with_the_reason(name, terms, reason):
     value = {"src-uri": HERE, "dest-uri": HERE, "src-queue": name, "dest-queue": name, **terms}

@@ -18,7 +18,7 @@ fn access_keys_are_made_listed_imported_and_ended() {
     tools.says("leveret keys", "there are no access keys\n");
     // A cluster that has just begun does what this release knows in a moment.
     let made = eventually(Duration::from_secs(30), || {
-        let ran = tools.run("leveret keys make guest --note the~shop");
+        let ran = tools.run("leveret keys create guest --note the~shop");
         (ran.code == 0).then_some(ran.out)
     });
     let words: Vec<&str> = made.split_whitespace().collect();
@@ -37,9 +37,9 @@ fn access_keys_are_made_listed_imported_and_ended() {
         listed.starts_with(&rows) && !listed.contains("hidden"),
         "{listed}"
     );
-    tools.fails("leveret keys make nobody", 1, "no such user: 'nobody'");
+    tools.fails("leveret keys create nobody", 1, "no such user: 'nobody'");
     tools.fails("leveret keys import guest y", 1, "a secret is one line");
-    tools.says("leveret keys end x", "ended\n");
+    tools.says("leveret keys delete x", "deleted\n");
     tools.fails("leveret keys end x", 1, "there is no access key 'x'");
 }
 

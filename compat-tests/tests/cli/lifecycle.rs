@@ -151,9 +151,7 @@ fn the_log_goes_to_its_file_too_is_rotated_and_is_read_by_commands() {
     tools.broker.signal("HUP");
     eventually(Duration::from_secs(20), || file.exists().then_some(()));
     eventually(Duration::from_secs(20), || {
-        read(&file)
-            .contains("the configuration was read again")
-            .then_some(())
+        read(&file).contains("configuration reloaded").then_some(())
     });
 
     // A stream begins with what comes after it is asked for, and ends by itself. Nobody knows when it has begun, so what

@@ -191,7 +191,7 @@ fn what_scripts_run_succeeds_and_says_what_they_look_for() {
         let line = format!("rabbitmq-queues {line}");
         tools.fails(&line, 70, "replicas of their broker set");
     }
-    tools.fails("rabbitmqctl force_boot", 70, "never serves without");
+    tools.fails("rabbitmqctl force_boot", 70, "always needs quorum");
     tools.fails(
         "rabbitmq-diagnostics cipher_suites --format iana",
         64,

@@ -43,7 +43,7 @@ pub static COMMANDS: &[Spec] = &[
         "clear_password",
         "username",
         "",
-        "Removes a user's password, so that nobody logs in with one",
+        "Removes a user's password, which disables password logins for that user",
         clear_password,
     ),
     spec(
@@ -59,7 +59,7 @@ pub static COMMANDS: &[Spec] = &[
         "hash_password",
         "password?",
         "",
-        "Hashes a password as add_user --pre-hashed-password takes it",
+        "Hashes a password for add_user --pre-hashed-password",
         hash_password,
     ),
     spec(
@@ -67,7 +67,7 @@ pub static COMMANDS: &[Spec] = &[
         "set_user_tags",
         "username tag*",
         "",
-        "Sets a user's tags in place of those it has",
+        "Replaces a user's tags",
         set_user_tags,
     ),
     spec(
@@ -99,7 +99,7 @@ pub static COMMANDS: &[Spec] = &[
         "clear_permissions",
         "username",
         "",
-        "Takes a user's permissions in a vhost",
+        "Revokes a user's permissions in a vhost",
         clear_permissions,
     ),
     spec(
@@ -131,7 +131,7 @@ pub static COMMANDS: &[Spec] = &[
         "clear_topic_permissions",
         "username exchange?",
         "",
-        "Takes a user's permissions on topic exchanges",
+        "Revokes a user's permissions on topic exchanges",
         clear_topic_permissions,
     ),
     spec(
@@ -168,7 +168,7 @@ fn password(call: &Call) -> Result<String, Failure> {
     match read {
         Ok(_) if !text.is_empty() => Ok(text.to_owned()),
         _ => Err(Failure::usage(
-            "not enough arguments. A password is neither given nor on standard input.",
+            "not enough arguments. Give the password as an argument or on standard input.",
         )),
     }
 }

@@ -164,10 +164,12 @@ impl Call {
             Silence::Nobody(error) => format!("{socket}: {error}"),
             Silence::Forbidden => {
                 format!(
-                    "{socket}: this account may not open it; only the broker's own and root may"
+                    "{socket}: permission denied; run the command as the broker's user or as root"
                 )
             }
-            Silence::Late | Silence::Strange => format!("{socket}: the answer makes no sense"),
+            Silence::Late | Silence::Strange => {
+                format!("{socket}: the node's response is malformed")
+            }
         };
         Failure::new(
             exit::UNAVAILABLE,
@@ -175,8 +177,8 @@ impl Call {
                 "Error: unable to perform an operation on node '{node}'. Please see diagnostics information and suggestions below.\n\n\
                  Most common reasons for this are:\n\n \
                  * Target node is not running\n \
-                 * Its data folder is another one: say RABBITMQ_MNESIA_DIR, or use `leveret --data-dir FOLDER ctl ...`\n \
-                 * It runs on another machine: commands are answered by the node beside them\n\n\
+                 * It uses another data directory: set RABBITMQ_MNESIA_DIR, or use `leveret --data-dir DIR ctl ...`\n \
+                 * It runs on another host: run the command on that host\n\n\
                  DIAGNOSTICS\n===========\n\n{found}"
             ),
         )
@@ -208,7 +210,7 @@ impl Call {
         if wanted == own || wanted == short {
             return Ok(());
         }
-        let nobody = std::io::Error::other(format!("the node here is {own}, not {wanted}"));
+        let nobody = std::io::Error::other(format!("the local node is {own}, not {wanted}"));
         Err(self.silence(&Silence::Nobody(nobody)))
     }
 
@@ -261,7 +263,10 @@ impl Call {
     pub fn list(&self, path: &str) -> Result<Vec<Value>, Failure> {
         match self.get(path)? {
             Value::Array(rows) => Ok(rows),
-            _ => Err(Failure::error(exit::SOFTWARE, "the answer is not a list")),
+            _ => Err(Failure::error(
+                exit::SOFTWARE,
+                "the node's response is not a list",
+            )),
         }
     }
 

@@ -16,7 +16,7 @@ pub static COMMANDS: &[Spec] = &[
         "ping",
         "",
         "",
-        "Checks that the node's process answers",
+        "Checks that the node's process responds",
         ping,
     ),
     spec(
@@ -24,7 +24,7 @@ pub static COMMANDS: &[Spec] = &[
         "check_running",
         "",
         "",
-        "Checks that the node serves",
+        "Checks that the node is running",
         check_running,
     ),
     spec(
@@ -32,7 +32,7 @@ pub static COMMANDS: &[Spec] = &[
         "is_running",
         "",
         "",
-        "Says whether the node serves",
+        "Reports whether the node is running",
         is_running,
     ),
     spec(
@@ -40,7 +40,7 @@ pub static COMMANDS: &[Spec] = &[
         "is_booting",
         "",
         "",
-        "Says whether the node starts",
+        "Reports whether the node is booting",
         is_booting,
     ),
     spec(
@@ -64,7 +64,7 @@ pub static COMMANDS: &[Spec] = &[
         "check_virtual_hosts",
         "",
         "",
-        "Checks that all vhosts are served",
+        "Checks that all vhosts are running",
         check_virtual_hosts,
     ),
     spec(
@@ -88,7 +88,7 @@ pub static COMMANDS: &[Spec] = &[
         "check_protocol_listener",
         "protocol",
         "",
-        "Checks that the node speaks a protocol",
+        "Checks that the node has a listener for a protocol",
         check_protocol_listener,
     ),
     spec(
@@ -96,7 +96,7 @@ pub static COMMANDS: &[Spec] = &[
         "check_certificate_expiration",
         "",
         "within= unit=",
-        "Checks that no certificate ends soon",
+        "Checks that no certificate expires soon",
         check_certificate_expiration,
     ),
     spec(
@@ -104,7 +104,7 @@ pub static COMMANDS: &[Spec] = &[
         "check_if_any_deprecated_features_are_used",
         "",
         "",
-        "Checks that no feature that will go is used",
+        "Checks that no deprecated feature is in use",
         check_deprecated,
     ),
     spec(
@@ -120,7 +120,7 @@ pub static COMMANDS: &[Spec] = &[
         "check_if_node_is_quorum_critical",
         "",
         "",
-        "Checks that nothing loses its majority without the node",
+        "Checks that no queue loses quorum if the node stops",
         check_quorum_critical,
     ),
     spec(
@@ -128,7 +128,7 @@ pub static COMMANDS: &[Spec] = &[
         "check_if_node_is_mirror_sync_critical",
         "",
         "",
-        "Accepted; there are no mirrors",
+        "Has no effect: there are no mirrored queues",
         check_mirror_critical,
     ),
     spec(
@@ -136,7 +136,7 @@ pub static COMMANDS: &[Spec] = &[
         "check_if_new_quorum_queue_replicas_have_finished_initial_sync",
         "",
         "",
-        "Accepted; a replica counts once it has everything",
+        "Has no effect: a new replica votes only after it has caught up",
         check_initial_sync,
     ),
     spec(
@@ -144,7 +144,7 @@ pub static COMMANDS: &[Spec] = &[
         "node_health_check",
         "",
         "",
-        "Runs the checks above",
+        "Runs basic health checks",
         node_health_check,
     ),
     spec(
@@ -152,7 +152,7 @@ pub static COMMANDS: &[Spec] = &[
         "metadata_store_status",
         "",
         "",
-        "Says whether the topology has a leader",
+        "Reports whether the metadata store has a leader",
         metadata_store_status,
     ),
 ];
@@ -426,7 +426,7 @@ fn check_certificate_expiration(call: &Call) -> Result<Output, Failure> {
     let within = call.maybe("within").unwrap_or("4");
     if within.parse::<u64>().is_err() || !matches!(unit, "days" | "weeks" | "months" | "years") {
         return Err(Failure::usage(
-            "--within is a number, --unit is days, weeks, months or years",
+            "--within must be a number, and --unit must be days, weeks, months or years",
         ));
     }
     call.banner(format!(
@@ -507,7 +507,7 @@ fn check_quorum_critical(call: &Call) -> Result<Output, Failure> {
         call,
         "node-is-quorum-critical",
         good,
-        "Some queues would lose their majority",
+        "Some queues would lose quorum",
     )
 }
 

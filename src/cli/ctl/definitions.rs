@@ -15,7 +15,7 @@ pub static COMMANDS: &[Spec] = &[
         "export_definitions",
         "path?",
         "format=",
-        "Writes everything that is set or declared to a file, or with - to standard output",
+        "Exports definitions to a file, or with - to standard output",
         export_definitions,
     ),
     spec(
@@ -23,7 +23,7 @@ pub static COMMANDS: &[Spec] = &[
         "import_definitions",
         "path?",
         "format= skip-if-unchanged",
-        "Takes definitions from a file, or standard input",
+        "Imports definitions from a file or from standard input",
         import_definitions,
     ),
 ];

@@ -21,7 +21,7 @@ pub static COMMANDS: &[Spec] = &[
         "decode",
         "value passphrase",
         "cipher= hash= iterations=",
-        "Decrypts what encode says",
+        "Decrypts a value that encode has encrypted",
         decode,
     ),
     spec(
@@ -147,7 +147,7 @@ fn encode(call: &Call) -> Result<Output, Failure> {
     let term = term.ok_or_else(|| {
         Failure::new(
             exit::DATA,
-            "Error:\nthe value is no term that is known: a binary, a string, an atom or a number",
+            "Error:\nthe value must be an Erlang binary, a string, an atom or a number",
         )
     })?;
     let sealed = passphrase(call)?.encrypt(&term, rand::random());

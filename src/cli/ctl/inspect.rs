@@ -14,7 +14,7 @@ pub static COMMANDS: &[Spec] = &[
         "version",
         "",
         "",
-        "Shows the version these tools stand for",
+        "Shows the RabbitMQ version that these tools are compatible with",
         version,
     ),
     spec(
@@ -30,7 +30,7 @@ pub static COMMANDS: &[Spec] = &[
         "erlang_version",
         "",
         "details offline",
-        "Shows what stands in the place of Erlang's version",
+        "Shows the placeholder that is reported as the Erlang version",
         erlang_version,
     ),
     spec(
@@ -38,7 +38,7 @@ pub static COMMANDS: &[Spec] = &[
         "listeners",
         "",
         "",
-        "Lists where the node listens",
+        "Lists the node's listeners",
         list_listeners,
     ),
     spec(DIAG, "alarms", "", "", "Lists resource alarms", alarms),
@@ -47,7 +47,7 @@ pub static COMMANDS: &[Spec] = &[
         "memory_breakdown",
         "",
         "unit=",
-        "Shows where memory goes",
+        "Shows a breakdown of memory use",
         memory_breakdown,
     ),
     spec(
@@ -63,7 +63,7 @@ pub static COMMANDS: &[Spec] = &[
         "os_env",
         "",
         "",
-        "Shows the variables of the environment that configure the node",
+        "Shows the environment variables that configure the node",
         os_env,
     ),
     spec(
@@ -71,7 +71,7 @@ pub static COMMANDS: &[Spec] = &[
         "discover_peers",
         "",
         "",
-        "Lists the nodes the node was told of",
+        "Lists the nodes found by peer discovery",
         discover_peers,
     ),
     spec(
@@ -87,7 +87,7 @@ pub static COMMANDS: &[Spec] = &[
         "eval",
         "expression",
         "",
-        "Answers a few Erlang expressions that scripts use, and refuses others",
+        "Evaluates a few Erlang expressions that scripts commonly use; refuses all others",
         eval,
     ),
 ];
@@ -402,7 +402,7 @@ fn resolve_hostname(call: &Call) -> Result<Output, Failure> {
     let name = call.arg("hostname");
     let family = call.maybe("address-family").unwrap_or("any");
     if !matches!(family, "any" | "ipv4" | "ipv6") {
-        return Err(Failure::usage("--address-family is ipv4 or ipv6"));
+        return Err(Failure::usage("--address-family must be ipv4 or ipv6"));
     }
     let failed =
         |error: std::io::Error| Failure::error(exit::UNAVAILABLE, format!("{name}: {error}"));
@@ -441,8 +441,8 @@ fn eval(call: &Call) -> Result<Output, Failure> {
                 }
             }
             None => Err(Failure::usage(
-                "this node is not written in Erlang and evaluates none of it. `rabbitmqctl help` lists the commands; \
-                 what a script needs to read is in --formatter json or in the management API.",
+                "this node is not written in Erlang and cannot evaluate this expression. `rabbitmqctl help` lists the commands; \
+                 scripts can read data with --formatter json or from the management API.",
             )),
         },
     }

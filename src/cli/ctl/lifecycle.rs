@@ -16,7 +16,7 @@ pub static COMMANDS: &[Spec] = &[
         "stop",
         "pidfile?",
         "idempotent",
-        "Stops the node and waits for its end",
+        "Stops the node and waits for its process to exit",
         stop,
     ),
     spec(
@@ -24,7 +24,7 @@ pub static COMMANDS: &[Spec] = &[
         "shutdown",
         "",
         "wait no-wait",
-        "Stops the node and waits for its end",
+        "Stops the node and waits for its process to exit",
         stop,
     ),
     spec(
@@ -32,7 +32,7 @@ pub static COMMANDS: &[Spec] = &[
         "stop_app",
         "",
         "",
-        "Stops serving; the process stays",
+        "Stops the broker, leaving its process running",
         stop_app,
     ),
     spec(CTL, "start_app", "", "", "Serves again", start_app),
@@ -41,7 +41,7 @@ pub static COMMANDS: &[Spec] = &[
         "reset",
         "",
         "",
-        "Forgets everything the node has; after stop_app",
+        "Deletes all data of the node; requires stop_app first",
         reset,
     ),
     spec(CTL, "force_reset", "", "", "The same", reset),
@@ -50,7 +50,7 @@ pub static COMMANDS: &[Spec] = &[
         "join_cluster",
         "member",
         "disc ram",
-        "Joins this node's cluster at the next start_app; after stop_app and reset",
+        "Joins the given node's cluster at the next start_app; requires stop_app and reset first",
         join_cluster,
     ),
     spec(
@@ -58,7 +58,7 @@ pub static COMMANDS: &[Spec] = &[
         "forget_cluster_node",
         "member",
         "offline",
-        "Takes a node out of the cluster",
+        "Removes a node from the cluster",
         forget_cluster_node,
     ),
     spec(
@@ -66,7 +66,7 @@ pub static COMMANDS: &[Spec] = &[
         "force_boot",
         "",
         "",
-        "Refused: a majority is never assumed",
+        "Not supported: a node always needs quorum",
         force_boot,
     ),
     spec(
@@ -74,7 +74,7 @@ pub static COMMANDS: &[Spec] = &[
         "change_cluster_node_type",
         "type",
         "",
-        "Accepted; every node keeps its data on disk",
+        "Has no effect: every node keeps its data on disk",
         change_type,
     ),
     spec(
@@ -82,7 +82,7 @@ pub static COMMANDS: &[Spec] = &[
         "await_startup",
         "",
         "",
-        "Waits until the node serves",
+        "Waits until the node is running",
         await_startup,
     ),
     spec(
@@ -90,7 +90,7 @@ pub static COMMANDS: &[Spec] = &[
         "await_online_nodes",
         "count",
         "",
-        "Waits until so many nodes are there",
+        "Waits until the given number of nodes is online",
         await_online_nodes,
     ),
     spec(
@@ -98,7 +98,7 @@ pub static COMMANDS: &[Spec] = &[
         "wait",
         "pidfile?",
         "pid=",
-        "Waits until the node serves",
+        "Waits until the node is running",
         wait,
     ),
     spec(
@@ -106,7 +106,7 @@ pub static COMMANDS: &[Spec] = &[
         "set_log_level",
         "log_level",
         "",
-        "Logs from this level on",
+        "Sets the log level",
         set_log_level,
     ),
     spec(
@@ -114,7 +114,7 @@ pub static COMMANDS: &[Spec] = &[
         "force_gc",
         "",
         "",
-        "Accepted; there is nothing to collect",
+        "Has no effect: there is no garbage collector",
         accepted,
     ),
     spec(CTL, "hipe_compile", "directory?", "", "Accepted", accepted),
@@ -123,7 +123,7 @@ pub static COMMANDS: &[Spec] = &[
         "set_vm_memory_high_watermark",
         "fraction value?",
         "",
-        "Blocks publishers from this part of memory on, or from `absolute` bytes",
+        "Sets the memory alarm threshold, as a fraction of memory or as `absolute` bytes",
         set_memory_high_watermark,
     ),
     spec(
@@ -131,7 +131,7 @@ pub static COMMANDS: &[Spec] = &[
         "set_disk_free_limit",
         "limit value?",
         "",
-        "Blocks publishers when fewer bytes are free, or `mem_relative` times the memory",
+        "Sets the free disk space limit, in bytes or as a `mem_relative` multiple of memory",
         set_disk_free_limit,
     ),
     spec(
@@ -139,7 +139,7 @@ pub static COMMANDS: &[Spec] = &[
         "sync_queue",
         "queue",
         "",
-        "Accepted; there are no mirrors",
+        "Has no effect: there are no mirrored queues",
         accepted,
     ),
     spec(
@@ -147,7 +147,7 @@ pub static COMMANDS: &[Spec] = &[
         "cancel_sync_queue",
         "queue",
         "",
-        "Accepted; there are no mirrors",
+        "Has no effect: there are no mirrored queues",
         accepted,
     ),
     spec(
@@ -155,7 +155,7 @@ pub static COMMANDS: &[Spec] = &[
         "drain",
         "",
         "",
-        "Puts the node into maintenance: no clients, no leaderships",
+        "Puts the node into maintenance mode, in which it has no clients and leads no queues",
         drain,
     ),
     spec(UPGRADE, "revive", "", "", "Ends maintenance", revive),
@@ -164,7 +164,7 @@ pub static COMMANDS: &[Spec] = &[
         "post_upgrade",
         "",
         "",
-        "Accepted; nothing is left to do",
+        "Has no effect: no steps are needed after an upgrade",
         post_upgrade,
     ),
     spec(
@@ -172,7 +172,7 @@ pub static COMMANDS: &[Spec] = &[
         "await_online_quorum_plus_one",
         "",
         "",
-        "Waits until nothing loses its majority without the node",
+        "Waits until the node can stop without any queue losing quorum",
         await_quorum,
     ),
     spec(
@@ -180,7 +180,7 @@ pub static COMMANDS: &[Spec] = &[
         "await_online_synchronized_mirror",
         "",
         "",
-        "Accepted; there are no mirrors",
+        "Has no effect: there are no mirrored queues",
         await_mirror,
     ),
     spec(
@@ -188,7 +188,7 @@ pub static COMMANDS: &[Spec] = &[
         "suspend_listeners",
         "",
         "",
-        "Takes no more clients; those that are there stay",
+        "Stops accepting client connections; existing ones stay open",
         suspend_listeners,
     ),
     spec(
@@ -196,7 +196,7 @@ pub static COMMANDS: &[Spec] = &[
         "resume_listeners",
         "",
         "",
-        "Takes clients again",
+        "Resumes accepting client connections",
         resume_listeners,
     ),
 ];
@@ -241,7 +241,7 @@ fn stop(call: &Call) -> Result<Output, Failure> {
         true => Ok(Output::Nothing),
         false => Err(Failure::error(
             exit::TEMPORARY,
-            format!("process {pid} has not ended yet"),
+            format!("process {pid} has not exited yet"),
         )),
     }
 }
@@ -288,7 +288,7 @@ fn forget_cluster_node(call: &Call) -> Result<Output, Failure> {
     if call.is_set("offline") {
         return Err(Failure::error(
             exit::SOFTWARE,
-            "a member that runs takes nodes out: leave out --offline",
+            "--offline is not supported; run the command without it on a running member",
         ));
     }
     call.banner(format!("Removing node {gone} from the cluster"));
@@ -303,7 +303,7 @@ fn forget_cluster_node(call: &Call) -> Result<Output, Failure> {
 fn force_boot(_: &Call) -> Result<Output, Failure> {
     Err(Failure::error(
         exit::SOFTWARE,
-        "a node starts without its peers, and serves once a majority is there; it never serves without one",
+        "a node starts without its peers, but always needs quorum to serve clients; after a permanent loss, see `leveret rescue`",
     ))
 }
 
@@ -536,7 +536,7 @@ fn await_quorum(call: &Call) -> Result<Output, Failure> {
         true => Ok(Output::Nothing),
         false => Err(Failure::error(
             exit::UNAVAILABLE,
-            "there are queues that would lose their majority without this node, or their state is not known",
+            "some queues would lose quorum without this node, or their state is unknown",
         )),
     }
 }

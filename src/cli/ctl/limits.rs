@@ -22,7 +22,7 @@ pub static COMMANDS: &[Spec] = &[
         "clear_vhost_limits",
         "",
         "",
-        "Takes the limits of a vhost",
+        "Clears the limits of a vhost",
         clear_vhost_limits,
     ),
     spec(
@@ -46,7 +46,7 @@ pub static COMMANDS: &[Spec] = &[
         "clear_user_limits",
         "username limit_type",
         "",
-        "Takes a limit of a user, or all",
+        "Clears one or all limits of a user",
         clear_user_limits,
     ),
     spec(

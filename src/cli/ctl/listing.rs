@@ -22,7 +22,7 @@ pub static COMMANDS: &[Spec] = &[
         "list_unresponsive_queues",
         "column*",
         "all local queue-timeout=",
-        "Lists queues that give no answer",
+        "Lists queues that do not respond",
         list,
     ),
     spec(

@@ -31,7 +31,7 @@ pub static COMMANDS: &[Spec] = &[
         "log_tail_stream",
         "",
         "duration=",
-        "Shows the node's log as it comes, for so many seconds",
+        "Streams the node's log for the given number of seconds",
         log_tail_stream,
     ),
     spec(
@@ -39,7 +39,7 @@ pub static COMMANDS: &[Spec] = &[
         "rotate_logs",
         "",
         "",
-        "Begins a new log file",
+        "Rotates the log file",
         rotate_logs,
     ),
     spec(
@@ -47,7 +47,7 @@ pub static COMMANDS: &[Spec] = &[
         "message_size_stats",
         "",
         "",
-        "Counts messages that came in by their size",
+        "Shows the distribution of published message sizes",
         message_size_stats,
     ),
 ];
@@ -121,7 +121,10 @@ fn message_size_stats(call: &Call) -> Result<Output, Failure> {
     let classes = match &reply.value {
         Value::Array(classes) if reply.is_good() => classes,
         _ if reply.is_good() => {
-            return Err(Failure::error(exit::SOFTWARE, "the answer is no list"));
+            return Err(Failure::error(
+                exit::SOFTWARE,
+                "the node's response is not a list",
+            ));
         }
         _ => return Err(refused(&reply)),
     };

@@ -42,7 +42,7 @@ pub static COMMANDS: &[Spec] = &[
         "set_operator_policy",
         POLICY,
         POLICY_OPTIONS,
-        "Sets an operator policy, which bounds users' policies",
+        "Sets an operator policy, which limits users' policies",
         set_operator_policy,
     ),
     spec(
@@ -122,7 +122,7 @@ pub static COMMANDS: &[Spec] = &[
         "set_cluster_name",
         "name",
         "",
-        "Names the cluster",
+        "Sets the cluster name",
         set_cluster_name,
     ),
     spec(
@@ -138,7 +138,7 @@ pub static COMMANDS: &[Spec] = &[
         "enable_feature_flag",
         "feature_flag",
         "opt-in experimental",
-        "Enables a feature flag, or all; all are",
+        "Has no effect: feature flags are enabled automatically",
         enable_feature_flag,
     ),
     spec(
@@ -146,7 +146,7 @@ pub static COMMANDS: &[Spec] = &[
         "list_deprecated_features",
         "column*",
         "used",
-        "Lists features that will go",
+        "Lists deprecated features",
         list_deprecated_features,
     ),
 ];

@@ -22,7 +22,7 @@ pub static COMMANDS: &[Spec] = &[
         "enable",
         "plugin*",
         "all online offline",
-        "Accepted for what is built in",
+        "Succeeds for built-in plugins, which are always enabled",
         enable,
     ),
     spec(
@@ -30,7 +30,7 @@ pub static COMMANDS: &[Spec] = &[
         "disable",
         "plugin*",
         "all online offline",
-        "Accepted; what is built in stays, and is switched by its listeners",
+        "Has no effect: to turn a built-in plugin off, disable its listener",
         disable,
     ),
     spec(
@@ -38,7 +38,7 @@ pub static COMMANDS: &[Spec] = &[
         "set",
         "plugin*",
         "online offline",
-        "Accepted for what is built in",
+        "Succeeds for built-in plugins, which are always enabled",
         enable,
     ),
     spec(
@@ -192,8 +192,9 @@ fn disable(call: &Call) -> Result<Output, Failure> {
         names.join("\n")
     ));
     check(&names)?;
-    let text = "Plugin configuration unchanged: what is built in is switched off by its listeners."
-        .to_owned();
+    let text =
+        "Plugin configuration unchanged: to turn a built-in plugin off, disable its listener."
+            .to_owned();
     Ok(Output::Both(
         text,
         json!({"mode": "online", "disabled": [], "set": BUILT_IN}),

@@ -16,7 +16,7 @@ pub static COMMANDS: &[Spec] = &[
         "purge_queue",
         "queue",
         "",
-        "Removes all messages of a queue that are ready",
+        "Removes all ready messages from a queue",
         purge_queue,
     ),
     spec(
@@ -64,7 +64,7 @@ pub static COMMANDS: &[Spec] = &[
         "check_for_quorum_queues_without_an_elected_leader",
         "pattern?",
         "across-all-vhosts",
-        "Checks that the queues of a vhost whose names match are led",
+        "Checks that the matching queues of a vhost have a leader",
         check_leaders,
     ),
     spec(
@@ -72,7 +72,7 @@ pub static COMMANDS: &[Spec] = &[
         "rebalance",
         "type",
         "vhost-pattern= queue-pattern=",
-        "Accepted; the controller keeps leaders where they should be",
+        "Has no effect: leaders are balanced automatically",
         rebalance,
     ),
     spec(
@@ -80,7 +80,7 @@ pub static COMMANDS: &[Spec] = &[
         "grow",
         "member selector",
         "vhost-pattern= queue-pattern= errors-only membership=",
-        "Refused: replicas are placed by broker set",
+        "Not supported: replicas are placed by broker set",
         placed,
     ),
     spec(
@@ -88,7 +88,7 @@ pub static COMMANDS: &[Spec] = &[
         "transfer_leadership",
         "queue member",
         "",
-        "Refused: replicas are placed by broker set",
+        "Not supported: replicas are placed by broker set",
         placed,
     ),
     spec(
@@ -96,7 +96,7 @@ pub static COMMANDS: &[Spec] = &[
         "shrink",
         "member",
         "errors-only",
-        "Refused: see `leveret cluster forget`",
+        "Not supported: see `leveret cluster forget`",
         placed,
     ),
     spec(
@@ -104,7 +104,7 @@ pub static COMMANDS: &[Spec] = &[
         "add_member",
         "queue member",
         "membership=",
-        "Refused: replicas are placed by broker set",
+        "Not supported: replicas are placed by broker set",
         placed,
     ),
     spec(
@@ -112,7 +112,7 @@ pub static COMMANDS: &[Spec] = &[
         "delete_member",
         "queue member",
         "",
-        "Refused: replicas are placed by broker set",
+        "Not supported: replicas are placed by broker set",
         placed,
     ),
     spec(
@@ -120,7 +120,7 @@ pub static COMMANDS: &[Spec] = &[
         "peek",
         "queue position",
         "",
-        "Shows a message of a queue without taking it",
+        "Shows a message of a queue without consuming it",
         peek,
     ),
     spec(
@@ -136,7 +136,7 @@ pub static COMMANDS: &[Spec] = &[
         "add_replica",
         "stream member",
         "",
-        "Refused: replicas are placed by broker set",
+        "Not supported: replicas are placed by broker set",
         placed,
     ),
     spec(
@@ -144,7 +144,7 @@ pub static COMMANDS: &[Spec] = &[
         "delete_replica",
         "stream member",
         "",
-        "Refused: replicas are placed by broker set",
+        "Not supported: replicas are placed by broker set",
         placed,
     ),
 ];

@@ -13,7 +13,7 @@ pub static COMMANDS: &[Spec] = &[
         "shovel_status",
         "",
         "",
-        "Lists the shovels of all vhosts and how they are",
+        "Lists the shovels of all vhosts and their status",
         shovel_status,
     ),
     spec(
@@ -21,7 +21,7 @@ pub static COMMANDS: &[Spec] = &[
         "restart_shovel",
         "name",
         "",
-        "Ends a shovel and starts it again",
+        "Restarts a shovel",
         restart_shovel,
     ),
     spec(

@@ -18,7 +18,7 @@ pub static COMMANDS: &[Spec] = &[
         "status",
         "",
         "unit=",
-        "Shows what the node is and how it is",
+        "Shows the status of the node",
         status,
     ),
     spec(
@@ -34,7 +34,7 @@ pub static COMMANDS: &[Spec] = &[
         "report",
         "",
         "",
-        "Shows everything, for people who help",
+        "Prints a full status report for troubleshooting",
         report,
     ),
 ];

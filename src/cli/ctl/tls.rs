@@ -13,7 +13,7 @@ pub static COMMANDS: &[Spec] = &[
         "cipher_suites",
         "",
         "format= all",
-        "Lists cipher suites of TLS",
+        "Lists the supported TLS cipher suites",
         cipher_suites,
     ),
     spec(
@@ -21,7 +21,7 @@ pub static COMMANDS: &[Spec] = &[
         "tls_versions",
         "",
         "",
-        "Lists versions of TLS",
+        "Lists the supported TLS versions",
         tls_versions,
     ),
     spec(

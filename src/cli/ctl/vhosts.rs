@@ -25,7 +25,7 @@ pub static COMMANDS: &[Spec] = &[
         "delete_vhost",
         "vhost_name",
         "",
-        "Deletes a vhost with all that is in it",
+        "Deletes a vhost and everything in it",
         delete_vhost,
     ),
     spec(
@@ -33,7 +33,7 @@ pub static COMMANDS: &[Spec] = &[
         "update_vhost_metadata",
         "vhost_name",
         OPTIONS,
-        "Changes what is said of a vhost",
+        "Updates a vhost's metadata",
         update_vhost_metadata,
     ),
     spec(
@@ -49,7 +49,7 @@ pub static COMMANDS: &[Spec] = &[
         "enable_vhost_deletion_protection",
         "vhost_name",
         "",
-        "Lets nobody delete a vhost",
+        "Protects a vhost from deletion",
         protect,
     ),
     spec(
@@ -57,7 +57,7 @@ pub static COMMANDS: &[Spec] = &[
         "disable_vhost_deletion_protection",
         "vhost_name",
         "",
-        "Lets a vhost be deleted again",
+        "Removes a vhost's deletion protection",
         unprotect,
     ),
     spec(
@@ -65,7 +65,7 @@ pub static COMMANDS: &[Spec] = &[
         "restart_vhost",
         "",
         "",
-        "Accepted; vhosts here are never down",
+        "Has no effect: vhosts never stop",
         restart_vhost,
     ),
     spec(
@@ -157,7 +157,7 @@ fn update_vhost_metadata(call: &Call) -> Result<Output, Failure> {
     let body = metadata(call);
     if body.as_object().is_none_or(serde_json::Map::is_empty) {
         return Err(Failure::usage(
-            "not enough arguments. Say at least one of --description, --tags, --default-queue-type, --protected-from-deletion.",
+            "not enough arguments. Specify at least one of --description, --tags, --default-queue-type, --protected-from-deletion.",
         ));
     }
     call.banner(format!("Updating metadata of vhost \"{name}\" ..."));

@@ -4,17 +4,19 @@
 use super::http::REST;
 use super::{Key, TLS_LISTED, TLS_REST, ignored, refused};
 
-const ERLANG: &str = "it tunes Erlang or RabbitMQ's own storage; there is nothing to tune here";
-const NO_PROTOCOL: &str = "only AMQP 0-9-1 is served";
-const NO_STREAMS: &str = "the stream protocol is not served";
-const NO_LISTENER: &str = "there is none in any case";
-const NO_PLUGIN: &str = "it configures a plugin that is not served";
+const ERLANG: &str =
+    "it tunes the Erlang runtime or RabbitMQ's storage, which Leveret does not use";
+const NO_PROTOCOL: &str = "it applies to a protocol that Leveret does not support";
+const NO_STREAMS: &str = "the stream protocol is not supported";
+const NO_LISTENER: &str = "this feature is always off";
+const NO_PLUGIN: &str = "it configures a plugin that Leveret does not support";
 const PLACED: &str = "the broker places queues itself";
 const REPLICATED: &str = "every durable queue is replicated the same way";
-const NO_PARTITIONS: &str = "a minority never serves, as with quorum queues";
+const NO_PARTITIONS: &str =
+    "the minority side of a network partition is always unavailable, as with quorum queues";
 const ALL_TYPES: &str =
-    "every type that is there may be declared; permissions and policies bound what is";
-const SHOVEL_TLS: &str = "a shovel's TLS is what its URI says";
+    "all supported types can be declared; use permissions and policies to restrict them";
+const SHOVEL_TLS: &str = "a shovel's TLS options are set in its URI";
 
 pub(super) static KEYS: &[Key] = &[
     ignored(
@@ -23,7 +25,7 @@ pub(super) static KEYS: &[Key] = &[
     ),
     ignored(
         "distributed_cookie",
-        "what nodes share is RABBITMQ_ERLANG_COOKIE or the file .erlang.cookie, as in RabbitMQ",
+        "the shared secret is RABBITMQ_ERLANG_COOKIE or the file .erlang.cookie, as in RabbitMQ",
     ),
     ignored("vm_memory_high_watermark_paging_ratio", ERLANG),
     ignored("queue_leader_locator", PLACED),
@@ -36,7 +38,7 @@ pub(super) static KEYS: &[Key] = &[
     ]),
     ignored(
         "raft.*",
-        "the log has keys of its own: leveret.segment_size",
+        "use leveret.segment_size to configure the Raft log",
     )
     .named(&[
         "adaptive_failure_detector.poll_interval data_dir segment_max_entries snapshot_chunk_size",
@@ -83,35 +85,35 @@ pub(super) static KEYS: &[Key] = &[
     ignored("credentials_obfuscation.enabled", ERLANG),
     ignored(
         "prevent_startup_if_node_was_reset",
-        "a node whose data is gone comes back as a new one and is told so in the log",
+        "a node that has lost its data rejoins as a new node, and logs this",
     ),
     ignored(
         "channel_tx_message_max",
-        "a transaction is bounded by its bytes, 256 MiB",
+        "transactions are limited by size, to 256 MiB",
     ),
     ignored(
         "channel_interceptor.priorities.*",
-        "the stamps do not depend on their order",
+        "the supported interceptors do not depend on their order",
     ),
     ignored(
         "vhost_restart_strategy",
-        "a vhost has no process that could end",
+        "vhosts have no processes that could fail",
     ),
-    ignored("motd_file", "the start shows no banner"),
-    ignored("product.*", "`leveret.product` is the key for it").named(&["name version"]),
-    ignored("ssl_allow_poodle_attack", "SSL 3 is not served"),
-    ignored("ssl_options", "a listener's TLS is what its keys say"),
-    ignored("runtime_parameters.limits.*", "parameters are not counted"),
+    ignored("motd_file", "Leveret prints no startup banner"),
+    ignored("product.*", "use `leveret.product` instead").named(&["name version"]),
+    ignored("ssl_allow_poodle_attack", "SSL 3 is not supported"),
+    ignored("ssl_options", "TLS is configured by each listener's own keys"),
+    ignored("runtime_parameters.limits.*", "the number of runtime parameters is not limited"),
     ignored(
         "aws.*",
-        "peers are found by a list (classic_config) or by DNS only",
+        "only classic_config and DNS peer discovery are supported",
     ),
     ignored("event_exchange.*", NO_PLUGIN),
     ignored("tracing.*", NO_PLUGIN),
     ignored("federation.*", NO_PLUGIN),
     ignored(
         "shovel.*",
-        "every shovel works the same way, with the credit its definition says",
+        "all shovels work the same way, with the prefetch count of their definition",
     )
     .named(&["local.max_credit operating_mode"]),
     ignored("amqp_client.ssl_options", SHOVEL_TLS),
@@ -124,7 +126,7 @@ pub(super) static KEYS: &[Key] = &[
     ),
     refused(
         "message_interceptors.*",
-        "of the interceptors only the three stamps are there",
+        "only the timestamp and routing node interceptors are supported",
     ),
     ignored("cluster_partition_handling", NO_PARTITIONS),
     ignored(
@@ -134,7 +136,7 @@ pub(super) static KEYS: &[Key] = &[
     .named(&["recover nodes.$n"]),
     ignored(
         "deprecated_features.permit.*",
-        "it names a feature of RabbitMQ",
+        "it refers to a RabbitMQ feature that Leveret does not have",
     ),
     ignored("mqtt.listeners.tcp", NO_LISTENER),
     ignored("mqtt.listeners.ssl", NO_LISTENER),

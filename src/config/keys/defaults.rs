@@ -30,7 +30,7 @@ impl Rules {
 }
 
 const EVERY: &str = ".*";
-const IN_MEMORY: &str = "bodies are on disk and in a cache of fixed size";
+const IN_MEMORY: &str = "message bodies are always stored on disk, with a cache of fixed size";
 const MIRRORS: &str = "every durable queue is replicated the same way";
 
 fn id(name: &str) -> (u64, String) {
@@ -97,14 +97,14 @@ pub(super) static KEYS: &[Key] = &[
         "default_limits.vhosts.$id.pattern",
         "regex",
         EVERY,
-        "which new vhosts have the limits of this id; the first id that fits counts",
+        "new vhosts that get the limits of this id; the first matching id applies",
         |d, id, v| pattern(&mut limits(d, id).vhosts, v),
     ),
     set(
         "default_limits.vhosts.$id.max_connections",
         "count",
         "",
-        "their connections",
+        "maximum number of connections of such a vhost",
         |d, id, v| {
             limits(d, id).max_connections = Some(value::number_u32(v, 1)?);
             Ok(None)
@@ -114,7 +114,7 @@ pub(super) static KEYS: &[Key] = &[
         "default_limits.vhosts.$id.max_queues",
         "count",
         "",
-        "their queues",
+        "maximum number of queues of such a vhost",
         |d, id, v| {
             limits(d, id).max_queues = Some(value::number_u32(v, 1)?);
             Ok(None)
@@ -124,21 +124,21 @@ pub(super) static KEYS: &[Key] = &[
         "default_policies.operator.$id.vhost_pattern",
         "regex",
         EVERY,
-        "which new vhosts have an operator policy of this name",
+        "new vhosts that get an operator policy with this name",
         |d, id, v| pattern(&mut policy(d, id).vhosts, v),
     ),
     set(
         "default_policies.operator.$id.queue_pattern",
         "regex",
         EVERY,
-        "which of their queues it is for",
+        "queues that the policy applies to",
         |d, id, v| pattern(&mut policy(d, id).queues, v),
     ),
     set(
         "default_policies.operator.$id.apply_to",
         "all, queues, classic_queues, quorum_queues, streams",
         "all",
-        "what kind of them",
+        "queue type that the policy applies to",
         |d, id, v| {
             let known = ApplyTo::from_name(v).ok();
             let known = known.filter(|kind| *kind != ApplyTo::Exchanges);
@@ -151,28 +151,28 @@ pub(super) static KEYS: &[Key] = &[
         "default_policies.operator.$id.expires",
         "duration",
         "",
-        "its `expires`",
+        "the policy's `expires`",
         |d, id, v| define(d, id, "expires", value::duration_ms(v, 1)?),
     ),
     set(
         "default_policies.operator.$id.message_ttl",
         "duration",
         "",
-        "its `message-ttl`",
+        "the policy's `message-ttl`",
         |d, id, v| define(d, id, "message-ttl", value::duration_ms(v, 0)?),
     ),
     set(
         "default_policies.operator.$id.max_length",
         "count",
         "",
-        "its `max-length`",
+        "the policy's `max-length`",
         |d, id, v| define(d, id, "max-length", count(v)?),
     ),
     set(
         "default_policies.operator.$id.max_length_bytes",
         "bytes",
         "",
-        "its `max-length-bytes`; 1KB is 1024",
+        "the policy's `max-length-bytes`; 1KB is 1024",
         |d, id, v| {
             define(
                 d,
@@ -186,7 +186,7 @@ pub(super) static KEYS: &[Key] = &[
         "default_policies.operator.$id.delivery_limit",
         "count",
         "",
-        "its `delivery-limit`",
+        "the policy's `delivery-limit`",
         |d, id, v| define(d, id, "delivery-limit", count(v)?),
     ),
     ignored(
@@ -203,21 +203,21 @@ pub(super) static KEYS: &[Key] = &[
         "default_users.$name.vhost_pattern",
         "regex",
         EVERY,
-        "in which new vhosts this user has permissions; it is made if there is none",
+        "new vhosts in which this user gets permissions; the user is created if missing",
         |d, name, v| pattern(&mut user(d, name).vhosts, v),
     ),
     set(
         "default_users.$name.password",
         "password",
         "",
-        "its password, if it is made; without one it cannot log in by password",
+        "password of the user when it is created; without it, password logins are refused",
         |d, name, v| text(user(d, name).password.get_or_insert_default(), v),
     ),
     set(
         "default_users.$name.configure",
         "regex",
         EVERY,
-        "what it may configure there",
+        "the user's configure permission in those vhosts",
         |d, name, v| {
             user(d, name).permissions[0] = regex(v)?;
             Ok(None)
@@ -227,7 +227,7 @@ pub(super) static KEYS: &[Key] = &[
         "default_users.$name.write",
         "regex",
         EVERY,
-        "what it may write to",
+        "the user's write permission in those vhosts",
         |d, name, v| {
             user(d, name).permissions[1] = regex(v)?;
             Ok(None)
@@ -237,7 +237,7 @@ pub(super) static KEYS: &[Key] = &[
         "default_users.$name.read",
         "regex",
         EVERY,
-        "what it may read from",
+        "the user's read permission in those vhosts",
         |d, name, v| {
             user(d, name).permissions[2] = regex(v)?;
             Ok(None)
@@ -245,9 +245,9 @@ pub(super) static KEYS: &[Key] = &[
     ),
     set(
         "default_users.$name.tags",
-        "words, with commas between",
+        "comma-separated words",
         "",
-        "its tags, if it is made",
+        "tags of the user when it is created",
         |d, name, v| {
             let words = v.split(',').map(str::trim).filter(|word| !word.is_empty());
             user(d, name).tags = words.map(str::to_owned).collect();

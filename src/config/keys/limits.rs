@@ -9,14 +9,14 @@ use keys::Remark;
 use std::time::Duration;
 
 const CENTURY_MS: u64 = 100 * 366 * 24 * 3_600_000;
-const NO_PROTOCOL: &str = "only AMQP 0-9-1 is served";
+const NO_PROTOCOL: &str = "it applies to a protocol that Leveret does not support";
 
 pub(super) static KEYS: &[Key] = &[
     set(
         "heartbeat",
         "s",
         "60",
-        "heartbeat offered to clients; 0: none",
+        "heartbeat timeout proposed to clients; 0 disables heartbeats",
         |d, _, v| {
             d.config.session.heartbeat_s = value::number_u16(v)?;
             Ok(None)
@@ -27,7 +27,7 @@ pub(super) static KEYS: &[Key] = &[
         "frame_max",
         "bytes",
         "131072",
-        "largest frame; 0: no limit; 1KB is 1024",
+        "maximum frame size; 0 means no limit; 1KB is 1024",
         |d, _, v| {
             let most = u64::from(u32::MAX);
             let n = value::within(value::binary_bytes(v), 0, most)?;
@@ -44,7 +44,7 @@ pub(super) static KEYS: &[Key] = &[
         "initial_frame_max",
         "bytes",
         "8192",
-        "largest frame before connection.tune; a long token must fit in one",
+        "maximum frame size before connection.tune; the credentials must fit into one frame",
         |d, _, v| {
             let n = value::within(value::binary_bytes(v), 4096, 1 << 20)?;
             d.config.session.frame_max_initial = u32::try_from(n).unwrap_or(u32::MAX);
@@ -56,7 +56,7 @@ pub(super) static KEYS: &[Key] = &[
         "channel_max",
         "count",
         "2047",
-        "channels of a connection; 0: no limit",
+        "maximum number of channels per connection; 0 means no limit",
         channel_max,
     )
     .live(),
@@ -64,7 +64,7 @@ pub(super) static KEYS: &[Key] = &[
         "max_channels_per_connection",
         "count",
         "2047",
-        "another name of `channel_max`",
+        "alias of `channel_max`",
         channel_max,
     )
     .live(),
@@ -72,7 +72,7 @@ pub(super) static KEYS: &[Key] = &[
         "consumer_max_per_channel",
         "count, or infinity",
         "infinity",
-        "consumers of a channel",
+        "maximum number of consumers per channel",
         |d, _, v| {
             d.config.session.consumer_max_per_channel = value::limit(v)?;
             Ok(None)
@@ -83,7 +83,7 @@ pub(super) static KEYS: &[Key] = &[
         "max_connections",
         "count, or infinity",
         "infinity",
-        "AMQP connections of the node",
+        "maximum number of AMQP connections per node",
         max_connections,
     )
     .live(),
@@ -91,7 +91,7 @@ pub(super) static KEYS: &[Key] = &[
         "connection_max",
         "count, or infinity",
         "infinity",
-        "another name of `max_connections`",
+        "alias of `max_connections`",
         max_connections,
     )
     .live(),
@@ -99,7 +99,7 @@ pub(super) static KEYS: &[Key] = &[
         "max_message_size",
         "bytes",
         "16777216",
-        "largest body, at most 536870912",
+        "maximum size of a message body, at most 536870912",
         |d, _, v| {
             let most = crate::base::limits::BODY_SIZE_CEILING_BYTES;
             d.config.session.max_message_size = value::within(value::own_bytes(v), 1, most)?;
@@ -111,7 +111,7 @@ pub(super) static KEYS: &[Key] = &[
         "consumer_timeout",
         "ms",
         "1800000",
-        "longest lease of a delivery that has no other",
+        "time that a consumer has to acknowledge a delivery, unless the queue or consumer sets its own timeout",
         |d, _, v| {
             // Sums with a century stay far from the end of 64 bits.
             let longest = value::number(v, 1, u64::MAX)?.min(CENTURY_MS);
@@ -123,7 +123,7 @@ pub(super) static KEYS: &[Key] = &[
         "consumer_disconnected_timeout",
         "ms",
         "60000",
-        "silence of a node after which its clients' leases end",
+        "time after which the unacknowledged deliveries of an unreachable node's clients are requeued",
         |d, _, v| {
             let silence = value::number(v, 1, u64::from(u32::MAX))?;
             d.config.patience.leases = Duration::from_millis(silence);
@@ -132,9 +132,9 @@ pub(super) static KEYS: &[Key] = &[
     ),
     set(
         "vm_memory_high_watermark.relative",
-        "part of memory",
+        "fraction",
         "0.6",
-        "memory at which publishers are blocked",
+        "fraction of the available memory at which the memory alarm blocks publishers",
         |d, _, v| {
             d.config.memory_high_watermark = value::part(v, 1.0)?;
             Ok(None)
@@ -145,7 +145,7 @@ pub(super) static KEYS: &[Key] = &[
         "vm_memory_high_watermark.absolute",
         "bytes",
         "",
-        "the same as a size; of the two the last line counts",
+        "memory use at which the memory alarm blocks publishers; of this key and `.relative`, the last one applies",
         |d, _, v| {
             d.config.memory_high_watermark = Threshold::Absolute(value::bytes(v)?);
             Ok(None)
@@ -156,7 +156,7 @@ pub(super) static KEYS: &[Key] = &[
         "total_memory_available_override_value",
         "bytes",
         "",
-        "memory the node may count on, in place of what the machine or its control group has",
+        "available memory; overrides the value detected from the host or cgroup",
         |d, _, v| {
             d.config.total_memory_bytes = Some(value::within(value::bytes(v), 1, u64::MAX)?);
             Ok(None)
@@ -167,7 +167,7 @@ pub(super) static KEYS: &[Key] = &[
         "disk_free_limit.absolute",
         "bytes",
         "50MB",
-        "free disk space below which publishers are blocked",
+        "free disk space below which the disk alarm blocks publishers",
         |d, _, v| {
             d.config.disk_free_limit = Threshold::Absolute(value::bytes(v)?);
             Ok(None)
@@ -176,9 +176,9 @@ pub(super) static KEYS: &[Key] = &[
     .live(),
     set(
         "disk_free_limit.relative",
-        "times memory",
+        "factor",
         "",
-        "the same as a multiple of memory",
+        "the free disk space limit, as a multiple of the available memory",
         |d, _, v| {
             d.config.disk_free_limit = value::part(v, 100.0)?;
             Ok(None)
@@ -189,7 +189,7 @@ pub(super) static KEYS: &[Key] = &[
         "default_queue_type",
         "classic, quorum, stream",
         "classic",
-        "type of queues declared without one, in vhosts without one",
+        "type of queues declared without `x-queue-type`, unless the vhost has its own default",
         |d, _, v| {
             let name = v.strip_prefix("rabbit_").unwrap_or(v);
             let name = name.strip_suffix("_queue").unwrap_or(name);
@@ -201,7 +201,7 @@ pub(super) static KEYS: &[Key] = &[
         "vhost_max",
         "count, or infinity",
         "infinity",
-        "vhosts of the cluster",
+        "maximum number of vhosts in the cluster",
         |d, _, v| {
             d.config.api.vhosts_max = value::limit(v)?;
             Ok(None)
@@ -211,7 +211,7 @@ pub(super) static KEYS: &[Key] = &[
     ignored("link_max_per_session", NO_PROTOCOL),
     ignored(
         "vm_memory_calculation_strategy",
-        "resident memory is what counts",
+        "the resident set size is always used",
     ),
     ignored(
         "memory_monitor_interval",

@@ -7,8 +7,8 @@ use super::{Key, TLS_LISTED, TLS_REST, ignored, set};
 use crate::config::lookup::is_near;
 use std::path::PathBuf;
 
-const ELSEWHERE: &str = "log lines go to standard output and to one file only";
-const ONE_FORM: &str = "every line goes wherever lines go, in one form";
+const ELSEWHERE: &str = "Leveret logs only to standard output and to one file";
+const ONE_FORM: &str = "all log outputs use the same level and format";
 const FORMATTER: &str = "formatter.json.field_map formatter.json.verbosity_map formatter.level_format \
                          formatter.plaintext.format formatter.single_line formatter.time_format";
 /// RabbitMQ's categories, and where lines go. The name of a library is a category too.
@@ -71,7 +71,7 @@ pub(super) static KEYS: &[Key] = &[
         "log.console",
         "switch",
         "true",
-        "whether lines go to standard output; without a file they do in any case",
+        "log to standard output; always on if no log file is set",
         |d, _, v| {
             d.config.log_console = value::switch(v)?;
             Ok(None)
@@ -81,7 +81,7 @@ pub(super) static KEYS: &[Key] = &[
         "log.console.level",
         "debug, info, notice, warning, error, critical, none",
         "info",
-        "least severe line logged",
+        "minimum severity that is logged",
         level,
     )
     .live(),
@@ -89,7 +89,7 @@ pub(super) static KEYS: &[Key] = &[
         "log.default.level",
         "as above",
         "info",
-        "another name of `log.console.level`",
+        "alias of `log.console.level`",
         level,
     )
     .live(),
@@ -97,7 +97,7 @@ pub(super) static KEYS: &[Key] = &[
         "log.console.formatter",
         "plaintext, json",
         "plaintext",
-        "RabbitMQ's lines, or one JSON object a line",
+        "log format: RabbitMQ's text format, or one JSON object per line",
         |d, _, v| {
             let name = value::one_of(v, &["plaintext", "json"])?;
             d.config.log_format = match name.as_str() {
@@ -113,7 +113,7 @@ pub(super) static KEYS: &[Key] = &[
         "log.file",
         "file, or false",
         "false",
-        "a file that lines are appended to",
+        "log file",
         |d, _, v| {
             d.log.name = (v != "false").then(|| v.into());
             Ok(None)
@@ -121,9 +121,9 @@ pub(super) static KEYS: &[Key] = &[
     ),
     set(
         "log.dir",
-        "folder",
+        "directory",
         FOLDER,
-        "where the file is, if it is not named with its folder",
+        "directory of the log file, if `log.file` is a relative path",
         |d, _, v| {
             d.log.folder = v.into();
             Ok(None)
@@ -133,7 +133,7 @@ pub(super) static KEYS: &[Key] = &[
         "log.file.rotation.size",
         "bytes",
         "0",
-        "length from which on another is begun, and the old one renamed to `.0`, `.1`, …; 0: none",
+        "size at which the log file is rotated to `.0`, `.1`, …; 0 disables rotation",
         |d, _, v| {
             d.log.size_max = Some(value::own_bytes(v)?).filter(|size| *size > 0);
             Ok(None)
@@ -143,7 +143,7 @@ pub(super) static KEYS: &[Key] = &[
         "log.file.rotation.count",
         "count",
         "5",
-        "how many old ones are kept",
+        "number of rotated log files to keep",
         |d, _, v| {
             d.log.kept = value::number_u32(v, 0)?;
             Ok(None)
@@ -151,8 +151,8 @@ pub(super) static KEYS: &[Key] = &[
     ),
     ignored("log.file.*", ONE_FORM)
         .named(&[FORMATTER, "formatter level rotation.compress rotation.date"]),
-    ignored("log.exchange", "not served yet"),
-    ignored("log.exchange.*", "not served yet").named(&[FORMATTER, "formatter level"]),
+    ignored("log.exchange", "logging to an exchange is not supported"),
+    ignored("log.exchange.*", "logging to an exchange is not supported").named(&[FORMATTER, "formatter level"]),
     ignored("log.syslog", ELSEWHERE),
     ignored("log.syslog.*", ELSEWHERE).named(&[
         FORMATTER,
@@ -163,17 +163,19 @@ pub(super) static KEYS: &[Key] = &[
     ignored("log.journald.*", ELSEWHERE).named(&["fields level"]),
     ignored(
         "log.summarize_process_state",
-        "there are no processes of Erlang's",
+        "Leveret has no Erlang processes",
     ),
     ignored(
         "log.error_logger_format_depth",
-        "there are no terms of Erlang's in the lines",
+        "log lines contain no Erlang terms",
     ),
     set(
         "log.$category.level",
         "as above",
         "",
-        "level of a category: audit (who changed what), connection, channel, queue, ra, prometheus, or a module or library by name",
+        "log level of a category: audit (changes and their users), connection (including logins), channel (errors and consumer \
+         timeouts), queue (moves and read errors; at debug also declarations and deletions), ra (Raft), prometheus (HTTP), or a \
+         module or library by name",
         |d, category, v| {
             let level = value::level(v)?;
             let meant = CATEGORIES.iter().find(|known| is_near(category, known));

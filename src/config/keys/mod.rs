@@ -132,7 +132,7 @@ pub static CHAPTERS: [Chapter; 18] = [
     ("AMQP listeners", network::KEYS),
     ("TLS for AMQP", network::AMQP_TLS),
     ("Users and logins", users::KEYS),
-    ("New vhosts", defaults::KEYS),
+    ("Defaults for new vhosts", defaults::KEYS),
     ("Limits", limits::KEYS),
     ("Queues and exchanges", objects::KEYS),
     ("Management API", http::MANAGEMENT),
@@ -143,13 +143,13 @@ pub static CHAPTERS: [Chapter; 18] = [
     ),
     ("Prometheus", http::PROMETHEUS),
     ("TLS for Prometheus", network::PROMETHEUS_TLS),
-    ("Queues over HTTP", queues::KEYS),
-    ("TLS for queues over HTTP", network::HTTP_TLS),
+    ("SQS, SNS and CMQ", queues::KEYS),
+    ("TLS for SQS, SNS and CMQ", network::HTTP_TLS),
     ("Time limits for HTTP", http::TIME_LIMITS),
-    ("Logs", logs::KEYS),
-    ("Peers", cluster::KEYS),
-    ("Keys of this broker's own, and definitions", own::KEYS),
-    ("Other keys of RabbitMQ", accepted::KEYS),
+    ("Logging", logs::KEYS),
+    ("Clustering", cluster::KEYS),
+    ("Definitions, storage and tracing", own::KEYS),
+    ("Other RabbitMQ keys", accepted::KEYS),
 ];
 
 /// Every key.
@@ -160,7 +160,7 @@ pub fn all() -> impl Iterator<Item = &'static Key> {
 /// Text that is not empty.
 pub(super) fn text(field: &mut String, value: &str) -> Result<Remark, Expected> {
     if value.is_empty() {
-        return Err("something that is not empty".to_owned());
+        return Err("a non-empty value".to_owned());
     }
     value.clone_into(field);
     Ok(None)

@@ -5,16 +5,16 @@ use super::{HTTP_SERVER, Key, TLS_REST, ignored, set};
 use crate::base::Millis;
 use crate::broker::tls::{TlsVersion, is_cipher};
 
-const NO_IPC: &str = "the broker chooses this itself";
+const NO_IPC: &str = "Leveret chooses this value itself";
 const NO_RENEGOTIATION: &str = "rustls neither renegotiates nor falls back";
-const NO_CHOICE: &str = "rustls has no such choice";
+const NO_CHOICE: &str = "rustls has no such option";
 
 pub(super) static KEYS: &[Key] = &[
     set(
         "listeners.tcp",
         "none",
         "",
-        "no plain listeners",
+        "disables the AMQP listeners without TLS",
         |d, _, v| {
             value::one_of(v, &["none"])?;
             d.no_listeners = true;
@@ -25,7 +25,7 @@ pub(super) static KEYS: &[Key] = &[
         "listeners.tcp.$n",
         "port, or ip:port",
         "5672",
-        "where AMQP is served; a port alone: on all addresses",
+        "address of an AMQP listener; a port alone listens on all interfaces",
         |d, name, v| {
             value::address(v, d.node_ip)?;
             d.listeners.insert(name.to_owned(), v.to_owned());
@@ -36,7 +36,7 @@ pub(super) static KEYS: &[Key] = &[
         "listeners.ssl",
         "none",
         "none",
-        "no TLS listeners",
+        "disables the AMQP listeners with TLS",
         |d, _, v| {
             value::one_of(v, &["none"])?;
             d.tls_listeners.clear();
@@ -47,7 +47,7 @@ pub(super) static KEYS: &[Key] = &[
         "listeners.ssl.$n",
         "port, or ip:port",
         "",
-        "where AMQP is served under TLS (usually 5671); needs `ssl_options.certfile` and `.keyfile`",
+        "address of an AMQP listener with TLS (usually 5671); requires `ssl_options.certfile` and `.keyfile`",
         |d, name, v| {
             value::address(v, d.node_ip)?;
             d.tls_listeners.insert(name.to_owned(), v.to_owned());
@@ -58,7 +58,7 @@ pub(super) static KEYS: &[Key] = &[
         "handshake_timeout",
         "ms, or infinity",
         "10000",
-        "from accept, or the end of the TLS handshake, to connection.open",
+        "timeout of the AMQP handshake, from the end of the TCP or TLS handshake to connection.open",
         |d, _, v| {
             d.config.session.handshake_timeout = Millis(match v {
                 "infinity" => u64::from(u32::MAX),
@@ -72,7 +72,7 @@ pub(super) static KEYS: &[Key] = &[
         "ssl_handshake_timeout",
         "ms",
         "5000",
-        "longest TLS handshake",
+        "timeout of the TLS handshake",
         |d, _, v| {
             d.config.tls_handshake_timeout_ms = value::number(v, 1, u64::from(u32::MAX))?;
             Ok(None)
@@ -82,7 +82,7 @@ pub(super) static KEYS: &[Key] = &[
         "proxy_protocol",
         "switch",
         "false",
-        "every AMQP connection begins with a PROXY header, version 1 or 2",
+        "require a PROXY protocol header (version 1 or 2) on every AMQP connection",
         |d, _, v| {
             d.config.proxy_protocol = value::switch(v)?;
             Ok(None)
@@ -92,7 +92,7 @@ pub(super) static KEYS: &[Key] = &[
         "tcp_listen_options.backlog",
         "count",
         "1024",
-        "connections the system holds until they are accepted",
+        "maximum number of connections waiting to be accepted",
         |d, _, v| {
             d.config.socket.backlog = value::number_u16(v)?.clamp(1, i16::MAX.unsigned_abs());
             Ok(None)
@@ -102,7 +102,7 @@ pub(super) static KEYS: &[Key] = &[
         "tcp_listen_options.nodelay",
         "switch",
         "true",
-        "small segments are sent at once",
+        "disable Nagle's algorithm (`TCP_NODELAY`)",
         |d, _, v| {
             d.config.socket.nodelay = value::switch(v)?;
             Ok(None)
@@ -112,7 +112,7 @@ pub(super) static KEYS: &[Key] = &[
         "tcp_listen_options.keepalive",
         "switch",
         "false",
-        "the system looks for dead peers too",
+        "enable TCP keepalives",
         |d, _, v| {
             d.config.socket.keepalive = value::switch(v)?;
             Ok(None)
@@ -122,7 +122,7 @@ pub(super) static KEYS: &[Key] = &[
         "tcp_listen_options.sndbuf",
         "bytes",
         "",
-        "the system's send buffer",
+        "size of the socket's send buffer",
         |d, _, v| {
             d.config.socket.send_buffer = Some(value::number_u32(v, 1024)?);
             Ok(None)
@@ -132,22 +132,22 @@ pub(super) static KEYS: &[Key] = &[
         "tcp_listen_options.recbuf",
         "bytes",
         "",
-        "the system's receive buffer",
+        "size of the socket's receive buffer",
         |d, _, v| {
             d.config.socket.receive_buffer = Some(value::number_u32(v, 1024)?);
             Ok(None)
         },
     ),
-    ignored("tcp_listen_options", "its sockets are what their keys say"),
+    ignored("tcp_listen_options", "this socket option is not configurable"),
     ignored("tcp_listen_options.*", NO_IPC).named(&[
         "buffer delay_send dontroute exit_on_close fd high_msgq_watermark high_watermark linger.on linger.timeout",
         "low_msgq_watermark low_watermark port priority send_timeout send_timeout_close tos",
     ]),
     ignored("num_acceptors.*", NO_IPC).named(&["tcp ssl"]),
-    ignored("reverse_dns_lookups", "addresses are shown as they are"),
+    ignored("reverse_dns_lookups", "client addresses are not resolved to host names"),
     ignored(
         "listeners.startup_delay",
-        "listeners are opened once the node can serve",
+        "listeners always open when the node is ready",
     ),
 ];
 
@@ -159,7 +159,7 @@ macro_rules! tls_keys {
                 concat!($prefix, ".cacertfile"),
                 "file",
                 "",
-                "authorities: for client certificates, and for the rest of the server's own chain",
+                "CA certificates, used to verify clients and to complete the server's chain",
                 |d, _, v| {
                     d.tls[$at].options.authorities = Some(v.into());
                     Ok(None)
@@ -170,7 +170,7 @@ macro_rules! tls_keys {
                 concat!($prefix, ".certfile"),
                 "file",
                 "",
-                "the server's certificate, PEM; more of its chain may follow in it",
+                "server certificate (PEM), optionally followed by intermediate certificates",
                 |d, _, v| {
                     d.tls[$at].options.certificate = Some(v.into());
                     Ok(None)
@@ -181,7 +181,7 @@ macro_rules! tls_keys {
                 concat!($prefix, ".keyfile"),
                 "file",
                 "",
-                "its private key, PEM",
+                "private key of the server certificate (PEM)",
                 |d, _, v| {
                     d.tls[$at].options.key = Some(v.into());
                     Ok(None)
@@ -192,7 +192,7 @@ macro_rules! tls_keys {
                 concat!($prefix, ".password"),
                 "text",
                 "",
-                "what the key is encrypted with (PKCS #8)",
+                "password of an encrypted private key (PKCS #8)",
                 |d, _, v| {
                     d.tls[$at].options.password = Some(v.to_owned());
                     Ok(None)
@@ -203,7 +203,7 @@ macro_rules! tls_keys {
                 concat!($prefix, ".verify"),
                 "verify_none, verify_peer",
                 "verify_none",
-                "whether clients are asked for a certificate",
+                "whether to request and verify client certificates",
                 |d, _, v| {
                     let word = value::one_of(v, &["verify_none", "verify_peer"])?;
                     d.tls[$at].options.verify = word == "verify_peer";
@@ -215,7 +215,7 @@ macro_rules! tls_keys {
                 concat!($prefix, ".fail_if_no_peer_cert"),
                 "switch",
                 "false",
-                "whether, once asked, they must have one",
+                "with `verify_peer`, refuse clients that present no certificate",
                 |d, _, v| {
                     d.tls[$at].options.require = value::switch(v)?;
                     Ok(None)
@@ -226,7 +226,7 @@ macro_rules! tls_keys {
                 concat!($prefix, ".depth"),
                 "count",
                 "",
-                "most certificates that may stand between a client's and its authority",
+                "maximum number of intermediate certificates in a client's chain",
                 |d, _, v| {
                     d.tls[$at].options.depth = Some(value::number_u16(v)?.into());
                     Ok(None)
@@ -237,7 +237,7 @@ macro_rules! tls_keys {
                 concat!($prefix, ".versions.$n"),
                 "tlsv1.2, tlsv1.3",
                 "both",
-                "the versions served",
+                "enabled TLS versions",
                 |d, name, v| {
                     let version = match v {
                         "tlsv1.3" => Some(TlsVersion::V13),
@@ -248,7 +248,7 @@ macro_rules! tls_keys {
                     d.tls[$at].versions.insert(name.to_owned(), version);
                     Ok(version
                         .is_none()
-                        .then_some("versions before 1.2 are not served"))
+                        .then_some("TLS versions before 1.2 are not supported"))
                 },
             )
             .live(),
@@ -256,12 +256,12 @@ macro_rules! tls_keys {
                 concat!($prefix, ".ciphers.$n"),
                 "OpenSSL's or IANA's name",
                 "all",
-                "the suites served, in order",
+                "enabled cipher suites, in order of preference",
                 |d, name, v| {
                     let served = is_cipher(v);
                     let cipher = served.then(|| v.to_owned());
                     d.tls[$at].ciphers.insert(name.to_owned(), cipher);
-                    Ok((!served).then_some("this suite is not served"))
+                    Ok((!served).then_some("this cipher suite is not supported"))
                 },
             )
             .live(),
@@ -269,7 +269,7 @@ macro_rules! tls_keys {
                 concat!($prefix, ".honor_cipher_order"),
                 "switch",
                 "false",
-                "the server's order of suites counts",
+                "prefer the server's order of cipher suites to the client's",
                 |d, _, v| {
                     d.tls[$at].options.server_order = value::switch(v)?;
                     Ok(None)
@@ -280,10 +280,10 @@ macro_rules! tls_keys {
                 concat!($prefix, ".crl_check"),
                 "false",
                 "false",
-                "revocation lists are not read; asking for them is refused",
+                "certificate revocation lists are not supported, so only `false` is accepted",
                 |_, _, v| match v {
                     "false" => Ok(None),
-                    _ => Err("false: revocation lists are not read".to_owned()),
+                    _ => Err("false (certificate revocation lists are not supported)".to_owned()),
                 },
             ),
             ignored(concat!($prefix, ".honor_ecc_order"), NO_RENEGOTIATION),

@@ -1,5 +1,4 @@
-//! What there may be of channels, queues and exchanges, how queues are compared and their returns counted, and what is
-//! written into messages.
+//! Configuration keys for object limits, queue equivalence, redelivery counting and message interceptors.
 
 use super::super::value;
 use super::{Key, set};
@@ -9,7 +8,7 @@ pub(super) static KEYS: &[Key] = &[
         "channel_max_per_node",
         "count, or infinity",
         "infinity",
-        "channels of the node",
+        "maximum number of channels per node",
         |d, _, v| {
             d.config.objects.channels = value::limit(v)?;
             Ok(None)
@@ -19,7 +18,7 @@ pub(super) static KEYS: &[Key] = &[
         "cluster_queue_limit",
         "count, or infinity",
         "infinity",
-        "queues of the cluster",
+        "maximum number of queues in the cluster",
         |d, _, v| {
             d.config.objects.queues = value::limit(v)?;
             Ok(None)
@@ -29,7 +28,7 @@ pub(super) static KEYS: &[Key] = &[
         "cluster_exchange_limit",
         "count, or infinity",
         "infinity",
-        "exchanges of the cluster, those that every vhost has included",
+        "maximum number of exchanges in the cluster, including the predeclared ones",
         |d, _, v| {
             d.config.objects.exchanges = value::limit(v)?;
             Ok(None)
@@ -39,7 +38,7 @@ pub(super) static KEYS: &[Key] = &[
         "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration",
         "switch",
         "false",
-        "whether a quorum queue that is there may be declared as a classic one with the same limits",
+        "allow an existing quorum queue to be redeclared as a classic queue with the same limits",
         |d, _, v| {
             d.config.objects.relaxed_redeclaration = value::switch(v)?;
             Ok(None)
@@ -49,7 +48,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.count_every_return",
         "switch",
         "false",
-        "whether every return of a message counts towards its delivery limit, as before RabbitMQ 4.3",
+        "count every requeue of a message towards its delivery limit, as RabbitMQ did before 4.3",
         |d, _, v| {
             d.config.queue_defaults.count_every_return = value::switch(v)?;
             Ok(None)
@@ -59,8 +58,8 @@ pub(super) static KEYS: &[Key] = &[
         "message_interceptors.incoming.set_header_timestamp.overwrite",
         "switch",
         "",
-        "published messages get the time in `timestamp` and in the header `timestamp_in_ms`: in place of what the publisher \
-         set (true), or where it set none (false); without the key they do not",
+        "if set, adds the `timestamp` property and the `timestamp_in_ms` header to published messages; `true` also overwrites \
+         the publisher's values",
         |d, _, v| {
             d.config.session.stamps.received = Some(value::switch(v)?);
             Ok(None)
@@ -71,7 +70,7 @@ pub(super) static KEYS: &[Key] = &[
         "message_interceptors.incoming.set_header_routing_node.overwrite",
         "switch",
         "",
-        "published messages get the name of the node in the header `x-routed-by`; as above",
+        "if set, adds the node name to published messages as the `x-routed-by` header; `true` also overwrites the publisher's value",
         |d, _, v| {
             d.config.session.stamps.routed_by = Some(value::switch(v)?);
             Ok(None)
@@ -82,7 +81,7 @@ pub(super) static KEYS: &[Key] = &[
         "message_interceptors.outgoing.timestamp.enabled",
         "switch",
         "false",
-        "whether messages get the time they are sent to a client in the header `x-opt-rabbitmq-sent-time`",
+        "add the delivery time to messages as the `x-opt-rabbitmq-sent-time` header",
         |d, _, v| {
             d.config.session.stamps.sent = value::switch(v)?;
             Ok(None)
@@ -93,7 +92,7 @@ pub(super) static KEYS: &[Key] = &[
         "shovel.topology.predeclared",
         "switch",
         "false",
-        "whether a shovel's queues must be there, where its definition does not say; otherwise it makes them",
+        "shovels fail on a missing queue instead of declaring it, unless their definition specifies otherwise",
         |d, _, v| {
             d.config.shovels_predeclared = value::switch(v)?;
             Ok(None)

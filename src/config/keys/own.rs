@@ -7,15 +7,16 @@ use crate::amqp::{AMQPValue, LongString};
 use crate::trace::Endpoint;
 
 const FILES_ONLY: &str = "definitions are read from files only";
-const UNCHANGED: &str = "importing what is there changes nothing; it is done at every start";
+const UNCHANGED: &str =
+    "definitions are imported at every start, and importing unchanged ones has no effect";
 
 pub(super) static KEYS: &[Key] = &[
     set(
         "load_definitions",
-        "file, or folder",
+        "file or directory",
         "",
-        "definitions imported at every start, before clients may come; a folder: each `.json` of it in order. With it no \
-         default user and vhost are made",
+        "definitions to import at every start, before clients can connect; a directory's `.json` files are imported in order. If \
+         set, the default user and vhost are not created",
         |d, _, v| {
             d.config.definitions = Some(v.into());
             Ok(None)
@@ -25,7 +26,7 @@ pub(super) static KEYS: &[Key] = &[
         "definitions.import_backend",
         "local_filesystem",
         "local_filesystem",
-        "where definitions come from",
+        "source of the definitions",
         |_, _, v| {
             let name = v.trim_start_matches("rabbit_definitions_import_");
             value::one_of(name, &["local_filesystem", "local"])
@@ -35,9 +36,9 @@ pub(super) static KEYS: &[Key] = &[
     ),
     set(
         "definitions.local.path",
-        "file, or folder",
+        "file or directory",
         "",
-        "the same as `load_definitions`",
+        "alias of `load_definitions`",
         |d, _, v| {
             d.config.definitions = Some(v.into());
             Ok(None)
@@ -51,35 +52,35 @@ pub(super) static KEYS: &[Key] = &[
         "cluster_name",
         "name",
         "the name of its first node",
-        "name of the cluster, as long as it is given none by command or API",
+        "cluster name, until one is set with the CLI or the API",
         |d, _, v| text(d.config.cluster_name.get_or_insert_default(), v),
     ),
     set(
         "cluster_tags.$name",
         "text",
         "",
-        "what the cluster is called by in the API and by commands",
+        "a cluster tag, shown by the API and the CLI",
         |d, name, v| tag(&mut d.config.tags[0], name, v),
     ),
     set(
         "node_tags.$name",
         "text",
         "",
-        "the same of this node",
+        "a tag of this node, shown by the API and the CLI",
         |d, name, v| tag(&mut d.config.tags[1], name, v),
     ),
     set(
         "config_entry_decoder.passphrase",
         "text",
         "",
-        "what values that begin with `encrypted:` are decrypted with; best taken from the environment, by `$(NAME)`",
+        "passphrase for values that begin with `encrypted:`; preferably read from the environment with `$(NAME)`",
         |d, _, v| text(&mut d.passphrase.text, v),
     ),
     set(
         "config_entry_decoder.iterations",
         "count",
         "1",
-        "rounds of PBKDF2 that make its key",
+        "number of PBKDF2 iterations that derive the key",
         |d, _, v| {
             d.passphrase.iterations = value::number_u32(v, 1)?;
             Ok(None)
@@ -89,7 +90,7 @@ pub(super) static KEYS: &[Key] = &[
         "config_entry_decoder.hash",
         "sha256, sha512",
         "sha256",
-        "their hash",
+        "hash function of PBKDF2",
         |d, _, v| {
             d.passphrase.sha512 = value::one_of(v, &["sha256", "sha512"])? == "sha512";
             Ok(None)
@@ -99,7 +100,7 @@ pub(super) static KEYS: &[Key] = &[
         "config_entry_decoder.cipher",
         "aes_128_cbc, aes_256_cbc",
         "aes_128_cbc",
-        "the cipher",
+        "cipher of encrypted values",
         |d, _, v| {
             d.passphrase.long = value::one_of(v, &["aes_128_cbc", "aes_256_cbc"])? == "aes_256_cbc";
             Ok(None)
@@ -107,9 +108,9 @@ pub(super) static KEYS: &[Key] = &[
     ),
     set(
         "leveret.data_dir",
-        "folder",
+        "directory",
         "./data",
-        "folder of all state",
+        "data directory",
         |d, _, v| {
             d.config.data_dir = v.into();
             Ok(None)
@@ -119,14 +120,14 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.product",
         "name",
         "",
-        "product named to clients, in place of RabbitMQ's",
+        "product name reported to clients, instead of RabbitMQ",
         |d, _, v| advertise(d, "product", v),
     ),
     set(
         "leveret.version",
         "version",
         "",
-        "version named to clients",
+        "version reported to clients",
         |d, _, v| advertise(d, "version", v),
     ),
     set(
@@ -143,7 +144,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.snapshot_every",
         "bytes",
         "256MiB",
-        "log written after which a snapshot is taken, from 1 MiB",
+        "amount of Raft log written between snapshots, at least 1 MiB",
         |d, _, v| {
             d.config.snapshot_every_bytes = value::within(value::own_bytes(v), 1 << 20, u64::MAX)?;
             Ok(None)
@@ -153,7 +154,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.trace.max_size",
         "bytes",
         "1GiB",
-        "what [traces](queues.md#the-life-of-a-message) may take of the disk, from 1 MiB; then the oldest go. 0: none are kept",
+        "disk space for message traces, at least 1 MiB; the oldest are deleted first. 0 disables tracing",
         |d, _, v| {
             d.config.trace_bytes_max = match value::own_bytes(v) {
                 Ok(0) => 0,
@@ -166,7 +167,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.trace.max_age",
         "duration",
         "7d",
-        "how long traces are kept, from a minute",
+        "retention of message traces, at least one minute",
         |d, _, v| {
             d.config.trace_age_max_ms = value::duration_ms(v, 60_000)?;
             Ok(None)
@@ -176,7 +177,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.otlp.endpoint",
         "URL",
         "",
-        "a collector of OpenTelemetry that is told of traced messages, as `http://collector:4318`",
+        "OpenTelemetry collector that receives spans of traced messages, such as `http://collector:4318`",
         |d, _, v| {
             d.config.otlp = Some(Endpoint::read(v)?);
             Ok(None)

@@ -11,7 +11,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.http.tcp.port",
         "port",
         "9324, if it is free",
-        "port of [queues over HTTP](http-queues.md); one that is set must be free",
+        "port of the SQS, SNS and CMQ endpoint; if it is set and in use, the node does not start",
         |d, _, v| {
             d.web[H].plain.0 = Some(value::number_u16(v)?);
             Ok(None)
@@ -21,7 +21,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.http.tcp.ip",
         "ip",
         ":: for every address",
-        "its address",
+        "IP address of that listener",
         |d, _, v| {
             d.web[H].plain.1 = Some(ip(v)?);
             Ok(None)
@@ -31,7 +31,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.http.tcp.listener",
         "none, or ip:port",
         "",
-        "both in one; none: no plain listener",
+        "address and port in one key; `none` disables the listener without TLS",
         |d, _, v| match v {
             "none" => {
                 d.web[H].no_plain = true;
@@ -44,7 +44,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.http.ssl.port",
         "port",
         "9325",
-        "port under TLS; served if any key of its TLS is set",
+        "port of the TLS listener, which is enabled if any of its TLS keys is set",
         |d, _, v| {
             d.web[H].tls.0 = Some(value::number_u16(v)?);
             Ok(None)
@@ -54,7 +54,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.http.ssl.ip",
         "ip",
         "::",
-        "its address",
+        "IP address of that listener",
         |d, _, v| {
             d.web[H].tls.1 = Some(ip(v)?);
             Ok(None)
@@ -64,7 +64,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.http.region",
         "name",
         "us-east-1",
-        "the region in ARNs; requests signed for any are taken",
+        "region used in ARNs; requests signed for any region are accepted",
         |d, _, v| {
             let good = |c: char| c.is_ascii_alphanumeric() || c == '-';
             match v.chars().all(good) {
@@ -77,7 +77,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.http.public_url",
         "URL",
         "",
-        "what URLs of queues begin with, as `https://queues.example.com`, in place of the address that a request came to",
+        "base of queue URLs, such as `https://queues.example.com`; by default the address to which the request was sent",
         |d, _, v| {
             let url = v.trim_end_matches('/');
             let host = url.strip_prefix("http://").or(url.strip_prefix("https://"));
@@ -87,7 +87,7 @@ pub(super) static KEYS: &[Key] = &[
                     d.config.queues_http.public_url = Some(url.to_owned());
                     Ok(None)
                 }
-                false => Err("a URL without a path, as https://queues.example.com".to_owned()),
+                false => Err("a URL without a path, such as https://queues.example.com".to_owned()),
             }
         },
     ),
@@ -95,7 +95,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.http.strict_purge",
         "switch",
         "false",
-        "as at Amazon, `PurgeQueue` is refused for 60 s after the last one that this node did for the queue",
+        "refuse `PurgeQueue` for 60 s after this node last purged the queue, as Amazon SQS does",
         |d, _, v| {
             d.config.queues_http.strict_purge = value::switch(v)?;
             Ok(None)
@@ -103,13 +103,13 @@ pub(super) static KEYS: &[Key] = &[
     ),
     set(
         "leveret.http.push.listed",
-        "addresses, networks and hosts, with commas between",
+        "comma-separated addresses, networks and hosts",
         "",
-        "where [topics](http-queues.md#topics) may push messages beside public addresses, as `10.1.0.0/16, hooks.internal`",
+        "destinations that topics may push messages to in addition to public addresses, such as `10.1.0.0/16, hooks.internal`",
         |d, _, v| {
             let places = v.split(',').map(|place| place.trim().parse());
             let places = places.collect::<Result<_, ()>>();
-            let wrong = |()| "addresses, networks as 10.1.0.0/16, and names of hosts".to_owned();
+            let wrong = |()| "addresses, networks such as 10.1.0.0/16, and host names".to_owned();
             d.config.push.listed = places.map_err(wrong)?;
             Ok(None)
         },
@@ -118,7 +118,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.http.push.only_listed",
         "switch",
         "false",
-        "nothing is pushed to public addresses that are not listed either",
+        "push only to the listed destinations, not to other public addresses",
         |d, _, v| {
             d.config.push.only_listed = value::switch(v)?;
             Ok(None)
@@ -128,7 +128,7 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.http.push.cacertfile",
         "file",
         "",
-        "authorities for certificates of `https` endpoints, beside those that the machine trusts (PEM)",
+        "CA certificates (PEM) for `https` endpoints, in addition to those that the host trusts",
         |d, _, v| {
             d.config.push_authorities = Some(v.into());
             Ok(None)
@@ -138,12 +138,13 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.smtp.url",
         "URL",
         "",
-        "the mail server for [topics](http-queues.md#topics) that send e-mail, as `smtps://user:password@mail.example.com` or \
-         `smtp://mail.example.com:587?tls=required`; without it nobody can subscribe an address",
+        "mail server for e-mail subscriptions, such as `smtps://user:password@mail.example.com` or \
+         `smtp://mail.example.com:587?tls=required`; without it, e-mail subscriptions are refused",
         |d, _, v| match is_server(v) {
             true => text(&mut d.config.mail.server, v),
             false => Err(
-                "the URL of a mail server, as smtps://user:password@mail.example.com".to_owned(),
+                "the URL of a mail server, such as smtps://user:password@mail.example.com"
+                    .to_owned(),
             ),
         },
     ),
@@ -151,10 +152,10 @@ pub(super) static KEYS: &[Key] = &[
         "leveret.smtp.from",
         "address, or name <address>",
         "leveret@localhost",
-        "who sends them",
+        "sender of the e-mails",
         |d, _, v| match is_sender(v) {
             true => text(&mut d.config.mail.from, v),
-            false => Err("an address, as Orders <orders@example.com>".to_owned()),
+            false => Err("an address, such as Orders <orders@example.com>".to_owned()),
         },
     ),
 ];

@@ -7,35 +7,35 @@ use super::{Key, Remark, ignored, refused, set, text};
 use crate::broker::tls::{AlternativeName, NameFrom};
 use crate::model::topology::Hashing;
 
-const OWN_USERS: &str = "logins are checked against the broker's own users only";
+const OWN_USERS: &str = "only the internal authentication backend is supported";
 
 pub(super) static KEYS: &[Key] = &[
     set(
         "default_user",
         "name",
         "guest",
-        "first user, made in an empty store",
+        "default user, created when a new cluster starts",
         |d, _, v| text(&mut d.config.default_user, v),
     ),
     set(
         "default_pass",
         "password",
         "guest",
-        "its password",
+        "password of the default user",
         |d, _, v| text(&mut d.config.default_pass, v),
     ),
     set(
         "default_vhost",
         "name",
         "/",
-        "first vhost, made in an empty store",
+        "default vhost, created when a new cluster starts",
         |d, _, v| text(&mut d.config.default_vhost, v),
     ),
     set(
         "default_user_tags.$tag",
         "switch",
         "administrator = true",
-        "the first user's tags; the first one named replaces the default",
+        "a tag of the default user; setting any tag replaces the default tags",
         |d, tag, v| {
             let on = value::switch(v)?;
             if !std::mem::replace(&mut d.tags_named, true) {
@@ -48,28 +48,28 @@ pub(super) static KEYS: &[Key] = &[
         "default_permissions.configure",
         "regex",
         ".*",
-        "what the first user may configure",
+        "the default user's configure permission",
         |d, _, v| pattern(&mut d.config.default_permissions[0], v),
     ),
     set(
         "default_permissions.write",
         "regex",
         ".*",
-        "what it may write to",
+        "the default user's write permission",
         |d, _, v| pattern(&mut d.config.default_permissions[1], v),
     ),
     set(
         "default_permissions.read",
         "regex",
         ".*",
-        "what it may read from",
+        "the default user's read permission",
         |d, _, v| pattern(&mut d.config.default_permissions[2], v),
     ),
     set(
         "loopback_users",
         "none",
         "",
-        "every user may log in from anywhere",
+        "allow every user to log in from any host",
         |d, _, v| {
             value::one_of(v, &["none"])?;
             d.config.loopback_users.clear();
@@ -81,12 +81,12 @@ pub(super) static KEYS: &[Key] = &[
         "loopback_users.$user",
         "switch",
         "guest = true",
-        "whether a user may log in over loopback only",
+        "restrict this user to connections from localhost",
         |d, user, v| {
             let on = value::switch(v);
             let remark = on
                 .is_err()
-                .then_some("only `true` keeps a user to loopback");
+                .then_some("only `true` restricts a user to localhost");
             member(&mut d.config.loopback_users, user, on.unwrap_or(false)).map(|_| remark)
         },
     )
@@ -95,7 +95,7 @@ pub(super) static KEYS: &[Key] = &[
         "auth_mechanisms.$n",
         "PLAIN, AMQPLAIN, ANONYMOUS, EXTERNAL",
         "PLAIN, AMQPLAIN, ANONYMOUS",
-        "SASL mechanisms offered, in order; EXTERNAL only under TLS",
+        "SASL mechanisms offered, in order; EXTERNAL requires TLS",
         mechanism,
     )
     .live(),
@@ -103,7 +103,7 @@ pub(super) static KEYS: &[Key] = &[
         "anonymous_login_user",
         "name, or none",
         "guest",
-        "whom ANONYMOUS logs in as; none: it is not offered",
+        "user for ANONYMOUS logins; `none` disables the mechanism",
         |d, _, v| anonymous(&mut d.anonymous.0, v),
     )
     .live(),
@@ -111,7 +111,7 @@ pub(super) static KEYS: &[Key] = &[
         "anonymous_login_pass",
         "password, or none",
         "guest",
-        "that user's password, checked as any other",
+        "password of that user, which is verified as usual",
         |d, _, v| anonymous(&mut d.anonymous.1, v),
     )
     .live(),
@@ -119,7 +119,7 @@ pub(super) static KEYS: &[Key] = &[
         "ssl_cert_login_from",
         "distinguished_name, common_name, subject_alternative_name",
         "distinguished_name",
-        "what of a client certificate names the user of EXTERNAL",
+        "field of the client certificate from which EXTERNAL takes the user name",
         |d, _, v| {
             let words = [
                 "distinguished_name",
@@ -136,7 +136,7 @@ pub(super) static KEYS: &[Key] = &[
         "ssl_cert_login_san_type",
         "dns, ip, email, uri, other_name",
         "dns",
-        "which kind of alternative name",
+        "type of subject alternative name to use",
         |d, _, v| {
             d.name_from.1 = match v {
                 "dns" => AlternativeName::Dns,
@@ -154,7 +154,7 @@ pub(super) static KEYS: &[Key] = &[
         "ssl_cert_login_san_index",
         "count",
         "0",
-        "which of them",
+        "index of the name to use, if there are several of that type",
         |d, _, v| {
             d.name_from.2 = value::number_u16(v)?.into();
             Ok(None)
@@ -165,7 +165,7 @@ pub(super) static KEYS: &[Key] = &[
         "auth_backends.$n",
         "internal",
         "internal",
-        "who checks logins: the broker's own users only",
+        "authentication backend; only the internal user database is supported",
         |_, _, v| internal(v),
     ),
     refused("auth_backends.$n.*", OWN_USERS).named(&["authn authz"]),
@@ -173,13 +173,13 @@ pub(super) static KEYS: &[Key] = &[
         "http_dispatch.auth_backends.$n",
         "internal",
         "internal",
-        "the same for the management API and metrics",
+        "authentication backend of the management API and the metrics endpoint",
         |_, _, v| internal(v),
     ),
     refused("http_dispatch.auth_backends.$n.*", OWN_USERS).named(&["authn authz"]),
     ignored(
         "http_dispatch.access_log_dir",
-        "requests over HTTP are not logged to a file of their own",
+        "there is no separate HTTP access log",
     ),
     ignored("auth_oauth2.*", OWN_USERS),
     ignored("auth_ldap.*", OWN_USERS),
@@ -189,7 +189,7 @@ pub(super) static KEYS: &[Key] = &[
         "password_hashing_module",
         "rabbit_password_hashing_sha256, rabbit_password_hashing_sha512",
         "rabbit_password_hashing_sha256",
-        "how passwords set by the API and the commands are hashed; hashes of the other kind, and of MD5, keep working",
+        "hash for passwords set with the API or the CLI; existing SHA-256, SHA-512 and MD5 hashes keep working",
         |d, _, v| match Hashing::from_name(v) {
             Some(hashing) if hashing != Hashing::Md5 => {
                 d.config.api.passwords.hashing = hashing;
@@ -202,7 +202,7 @@ pub(super) static KEYS: &[Key] = &[
         "credential_validator.validation_backend",
         "rabbit_credential_validator_accept_everything, …_min_password_length, …_password_regexp",
         "rabbit_credential_validator_accept_everything",
-        "what passwords set by the API and the commands must be like",
+        "validator for passwords set with the API or the CLI",
         |d, _, v| {
             let name = v.trim_start_matches("rabbit_credential_validator_");
             let known = [
@@ -218,7 +218,7 @@ pub(super) static KEYS: &[Key] = &[
         "credential_validator.min_length",
         "bytes",
         "1",
-        "for min_password_length: how long at least",
+        "minimum password length, for min_password_length",
         |d, _, v| {
             d.validator.1 = value::number(v, 1, 65_535)?;
             Ok(None)
@@ -228,7 +228,7 @@ pub(super) static KEYS: &[Key] = &[
         "credential_validator.regexp",
         "regex",
         "",
-        "for password_regexp: what must be found in it",
+        "pattern that passwords must match, for password_regexp",
         |d, _, v| {
             fancy_regex::Regex::new(v).map_err(|_| "a regular expression".to_owned())?;
             v.clone_into(&mut d.validator.2);
@@ -245,7 +245,7 @@ fn pattern(field: &mut String, value: &str) -> Result<Remark, Expected> {
 fn internal(value: &str) -> Result<Remark, Expected> {
     value::one_of(value, &["internal", "rabbit_auth_backend_internal"])
         .map(|_| None)
-        .map_err(|_| "internal: the other backends are not served yet".to_owned())
+        .map_err(|_| "internal (other backends are not supported)".to_owned())
 }
 
 fn member(list: &mut Vec<String>, name: &str, on: bool) -> Result<Remark, Expected> {
@@ -265,7 +265,7 @@ fn mechanism(d: &mut Draft, name: &str, v: &str) -> Result<Remark, Expected> {
     };
     let remark = offered
         .is_none()
-        .then_some("this mechanism is a demonstration of RabbitMQ's, it is not offered");
+        .then_some("this is RabbitMQ's demonstration mechanism, which is not supported");
     d.mechanisms.insert((order, name.to_owned()), offered);
     Ok(remark)
 }

@@ -81,7 +81,7 @@ fn a_wrong_line_names_key_line_and_expectation() {
         ("leveret.http.ssl.port = 1", "`leveret.http.ssl.certfile`"),
         ("leveret.http.region = a b", "letters, digits and `-`"),
         ("leveret.http.public_url = a.b/c", "a URL without a path"),
-        ("leveret.http.push.listed = 10.0.0.0/33", "networks as"),
+        ("leveret.http.push.listed = 10.0.0.0/33", "networks such as"),
         ("ssl_cert_login_from = serial", "common_name"),
         ("definitions.https.url = https://x", "from files only"),
         (
@@ -111,11 +111,11 @@ fn a_wrong_line_names_key_line_and_expectation() {
         ),
         (
             "auth_mechanisms.1 = RABBIT-CR-DEMO",
-            "at least one mechanism",
+            "at least one supported mechanism",
         ),
         (
             "auth_mechanisms.1 = ANONYMOUS\nanonymous_login_user = none",
-            "at least one mechanism",
+            "at least one supported mechanism",
         ),
         ("default_permissions.read = '('", "a regular expression"),
         ("vm_memory_high_watermark.relative = 2", "at most 1"),
@@ -369,7 +369,7 @@ fn every_key_of_rabbitmq_is_taken_passed_over_or_refused_with_a_reason() {
         "stream.listeners.tcp.1 = 5552",
     ] {
         let problems = Case::new().load(line).unwrap_err().to_string();
-        assert!(problems.contains("cannot be honoured"), "{problems}");
+        assert!(problems.contains("is not supported"), "{problems}");
     }
 }
 

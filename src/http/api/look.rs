@@ -33,7 +33,7 @@ fn number(asked: &LookQuery, name: &str, usual: u64) -> Result<u64, ApiError> {
         return Ok(usual);
     };
     let number = text.trim().parse();
-    number.map_err(|_| ApiError::bad_request(format!("{name} is a number, not '{text}'")))
+    number.map_err(|_| ApiError::bad_request(format!("{name} must be a number, not '{text}'")))
 }
 
 fn state(asked: &LookQuery, since: Millis) -> Result<State, ApiError> {
@@ -46,7 +46,7 @@ fn state(asked: &LookQuery, since: Millis) -> Result<State, ApiError> {
         "kept" => State::Kept(since),
         other => {
             return Err(ApiError::bad_request(format!(
-                "state is ready, leased, delayed, dead, consumed or kept, not '{other}'"
+                "state must be ready, leased, delayed, dead, consumed or kept, not '{other}'"
             )));
         }
     })
@@ -61,7 +61,7 @@ fn wanted(asked: &LookQuery, in_order: bool) -> Result<Wanted, ApiError> {
     let since = time("since")?.unwrap_or_default();
     let header = asked.get("header").map(|header| {
         let pair = Filter::pair(header);
-        pair.ok_or_else(|| ApiError::bad_request("header is NAME=VALUE"))
+        pair.ok_or_else(|| ApiError::bad_request("header must have the form NAME=VALUE"))
     });
     let key = asked.get("routing_key");
     let state = state(asked, since)?;
@@ -163,7 +163,7 @@ async fn part(
     match answer {
         Value::Object(page) => Ok(Value::Object(page)),
         _ => Err(ApiError::unavailable(
-            "the queue's broker set does not answer: it may have no majority",
+            "the queue's broker set is not responding; it may have lost quorum",
         )),
     }
 }
@@ -202,7 +202,7 @@ fn shown(asked: &LookQuery) -> Result<Shown, ApiError> {
         "auto" => false,
         "base64" => true,
         other => {
-            let reason = format!("encoding is auto or base64, not '{other}'");
+            let reason = format!("encoding must be auto or base64, not '{other}'");
             return Err(ApiError::bad_request(reason));
         }
     };
@@ -275,19 +275,23 @@ pub async fn rewind(context: &Context, vhost: &str, queue: &str) -> Handled {
     let to = match body.get("to") {
         Some(Value::String(text)) => Some(text.clone()),
         Some(Value::Number(number)) => Some(number.to_string()),
-        Some(_) => return Err(ApiError::bad_request("to is a time")),
+        Some(_) => {
+            return Err(ApiError::bad_request(
+                "'to' must be a time, as a string or a number",
+            ));
+        }
         None => None,
     };
     let copies = shovels::asks_for_copies(&body);
     let to = match (to, undo) {
         (Some(text), false) => Rewind::Time(moment::read(&text, WallClock.now())?),
         (None, true) if copies => {
-            let reason = "what was copied cannot be undone: stop the shovel";
+            let reason = "a copy cannot be undone; delete its shovel to stop it";
             return Err(ApiError::bad_request(reason));
         }
         (None, true) => Rewind::Undo,
         _ => {
-            let reason = "either to, a time, or undo is needed";
+            let reason = "specify either 'to' (a time) or 'undo'";
             return Err(ApiError::bad_request(reason));
         }
     };

@@ -73,7 +73,7 @@ pub async fn copy(
     dry: bool,
 ) -> Result<String, ApiError> {
     if !context.who.is_policymaker() {
-        let reason = "copies are made by a shovel, which needs the tag policymaker";
+        let reason = "copying messages creates a shovel, which requires the policymaker tag";
         return Err(ApiError::not_authorised(reason));
     }
     let mut filter = Map::new();
@@ -105,7 +105,7 @@ pub async fn copy(
         return Ok(name);
     }
     if known(context, vhost, &name).is_ok() && !is_over(context, vhost, &name).await {
-        let reason = format!("'{queue}' is being copied already, by the shovel '{name}'");
+        let reason = format!("queue '{queue}' is already being copied by the shovel '{name}'");
         return Err(ApiError::bad_request(reason));
     }
     for command in commands {

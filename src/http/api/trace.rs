@@ -55,22 +55,25 @@ fn wanted(vhost: &str, asked: &TraceQuery) -> Result<Wanted, ApiError> {
     let header = asked.get("header").map(|header| {
         let pair = header.split_once('=').filter(|(name, _)| !name.is_empty());
         let pair = pair.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        pair.ok_or_else(|| ApiError::bad_request("header is NAME=VALUE"))
+        pair.ok_or_else(|| ApiError::bad_request("header must have the form NAME=VALUE"))
     });
     let uids = asked.get("uid").map(|uids| {
         let uids = uids.split(' ').map(|uid| Uid::of(uid.as_bytes()));
         let uids: Option<BTreeSet<Uid>> = uids.collect();
-        uids.ok_or_else(|| ApiError::bad_request("uid is what the header x-message-uid has"))
+        uids.ok_or_else(|| {
+            ApiError::bad_request("uid must be the value of a message's x-message-uid header")
+        })
     });
     let count = asked.get("count").map(|text| {
         let number = text.trim().parse().ok().filter(|count| *count > 0);
-        number
-            .ok_or_else(|| ApiError::bad_request(format!("count is a number from 1, not '{text}'")))
+        number.ok_or_else(|| {
+            ApiError::bad_request(format!("count must be a positive number, not '{text}'"))
+        })
     });
     let lease = asked.get("lease").map(|lease| {
         let lease = lease.split_once('.');
         let lease = lease.and_then(|(who, which)| Some((who.parse().ok()?, which.parse().ok()?)));
-        lease.ok_or_else(|| ApiError::bad_request("lease is CONSUMER.NUMBER"))
+        lease.ok_or_else(|| ApiError::bad_request("lease must have the form CONSUMER.NUMBER"))
     });
     let queues = asked.get("queues").map(String::as_str).unwrap_or_default();
     Ok(Wanted {

@@ -15,7 +15,7 @@ pub fn age(since: Millis) -> f64 {
 
 /// As sums: the same on every endpoint.
 pub fn figures(text: &mut Text, state: &MetricsState) {
-    let help = "What leveret doctor finds on this node's behalf, examined every 5 s";
+    let help = "Problems that leveret doctor reports for this node, checked every 5 s";
     text.raw_family("leveret_doctor_findings", FamilyKind::Gauge, help);
     for (severity, kind, count) in state.api.doctor.counts() {
         let labels = labels(&[("severity", severity.name()), ("kind", kind.name())]);
@@ -26,16 +26,17 @@ pub fn figures(text: &mut Text, state: &MetricsState) {
     text.single(
         "unreachable_cluster_peers_count",
         FamilyKind::Gauge,
-        "Peers that have given this node no answer for 5 s or longer",
+        "Peers that have not responded to this node for at least 5 s",
         away.len(),
     );
-    let help = "Since a peer answered this node last; 0 while it answers";
+    let help =
+        "Seconds since an unreachable peer last responded to this node; 0 while it is reachable";
     text.raw_family("leveret_node_silent_seconds", FamilyKind::Gauge, help);
     for (node, name, _) in cluster.others() {
         let silent = away.get(&node).map_or(0, std::time::Duration::as_secs);
         text.sample(&labels(&[("peer", &name)]), silent);
     }
-    let help = "When the first certificate of a listener ends, since unix epoch in seconds";
+    let help = "Earliest expiry time of a listener's certificates, in Unix seconds";
     text.raw_family(
         "leveret_certificate_end_time_seconds",
         FamilyKind::Gauge,
@@ -49,7 +50,7 @@ pub fn figures(text: &mut Text, state: &MetricsState) {
     for (protocol, end) in ends {
         text.sample(&labels(&[("protocol", protocol)]), end);
     }
-    let help = "How long the first ready message of all queues this node leads has waited";
+    let help = "Age of the oldest ready message in the queues that this node leads";
     text.raw_family(
         "leveret_oldest_message_age_seconds",
         FamilyKind::Gauge,

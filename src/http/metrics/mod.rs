@@ -131,7 +131,7 @@ pub async fn serve(state: Arc<MetricsState>, listener: WebListener) {
         .with_graceful_shutdown(stopping)
         .await
     {
-        tracing::error!(%error, "the metrics listener ended");
+        tracing::error!(%error, "metrics listener stopped");
     }
 }
 
@@ -157,7 +157,7 @@ async fn written_aside(request: Request, next: Next) -> Response {
     match aside(next.run(request)).await {
         Ok(response) => response,
         Err(error) => {
-            tracing::error!(%error, "metrics cannot be written");
+            tracing::error!(%error, "failed to encode metrics");
             StatusCode::INTERNAL_SERVER_ERROR.into_response()
         }
     }
@@ -213,7 +213,7 @@ fn counters(text: &mut Text, state: &MetricsState, wanted: impl Fn(&str) -> bool
     families.retain(|family| wanted(family.name()));
     match TextEncoder::new().encode_to_string(&families) {
         Ok(written) => text.append(&written),
-        Err(error) => tracing::error!(%error, "metrics cannot be written"),
+        Err(error) => tracing::error!(%error, "failed to encode metrics"),
     }
 }
 

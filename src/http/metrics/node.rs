@@ -57,8 +57,7 @@ pub fn figures(text: &mut Text, state: &MetricsState) {
     ] {
         text.single(name, FamilyKind::Untyped, help, u8::from(raised));
     }
-    let help =
-        "is 1 for a resource that is short on another node, which blocks publishers here too";
+    let help = "is 1 if another node has an alarm for this resource, which also blocks publishers on this node";
     text.raw_family("leveret_alarms_elsewhere", FamilyKind::Gauge, help);
     for (node, alarm) in state.node.alarms.others() {
         for resource in alarm.short() {
@@ -103,7 +102,7 @@ fn coarse(text: &mut Text, state: &MetricsState) {
         ),
         (
             "erlang_processes_used",
-            "Tasks, which stand for Erlang's processes",
+            "Asynchronous tasks, reported in place of Erlang processes",
             tasks(),
         ),
     ];
@@ -113,15 +112,15 @@ fn coarse(text: &mut Text, state: &MetricsState) {
     for (name, help) in [
         (
             "erlang_gc_runs_total",
-            "Garbage collector runs: there is none",
+            "Always 0: Leveret has no garbage collector",
         ),
         (
             "erlang_gc_reclaimed_bytes_total",
-            "Bytes reclaimed by a garbage collector: there is none",
+            "Always 0: Leveret has no garbage collector",
         ),
         (
             "erlang_scheduler_context_switches_total",
-            "Context switches of an Erlang scheduler: there is none",
+            "Always 0: Leveret has no Erlang scheduler",
         ),
     ] {
         text.single(name, FamilyKind::Counter, help, 0);
@@ -214,7 +213,12 @@ fn persister(text: &mut Text, state: &MetricsState) {
         text.single(name, FamilyKind::Counter, help, value);
     }
     for name in NOTHING {
-        text.single(name, FamilyKind::Counter, "Nothing here is of this kind", 0);
+        text.single(
+            name,
+            FamilyKind::Counter,
+            "Not applicable to Leveret; exported for compatibility with RabbitMQ",
+            0,
+        );
     }
     let help = "Total time of writes and the syncs that follow";
     let seconds = micros as f64 / 1e6;
@@ -391,7 +395,12 @@ pub fn memory(text: &mut Text) {
     ];
     for part in PARTS {
         let name = format!("memory_{part}_bytes");
-        text.single(&name, FamilyKind::Gauge, "Not told apart from the rest", 0);
+        text.single(
+            &name,
+            FamilyKind::Gauge,
+            "Not measured separately; exported for compatibility with RabbitMQ",
+            0,
+        );
     }
     let used = alarm::resident_bytes().unwrap_or(0);
     let help = "Memory of the process";

@@ -196,7 +196,7 @@ const COARSE: &[Metric<Row, u64>] = &[
 
 const WAITS: &[Metric<Row, f64>] = &[(
     "queue_oldest_message_age_seconds",
-    "How long the first ready message of a queue has waited",
+    "Age of the oldest ready message in the queue",
     |row| row.waits.map_or(0.0, age),
 )];
 
@@ -210,12 +210,12 @@ const DELAYED: &[Metric<Row, u64>] = &[(
 const PAST: &[Metric<Row, u64>] = &[
     (
         "queue_messages_kept",
-        "Messages that a rewind can bring again, those among them that were never consumed",
+        "Messages retained for rewind, including those not yet consumed",
         |row| row.stats.kept,
     ),
     (
         "queue_messages_repeated_total",
-        "Messages that a publisher sent again and a queue took once",
+        "Duplicate messages discarded by deduplication",
         |row| row.flow.repeats,
     ),
 ];
@@ -227,7 +227,7 @@ const CONSUMERS: &[Metric<Row, u64>] = &[("queue_consumers", "Consumers on a que
 const MORE: &[Metric<Row, u64>] = &[
     (
         "queue_consumer_capacity",
-        "Consumer capacity: whether there are consumers",
+        "Consumer capacity: 1 if the queue has consumers, otherwise 0",
         has_consumers,
     ),
     (
@@ -325,7 +325,11 @@ pub fn objects(text: &mut Text, rows: &[Row], family: &str) {
         _ => {}
     }
     if family == "queue_metrics" {
-        text.family("queue_info", FamilyKind::Gauge, "Which queues there are");
+        text.family(
+            "queue_info",
+            FamilyKind::Gauge,
+            "Queue type, and this node's role for the queue",
+        );
         for row in rows {
             let kind = row.kind.module();
             let role = if row.led { "leader" } else { "follower" };

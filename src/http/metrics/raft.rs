@@ -60,12 +60,12 @@ const FIGURES: &[Metric<Replica, f64>] = &[
     ),
     (
         "raft_commit_latency_seconds",
-        "From sending a batch of commands until it was applied here, the last one",
+        "Time from sending the latest batch of commands until this node applied it",
         |replica| replica.latency,
     ),
     (
         "raft_entry_commit_latency_seconds",
-        "Time taken for a log entry to be committed, the last one",
+        "Time taken to commit the latest log entry",
         |replica| replica.latency,
     ),
 ];
@@ -86,7 +86,7 @@ pub fn figures(text: &mut Text, state: &MetricsState, objects: bool) {
     if !objects {
         let slowest = replicas.iter().map(|replica| replica.latency);
         let slowest = slowest.fold(0.0, f64::max);
-        let help = "The slowest set's commit latency";
+        let help = "Commit latency of the slowest broker set";
         text.family("raft_max_commit_latency_seconds", FamilyKind::Gauge, help);
         text.sample("ra_system=\"quorum_queues\"", slowest);
     }
@@ -116,25 +116,31 @@ fn applied(replica: &Replica) -> f64 {
 const OURS: Option<&str> = Some("leveret_");
 
 const OWN: &[Metric<Replica, u64>] = &[
-    ("set_leading", "Whether this node leads the set", |r| {
+    ("set_leading", "1 if this node leads the broker set", |r| {
         u64::from(r.group.is_leader())
     }),
-    ("set_leader", "Id of the node that leads the set", |r| {
-        r.metrics.leader.map_or(0, |node| node.0)
-    }),
+    (
+        "set_leader",
+        "Id of the node that leads the broker set",
+        |r| r.metrics.leader.map_or(0, |node| node.0),
+    ),
     ("set_term", "Raft term of the replica", |r| r.metrics.term),
-    ("set_applied", "Last entry the replica has applied", |r| {
-        r.metrics.applied.unwrap_or(0)
-    }),
+    (
+        "set_applied",
+        "Index of the last log entry that the replica has applied",
+        |r| r.metrics.applied.unwrap_or(0),
+    ),
     ("set_proposals", "Proposals not yet applied", |r| {
         r.metrics.proposals_in_flight as u64
     }),
-    ("log_writes_total", "Writes to the set's log", |r| {
+    ("log_writes_total", "Writes to the broker set's log", |r| {
         r.metrics.log.writes
     }),
-    ("log_written_bytes_total", "Bytes of these writes", |r| {
-        r.metrics.log.bytes_written
-    }),
+    (
+        "log_written_bytes_total",
+        "Bytes written to the broker set's log",
+        |r| r.metrics.log.bytes_written,
+    ),
     (
         "log_tail_hits_total",
         "Entries read from the tail cache",
@@ -150,12 +156,14 @@ const OWN: &[Metric<Replica, u64>] = &[
     }),
     (
         "log_queued_bytes",
-        "Bytes waiting for the log's writer",
+        "Bytes waiting to be written to the log",
         |r| r.metrics.log.queued_bytes,
     ),
-    ("log_purged_index", "Entries up to here are purged", |r| {
-        r.metrics.purged.unwrap_or(0)
-    }),
+    (
+        "log_purged_index",
+        "Index of the last purged log entry",
+        |r| r.metrics.purged.unwrap_or(0),
+    ),
 ];
 
 /// Our own.
@@ -176,7 +184,7 @@ pub fn own(text: &mut Text, state: &MetricsState) {
 fn syncs(text: &mut Text, replicas: &[Replica]) {
     let name = "leveret_log_sync_seconds";
     text.append(&format!(
-        "# HELP {name} Time of a write to the log and its sync\n# TYPE {name} histogram\n"
+        "# HELP {name} Duration of a log write and its fsync\n# TYPE {name} histogram\n"
     ));
     for Replica { set, metrics, .. } in replicas {
         let (log, mut count) = (&metrics.log, 0);
@@ -207,12 +215,12 @@ fn members(text: &mut Text, state: &MetricsState) {
         let (set, node) = (set.to_string(), member.node.to_string());
         labels(&[("set", &set), ("node", &node)])
     };
-    let help = "Entries a member lacks";
+    let help = "Replication lag of a replica, in log entries";
     text.raw_family("leveret_set_lag_entries", FamilyKind::Gauge, help);
     for (set, member) in members() {
         text.sample(&labels(set, member), member.behind);
     }
-    let help = "Since the leader last heard of a member";
+    let help = "Seconds since the leader last heard from a replica";
     text.raw_family("leveret_set_silent_ms", FamilyKind::Gauge, help);
     for (set, member) in members() {
         if let Some(silent) = member.silent {
@@ -234,7 +242,7 @@ fn pipes(text: &mut Text, state: &MetricsState) {
     const PIPES: &[Metric<SetHandle, f64>] = &[
         (
             "pipe_waiting_bytes",
-            "Bytes waiting in the pipe to the set",
+            "Bytes waiting in this node's command pipeline to the broker set",
             |handle| handle.outbox().depth().0 as f64,
         ),
         (
@@ -244,12 +252,12 @@ fn pipes(text: &mut Text, state: &MetricsState) {
         ),
         (
             "pipe_batches_total",
-            "Batches that were applied",
+            "Command batches from this node that were applied",
             |handle| handle.outbox().latency().batches as f64,
         ),
         (
             "pipe_batch_seconds_total",
-            "Time these batches took from this node until they were applied here",
+            "Total time from sending command batches until this node applied them",
             |handle| handle.outbox().latency().sum.as_secs_f64(),
         ),
     ];
@@ -264,20 +272,22 @@ fn leases(text: &mut Text, state: &MetricsState) {
     const TOTALS: &[Metric<Totals, u64>] = &[
         (
             "set_messages_ready",
-            "Ready messages of the set",
+            "Ready messages in the broker set",
             |totals| totals.ready,
         ),
-        ("set_leases", "Leased messages of the set", |totals| {
-            totals.unsettled
-        }),
+        (
+            "set_leases",
+            "Unacknowledged messages in the broker set",
+            |totals| totals.unsettled,
+        ),
         (
             "set_leases_expired_total",
-            "Leases ended by their deadline",
+            "Deliveries whose visibility or consumer timeout expired",
             |totals| totals.leases_expired,
         ),
         (
             "set_late_settles_total",
-            "Settles that named no running lease",
+            "Acknowledgements and rejections that arrived after the delivery's lease had ended",
             |totals| totals.late_settles,
         ),
         (
@@ -300,7 +310,7 @@ fn leases(text: &mut Text, state: &MetricsState) {
 /// The cluster as its records say.
 fn controller(text: &mut Text, state: &MetricsState) {
     let cluster = &state.node.cluster;
-    let help = "Queues with a part in the set";
+    let help = "Queues with a partition in the broker set";
     text.raw_family("leveret_set_queues", FamilyKind::Gauge, help);
     let (sets, nodes, draining) = cluster.topology.read(|topology| {
         let sets = topology.sets();
@@ -316,12 +326,12 @@ fn controller(text: &mut Text, state: &MetricsState) {
         ("leveret_nodes", "Members of the cluster", nodes),
         (
             "leveret_queues_moving",
-            "Queues that are on their way to another set",
+            "Queues that are being moved to another broker set",
             draining,
         ),
         (
             "leveret_controller",
-            "Whether this node leads the topology, and so runs the controller",
+            "1 if this node leads the topology and runs the controller",
             usize::from(cluster.topology_group().is_leader()),
         ),
     ] {

@@ -100,7 +100,7 @@ impl Text {
     fn put(&mut self, arguments: std::fmt::Arguments<'_>) {
         // Text in memory takes everything.
         if self.out.write_fmt(arguments).is_err() {
-            tracing::error!("metrics cannot be written");
+            tracing::error!("failed to encode metrics");
         }
     }
 

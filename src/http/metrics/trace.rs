@@ -11,27 +11,27 @@ pub fn figures(text: &mut Text, state: &MetricsState) {
         text.raw_family(name, kind, help);
         text.sample("", value);
     };
-    let help = "Events of traced messages and queues that were written";
+    let help = "Trace events written";
     one(
         "leveret_trace_events_total",
         FamilyKind::Counter,
         help,
         events,
     );
-    let help = "Events that were dropped: more came than were written, or the disk is short";
+    let help = "Trace events dropped because the writer was overloaded or disk space was low";
     one(
         "leveret_trace_dropped_total",
         FamilyKind::Counter,
         help,
         dropped,
     );
-    let help = "What the trace takes of the disk";
+    let help = "Disk space used by message traces";
     one("leveret_trace_bytes", FamilyKind::Gauge, help, bytes);
     if let Some(spans) = &trace.spans {
         let [sent, dropped] = spans.figures();
-        let help = "Spans that the collector took";
+        let help = "Spans accepted by the OpenTelemetry collector";
         one("leveret_spans_sent_total", FamilyKind::Counter, help, sent);
-        let help = "Spans that were dropped: the collector was away, or too slow";
+        let help = "Spans dropped because the collector was unreachable or too slow";
         one(
             "leveret_spans_dropped_total",
             FamilyKind::Counter,
