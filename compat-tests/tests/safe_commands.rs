@@ -147,7 +147,7 @@ fn a_time_without_a_unit_is_refused_and_a_unix_timestamp_is_not() {
     assert_eq!(ended, 0);
 
     let output = node.run("rewind orders 1700000000").unwrap();
-    assert!(output.contains("1 messages"), "{output}");
+    assert!(output.contains("visible again: 1 message,"), "{output}");
     node.holds("orders", 1);
 }
 

@@ -94,11 +94,6 @@ impl Asker {
         }
         self.node.stats.queues_created.inc();
         self.create(&record).await?;
-        tracing::debug!(
-            vhost = &*record.vhost,
-            queue = record.name,
-            "queue declared"
-        );
         Ok((
             ChannelAnswer::QueueDeclared {
                 queue: record.name,
@@ -125,6 +120,11 @@ impl Asker {
             config: config.clone(),
         };
         self.ask_parts(record, &create).await?;
+        tracing::debug!(
+            vhost = &*record.vhost,
+            queue = record.name,
+            "queue declared"
+        );
         // Policies that changed in between found no queue to tell.
         let now = topology.read(|topology| {
             let record = topology.queue_by_id(queue)?;

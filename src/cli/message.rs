@@ -24,7 +24,8 @@ pub fn ask(config: &Config, method: &str, path: &str, body: &Value) -> Result<Re
         _ => body.to_string(),
     };
     let reply = client.ask(method, path, body.as_bytes());
-    reply.map_err(|_| format!("cannot reach a running node with the data directory {}; start the node, or check --data-dir", config.data_dir.display()))
+    let directory = config.data_dir.display();
+    reply.map_err(|_| format!("no response from a node with the data directory {directory}; start it, or check --data-dir"))
 }
 
 /// An answer that is none of an error.

@@ -101,6 +101,12 @@ fn time(ms: &Value) -> String {
     date_and_time(ms.as_u64().unwrap_or_default() / 1000)
 }
 
+/// Formats a number of messages.
+fn counted(count: u64) -> String {
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{count} message{plural}")
+}
+
 /// Prints messages, a line about each and then its body.
 ///
 /// # Errors
@@ -180,13 +186,14 @@ fn line(message: &Value) -> String {
 
 /// What there is to say of copies that are on their way, or would be.
 fn copies(config: &Config, back: &Back, told: &Value) -> Result<String, String> {
-    let (kept, since) = (&told["messages_kept"], time(&told["kept_since"]));
+    let kept = counted(told["messages_kept"].as_u64().unwrap_or_default());
+    let since = time(&told["kept_since"]);
     let queue = &back.queue;
     let to = match &back.to {
         Some(to) => format!("to '{to}'"),
         None => format!("to the end of '{queue}'"),
     };
-    let all = format!("{kept} messages retained by '{queue}' since {since} UTC");
+    let all = format!("{kept} retained by '{queue}' since {since} UTC");
     if !back.dry_run {
         let which = match back.fits.given().next() {
             Some(_) => "copying the matches among",
@@ -200,8 +207,9 @@ fn copies(config: &Config, back: &Back, told: &Value) -> Result<String, String> 
         return Ok(format!("would copy {all} {to}\n"));
     }
     let (count, bytes) = fitting(config, back, &told["kept_since"])?;
+    let count = counted(count);
     Ok(format!(
-        "would copy {count} messages ({bytes} bytes) of the {all} {to}\n"
+        "would copy {count} ({bytes} bytes) of the {all} {to}\n"
     ))
 }
 
@@ -256,7 +264,8 @@ pub fn rewind(config: &Config, back: &Back) -> Result<String, String> {
     if told["shovel"].is_string() {
         return Ok(declared + &copies(config, back, &told)?);
     }
-    let (messages, bytes) = (&told["messages"], &told["message_bytes"]);
+    let messages = counted(told["messages"].as_u64().unwrap_or_default());
+    let bytes = &told["message_bytes"];
     let what = match (back.undo, back.dry_run) {
         (false, false) => "visible again",
         (false, true) => "would be visible again",
@@ -271,7 +280,5 @@ pub fn rewind(config: &Config, back: &Back) -> Result<String, String> {
         ),
         false => String::new(),
     };
-    Ok(format!(
-        "{what}: {messages} messages, {bytes} bytes{span}\n"
-    ))
+    Ok(format!("{what}: {messages}, {bytes} bytes{span}\n"))
 }

@@ -68,34 +68,33 @@ pub fn command(tool: Tool) -> clap::Command {
     let options = [
         value("node")
             .short('n')
-            .help("The node to ask [default: the one configured here]"),
-        value("vhost").short('p').help("The vhost [default: /]"),
-        value("timeout")
-            .short('t')
-            .help("Seconds to wait for the node"),
-        value("formatter").help("table, csv, json, json_stream, pretty_table or erlang"),
+            .help("Node to contact [default: the local node]"),
+        value("vhost").short('p').help("Virtual host [default: /]"),
+        value("timeout").short('t').help("Timeout in seconds"),
+        value("formatter")
+            .help("Output format: table, csv, json, json_stream, pretty_table or erlang"),
         value("printer").hide(true),
         value("file").hide(true),
         value("erlang-cookie").hide(true),
         flag("quiet")
             .short('q')
-            .help("No line that says what is done"),
+            .help("Suppress informational messages"),
         flag("silent")
             .short('s')
-            .help("Neither that, nor column names, nor words of success"),
-        flag("no-table-headers").help("No column names"),
+            .help("Suppress informational messages and table headers"),
+        flag("no-table-headers").help("Do not print table headers"),
         flag("longnames")
             .short('l')
-            .help("Accepted; names are taken as they are"),
-        flag("dry-run").help("Look at the arguments only"),
+            .help("Has no effect: node names are used as given"),
+        flag("dry-run").help("Validate the arguments without running the command"),
     ];
     let mut command = clap::Command::new(tool.name())
         .version(env!("CARGO_PKG_VERSION"))
-        .about("Operates a node of Leveret as RabbitMQ's tool of this name does")
+        .about("Manages a Leveret node, like the RabbitMQ tool of the same name")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .disable_version_flag(true)
-        .next_help_heading("Options of every command")
+        .next_help_heading("Global options")
         .args(options);
     for spec in table::all().filter(|spec| spec.is_of(tool)) {
         command = command.subcommand(spec.command());
