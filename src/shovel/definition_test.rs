@@ -168,7 +168,7 @@ fn what_is_wrong_is_said_in_the_words_of_the_original() {
     assert!(
         Definition::read("s", &text("str"))
             .unwrap_err()
-            .starts_with("s is no object: \"str\"")
+            .starts_with("s should be an object, actually was \"str\"")
     );
 }
 

@@ -74,7 +74,10 @@ fn a_wrong_line_names_key_line_and_expectation() {
             "at least one of the versions",
         ),
         ("ssl_options.versions.1 = sslv3", "tlsv1.2 or tlsv1.3"),
-        ("ssl_options.ciphers.1 = AES128-SHA", "at least one cipher"),
+        (
+            "ssl_options.ciphers.1 = AES128-SHA",
+            "at least one supported cipher",
+        ),
         ("ssl_options.crl_check = true", "revocation lists"),
         ("proxy_protocol = 1", "true or false"),
         ("management.listener.ssl = true", "management.ssl.certfile"),

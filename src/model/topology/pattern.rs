@@ -201,7 +201,7 @@ mod test {
         let names: Vec<String> = (0..300).map(|n| format!("orders-tenant-{n}")).collect();
         let list = format!("^(?!({})$)", names.join("|"));
         for source in [
-            r"^[\w.-]{1,255}$",
+            r"^[a-z0-9.-]{1,255}$",
             r"^(?!amq\.).*(?<!\.dlq)$",
             "^{username}-.*",
             "",
