@@ -115,9 +115,17 @@ pub fn mistyped_name(key: &str) -> Option<String> {
         _ => return None,
     };
     // `default2` and `guests` are names of their own.
-    let mistyped = !name.starts_with(conventional) && is_near(&name, conventional);
+    let transposed = letters(&name) == letters(conventional);
+    let mistyped = !name.starts_with(conventional) && (transposed || is_near(&name, conventional));
     let prefix = row.pattern.split('$').next()?;
     mistyped.then(|| format!("{prefix}{conventional}"))
+}
+
+/// Returns the letters of a word in alphabetical order.
+fn letters(word: &str) -> Vec<char> {
+    let mut letters: Vec<char> = word.chars().collect();
+    letters.sort_unstable();
+    letters
 }
 
 fn is_close(edits: usize, length: usize) -> bool {
