@@ -18,7 +18,7 @@ test('of three nodes one dies: the page names it, and the others go on', { skip 
   await dead.end('SIGKILL');
   await row.getByText('not running').waitFor();
   await row.getByRole('link', { name: dead.name }).click();
-  await page.getByText('This node does not answer.').waitFor();
+  await page.getByText('This node is not responding.').waitFor();
   await until(async () => {
     const status = (await node.api('GET', path`queues/quorum/${'/'}/${name}/status`).catch(() => null)) ?? [];
     return status.some((row) => row['Raft State'] === 'leader' && row['Node Name'] !== dead.name);

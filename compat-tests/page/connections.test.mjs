@@ -52,7 +52,7 @@ test('a connection is closed with a reason, after it was said what it holds', as
   await accessible(page);
   await page.locator('[data-testid=section-connection-close] > summary').click();
   await page.getByTestId('close').click();
-  await page.getByTestId('dialog').getByText('1 message that it did not acknowledge').waitFor();
+  await page.getByTestId('dialog').getByText('1 unacknowledged message').waitFor();
   await page.getByTestId('reason').fill('made room');
   const closed = once(connection, 'close');
   await page.getByTestId('confirm').click();
@@ -73,7 +73,7 @@ test('selected connections are closed together', async (t) => {
   await page.getByTestId('action-connections').click();
   await page.getByTestId('confirm').click();
   await closed;
-  await page.getByText('No client is connected.').or(page.getByText('There are no')).first().waitFor();
+  await page.getByText('No connections.').or(page.getByText('There are no')).first().waitFor();
   assert.ok(await rowOf(`${some}-b`));
 });
 

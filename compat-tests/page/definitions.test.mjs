@@ -66,8 +66,8 @@ test('a file is compared first: new, different, staying, same; only what is sele
   for (const [state, text] of [
     ['new', 'New 2'],
     ['differs', 'Differs 1'],
-    ['stays', 'Stays 1'],
-    ['same', 'Same 1'],
+    ['stays', 'Skipped 1'],
+    ['same', 'Unchanged 1'],
   ])
     await page.getByTestId(`show-${state}`).getByText(text).waitFor();
   const row = (text) => page.locator('[data-testid=table-import] tbody tr').filter({ hasText: text });
@@ -78,7 +78,7 @@ test('a file is compared first: new, different, staying, same; only what is sele
   await row('limit').waitFor({ state: 'detached' });
   await row('unwanted').getByRole('checkbox').uncheck();
   await page.getByTestId('action-import').click();
-  await page.getByTestId('dialog').getByText('1 definition that differ').waitFor();
+  await page.getByTestId('dialog').getByText('1 existing definition').waitFor();
   await page.getByTestId('confirm').click();
   await until(async () => (await api('GET', path`policies/${name}/limit`)).definition['max-length'] === 6);
   await page.getByTestId('show-new').getByText('New 1').waitFor();
@@ -130,11 +130,11 @@ test('what is no file of definitions is refused before anything is asked', async
   const page = await visit(t, '#/definitions');
   const says = (text) => page.getByTestId('section-import').getByTestId('form-error').getByText(text).waitFor();
   await choose(page, file('a.json', '{'));
-  await says('a.json is not JSON');
+  await says('a.json is not valid JSON');
   await choose(page, file('b.json', '{"a":1}'));
-  await says('b.json has no definitions');
+  await says('b.json contains no broker definitions');
   await choose(page, file('c.json', '{"queues":{"a":1}}'));
-  await says('queues in c.json is no list');
+  await says('“queues” in c.json must be a list');
   await choose(page, file('d.json', '{"queues":[{"name":"a","durable":true}]}'));
-  await says('choose the one it goes into');
+  await says('Choose the virtual host to import into');
 });

@@ -30,7 +30,7 @@ test('an exchange is added, listed and deleted', async (t) => {
   const part = await unfold(page, 'add-exchange');
   await part.getByTestId('field-name').fill('amq.mine');
   await part.getByTestId('submit-add-exchange').click();
-  await part.getByText('the broker’s own').waitFor();
+  await part.getByText('are reserved').waitFor();
   await part.getByTestId('field-name').fill(name);
   await part.getByTestId('field-type').selectOption('topic');
   await part.getByRole('button', { name: 'Alternate exchange' }).click();
@@ -44,7 +44,7 @@ test('an exchange is added, listed and deleted', async (t) => {
   await accessible(page);
   await page.getByLabel(`Select ${name}`).check();
   await page.getByTestId('action-exchanges').click();
-  await page.getByTestId('dialog').getByText('whoever publishes to them').waitFor();
+  await page.getByTestId('dialog').getByText('publishing to them will fail').waitFor();
   await page.getByTestId('confirm').click();
   await until(async () => (await api('GET', at(name))) === null);
 });
@@ -95,7 +95,7 @@ test('why a message is routed where it is, over exchanges and the alternate one'
   await part.getByTestId('submit-route').click();
   await answer.getByText('unroutable').waitFor();
   await part.getByText('word 2 is “us”, not “eu”').waitFor();
-  await part.getByText('there is no header tenant').waitFor();
+  await part.getByText('header tenant is missing').waitFor();
   await part.getByLabel('Name 1').fill('tenant');
   await part.getByLabel('Value 1').fill('a');
   await part.getByTestId('submit-route').click();

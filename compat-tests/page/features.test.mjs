@@ -30,7 +30,7 @@ test('flags that wait after an upgrade come first and are enabled, experimental 
   await page.getByTestId('waiting').waitFor({ state: 'detached' });
   assert.deepEqual(enabled, ['next']);
   await page.getByTestId('enable').click();
-  await page.getByTestId('dialog').getByText('It is experimental').waitFor();
+  await page.getByTestId('dialog').getByText('Do not enable experimental features').waitFor();
 });
 
 test('deprecated features are listed, or it is said that there are none', async (t) => {

@@ -29,8 +29,8 @@ test('the graph leads from exchanges to queues, and marks what leads nowhere', a
   for (const one of [name, '/']) await graph.getByRole('link', { name: new RegExp(`^.AMQP default. direct.* · ${one}$`) }).waitFor();
   await turned(page, () => page.getByTestId('vhost').selectOption(name));
   await graph.getByText('order.eu.#').waitFor();
-  await graph.getByRole('link', { name: 'forgotten leads nowhere' }).waitFor();
-  await graph.getByRole('link', { name: 'typo is not there' }).waitFor();
+  await graph.getByRole('link', { name: 'forgotten no bindings' }).waitFor();
+  await graph.getByRole('link', { name: 'typo missing' }).waitFor();
   await accessible(page);
   // What is searched stays with all that is connected to it: here by dead letters.
   await page.getByTestId('search-graph').fill('orders');

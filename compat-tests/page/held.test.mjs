@@ -33,7 +33,7 @@ test('connections are held back together: what they publish waits until they are
   await accessible(page);
   await page.getByTestId('confirm').click();
   await until(async () => (await rows(some)).every((one) => one.held === 'too fast'), 'both are held back');
-  await page.getByTestId('table-connections').getByText('held back').first().waitFor();
+  await page.getByTestId('table-connections').getByText('publishing blocked').first().waitFor();
   await page.getByTestId('hold').waitFor({ state: 'detached' });
   const channel = await connections[0].createChannel();
   const blocked = once(connections[0], 'blocked');

@@ -18,5 +18,5 @@ test('what was published with a routing key is found in the trace', { skip: !the
   assert.equal(await events.count(), 1);
   await page.getByTestId('field-routing_key').fill(other);
   await turned(page, () => page.getByTestId('submit-trace').click());
-  await page.getByText('Nothing was noted in the last hour.').waitFor();
+  await page.getByText('No events in the last hour.').waitFor();
 });

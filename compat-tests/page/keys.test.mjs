@@ -23,7 +23,7 @@ test('a key is made, its secret is shown once, and it is ended', { skip }, async
   await accessible(page);
   await row(page, id).getByRole('checkbox').check();
   await page.getByTestId('action-keys').click();
-  await page.getByTestId('dialog').getByText('refused from now on').waitFor();
+  await page.getByTestId('dialog').getByText('are rejected').waitFor();
   await page.getByTestId('confirm').click();
   await until(async () => (await api('GET', path`leveret/keys/${id}`)) === null);
   await row(page, id).waitFor({ state: 'detached' });

@@ -21,7 +21,7 @@ test('limits of virtual hosts and users are set, edited and cleared', async (t) 
   await vhosts.getByTestId('field-name').selectOption(vhost);
   await vhosts.getByTestId('field-value').fill('many');
   await vhosts.getByTestId('submit-set-vhost-limit').click();
-  await vhosts.getByText('Value is a whole number.').waitFor();
+  await vhosts.getByText('Value must be a whole number.').waitFor();
   await vhosts.getByTestId('field-value').fill('12');
   await vhosts.getByTestId('submit-set-vhost-limit').click();
   const users = await form('user');

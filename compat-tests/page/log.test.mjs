@@ -22,7 +22,7 @@ test('lines come by themselves; a text leaves out the others', { skip }, async (
   await accessible(page);
   await page.getByTestId('log-text').fill(third);
   await page.getByTestId('log-text').press('Enter');
-  await page.getByText('No line fits.').waitFor();
+  await page.getByText('No lines match the filter.').waitFor();
   await written(t, third);
   await lines.getByText(third).first().waitFor();
   assert.equal(await lines.getByText(other).count(), 0);

@@ -61,7 +61,7 @@ test('a time is of the reader’s zone, and a wrong one is refused in words', { 
   const local = new Date(begun + 9 * 3_600_000 - 60_000).toISOString().slice(0, 16).replace('T', ' ');
   await page.getByTestId('field-until').fill(local);
   await page.getByTestId('submit-look').click();
-  await page.getByText('No message matches.').waitFor();
+  await page.getByText('No messages match the filter.').waitFor();
   assert.equal(await page.getByTestId('field-until').inputValue(), local);
   await page.getByTestId('field-until').fill('');
   await page.getByTestId('field-since').fill(local);
@@ -69,7 +69,7 @@ test('a time is of the reader’s zone, and a wrong one is refused in words', { 
   await lines(page, 2);
   await page.getByTestId('field-since').fill('yesterday');
   await page.getByTestId('submit-look').click();
-  await page.getByTestId('notice').getByText('is no time').waitFor();
+  await page.getByTestId('notice').getByText('yesterday').waitFor();
 });
 
 test('a body is shown as JSON, text, hex, base64 and unpacked, and is had as a file', { skip }, async (t) => {
@@ -94,7 +94,7 @@ test('a body is shown as JSON, text, hex, base64 and unpacked, and is had as a f
   await dialog.getByTestId('step1').click();
   await dialog.getByText('2 of 4').waitFor();
   await body.getByText('"id": 12345678901234567890').waitFor();
-  await dialog.getByLabel('Unpack gzip').uncheck();
+  await dialog.getByLabel('Decompress gzip').uncheck();
   await body.getByText('000000  1f 8b').waitFor();
   await dialog.getByTestId('step1').click();
   await dialog.getByText('3 of 4').waitFor();
@@ -152,7 +152,7 @@ test('selected messages and all that match are copied to another queue, in order
   await page.getByRole('button', { name: 'Copy…' }).click();
   await page.getByTestId('field-to').fill(`${other}x`);
   await page.getByTestId('submit-copy').click();
-  await page.getByTestId('form-error').getByText('There is no queue').waitFor();
+  await page.getByTestId('form-error').getByText('does not exist in virtual host').waitFor();
   await page.getByTestId('field-to').fill(other);
   await page.getByTestId('submit-copy').click();
   await until(async () => (await shown(other)).items.length === 1);
@@ -203,8 +203,8 @@ test('chosen messages are deleted, moved and sent home; the others stay in their
   await page.getByTestId('submit-look').click();
   await lines(page, 3);
   await page.getByLabel('Select all messages').check();
-  await chosen(page, 'Send home').click();
-  await page.getByTestId('dialog').getByText('2 messages that died in no queue will stay.').waitFor();
+  await chosen(page, 'Redrive').click();
+  await page.getByTestId('dialog').getByText('2 messages without a source queue will stay here.').waitFor();
   await page.getByTestId('confirm').click();
   await lines(page, 2);
   assert.deepEqual(await payloads(home), [1]);
@@ -237,7 +237,7 @@ test('all that match are moved; the others stay', { skip }, async (t) => {
     (await shown(other)).items.map((item) => item.payload),
     ['1', '3', '5'],
   );
-  await page.getByText('No message matches.').waitFor();
+  await page.getByText('No messages match the filter.').waitFor();
   const managed = await visit(t, address(name), { as: await user(t, 'management') });
   await managed.getByTestId('copy-all').waitFor();
   assert.equal(await managed.getByTestId('move-all').count(), 0);
@@ -247,7 +247,7 @@ test('delayed messages say when they come; who may not read is told so', { skip 
   const name = await queue(t, 'delayed');
   await publish(name, 'later', { headers: { 'x-delay': 3_600_000 } });
   const page = await visit(t, address(name));
-  await page.getByText('No message waits here.').waitFor();
+  await page.getByText('No ready messages.').waitFor();
   await page.getByTestId('state-delayed').click();
   await lines(page, 1);
   await page.locator('th[data-column=visible_at]').waitFor();
@@ -284,7 +284,7 @@ test('on a RabbitMQ a queue has none of these pages', { skip }, async (t) => {
   await page.getByTestId('section-queue-get').waitFor();
   assert.equal(await page.getByTestId('queue-parts').count(), 0);
   await page.evaluate((to) => (location.hash = to), address(name));
-  await page.getByText('only by getting them').waitFor();
+  await page.getByText('cannot browse messages').waitFor();
 });
 
 test('of a long message that was consumed meanwhile only the beginning is shown, and not had as a file', { skip }, async (t) => {
@@ -294,7 +294,7 @@ test('of a long message that was consumed meanwhile only the beginning is shown,
   await lines(page, 1);
   await api('POST', `${at(name)}/get`, { count: 1, ackmode: 'ack_requeue_false', encoding: 'auto' });
   await page.getByTestId('show-message').click();
-  await page.getByText('no longer there').waitFor();
+  await page.getByText('was consumed or dropped').waitFor();
   await page.getByTestId('payload').getByText('the beginning').waitFor();
   assert.equal(await page.getByTestId('download').count(), 0);
 });

@@ -29,7 +29,7 @@ test('of messages that match it is said how many went and how many stayed', { sk
   await page.getByTestId('move-all').click();
   await page.getByTestId('field-to').fill(to);
   await page.getByTestId('submit-move').click();
-  await page.getByTestId('moved').getByText('2 messages sent; 1 other stayed.').waitFor();
+  await page.getByTestId('moved').getByText('2 messages sent; 1 left in the queue.').waitFor();
   assert.deepEqual(await headers(to), [undefined, undefined]);
 });
 

@@ -33,7 +33,7 @@ test('the statistics of a node are reset', async (t) => {
   const page = await visit(t, `#/${path`nodes/${await name()}`}`);
   await page.locator('[data-testid=section-node-advanced] > summary').click();
   await page.getByTestId('reset').click();
-  await page.getByTestId('dialog').getByText('messages are not touched').waitFor();
+  await page.getByTestId('dialog').getByText('messages are not affected').waitFor();
   await page.getByTestId('confirm').click();
   await said(page, '');
 });
@@ -56,12 +56,12 @@ test('a cluster shows who leads queues, who is away, and how far followers are b
   await page.getByTestId('submit-login').click();
   await page.getByRole('link', { name: 'Nodes' }).click();
   const replicas = page.getByTestId('section-replicas');
-  await replicas.getByText('rabbit@lost is away').waitFor();
+  await replicas.getByText('rabbit@lost is down').waitFor();
   await replicas.getByRole('cell', { name: '1,000', exact: true }).waitFor();
   await page.getByTestId('section-members').getByText('not running').waitFor();
   await page.getByRole('link', { name: 'rabbit@lost' }).click();
-  await page.getByText('This node does not answer.').waitFor();
-  await replicas.getByText('rabbit@lost is away').waitFor();
+  await page.getByText('This node is not responding.').waitFor();
+  await replicas.getByText('rabbit@lost is down').waitFor();
   assert.equal(await page.getByTestId('limits').count(), 0);
   await accessible(page);
 });

@@ -12,7 +12,7 @@ test('a wrong password is said in words', async (t) => {
   await page.fill('[name=username]', 'nobody');
   await page.fill('[name=password]', 'wrong');
   await page.getByTestId('submit-login').click();
-  await page.getByText('Username or password is wrong.').waitFor();
+  await page.getByText('Incorrect username or password.').waitFor();
 });
 
 test('the overview shows the API’s own figures', async (t) => {
@@ -85,7 +85,7 @@ test('keys go to pages, search, and tell what they do', async (t) => {
   await queue(t);
   const page = await visit(t);
   await page.keyboard.press('?');
-  await page.getByTestId('dialog').getByText('Search in the list').waitFor();
+  await page.getByTestId('dialog').getByText('Search the list').waitFor();
   await page.keyboard.press('Escape');
   await page.getByTestId('dialog').waitFor({ state: 'detached' });
   // One right after the other, however busy the machine is.
@@ -198,4 +198,30 @@ test('two samples of one moment are no endless rate', async (t) => {
   await page.evaluate(() => (location.hash = '#/'));
   await page.getByTestId('chart-rates').getByText('Publish', { exact: true }).waitFor();
   await page.getByRole('heading', { name: 'Overview' }).waitFor();
+});
+
+test('a growing queue needs attention, and a growing stream does not', async (t) => {
+  const page = await visit(t, '#/exchanges');
+  const growing = { vhost: '/', state: 'running', messages: 900, messages_ready: 900, consumers: 1, messages_details: { rate: 50 } };
+  const all = ['stream', 'quorum'].map((type) => ({ ...growing, type, name: `growing ${type}` }));
+  await page.route('**/api/queues?*', (route) =>
+    route.fulfill({ json: { items: route.request().url().includes('filter=state') ? [] : all } }),
+  );
+  await page.evaluate(() => (location.hash = '#/'));
+  await page.getByTestId('attention').getByRole('link', { name: 'growing quorum' }).waitFor();
+  assert.equal(await page.getByRole('link', { name: 'growing stream' }).count(), 0);
+});
+
+test('on a phone the queue list shows its counts, and long names do not overflow', async (t) => {
+  const name = await queue(t, 'a_long_name_without_any_place_to_break_it'.repeat(2), { messages: 3 });
+  const page = await visit(t, '#/queues', { viewport: { width: 390, height: 844 } });
+  await page.getByTestId('search-queues').fill(name);
+  await page.getByTestId('count-queues').getByText(/^1 /).waitFor();
+  const total = page.getByRole('row').filter({ hasText: name }).locator('[data-cell=messages]').getByText('3', { exact: true });
+  await total.waitFor();
+  const { x, width } = await total.boundingBox();
+  assert.ok(x + width <= 390, `the total ends at ${x + width}`);
+  await page.getByRole('link', { name }).click();
+  await page.getByRole('heading', { name }).waitFor();
+  assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= 390));
 });

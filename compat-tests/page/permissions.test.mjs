@@ -13,32 +13,32 @@ test('it is said whether a user may, and by which pattern', async (t) => {
     if (pattern) await verdict.getByText(pattern, { exact: true }).first().waitFor();
   };
   await page.getByTestId('field-Queue or exchange').fill('mine.a');
-  await says('In part', '(?i)^MINE');
+  await says('Partly allowed', '(?i)^MINE');
   await page.getByTestId('field-what').selectOption('consume');
   await page.getByTestId('field-Queue').fill('mine.a');
   await says('Allowed', '(?i)^MINE');
   await page.getByTestId('field-Queue').fill('yours');
-  await says('Refused');
+  await says('Denied');
   await page.getByTestId('field-what').selectOption('queue');
-  await says('Refused', '(none)');
+  await says('Denied', '(none)');
   // A topic permission counts by its own pattern, in which the user's name is taken literally.
   await page.getByTestId('field-what').selectOption('publish');
   await page.getByTestId('field-Exchange').fill('amq.topic');
   await page.getByTestId('field-key').fill(`${name}.a`);
   await says('Allowed', '^{username}\\.');
   await page.getByTestId('field-key').fill(`${name.replace('.', '-')}.a`);
-  await says('Refused');
+  await says('Denied');
   await accessible(page);
   await page.getByTestId('field-user').fill(`${name}x`);
-  await verdict.getByText('There is no user').waitFor();
+  await verdict.getByText('does not exist').waitFor();
   await page.getByTestId('search-permissions').fill(name);
   await page.locator('[data-testid=table-permissions] tbody').getByRole('link', { name }).waitFor();
 });
 
-test('a user without a permission cannot even connect', async (t) => {
+test('a user without a permission cannot connect', async (t) => {
   const { name } = await user(t, '');
   await api('DELETE', path`permissions/${'/'}/${name}`);
   const page = await visit(t, `#/permissions?user=${encodeURIComponent(name)}`);
   await page.getByTestId('field-Queue or exchange').fill('any');
-  await page.getByTestId('verdict').getByText('cannot even connect').waitFor();
+  await page.getByTestId('verdict').getByText('cannot connect').waitFor();
 });

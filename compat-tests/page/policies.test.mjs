@@ -48,7 +48,7 @@ test('before a policy is set it is said what it matches and which others are in 
   await part.getByTestId('field-apply-to').selectOption('queues');
   // Only quorum queues know this key, so a policy with it leaves the others alone.
   await part.getByRole('button', { name: 'Delivery limit' }).click();
-  await preview.getByText('It matches nothing').waitFor();
+  await preview.getByText('No existing queue or exchange matches').waitFor();
   await part.getByLabel('Name 1').fill('max-length');
   await part.getByTestId('field-priority').fill('4');
   await preview.getByTestId('equal').waitFor({ state: 'detached' });
@@ -92,7 +92,7 @@ test('operator policies are set by administrators', async (t) => {
   await part.getByTestId('field-name').fill(name);
   await part.getByTestId('field-pattern').fill('^no-such-queue$');
   await part.getByTestId('submit-add-operator-policies').click();
-  await part.getByText('Definition has nothing in it').waitFor();
+  await part.getByText('Add at least one key').waitFor();
   await part.getByLabel('Name 1').fill('dead-letter-exchange');
   await part.getByLabel('Value 1').fill('x');
   await part.getByTestId('submit-add-operator-policies').click();

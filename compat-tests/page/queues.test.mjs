@@ -121,7 +121,7 @@ test('columns are chosen and remembered; the table is had as CSV', async (t) => 
   await page.getByTestId('csv-queues').click();
   const lines = (await readFile(await (await download).path(), 'utf8')).split('\r\n');
   assert.equal(lines.length, 2);
-  assert.match(lines[0], /^Name,Node,/);
+  assert.match(lines[0], /^\uFEFFName,Node,/);
   assert.ok(lines[1].startsWith(`${name},`));
 });
 
@@ -162,7 +162,7 @@ test('a queue is added with arguments from hints; half a form outlives refreshes
   assert.ok(await part.getByTestId('field-name').evaluate((input) => input === document.activeElement));
   await part.getByRole('button', { name: 'Message TTL' }).click();
   await part.getByTestId('submit-add-queue').click();
-  await part.getByText('The value of x-message-ttl is not a number.').waitFor();
+  await part.getByText('The value of x-message-ttl must be a number.').waitFor();
   await part.getByLabel('Value 1').fill('60000');
   await part.getByTestId('submit-add-queue').click();
   await until(() => api('GET', at(name)));
@@ -228,7 +228,7 @@ test('messages move to another queue, and not to one that a slip names', async (
   const part = await unfold(page, 'queue-move');
   await part.getByTestId('field-to').fill(`${to}x`);
   await part.getByTestId('submit-move').click();
-  await part.getByTestId('form-error').getByText('There is no queue').waitFor();
+  await part.getByTestId('form-error').getByText('does not exist in virtual host').waitFor();
   await part.getByTestId('field-to').fill(to);
   await part.getByTestId('submit-move').click();
   await until(async () => (await messages(to)) === 3 && (await messages(from)) === 0);

@@ -1,7 +1,7 @@
 // pages/redrive.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, isLeveret, path, publish, queue, until, user, visit } from './stage.mjs';
+import { accessible, api, isLeveret, later, path, publish, queue, unique, until, user, visit } from './stage.mjs';
 
 const skip = (await isLeveret()) ? false : 'only Leveret sends dead letters home';
 const at = (name) => path`queues/${'/'}/${name}`;
@@ -31,7 +31,7 @@ test('dead letters are told by where they died, and go home', { skip }, async (t
   await row.getByText('rejected').waitFor();
   await accessible(page);
   await page.getByTestId('submit-redrive').click();
-  await page.getByTestId('confirm').getByText('Send 4 messages').click();
+  await page.getByTestId('confirm').getByText('Redrive 4 messages').click();
   await until(async () => (await ready(home)) === 4 && (await ready(failed)) === 0);
   await page.getByTestId('done').waitFor();
 });
@@ -42,7 +42,7 @@ test('a slow one shows how far it is, and is stopped', { skip }, async (t) => {
   await page.getByTestId('field-rate').fill('1');
   await page.getByTestId('submit-redrive').click();
   await page.getByTestId('confirm').click();
-  await page.getByTestId('progress').getByText(`of ${MANY} are sent`).waitFor();
+  await page.getByTestId('progress').getByText(`of ${MANY} sent`).waitFor();
   await until(async () => (await ready(home)) > 0);
   await page.getByTestId('stop').click();
   await page.getByTestId('submit-redrive').waitFor();
@@ -56,11 +56,11 @@ test('messages without a home stay; all may go to another queue', { skip }, asyn
   await publish(failed, 'never died');
   await api('DELETE', at(home));
   const page = await visit(t, `#/${at(failed)}/redrive`, { expected: ['404'] });
-  await page.getByTestId('table-homes').getByText('gone').waitFor();
+  await page.getByTestId('table-homes').getByText('deleted').waitFor();
   await page.getByTestId('field-where').selectOption('queue');
   await page.getByTestId('field-to').fill(`${other}x`);
   await page.getByTestId('submit-redrive').click();
-  await page.getByTestId('form-error').getByText('There is no queue').waitFor();
+  await page.getByTestId('form-error').getByText('does not exist in virtual host').waitFor();
   await page.getByTestId('field-to').fill(other);
   await page.getByTestId('submit-redrive').click();
   await page.getByTestId('confirm').click();
@@ -83,4 +83,21 @@ test('a policymaker, who may not see shovels, sends and stops', { skip }, async 
   await page.getByTestId('progress').waitFor();
   await page.getByTestId('stop').click();
   await page.getByTestId('submit-redrive').waitFor();
+});
+
+test('a source queue links to its dead-letter queue, and offers no redrive of live messages', { skip }, async (t) => {
+  const [failed, unrelated, exchange] = [await queue(t, 'failed'), await queue(t, 'unrelated'), unique('dlx')];
+  await api('PUT', path`exchanges/${'/'}/${exchange}`, { type: 'direct' });
+  later(t, () => api('DELETE', path`exchanges/${'/'}/${exchange}`));
+  for (const name of [failed, unrelated]) await api('POST', path`bindings/${'/'}/e/${exchange}/q/${name}`, { routing_key: name });
+  const source = await queue(t, 'source', {
+    messages: 2,
+    arguments: { 'x-dead-letter-exchange': exchange, 'x-dead-letter-routing-key': failed },
+  });
+  const page = await visit(t, `#/${at(source)}/redrive`);
+  const links = page.getByTestId('dead-letter-queues').getByRole('link');
+  await links.getByText(failed).waitFor();
+  assert.deepEqual(await links.allTextContents(), [failed]);
+  await page.getByTestId('no-dead-letters').getByText('2 ready messages').waitFor();
+  assert.equal(await page.getByTestId('submit-redrive').count(), 0);
 });

@@ -15,7 +15,7 @@ test('what fits of a stream goes into a queue again, and the stream stays', { sk
   await page.getByTestId('field-since').fill('in a while');
   await page.getByTestId('field-to').fill(to);
   await page.getByTestId('submit-replay').click();
-  await page.getByTestId('form-error').getByText('Since is a time in the past').waitFor();
+  await page.getByTestId('form-error').getByText('must be in the past').waitFor();
   await page.getByTestId('field-since').fill('1h');
   await page.getByTestId('field-header').fill('tenant=a');
   await page.getByTestId('submit-replay').click();

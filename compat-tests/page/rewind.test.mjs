@@ -22,13 +22,13 @@ test('a queue is rewound after its preview, and the rewind is taken back', { ski
   assert.equal(await ready(name), 2);
   await accessible(page);
   await page.getByTestId('rewind').click();
-  await page.getByTestId('confirm').getByText('Bring back 3 messages').click();
+  await page.getByTestId('confirm').getByText('Requeue 3 messages').click();
   await until(async () => (await ready(name)) === 5);
   // What somebody has got meanwhile is not taken back.
   await page.getByTestId('undoable').getByText('3 messages').waitFor();
   await take(name, 1);
   await page.getByTestId('undo').click();
-  await page.getByTestId('confirm').getByText('Take back 2 messages').click();
+  await page.getByTestId('confirm').getByText('Remove 2 messages').click();
   await until(async () => (await ready(name)) === 2);
   await page.getByTestId('undoable').waitFor({ state: 'detached' });
 });
@@ -39,10 +39,10 @@ test('another time is typed; a wrong one is refused in words; nothing may come',
   await page.getByTestId('field-ago').selectOption('');
   await page.getByTestId('field-to').fill('yesterday');
   await page.getByTestId('submit-rewind').click();
-  await page.getByTestId('form-error').getByText('is no time').waitFor();
+  await page.getByTestId('form-error').getByText('yesterday').waitFor();
   await page.getByTestId('field-to').fill('5m');
   await page.getByTestId('submit-rewind').click();
-  await page.getByTestId('preview').getByText('No message would come').waitFor();
+  await page.getByTestId('preview').getByText('Nothing to rewind').waitFor();
 });
 
 test('a queue that keeps nothing says what it needs', { skip }, async (t) => {

@@ -27,7 +27,7 @@ test('a shovel is added, moves messages, is restarted and deleted', async (t) =>
   await row.getByText(`queue ${from}`).waitFor();
   await accessible(page);
   await row.getByTestId('restart').click();
-  await said(page, 'starts anew');
+  await said(page, 'Restarting shovel');
   await row.getByRole('link', { name }).click();
   await page.getByRole('link', { name: from }).waitFor();
   await page.locator('[data-testid=section-shovel-delete] > summary').click();

@@ -58,13 +58,21 @@ async function answered(t, answer) {
 
 test('the life of a message is a line of time', { skip }, async (t) => {
   const [page, asked] = await answered(t, (query) => ({ items: query.get('message_id') ? LIFE : [], next: null }));
-  await page.getByText('Nothing was noted').waitFor();
+  await page.getByText('No events').waitFor();
   await page.getByTestId('field-message_id').fill('order-4711');
   await turned(page, () => page.getByTestId('submit-trace').click());
   const life = page.getByTestId('life');
   await life.getByRole('heading', { name: 'order-4711' }).waitFor();
   assert.equal(await life.locator('li time').count(), LIFE.length);
-  for (const text of ['billing died', 'failed waits', 'audit expired', '+12 ms', 'Delivered again', 'its consumer left', 'something-new'])
+  for (const text of [
+    'billing dead-lettered',
+    'failed ready',
+    'audit expired',
+    '+12 ms',
+    'Redelivered',
+    'its consumer disconnected',
+    'something-new',
+  ])
     await life.getByText(text).first().waitFor();
   await life.getByText('Properties and headers').click();
   await life.getByText('<i>t1</i>').waitFor();
@@ -84,7 +92,7 @@ test('what happened in a queue is a list that leads to lives', { skip }, async (
   await turned(page, () => page.getByTestId('submit-trace').click());
   await page.getByRole('link', { name: 'Next ›' }).click();
   await until(() => asked.at(-1).since === String(at(100)) && asked.at(-1).queue === 'billing');
-  await page.getByTestId('table-events').getByRole('link', { name: 'Its life' }).first().click();
+  await page.getByTestId('table-events').getByRole('link', { name: 'View trace' }).first().click();
   await page.getByTestId('life').waitFor();
   assert.deepEqual(asked.at(-1), { uid });
 });
@@ -110,6 +118,6 @@ test('a traced message is found, from its queue too', { skip: skip || (!there &&
   await page.getByTestId('life').getByText(`${name} consumed`).waitFor();
   await page.evaluate((to) => (location.hash = to), `#/${path`queues/${'/'}/${name}`}/messages`);
   await page.getByTestId('show-message').click();
-  await page.getByTestId('dialog').getByRole('link', { name: 'Its life' }).click();
-  await page.getByTestId('life').getByText(`${name} waits`).waitFor();
+  await page.getByTestId('dialog').getByRole('link', { name: 'View trace' }).click();
+  await page.getByTestId('life').getByText(`${name} ready`).waitFor();
 });

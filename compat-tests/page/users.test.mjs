@@ -25,7 +25,7 @@ test('a user is added with tags and a password, and the list says that a permiss
   await part.getByRole('button', { name: 'management' }).click();
   await part.getByRole('button', { name: 'monitoring' }).click();
   await part.getByTestId('submit-add-user').click();
-  await part.getByText('The passwords differ.').waitFor();
+  await part.getByText('The passwords do not match.').waitFor();
   await part.getByTestId('field-again').fill('one');
   await part.getByTestId('submit-add-user').click();
   await said(page, name);
@@ -55,7 +55,7 @@ test('permissions are set, edited and cleared', async (t) => {
   assert.deepEqual(await permission(name), { user: name, vhost: '/', configure: '', write: '.*', read: '^mine' });
   await part.getByTestId('clear-permissions').click();
   await page.getByTestId('confirm').click();
-  await part.getByText('may not connect to any virtual host').waitFor();
+  await part.getByText('has no access to any virtual host').waitFor();
   assert.equal(await permission(name), null);
   await part.getByTestId('field-vhost').selectOption('/');
   await part.getByTestId('field-write').fill('(');

@@ -71,7 +71,7 @@ test('deleting names the queues and messages that are lost, and asks for the nam
   const page = await visit(t, `#/${at(name)}`, { expected: ['404'] });
   if ((await api('GET', at(name))).protected_from_deletion !== undefined) {
     await page.getByTestId('protect').click();
-    await page.getByTestId('protect').getByText('Lift').waitFor();
+    await page.getByTestId('protect').getByText('Remove protection').waitFor();
     await unfold(page, 'vhost-delete');
     assert.ok(await page.getByTestId('delete').isDisabled());
     await page.getByTestId('protect').click();

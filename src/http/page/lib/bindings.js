@@ -17,12 +17,12 @@ export function bindings(page, { vhost, name, kind, end }) {
   /** @param {any} row */
   const remove = async (row) => {
     const whence = row.source || 'amq.default';
-    const text = `Messages with the routing key “${row.routing_key}” no longer go from ${whence} to ${row.destination}. Messages that are there stay.`;
+    const text = `Messages with the routing key “${row.routing_key}” will no longer be routed from ${whence} to ${row.destination}. Queued messages are not affected.`;
     if (!(await confirm({ title: 'Unbind', text, action: 'Unbind' }))) return;
     const letter = row.destination_type === 'queue' ? 'q' : 'e';
     await act(
       () => page.api.delete(path`bindings/${vhost}/e/${row.source}/${letter}/${row.destination}/${row.properties_key}`),
-      'Unbound.',
+      'Binding removed.',
     );
     page.refresh();
   };
@@ -46,10 +46,14 @@ export function bindings(page, { vhost, name, kind, end }) {
         fixed: false,
         value: () => '',
         title: 'Unbind',
-        show: (row) => row.source !== '' && h('button', { 'data-testid': 'unbind', onclick: () => remove(row) }, 'Unbind'),
+        show: (row) =>
+          row.source !== '' &&
+          page.may('read', vhost, row.source) &&
+          page.may('write', vhost, row.destination) &&
+          h('button', { 'data-testid': 'unbind', onclick: () => remove(row) }, 'Unbind'),
       },
     ],
-    empty: empty('Nothing is bound here.'),
+    empty: empty('No bindings.'),
   });
   const add = form({
     id: `bind-${end}`,
@@ -84,18 +88,20 @@ export function bindings(page, { vhost, name, kind, end }) {
       const [source, destination] = incoming ? [typed, name] : [name, typed];
       await page.api.post(path`bindings/${vhost}/e/${source}/${type}/${destination}`, { routing_key, arguments: given });
       page.refresh();
-      return 'Bound.';
+      return 'Binding added.';
     },
   });
   /** @param {any[]} rows */
   const show = (rows) => [
     list.show(rows),
-    h(
-      'details',
-      { class: 'more', 'data-testid': `add-binding-${end}` },
-      h('summary', incoming ? 'Add binding to this ' + kind : 'Add binding from this exchange'),
-      add,
-    ),
+    page.may('read', vhost, incoming ? undefined : name) &&
+      page.may('write', vhost, incoming ? name : undefined) &&
+      h(
+        'details',
+        { class: 'more', 'data-testid': `add-binding-${end}` },
+        h('summary', incoming ? 'Add binding to this ' + kind : 'Add binding from this exchange'),
+        add,
+      ),
   ];
   return { show };
 }

@@ -4,8 +4,9 @@
 // counters what two neighbouring samples make a second. A span that is drawn over a chart is looked at closer, in all of them. What
 // happened meanwhile (`marks.js`) stands as lines, and what is about one object can be pinned to the overview (`pins.js`).
 import { element, h, render } from './dom.js';
-import { age as ageText, bytes, day, number, pick, plural, rate, time } from './format.js';
+import { age as ageText, bytes, COUNT_HELP, day, number, pick, plural, rate, time } from './format.js';
 import { happened } from './marks.js';
+import { glossary } from './parts.js';
 import { isPinned, pin } from './pins.js';
 import { recall, remember } from './store.js';
 
@@ -40,19 +41,19 @@ const DRAWN_MIN = 0.02;
 
 /** What `message_stats` count, in the words of RabbitMQ's page. @type {Record<string, [string, string?]>} */
 const COUNTS = {
-  publish: ['Publish'],
-  confirm: ['Publisher confirm'],
-  return_unroutable: ['Unroutable (return)', 'Sent back to the publisher'],
-  drop_unroutable: ['Unroutable (drop)', 'Dropped, as the publisher did not ask for them back'],
-  deliver: ['Deliver (manual ack)'],
-  deliver_no_ack: ['Deliver (auto ack)'],
-  ack: ['Consumer ack'],
-  redeliver: ['Redelivered'],
-  get: ['Get (manual ack)'],
-  get_no_ack: ['Get (auto ack)'],
-  get_empty: ['Get (empty)'],
-  disk_reads: ['Disk read'],
-  disk_writes: ['Disk write'],
+  publish: ['Publish', 'Messages received from publishers'],
+  confirm: ['Publisher confirm', 'Messages confirmed to publishers'],
+  return_unroutable: ['Unroutable (return)', 'Unroutable messages returned to the publisher because the mandatory flag was set'],
+  drop_unroutable: ['Unroutable (drop)', 'Unroutable messages dropped because the mandatory flag was not set'],
+  deliver: ['Deliver (manual ack)', 'Messages delivered to consumers that use manual acknowledgements'],
+  deliver_no_ack: ['Deliver (auto ack)', 'Messages delivered to consumers that use automatic acknowledgements'],
+  ack: ['Consumer ack', 'Messages acknowledged by consumers'],
+  redeliver: ['Redelivered', 'Deliveries with the redelivered flag set. They also count as deliveries or gets'],
+  get: ['Get (manual ack)', 'Messages fetched with basic.get and manual acknowledgement'],
+  get_no_ack: ['Get (auto ack)', 'Messages fetched with basic.get and automatic acknowledgement'],
+  get_empty: ['Get (empty)', 'Calls of basic.get that found the queue empty'],
+  disk_reads: ['Disk read', 'Messages read from disk'],
+  disk_writes: ['Disk write', 'Messages written to disk'],
 };
 
 /** Some of them as series of a chart. @param {...string} keys @returns {[string, string, string?][]} */
@@ -111,7 +112,7 @@ export function charts(page, scope, about) {
     };
     return h(
       'select',
-      { class: 'range', 'aria-label': 'Range of the charts', 'data-testid': 'chart-range', value: zoom ? 'zoom' : range[0], onchange },
+      { class: 'range', 'aria-label': 'Chart time range', 'data-testid': 'chart-range', value: zoom ? 'zoom' : range[0], onchange },
       zoom && h('option', { key: 'zoom', value: 'zoom' }, `${clock(zoom)(zoom[0])} – ${clock(zoom)(zoom[1])}`),
       ranges.map(([seconds, , label]) => h('option', { key: seconds, value: seconds }, label)),
     );
@@ -175,7 +176,7 @@ export function charts(page, scope, about) {
       const seen = marks.filter(inside);
       const near = under === null ? [] : seen.filter((mark) => nearest(times, mark.at) === under);
       const told =
-        near.length > 2 ? `${near[0].what}, and ${plural(near.length - 1, 'event')} more` : near.map((mark) => mark.what).join(', ');
+        near.length > 2 ? `${near[0].what}, and ${plural(near.length - 1, 'more event')}` : near.map((mark) => mark.what).join(', ');
       /** @param {{ series: Series, points: Point[] }} line */
       const valueAt = ({ series, points }) =>
         under === null ? (series.now ?? series.details?.rate) : points.find((point) => point.at === under)?.value;
@@ -236,13 +237,20 @@ export function charts(page, scope, about) {
         root,
         h(
           'figcaption',
-          h('span', title),
+          h(
+            'span',
+            title,
+            glossary(
+              title,
+              lines.map((line) => line.series),
+            ),
+          ),
           h(
             'span',
             { class: 'when' },
             under === null
-              ? few && 'Samples are being taken…'
-              : [when(under), told ? h('strong', ` ${told}`) : under < last && `, ${ageText(last - under)} before`],
+              ? few && 'Collecting samples…'
+              : [when(under), told ? h('strong', ` ${told}`) : under < last && `, ${ageText(last - under)} ago`],
           ),
           pinned &&
             h(
@@ -250,7 +258,7 @@ export function charts(page, scope, about) {
               {
                 class: 'quiet pin',
                 'aria-pressed': isPinned(pinned),
-                title: isPinned(pinned) ? 'Take it off the overview' : 'Show it on the overview too',
+                title: isPinned(pinned) ? 'Remove this chart from the overview' : 'Show this chart on the overview',
                 'data-testid': `pin-${id}`,
                 onclick: () => {
                   pin(pinned);
@@ -378,9 +386,10 @@ export function charts(page, scope, about) {
   /** What is queued, of a queue, a virtual host or the cluster. @param {Record<string, any>} counts */
   const lengths = (counts) =>
     figure('lengths', 'Queued messages', counts, [
-      { label: 'Ready', path: 'messages_ready', counted: true },
-      { label: 'Unacked', path: 'messages_unacknowledged', counted: true },
-      { label: 'Total', path: 'messages', counted: true },
+      { label: 'Ready', path: 'messages_ready', counted: true, title: COUNT_HELP.ready },
+      { label: 'Unacked', path: 'messages_unacknowledged', counted: true, title: COUNT_HELP.unacked },
+      { label: 'Total', path: 'messages', counted: true, title: COUNT_HELP.total },
+      ...(counts.messages_delayed > 0 ? [{ label: 'Delayed', path: 'messages_delayed', counted: true, title: COUNT_HELP.delayed }] : []),
     ]);
 
   /** These series of an object's `message_stats`. @param {Record<string, any>} stats @param {[string, string, string?][]} series key, label, title */

@@ -8,21 +8,21 @@ export const lag = (page) =>
         {
           id: 'messages_unacknowledged',
           label: 'Unacked',
-          title: 'Messages that it has got and not settled',
+          title: 'Messages delivered to the consumer and not yet acknowledged',
           number: true,
           format: number,
         },
         {
           id: 'oldest_unacknowledged_age',
-          label: 'Oldest',
-          title: 'For how long it has had the first of them',
+          label: 'Oldest unacked',
+          title: 'Time since the oldest unacknowledged message was delivered',
           number: true,
           format: age,
         },
         {
           id: 'ack_rate',
           label: 'Ack',
-          title: 'What it settles a second',
+          title: 'Acknowledgements per second',
           number: true,
           format: rate,
         },
@@ -37,4 +37,20 @@ export async function slowest(page) {
   const query = { page: 1, page_size: 5, sort: 'oldest_unacknowledged_age', sort_reverse: true };
   const answer = await page.api.get(page.within('consumers'), query);
   return (answer.items ?? answer).slice(0, 5).filter((/** @type {any} */ one) => one.oldest_unacknowledged_age >= SLOW);
+}
+
+/** The share of a queue's active consumers that can take a message now. @param {any} queue with its `consumer_details` */
+export function capacity(queue) {
+  /** @type {any[]} */
+  const active = (queue.consumer_details ?? []).filter((/** @type {any} */ one) => one.active);
+  if (active.length === 0) return 0;
+  const limited = active.every((one) => one.ack_required && one.prefetch_count > 0);
+  // A node without a replica of the queue does not know the counts of its consumers, but the queue's own count is always known.
+  const allFull = limited && queue.messages_unacknowledged >= active.reduce((sum, one) => sum + one.prefetch_count, 0);
+  /** @param {any} one */
+  const full = (one) =>
+    one.prefetch_count > 0 && (one.messages_unacknowledged === null ? allFull : one.messages_unacknowledged >= one.prefetch_count);
+  /** @param {any} one */
+  const stuck = (one) => one.oldest_unacknowledged_age >= SLOW && !one.ack_rate;
+  return active.filter((one) => !one.ack_required || !(full(one) || stuck(one))).length / active.length;
 }

@@ -19,7 +19,7 @@ export const copies =
     /** @type {import('./form.js').Values | undefined} */
     let chosen;
     await open(title, (close) => [
-      h('p', { class: 'hint' }, 'They stay here too. Of their headers, times arrive as numbers.'),
+      h('p', { class: 'hint' }, 'The originals stay in this queue. Timestamp headers are copied as numbers.'),
       form({
         id: 'copy',
         submit: title,
@@ -39,15 +39,15 @@ export const copies =
           {
             name: 'routing_key',
             label: 'Routing key',
-            hint: 'Empty: each keeps its own.',
+            hint: 'Leave empty to keep each message’s routing key.',
             when: ({ where }) => where === 'exchange',
           },
           {
             name: 'rate',
-            label: 'Messages a second',
+            label: 'Messages per second',
             kind: 'number',
-            hint: 'At most. Empty is as fast as it goes.',
-            check: (rate) => (rate !== '' && rate < 1 ? 'Messages a second is 1 or more.' : undefined),
+            hint: 'Maximum rate. Leave empty for no limit.',
+            check: (rate) => (rate !== '' && rate < 1 ? 'The rate must be at least 1 message per second.' : undefined),
           },
         ],
         send: async (values) => {
@@ -78,7 +78,11 @@ export const copies =
         };
         const { routed } = await page.api.post(path`exchanges/${vhost}/${where === 'queue' ? 'amq.default' : exchange}/publish`, body);
         if (!routed)
-          throw new Error(where === 'queue' ? `${to} did not take the message.` : `${exchange} has no binding for “${body.routing_key}”.`);
+          throw new Error(
+            where === 'queue'
+              ? `Queue ${to} did not accept the message.`
+              : `Exchange ${exchange} has no binding that matches “${body.routing_key}”.`,
+          );
       },
       (count) => `${count} copied to ${target}.`,
       1,

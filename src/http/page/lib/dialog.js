@@ -119,7 +119,7 @@ export async function confirm({ title, text, action, type }) {
         h(
           'label',
           { class: 'field' },
-          h('span', 'Type ', h('strong', type), ' to go on'),
+          h('span', 'Type ', h('strong', type), ' to confirm'),
           h('input', { oninput: typed, autocomplete: 'off' }),
         ),
       h('div', { class: 'buttons' }, h('button', { type: 'button', autofocus: true, onclick: close }, 'Cancel'), yes),

@@ -288,9 +288,9 @@ function read(field, value) {
     const rows = /** @type {Row[]} */ (value).filter((row) => row.key !== '');
     return Object.fromEntries(rows.map((row) => [row.key, typedValue(row)]));
   }
-  if (field.required && (value === '' || value === undefined)) throw new Error(`${field.label} is needed.`);
+  if (field.required && (value === '' || value === undefined)) throw new Error(`${field.label} is required.`);
   if (field.kind === 'number' && value !== '') {
-    if (!/^-?\d+$/.test(String(value).trim())) throw new Error(`${field.label} is a whole number.`);
+    if (!/^-?\d+$/.test(String(value).trim())) throw new Error(`${field.label} must be a whole number.`);
     return Number(value);
   }
   return value;
@@ -300,16 +300,16 @@ function read(field, value) {
 function typedValue({ key, value, type }) {
   if (type === 'string') return value;
   if (type === 'number') {
-    if (value.trim() === '' || Number.isNaN(Number(value))) throw new Error(`The value of ${key} is not a number.`);
+    if (value.trim() === '' || Number.isNaN(Number(value))) throw new Error(`The value of ${key} must be a number.`);
     return Number(value);
   }
   if (type === 'boolean') {
-    if (!['true', 'false'].includes(value)) throw new Error(`The value of ${key} is true or false.`);
+    if (!['true', 'false'].includes(value)) throw new Error(`The value of ${key} must be true or false.`);
     return value === 'true';
   }
   try {
     return JSON.parse(value);
   } catch {
-    throw new Error(`The value of ${key} is not JSON, such as ["a", "b"] or {"a": 1}.`);
+    throw new Error(`The value of ${key} must be valid JSON, such as ["a", "b"] or {"a": 1}.`);
   }
 }

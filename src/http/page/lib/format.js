@@ -17,8 +17,8 @@ export const number = (value) => (none(value) ? '–' : whole.format(value));
 /** 1,204/s; 56.8/s; 0.25/s @param {any} value a second */
 export function rate(value) {
   if (none(value)) return '–';
-  const text = value >= 100 ? whole.format(Math.round(value)) : value >= 1 ? tenths.format(value) : hundredths.format(value);
-  return `${text}/s`;
+  const digits = value >= 100 ? whole.format(Math.round(value)) : value >= 1 ? tenths.format(value) : hundredths.format(value);
+  return `${digits}/s`;
 }
 
 /** 1.4 MiB @param {any} value */
@@ -59,6 +59,17 @@ export function date(when) {
   return when === null || when === undefined || Number.isNaN(parsed.getTime()) ? '–' : moment.format(parsed);
 }
 
+/** Explanations of the message counts of a queue, a virtual host or the cluster. */
+export const COUNT_HELP = {
+  ready: 'Messages that are available for delivery',
+  unacked: 'Messages delivered to consumers and not yet acknowledged',
+  total: 'Ready plus unacknowledged messages',
+  delayed: 'Messages whose delay has not elapsed. They count neither as ready nor in the total',
+};
+
+/** Every message that deleting this queue would lose. @param {any} queue */
+export const stored = (queue) => (queue.messages ?? 0) + (queue.messages_delayed ?? 0);
+
 /** “3 messages”, “1 message” @param {number} count @param {string} one @param {string} [many] */
 export const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
 
@@ -70,3 +81,6 @@ export const pick = (object, path) => path.split('.').reduce((value, key) => val
 
 /** A value of a table of arguments @param {unknown} value */
 export const argument = (value) => (typeof value === 'string' ? value : JSON.stringify(value));
+
+/** Any value as text; a missing one is empty. @param {unknown} value */
+export const text = (value) => (value === undefined || value === null ? '' : argument(value));

@@ -1,4 +1,5 @@
 // What is around a page: login, menu, choice of virtual host, refreshing. It runs one visit at a time.
+import { allows, ownPermissions } from './access.js';
 import { Api, ApiError, login, path } from './api.js';
 import { element, h, render } from './dom.js';
 import { form } from './form.js';
@@ -16,7 +17,7 @@ const PERIODS = [
   [5, 'Every 5 s'],
   [10, 'Every 10 s'],
   [30, 'Every 30 s'],
-  [0, 'Not by itself'],
+  [0, 'Off'],
 ];
 const main = element(h('main', { id: 'main', tabindex: -1 }));
 const notice = element(h('div', { class: 'notice', role: 'alert', 'data-testid': 'notice' }));
@@ -31,6 +32,8 @@ let entries = [];
 const there = new Set();
 /** @type {{ user: import('./page.js').User, overview: any, vhosts: string[], leveret: boolean } | null} */
 let session = null;
+/** @type {any[] | null} */
+let permissions = null;
 let vhost = recall('vhost', '');
 let period = recall('refresh', 5);
 let leaving = new AbortController();
@@ -63,9 +66,10 @@ async function enter() {
     leveret: /Leveret/i.test(`${overview.product_name} ${overview.erlang_full_version}`),
   };
   setVhosts(vhosts);
-  document.body.replaceChildren(element(h('a', { class: 'skip', href: '#main', onclick: skip }, 'To the content')), top, side, main);
+  permissions = await ownPermissions(api, session.user, session.leveret).catch(() => null);
+  document.body.replaceChildren(element(h('a', { class: 'skip', href: '#main', onclick: skip }, 'Skip to content')), top, side, main);
   probe(api);
-  await visit();
+  visit();
 }
 
 /** @param {Event} event The fragment is the page's address, so it cannot be the target. */
@@ -111,7 +115,7 @@ function welcome(why) {
       } catch (error) {
         login.forget();
         const known = error instanceof ApiError && error.status === 401;
-        throw known && error.kind === 'not_authorized' ? new Error('Username or password is wrong.') : error;
+        throw known && error.kind === 'not_authorized' ? new Error('Incorrect username or password.') : error;
       }
     },
   });
@@ -228,7 +232,7 @@ function frame() {
           ['system', 'light', 'dark'].map((one) => h('option', { key: one, value: one }, one[0].toUpperCase() + one.slice(1))),
         ),
       ),
-      h('button', { class: 'quiet', 'aria-label': 'Keyboard', title: 'Keyboard (?)', onclick: () => help(seen) }, '?'),
+      h('button', { class: 'quiet', 'aria-label': 'Keyboard shortcuts', title: 'Keyboard shortcuts (?)', onclick: () => help(seen) }, '?'),
       h('span', { class: 'user', 'data-testid': 'user', title: user.tags.join(', ') }, user.name),
       h(
         'button',
@@ -302,8 +306,8 @@ async function visit() {
   let answered = Date.now();
   /** @type {import('./page.js').View} */
   let view = () => [
-    h('h1', 'There is no such page'),
-    h('p', 'The address names none that this broker has. ', h('a', { href: '#/' }, 'To the overview')),
+    h('h1', 'Page not found'),
+    h('p', 'This address does not match any page of the management UI. ', h('a', { href: '#/' }, 'Go to the overview')),
   ];
 
   const secondary = secondaryRequests(mine.signal, draw);
@@ -387,6 +391,7 @@ async function visit() {
       overview,
       leaving: mine.signal,
       secondary: secondary.read,
+      may: (permission, where, name) => allows(permissions, permission, where, name),
       within: (list) => (vhost ? `${list}/${path`${vhost}`}` : list),
       refresh: () => refresh(),
       go: (address) => {
@@ -398,6 +403,10 @@ async function visit() {
   vhostNames(api)
     .then(setVhosts)
     .then(frame, () => {});
+  const latest = await ownPermissions(api, user, leveret).catch(() => permissions);
+  if (mine.signal.aborted || JSON.stringify(latest) === JSON.stringify(permissions)) return;
+  permissions = latest;
+  draw();
 }
 
 let visited = 0;

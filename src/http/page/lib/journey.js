@@ -11,10 +11,10 @@ const OFTEN = 1000;
 /** The choice whether each message tells how often it was moved. @param {import('./page.js').Page} page @returns {import('./form.js').Field} */
 export const counting = (page) => ({
   name: 'counted',
-  label: 'Count the move in the messages',
+  label: 'Add a move counter',
   kind: 'check',
   when: () => page.leveret,
-  hint: 'In their header x-moved-count.',
+  hint: 'Increments the x-moved-count header of each moved message.',
 });
 
 /** What all of them have in common; add where to. @param {string} vhost @param {string} name the queue they leave */
@@ -35,6 +35,8 @@ export function journey(page, vhost, shovel) {
 
   /** @param {Record<string, any>} value */
   async function begin(value) {
+    // Otherwise the shovel would declare a destination queue that does not exist.
+    if (value['dest-queue']) value = { ...value, 'dest-predeclared': true };
     await page.api.put(at(), { component: 'shovel', vhost, name: shovel, value });
     [ran, did] = [true, ''];
     page.refresh();
@@ -45,7 +47,7 @@ export function journey(page, vhost, shovel) {
     if (did || !ran || !page.leveret) return did;
     const ended = await page.secondary('shovel result', () => page.api.maybe(path`leveret/shovels/${vhost}`));
     const last = ended?.find((/** @type {any} */ one) => one.name === shovel);
-    if (last) did = `${plural(last.forwarded, 'message')} sent${last.stayed > 0 ? `; ${plural(last.stayed, 'other')} stayed` : ''}.`;
+    if (last) did = `${plural(last.forwarded, 'message')} sent${last.stayed > 0 ? `; ${number(last.stayed)} left in the queue` : ''}.`;
     return did;
   }
 
@@ -93,20 +95,20 @@ function shown(value, row, stop) {
     'div',
     { class: 'attention fine', role: 'status', 'data-testid': 'progress' },
     row?.state === 'terminated'
-      ? h('p', badge('failed', 'bad'), `${row.reason}. It is tried again by itself.`)
+      ? h('p', badge('failed', 'bad'), `${row.reason}. Retrying automatically.`)
       : h(
           'p',
-          h('strong', `Messages are on their way ${value['dest-queue'] ? `to ${value['dest-queue']}` : 'home'}.`),
+          h('strong', `Sending messages to ${value['dest-queue'] ?? value['dest-exchange'] ?? 'their source queues'}.`),
           row?.state === 'running' &&
             (chosen
-              ? ` ${number(looked)} of ${number(all)} are looked at, ${number(forwarded)} sent.`
-              : ` ${number(forwarded)} of ${number(all)} are sent.`),
+              ? ` ${number(looked)} of ${number(all)} scanned, ${number(forwarded)} sent.`
+              : ` ${number(forwarded)} of ${number(all)} sent.`),
         ),
     row?.state === 'running' && meter(looked, all, '', 'good', 'Messages sent'),
     h(
       'div',
       { class: 'buttons' },
-      h('button', { 'data-testid': 'stop', onclick: () => act(stop, 'Stopped. What has not gone stays here.') }, 'Stop'),
+      h('button', { 'data-testid': 'stop', onclick: () => act(stop, 'Stopped. The remaining messages stay in this queue.') }, 'Stop'),
     ),
   );
 }

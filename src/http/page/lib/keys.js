@@ -31,14 +31,14 @@ export function listen(menu) {
 /** @param {import('./page.js').Nav[]} menu */
 export function help(menu) {
   const rows = [
-    ['/', 'Search in the list'],
-    ['?', 'This list'],
-    ['Esc', 'Leave a field, close a window'],
-    ['← →', 'Move through a chart that has the focus'],
-    ['+ -', 'Look at it closer, and from farther away'],
+    ['/', 'Search the list'],
+    ['?', 'Show keyboard shortcuts'],
+    ['Esc', 'Leave a field or close a dialog'],
+    ['← →', 'Move the cursor in the focused chart'],
+    ['+ -', 'Zoom the focused chart in or out'],
     ...menu.filter((one) => one.key).map((one) => [`g ${one.key}`, one.label]),
   ];
-  open('Keyboard', (close) => [
+  open('Keyboard shortcuts', (close) => [
     h(
       'dl',
       { class: 'keys' },

@@ -43,8 +43,8 @@ export const limits = (page, kind, name, values = {}, done) =>
       label,
       kind: 'number',
       value: values[key] >= 0 ? String(values[key]) : '',
-      hint: at === 1 ? 'Without a number there is no limit; 0 allows none. What is there already stays.' : undefined,
-      check: (value) => (value < 0 ? 'A limit is 0 or more.' : undefined),
+      hint: at === 1 ? 'Leave empty for no limit; 0 allows none. Existing connections, channels and queues are not affected.' : undefined,
+      check: (value) => (value < 0 ? 'The limit must be 0 or greater.' : undefined),
     })),
     send: async (typed) => {
       for (const [key] of LIMITS[kind]) {
@@ -54,6 +54,6 @@ export const limits = (page, kind, name, values = {}, done) =>
       }
       done?.();
       page.refresh();
-      return `The limits of ${name} are set.`;
+      return `Limits updated for ${name}.`;
     },
   });

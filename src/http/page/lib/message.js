@@ -38,15 +38,15 @@ const readable = ({ payload, payload_encoding: encoding }) => (encoding === 'bas
 const PROPERTIES = [
   ['content_type', 'such as application/json'],
   ['content_encoding', 'such as gzip'],
-  ['correlation_id', 'which request this answers'],
-  ['reply_to', 'the queue for answers'],
-  ['expiration', 'milliseconds until it is dropped'],
-  ['message_id', 'the application’s id'],
-  ['priority', '0 to 255, the highest first', 'number'],
-  ['timestamp', 'seconds since 1970', 'number'],
-  ['type', 'the application’s kind of message'],
-  ['user_id', 'must be the user who publishes'],
-  ['app_id', 'the application'],
+  ['correlation_id', 'matches a reply to its request'],
+  ['reply_to', 'the queue for replies'],
+  ['expiration', 'message TTL in milliseconds'],
+  ['message_id', 'message ID chosen by the application'],
+  ['priority', '0 to 255; higher priorities are delivered first', 'number'],
+  ['timestamp', 'Unix time in seconds', 'number'],
+  ['type', 'message type chosen by the application'],
+  ['user_id', 'must match the publishing user'],
+  ['app_id', 'name of the publishing application'],
 ];
 
 /**
@@ -108,7 +108,7 @@ export function publisher(page, { vhost, exchange = 'amq.default', queue, target
               kind: 'select',
               options: [...targets.map(([to, key, label]) => [JSON.stringify([to, key]), label]), ['', 'Another exchange…']],
             },
-            { name: 'exchange', label: 'Exchange', hint: 'Empty is the default exchange.', when: elsewhere },
+            { name: 'exchange', label: 'Exchange', hint: 'Leave empty for the default exchange.', when: elsewhere },
             { name: 'routing_key', label: 'Routing key', when: elsewhere },
           ])
         : queue === undefined
@@ -133,7 +133,7 @@ export function publisher(page, { vhost, exchange = 'amq.default', queue, target
         options: [
           ['string', 'String (default)'],
           ['base64', 'Base64'],
-          ['gzip', 'String, sent packed by gzip'],
+          ['gzip', 'String, compressed with gzip'],
         ],
       },
       { name: 'headers', label: 'Headers', kind: 'arguments', value: begin.headers },
@@ -142,11 +142,11 @@ export function publisher(page, { vhost, exchange = 'amq.default', queue, target
         ? /** @type {import('./form.js').Field[]} */ ([
             {
               name: 'old',
-              label: 'The one that is here',
+              label: 'Original message',
               kind: 'select',
               options: [
-                ['stays', 'Stays'],
-                ['goes', 'Is deleted when this one has arrived'],
+                ['stays', 'Keep it'],
+                ['goes', 'Delete it after publishing'],
               ],
             },
           ])
@@ -167,7 +167,7 @@ export function publisher(page, { vhost, exchange = 'amq.default', queue, target
       done?.();
       page.refresh();
       if (routed) return 'Message published.';
-      toast('Message published, but not routed: no binding takes it to a queue.', 'bad');
+      toast('Message published, but not routed: no binding matched.', 'bad');
     },
   });
 }

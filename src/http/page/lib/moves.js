@@ -4,7 +4,7 @@ import { h } from './dom.js';
 import { form } from './form.js';
 import { plural } from './format.js';
 import { counting, journey, leaving } from './journey.js';
-import { another, exists } from './queue.js';
+import { another, exists, mayPublish } from './queue.js';
 
 /** What a shovel can look for, by the name that the message browser has for it. @type {Record<string, string>} */
 const KEYS = {
@@ -28,8 +28,12 @@ export function moves(page, { vhost, name, filters, count }) {
   async function ask() {
     const some = await count();
     await open('Move messages', (close) => [
-      h('p', h('strong', some), chosen.length > 0 ? ' match and leave the queue. The others stay in their order.' : ' leave the queue.'),
-      chosen.length > 0 && h('p', { class: 'hint' }, 'Until all are looked at, consumers do not get what is looked at.'),
+      h(
+        'p',
+        h('strong', some),
+        chosen.length > 0 ? ' matching the filter will be moved. Other messages keep their order.' : ' will be moved out of this queue.',
+      ),
+      chosen.length > 0 && h('p', { class: 'hint' }, 'Consumers do not receive scanned messages until the scan has finished.'),
       form({
         id: 'move',
         submit: 'Move',
@@ -42,16 +46,16 @@ export function moves(page, { vhost, name, filters, count }) {
             kind: 'select',
             options: [
               ['queue', 'To another queue'],
-              ['home', 'Home: each to the queue it died in'],
+              ['home', 'Back to their source queues (redrive)'],
             ],
           },
           another(page, vhost, name, { when: ({ where }) => where === 'queue' }),
           {
             name: 'rate',
-            label: 'Messages a second',
+            label: 'Messages per second',
             kind: 'number',
-            hint: 'At most. Empty is as fast as it goes.',
-            check: (rate) => (rate !== '' && rate < 1 ? 'Messages a second is 1 or more.' : undefined),
+            hint: 'Maximum rate. Leave empty for no limit.',
+            check: (rate) => (rate !== '' && rate < 1 ? 'The rate must be at least 1 message per second.' : undefined),
           },
           counting(page),
         ],
@@ -74,7 +78,7 @@ export function moves(page, { vhost, name, filters, count }) {
     ask,
     look: travel.look,
     /** Whether a shovel can look for all of this: not for times. */
-    can: page.user.can('policymaker') && chosen.every(([key]) => key in KEYS),
+    can: page.user.can('policymaker') && mayPublish(page, vhost) && chosen.every(([key]) => key in KEYS),
   };
 }
 

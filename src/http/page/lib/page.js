@@ -22,7 +22,8 @@
 // 4. Reads of `page.api` end when the reader leaves. For anything else that goes on there is `page.leaving`, an AbortSignal.
 // 5. What changes something is sent by a form, `act` or `actEach` (`lib/dialog.js`). What cannot be undone asks by `confirm` first, with
 //    the number of messages it touches.
-// 6. Offer only what the user may do (`page.user.can('policymaker')`), and of paths below `api/leveret/` ask by `api.maybe`.
+// 6. Offer only what the user may do (`page.user.can` for tags, `page.may` for permissions).
+//    Read paths below `api/leveret/` by `api.maybe`.
 // 7. No markup from strings, no inline styles or handlers, nothing from elsewhere: the Content-Security-Policy refuses them.
 
 /**
@@ -38,6 +39,8 @@
  * @property {URLSearchParams} query What stood behind `?` in the fragment.
  * @property {import('./api.js').Api} api
  * @property {User} user
+ * @property {(permission: import('./access.js').Permission, vhost: string, name?: string) => boolean} may Whether the user has this
+ *   permission on a queue or exchange, or without a name on any.
  * @property {string} vhost The virtual host chosen above; '' is all.
  * @property {string[]} vhosts Those the user sees.
  * @property {(list: string) => string} within The path of a list in the chosen virtual host: `queues` or `queues/%2F`.

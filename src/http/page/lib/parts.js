@@ -1,5 +1,6 @@
 // Small pieces that most pages are made of.
 import { path } from './api.js';
+import { open } from './dialog.js';
 import { h } from './dom.js';
 import { argument } from './format.js';
 import { recall, remember } from './store.js';
@@ -24,14 +25,34 @@ export function section(id, title, content, { open = true, count } = {}) {
   );
 }
 
-/** Names and what they stand for; rows without a value are left out. @param {[string, Child][]} rows */
+/** A “?” button that opens an explanation. @param {string} title @param {Child} text */
+export const help = (title, text) =>
+  h('button', {
+    type: 'button',
+    class: 'help',
+    'aria-label': `Help: ${title}`,
+    'data-testid': 'help',
+    onclick: () =>
+      open(title, (close) => [h('div', { class: 'text' }, text), h('div', { class: 'buttons' }, h('button', { onclick: close }, 'Close'))]),
+  });
+
+/**
+ * One “?” button for several statistics, if any has an explanation.
+ * @param {string} title @param {{ label: string, title?: string }[]} items
+ */
+export const glossary = (title, items) =>
+  items.some((item) => item.title) && help(title, facts(items.map((item) => [item.label, item.title])));
+
+/** @typedef {[name: string, value: Child, help?: string]} Fact */
+
+/** Names and their values; rows without a value are left out. @param {Fact[]} rows */
 export const facts = (rows) =>
   h(
     'dl',
     { class: 'facts' },
     rows
       .filter(([, value]) => value !== undefined && value !== null && value !== '' && value !== false)
-      .map(([name, value]) => h('div', { key: name }, h('dt', name), h('dd', value))),
+      .map(([name, value, text]) => h('div', { key: name }, h('dt', name, text && help(name, text)), h('dd', value))),
   );
 
 /** @typedef {'good' | 'warn' | 'bad' | ''} Tone */
@@ -119,5 +140,5 @@ export async function copy(text) {
   area.select();
   const copied = document.execCommand('copy');
   area.remove();
-  if (!copied) throw new Error('The browser does not let this page copy.');
+  if (!copied) throw new Error('The browser blocked access to the clipboard. Select the text and copy it manually.');
 }

@@ -129,7 +129,7 @@ export async function viewed(message, tools) {
         { class: 'toolbar' },
         h(
           'div',
-          { class: 'tabs', role: 'group', 'aria-label': 'Shown as' },
+          { class: 'tabs', role: 'group', 'aria-label': 'Payload format' },
           KINDS.filter(([id]) => id !== 'json' || json !== null).map(([id, label]) =>
             h(
               'button',
@@ -158,14 +158,15 @@ export async function viewed(message, tools) {
                 draw();
               },
             }),
-            ` Unpack gzip (${size(raw.length)} → ${size(plain.length)})`,
+            ` Decompress gzip (${size(raw.length)} → ${size(plain.length)})`,
           ),
         h('span', { class: 'tools' }, tools),
       ),
       whole.length === 0
-        ? h('p', { class: 'hint' }, 'The body is empty.')
+        ? h('p', { class: 'hint' }, 'The payload is empty.')
         : h('pre', { class: kind === 'hex' ? 'hex' : '', tabindex: 0 }, (content ?? '').slice(0, 4 * TEXT_MAX)),
-      whole.length > most && h('p', { class: 'hint' }, `These are the first ${size(most)} of ${size(whole.length)}; the download has all.`),
+      whole.length > most &&
+        h('p', { class: 'hint' }, `Showing the first ${size(most)} of ${size(whole.length)}. Download the payload to see all of it.`),
     );
   }
   draw();

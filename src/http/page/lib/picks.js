@@ -5,7 +5,7 @@ import { h } from './dom.js';
 import { form } from './form.js';
 import { plural } from './format.js';
 import { counting } from './journey.js';
-import { another, exists } from './queue.js';
+import { another, exists, mayPublish } from './queue.js';
 import { deaths } from './viewer.js';
 
 /** Whether the broker takes this one alone: it names its place. @param {any} item */
@@ -27,8 +27,8 @@ export function picks(page, { vhost, name, again }) {
     const answer = await page.api.post(path`leveret/queues/${vhost}/${name}/messages`, { ...what, messages });
     again();
     if (answer.done > 0) toast(`${plural(answer.done, 'message')} ${done}.`);
-    if (answer.missing.length > 0) toast(`${plural(answer.missing.length, 'message')} had left the queue before.`, 'bad');
-    if (answer.kept.length > 0) toast(`${plural(answer.kept.length, 'message')} stayed: ${answer.kept[0].reason}`, 'bad');
+    if (answer.missing.length > 0) toast(`${plural(answer.missing.length, 'message')} had already left the queue.`, 'bad');
+    if (answer.kept.length > 0) toast(`${plural(answer.kept.length, 'message')} stayed in the queue: ${answer.kept[0].reason}`, 'bad');
     return answer.kept.length === 0;
   }
 
@@ -45,7 +45,11 @@ export function picks(page, { vhost, name, again }) {
   /** @param {any[]} items */
   async function remove(items) {
     const some = plural(items.length, 'message');
-    const text = h('p', h('strong', some), ` will be gone from ${name}. What a consumer has got meanwhile is not touched.`);
+    const text = h(
+      'p',
+      h('strong', some),
+      ` will be permanently deleted from ${name}. Messages delivered to a consumer in the meantime are skipped.`,
+    );
     if (!(await confirm({ title: `Delete ${some}?`, text, action: `Delete ${some}` }))) return false;
     return said(() => act(items, { action: 'delete' }, 'deleted'));
   }
@@ -59,7 +63,10 @@ export function picks(page, { vhost, name, again }) {
         id: 'move-chosen',
         submit: title,
         cancel: close,
-        fields: [another(page, vhost, name, { hint: 'Each leaves this queue once the other has it.' }), counting(page)],
+        fields: [
+          another(page, vhost, name, { hint: 'Each message is removed from this queue after the destination has confirmed it.' }),
+          counting(page),
+        ],
         send: async ({ to, counted }) => {
           await exists(page, vhost, to);
           const what = { action: 'move', exchange: '', routing_key: to, add_count_header: Boolean(counted) };
@@ -81,19 +88,19 @@ export function picks(page, { vhost, name, again }) {
     }
     const going = [...homes.values()].flat().length;
     if (going === 0) {
-      toast('None of these died in a queue: they have no home.', 'bad');
+      toast('None of the selected messages was dead-lettered, so they have no source queue.', 'bad');
       return false;
     }
     const text = [
       [...homes].map(([queue, some]) => h('p', h('strong', plural(some.length, 'message')), ` to ${queue}`)),
-      going < items.length && h('p', `${plural(items.length - going, 'message')} that died in no queue will stay.`),
+      going < items.length && h('p', `${plural(items.length - going, 'message')} without a source queue will stay here.`),
     ];
-    if (!(await confirm({ title: 'Send home?', text, action: `Send ${plural(going, 'message')}` }))) return false;
+    if (!(await confirm({ title: 'Redrive to the source queues?', text, action: `Redrive ${plural(going, 'message')}` }))) return false;
     return said(async () => {
       let all = true;
       for (const [queue, some] of homes) {
         await exists(page, vhost, queue);
-        all = (await act(some, { action: 'move', exchange: '', routing_key: queue }, `sent home to ${queue}`)) && all;
+        all = (await act(some, { action: 'move', exchange: '', routing_key: queue }, `redriven to ${queue}`)) && all;
       }
       return all;
     });
@@ -102,8 +109,8 @@ export function picks(page, { vhost, name, again }) {
   return {
     /** @type {import('./table.js').Action[]} */
     actions: [
-      { label: 'Move…', run: move },
-      { label: 'Send home…', run: home },
+      { label: 'Move…', run: move, allowed: () => mayPublish(page, vhost) },
+      { label: 'Redrive…', run: home, allowed: () => mayPublish(page, vhost) },
       { label: 'Delete…', danger: true, run: remove },
     ],
     /** Deletes one whose better version was published. @param {any} item */

@@ -20,11 +20,12 @@ export function part(vhost, name, part = '', query = {}) {
  */
 export function parts(page, { vhost, name, type }, here = '') {
   if (!page.leveret) return false;
+  const reads = page.may('read', vhost, name);
   const all = [
     ['', 'Queue'],
-    ['messages', 'Messages'],
-    ...(type === 'stream' ? (page.user.can('policymaker') ? [['replay', 'Replay']] : []) : [['rewind', 'Rewind']]),
-    ...(type === 'stream' || !page.user.can('policymaker') ? [] : [['redrive', 'Dead letters']]),
+    ...(reads ? [['messages', 'Messages']] : []),
+    ...(type !== 'stream' && page.may('configure', vhost, name) ? [['rewind', 'Rewind']] : []),
+    ...(reads && page.user.can('policymaker') ? [type === 'stream' ? ['replay', 'Replay'] : ['redrive', 'Dead letters']] : []),
   ];
   return h(
     'div',
@@ -57,7 +58,7 @@ export const another = (page, vhost, name, more) => ({
   name: 'to',
   label: 'Destination queue',
   required: true,
-  check: (value) => (value === name ? 'Destination queue is this queue.' : undefined),
+  check: (value) => (value === name ? 'The destination must be a different queue.' : undefined),
   suggest: async (text) =>
     (await page.api.get(path`queues/${vhost}`, { page: 1, page_size: 20, name: text, columns: 'name' })).items.map(
       (/** @type {any} */ one) => one.name,
@@ -65,8 +66,13 @@ export const another = (page, vhost, name, more) => ({
   ...more,
 });
 
+/** Whether the user can publish to queues by name. @param {Page} page @param {string} vhost */
+export const mayPublish = (page, vhost) => page.may('write', vhost, 'amq.default');
+
 /** Fails in words if there is no such queue. @param {Page} page @param {string} vhost @param {string} name */
 export const exists = (page, vhost, name) =>
   page.api.get(path`queues/${vhost}/${name}`, { columns: 'name' }).catch((error) => {
-    throw error.status === 404 ? new Error(`There is no queue ${name} in this virtual host.`) : error;
+    throw error.status === 404
+      ? new Error(`Queue ${name} does not exist in virtual host ${vhost}. Check the name, or declare the queue first.`)
+      : error;
   });

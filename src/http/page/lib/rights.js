@@ -10,14 +10,14 @@ import { table } from './table.js';
 
 /** @type {[string, string, string][]} */
 const PATTERNS = [
-  ['configure', 'Configure regexp', 'Names of queues and exchanges that may be declared and deleted.'],
-  ['write', 'Write regexp', 'Exchanges that may be published to, queues that may be bound.'],
-  ['read', 'Read regexp', 'Queues that may be consumed from and purged, exchanges that may be bound to.'],
+  ['configure', 'Configure regexp', 'Queues and exchanges that the user can declare and delete.'],
+  ['write', 'Write regexp', 'Exchanges that the user can publish to, and queues that the user can bind.'],
+  ['read', 'Read regexp', 'Queues that the user can consume from and purge, and exchanges that the user can bind to.'],
 ];
 /** @type {[string, string, string][]} */
 const TOPIC_PATTERNS = [
-  ['write', 'Write regexp', 'Routing keys that may be published with.'],
-  ['read', 'Read regexp', 'Routing keys that may be bound with.'],
+  ['write', 'Write regexp', 'Routing keys that the user can publish with.'],
+  ['read', 'Read regexp', 'Routing keys that the user can bind with.'],
 ];
 
 /** Names that have this in them, for `suggest`. @param {import('./page.js').Page} page @param {string} list */
@@ -74,18 +74,18 @@ export function rights(page, { user, vhost, topics = false }) {
         await page.api.put(path`${kind}/${where}/${who}`, rest);
         done?.();
         page.refresh();
-        return `${who} has this ${whose} in ${where}.`;
+        return `Saved the ${whose} of ${who} in ${where}.`;
       },
     });
 
   /** @param {any} row */
   const clear = async (row) => {
     const text = topics
-      ? `${row.user} may then use any routing key of ${row.exchange || 'the default exchange'} in ${row.vhost}.`
-      : `${row.user} may then no longer connect to ${row.vhost}.`;
+      ? `${row.user} will be able to use any routing key of ${row.exchange || 'the default exchange'} in ${row.vhost}.`
+      : `${row.user} will no longer be able to connect to ${row.vhost}.`;
     if (!(await confirm({ title: `Clear ${whose}?`, text, action: `Clear ${whose}` }))) return;
     const one = path`${kind}/${row.vhost}/${row.user}`;
-    await act(() => page.api.delete(topics ? `${one}/${encodeURIComponent(row.exchange || 'amq.default')}` : one), 'Cleared.');
+    await act(() => page.api.delete(topics ? `${one}/${encodeURIComponent(row.exchange || 'amq.default')}` : one), 'Permission cleared.');
     page.refresh();
   };
 
@@ -105,7 +105,7 @@ export function rights(page, { user, vhost, topics = false }) {
         label: '',
         fixed: false,
         value: () => '',
-        title: 'Buttons',
+        title: 'Actions',
         show: (row) =>
           h(
             'span',
@@ -123,9 +123,9 @@ export function rights(page, { user, vhost, topics = false }) {
       },
     ],
     empty: topics
-      ? empty('No topic permissions: every routing key may be used.')
+      ? empty('No topic permissions. All routing keys are allowed.')
       : empty(
-          user === undefined ? 'No user may connect to this virtual host.' : 'This user may not connect to any virtual host.',
+          user === undefined ? 'No user has access to this virtual host.' : 'This user has no access to any virtual host.',
           h('p', { class: 'hint' }, 'Set a permission below.'),
         ),
   });

@@ -23,10 +23,10 @@ import { argument, plural } from './format.js';
 
 /** Exchanges that choose one of their bindings. @type {Record<string, string>} */
 const PICKS = {
-  'x-consistent-hash': 'by a hash of the routing key, or of what the exchange names',
+  'x-consistent-hash': 'by a hash of the routing key, or of the configured header or property',
   'x-modulus-hash': 'by a hash of the routing key',
-  'x-random': 'by chance',
-  'x-local-random': 'by chance, on the node of the publisher',
+  'x-random': 'at random',
+  'x-local-random': 'at random, on the publisher’s node',
 };
 
 /**
@@ -81,17 +81,17 @@ export function judge(exchange, message) {
  */
 function verdict(type, binding, keys, headers) {
   const wanted = binding.routing_key;
-  if (type in PICKS) return { fits: 'one', why: `one of these is picked ${PICKS[type]}` };
-  if (type === 'fanout' || type === 'x-recent-history') return { fits: true, why: 'it takes every message' };
+  if (type in PICKS) return { fits: 'one', why: `one binding is chosen ${PICKS[type]}` };
+  if (type === 'fanout' || type === 'x-recent-history') return { fits: true, why: 'this exchange type routes every message' };
   if (type === 'headers') return byHeaders(binding.arguments, headers);
   if (type === 'direct') {
-    return keys.includes(wanted) ? { fits: true, why: 'the routing key is the same' } : { fits: false, why: 'the routing key is another' };
+    return keys.includes(wanted) ? { fits: true, why: 'the routing key matches' } : { fits: false, why: 'the routing key differs' };
   }
   if (type === 'topic') {
     const reasons = keys.map((key) => misfit(words(wanted), words(key)));
-    return reasons.includes('') ? { fits: true, why: 'the routing key fits the pattern' } : { fits: false, why: reasons[0] };
+    return reasons.includes('') ? { fits: true, why: 'the routing key matches the pattern' } : { fits: false, why: reasons[0] };
   }
-  return { fits: 'one', why: `how exchanges of the type ${type} route is not known here` };
+  return { fits: 'one', why: `routing cannot be previewed for exchanges of type ${type}` };
 }
 
 /** @param {unknown} list */
@@ -119,8 +119,8 @@ function misfit(pattern, key) {
     ends = skip(next);
   }
   if (ends.has(pattern.length)) return '';
-  if (pattern.includes('#')) return 'the routing key does not fit the pattern';
-  if (pattern.length !== key.length) return `the pattern has ${plural(pattern.length, 'word')}, the routing key ${key.length}`;
+  if (pattern.includes('#')) return 'the routing key does not match the pattern';
+  if (pattern.length !== key.length) return `the pattern has ${plural(pattern.length, 'word')}, but the routing key has ${key.length}`;
   const at = pattern.findIndex((word, index) => word !== '*' && word !== key[index]);
   return `word ${at + 1} is “${key[at]}”, not “${pattern[at]}”`;
 }
@@ -136,13 +136,13 @@ function byHeaders(wanted, headers) {
   const others = counted.filter((one) => !fits.includes(one));
   if (match.startsWith('any')) {
     return fits.length > 0
-      ? { fits: true, why: `${fits[0][0]} is as wanted, and any is enough` }
-      : { fits: false, why: counted.length > 0 ? 'none of its headers is as wanted' : 'it wants any of no headers' };
+      ? { fits: true, why: `header ${fits[0][0]} matches, and x-match is any` }
+      : { fits: false, why: counted.length > 0 ? 'no header matches' : 'x-match is any, but the binding lists no headers' };
   }
-  if (others.length === 0) return { fits: true, why: counted.length > 0 ? 'all of its headers are as wanted' : 'it wants no headers' };
+  if (others.length === 0) return { fits: true, why: counted.length > 0 ? 'all headers match' : 'the binding requires no headers' };
   const [name, value] = others[0];
   return {
     fits: false,
-    why: name in headers ? `${name} is ${argument(headers[name])}, not ${argument(value)}` : `there is no header ${name}`,
+    why: name in headers ? `${name} is ${argument(headers[name])}, not ${argument(value)}` : `header ${name} is missing`,
   };
 }

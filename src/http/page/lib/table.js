@@ -2,11 +2,13 @@
 //
 // A list is given by `path` (sorted and filtered by the server where it can) or by `show(rows)`. Sorting, columns and the pattern are
 // remembered under `id`; any table can be had as CSV, all of its rows.
-import { download } from './parts.js';
+import { exportCsv } from './csv.js';
+import { glossary } from './parts.js';
 import { open, toast } from './dialog.js';
 import { element, h, render } from './dom.js';
 import { filter } from './filter.js';
-import { argument, number, pick, plural, singular } from './format.js';
+import { number, pick, plural, singular, text } from './format.js';
+import { compare, matcher } from './order.js';
 import { recall, remember } from './store.js';
 import { choose as chooseView } from './views.js';
 
@@ -22,12 +24,15 @@ import { choose as chooseView } from './views.js';
  * @property {(row: any) => Child} [show] in place of the formatted value
  * @property {boolean} [number] aligned to the right, the greatest first
  * @property {boolean} [hidden] until the reader chooses it
+ * @property {boolean} [sparse] shown by default only while a loaded row has a value in it
  * @property {boolean} [fixed] false: cannot be sorted by
- * @property {string} [title]
+ * @property {string} [title] explains the column
+ * @property {boolean} [time] holds a time, which CSV exports as ISO 8601; implied by `format: date`
  *
  * @typedef {object} Action of selected rows
  * @property {string} label
  * @property {boolean} [danger]
+ * @property {(row: any) => boolean} [allowed] the action is offered only if this holds for every selected row
  * @property {string} [id] for tests, where a list has several
  * @property {(rows: any[]) => Promise<unknown>} run false leaves them selected
  *
@@ -40,6 +45,7 @@ import { choose as chooseView } from './views.js';
  * @property {() => import('./api.js').Query} [query]
  * @property {Child} [empty] in place of a list without rows
  * @property {Action[]} [actions]
+ * @property {string[]} [narrow] the columns that a phone shows by default
  * @property {boolean} [search] false: without a search field
  * @property {import('./filter.js').Fields} [fields] what conditions in the search may name, as `ready>1000`
  * @property {import('./views.js').Kept[]} [views] offered beside those that the reader keeps
@@ -49,6 +55,7 @@ const PAGE = 100;
 /** Up to so many rows are all there, and as high as what is in them. */
 const WHOLE = 100;
 const AHEAD = 12;
+const PHONE = matchMedia('(max-width: 760px)');
 
 /**
  * Make it once per visit; then place what `load` or `show` gives.
@@ -99,7 +106,12 @@ export function table(page, options) {
   resized.observe(scroller);
   page.leaving.addEventListener('abort', () => resized.disconnect());
 
-  const visible = () => columns.filter((column) => chosen[column.id] ?? !column.hidden);
+  /** @param {Column} column */
+  function isShown(column) {
+    const fits = !options.narrow || !PHONE.matches || options.narrow.includes(column.id);
+    return chosen[column.id] ?? (!column.hidden && fits && (!column.sparse || rows.some((row) => valueOf(column, row))));
+  }
+  const visible = () => columns.filter(isShown);
   /** @param {Column} column @param {any} row */
   const valueOf = (column, row) => (column.value ? column.value(row) : pick(row, column.id));
 
@@ -264,11 +276,7 @@ export function table(page, options) {
     }
   }
 
-  async function csv() {
-    const shown = visible();
-    const lines = [shown.map((column) => column.label), ...(await all()).map((row) => shown.map((column) => text(valueOf(column, row))))];
-    download(`${id}.csv`, lines.map((line) => line.map(quoted).join(',')).join('\r\n'), 'text/csv');
-  }
+  const csv = async () => exportCsv(id, visible(), await all(), valueOf);
 
   function choose() {
     /** @param {Column} column */
@@ -293,9 +301,9 @@ export function table(page, options) {
               h(
                 'label',
                 { key: column.id },
-                h('input', { type: 'checkbox', checked: chosen[column.id] ?? !column.hidden, onchange: toggle(column) }),
+                h('input', { type: 'checkbox', checked: isShown(column), onchange: toggle(column) }),
                 ' ',
-                column.title ?? column.label,
+                column.label || column.title,
               ),
             ),
           ),
@@ -336,7 +344,8 @@ export function table(page, options) {
             type: 'search',
             placeholder: `Search ${label}`,
             title:
-              options.fields && `Also by conditions, as ready>1000 consumers=0. They may name ${Object.keys(options.fields).join(', ')}.`,
+              options.fields &&
+              `Search by name or with conditions, such as ready>1000 consumers=0. Fields: ${Object.keys(options.fields).join(', ')}.`,
             'aria-label': `Search ${label}`,
             'data-testid': `search-${id}`,
             value: pattern,
@@ -372,23 +381,25 @@ export function table(page, options) {
           'span',
           { class: 'chosen' },
           `${number(selected.size)} selected`,
-          actions.map((action) =>
-            h(
-              'button',
-              {
-                key: action.label,
-                class: action.danger ? 'danger' : '',
-                'data-testid': action.id ?? `action-${id}`,
-                onclick: async () => {
-                  if ((await action.run([...selected.values()])) === false) return;
-                  selected.clear();
-                  draw();
-                  page.refresh();
+          actions
+            .filter(({ allowed }) => !allowed || [...selected.values()].every(allowed))
+            .map((action) =>
+              h(
+                'button',
+                {
+                  key: action.label,
+                  class: action.danger ? 'danger' : '',
+                  'data-testid': action.id ?? `action-${id}`,
+                  onclick: async () => {
+                    if ((await action.run([...selected.values()])) === false) return;
+                    selected.clear();
+                    draw();
+                    page.refresh();
+                  },
                 },
-              },
-              action.label,
+                action.label,
+              ),
             ),
-          ),
         ),
       h(
         'span',
@@ -434,7 +445,9 @@ export function table(page, options) {
           { class: 'groups', key: 'groups' },
           actions.length > 0 && h('td'),
           grouped.map(([group, members], at) =>
-            group ? h('th', { key: at, colspan: members.length, scope: 'colgroup' }, group) : h('td', { key: at, colspan: members.length }),
+            group
+              ? h('th', { key: at, colspan: members.length, scope: 'colgroup' }, group, glossary(group, members))
+              : h('td', { key: at, colspan: members.length }),
           ),
         ),
       h(
@@ -533,7 +546,11 @@ export function table(page, options) {
           }),
         ),
       shown.map((column) =>
-        h('td', { key: column.id, class: column.number ? (valueOf(column, row) ? 'number' : 'number zero') : '' }, cell(column, row)),
+        h(
+          'td',
+          { key: column.id, 'data-cell': column.id, class: column.number ? (valueOf(column, row) ? 'number' : 'number zero') : '' },
+          cell(column, row),
+        ),
       ),
     );
   }
@@ -558,34 +575,4 @@ function groups(columns) {
     else found.push([group, [column]]);
   }
   return found;
-}
-
-/** @param {unknown} value */
-const text = (value) => (value === undefined || value === null ? '' : argument(value));
-
-/** A spreadsheet takes what begins like this for a formula. @param {string} value */
-const quoted = (value) => {
-  const safe = /^[=+\-@\t\r]/.test(value) && Number.isNaN(Number(value)) ? `'${value}` : value;
-  return /[",\r\n]/.test(safe) ? `"${safe.replaceAll('"', '""')}"` : safe;
-};
-
-/** 9 is before 10 also in names. */
-const collator = new Intl.Collator(undefined, { numeric: true });
-
-/** @param {any} a @param {any} b What is missing comes first, as in the API. */
-const compare = (a, b) =>
-  typeof a === 'string' && typeof b === 'string'
-    ? collator.compare(a, b)
-    : Number(a ?? 0) - Number(b ?? 0) || text(a).localeCompare(text(b));
-
-/** @param {string} pattern @param {boolean} regex @returns {((text: string) => boolean) | null} */
-function matcher(pattern, regex) {
-  if (pattern === '') return null;
-  if (!regex) return (value) => value.toLowerCase().includes(pattern.toLowerCase());
-  try {
-    const compiled = new RegExp(pattern, 'i');
-    return (value) => compiled.test(value);
-  } catch {
-    return () => false;
-  }
 }

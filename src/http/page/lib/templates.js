@@ -25,10 +25,10 @@ export function templates(typed, change) {
     if (found) change({ ...structuredClone(found.typed), template: found.name });
   };
   const keep = () =>
-    open('Keep as a template', (close) =>
+    open('Save as template', (close) =>
       form({
         id: 'template',
-        submit: 'Keep',
+        submit: 'Save',
         cancel: close,
         fields: [
           {
@@ -36,7 +36,7 @@ export function templates(typed, change) {
             label: 'Name',
             required: true,
             value: typed.template,
-            hint: 'Payload, headers and properties are kept in this browser. One of the same name is replaced.',
+            hint: 'Saves the payload, headers and properties in this browser. Replaces a template with the same name.',
           },
         ],
         send: async ({ name }) => {
@@ -69,7 +69,7 @@ export function templates(typed, change) {
         h('option', { value: '', key: '' }, 'Template…'),
         kept.map(({ name }) => h('option', { key: `/${name}`, value: name }, name)),
       ),
-    h('button', { type: 'button', class: 'quiet', 'data-testid': 'keep-template', onclick: keep }, 'Keep as a template…'),
-    chosen && h('button', { type: 'button', class: 'quiet', 'data-testid': 'forget-template', onclick: forget }, 'Forget it'),
+    h('button', { type: 'button', class: 'quiet', 'data-testid': 'keep-template', onclick: keep }, 'Save as template…'),
+    chosen && h('button', { type: 'button', class: 'quiet', 'data-testid': 'forget-template', onclick: forget }, 'Delete template'),
   );
 }

@@ -16,7 +16,7 @@ export const headersOf = (message) => message.properties.headers ?? {};
 export const consumerOf = ({ consumer }) =>
   consumer?.channel_details?.name
     ? link(to.channel(consumer.channel_details.name), consumer.consumer_tag)
-    : (consumer?.consumer_tag ?? 'gone');
+    : (consumer?.consumer_tag ?? 'disconnected');
 
 /** What a dead letter tells of its deaths, the last first. @param {any} message @returns {any[]} */
 export const deaths = (message) => {
@@ -51,7 +51,7 @@ export function viewer(page, { vhost, name, whole, replaced }, items, item) {
     try {
       message = await whole(cut);
     } catch (error) {
-      failure = `${/** @type {Error} */ (error).message} Only its beginning is here.`;
+      failure = `${/** @type {Error} */ (error).message} The payload below is truncated.`;
     }
     const tools = [
       h(
@@ -59,7 +59,7 @@ export function viewer(page, { vhost, name, whole, replaced }, items, item) {
         {
           class: 'quiet',
           'data-testid': 'copy-command',
-          onclick: () => act(() => copy(command(vhost, message, page.user.name)), 'Copied: paste it into a shell.'),
+          onclick: () => act(() => copy(command(vhost, message, page.user.name)), 'Copied the curl command.'),
         },
         'Copy as curl',
       ),
@@ -91,21 +91,21 @@ export function viewer(page, { vhost, name, whole, replaced }, items, item) {
           ['Exchange', message.exchange || '(AMQP default)'],
           ['Routing key', message.routing_key && h('code', message.routing_key)],
           ['Size', bytes(message.payload_bytes)],
-          ['Held by', message.consumer !== undefined && consumerOf(message)],
-          ['Held until', message.leased_until && date(message.leased_until)],
+          ['Consumer', message.consumer !== undefined && consumerOf(message)],
+          ['Lease expires', message.leased_until && date(message.leased_until)],
           ['Visible at', message.visible_at && date(message.visible_at)],
           ['Expires', message.expires_at && date(message.expires_at)],
           [
-            'Handed out',
+            'Delivered',
             message.acquired_count > 0 && `${plural(message.acquired_count, 'time')}, ${number(message.delivery_count)} failed`,
           ],
-          ['Died by', message.reason && badge(message.reason, 'warn')],
+          ['Dead-letter reason', message.reason && badge(message.reason, 'warn')],
         ]),
         facts([
           ['Properties', args(properties)],
           ['Headers', args(died.length > 0 ? own(headers) : headers)],
           [
-            'Deaths',
+            'Dead-letter history',
             died.length > 0 &&
               h(
                 'ul',
@@ -128,8 +128,9 @@ export function viewer(page, { vhost, name, whole, replaced }, items, item) {
         // Only traced messages have such a name.
         headers['x-message-uid'] &&
           page.user.can('monitoring') &&
-          link(`#/trace?${new URLSearchParams({ vhost, uid: headers['x-message-uid'] })}`, 'Its life'),
+          link(`#/trace?${new URLSearchParams({ vhost, uid: headers['x-message-uid'] })}`, 'View trace'),
         !failure &&
+          page.may('write', vhost) &&
           h(
             'button',
             {
@@ -140,7 +141,7 @@ export function viewer(page, { vhost, name, whole, replaced }, items, item) {
                 edit(page, { vhost, name, replaced }, message, begin);
               },
             },
-            'Edit and send again…',
+            'Edit and republish…',
           ),
         h('button', { onclick: close }, 'Close'),
       ),
@@ -165,14 +166,14 @@ function edit(page, { vhost, name, replaced }, message, begin) {
   const home = deaths(message)[0]?.queue;
   /** @type {[string, string, string][]} */
   const targets = [
-    ...(home && home !== name ? /** @type {[string, string, string][]} */ ([['', home, `${home}, where it died`]]) : []),
-    ['', name, `${name}, this queue`],
+    ...(home && home !== name ? /** @type {[string, string, string][]} */ ([['', home, `${home} (source queue)`]]) : []),
+    ['', name, `${name} (this queue)`],
     ...(message.exchange
-      ? /** @type {[string, string, string][]} */ ([[message.exchange, message.routing_key, `Exchange ${message.exchange}, as it came`]])
+      ? /** @type {[string, string, string][]} */ ([[message.exchange, message.routing_key, `${message.exchange} (original exchange)`]])
       : []),
   ];
-  open('Edit and send again', (close) => [
-    !replaced && h('p', { class: 'hint' }, 'This sends a new message. The one that is here stays.'),
+  open('Edit and republish', (close) => [
+    !replaced && h('p', { class: 'hint' }, 'This publishes a new message. The original is not changed.'),
     publisher(page, { vhost, targets, begin, done: close, replaced: replaced && (() => replaced(message)) }),
   ]);
 }

@@ -48,15 +48,22 @@ export function choose(id, now, offered, show) {
         own &&
           h(
             'button',
-            { class: 'quiet', 'aria-label': `Forget ${one.name}`, onclick: () => keep(kept.filter((other) => other !== one)) },
-            'Forget',
+            { class: 'quiet', 'aria-label': `Delete ${one.name}`, onclick: () => keep(kept.filter((other) => other !== one)) },
+            'Delete',
           ),
       );
     const save = form({
       id: 'view',
-      submit: 'Keep',
+      submit: 'Save',
       cancel: close,
-      fields: [{ name: 'name', label: 'Keep what is shown now as', required: true, hint: 'In this browser: search, order and columns.' }],
+      fields: [
+        {
+          name: 'name',
+          label: 'Save the current view as',
+          required: true,
+          hint: 'Saves the search, sort order and columns in this browser.',
+        },
+      ],
       send: async ({ name }) => {
         keep([...kept.filter((one) => one.name !== name), { name, view: now }].sort((a, b) => a.name.localeCompare(b.name)));
       },

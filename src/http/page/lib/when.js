@@ -19,4 +19,4 @@ export function typed(value) {
     .replace(/(:00)?(\.000)?Z$/, '');
 }
 
-export const HINT = 'As 2027-01-31 12:00, or how long ago, as 1h30m.';
+export const HINT = 'Enter a local time, such as 2027-01-31 12:00, or a duration before now, such as 1h30m.';

@@ -39,35 +39,35 @@ const CONNECTION = {
 const LISTS = [
   {
     id: 'incoming',
-    title: 'Queues that get the most messages',
+    title: 'Queues by publish rate',
     list: 'queues',
     sort: 'message_stats.publish_details.rate',
     columns: [QUEUE, figure('message_stats.publish_details.rate', 'Incoming', rate), figure('messages', 'Messages')],
   },
   {
     id: 'outgoing',
-    title: 'Queues that deliver the most',
+    title: 'Queues by delivery rate',
     list: 'queues',
     sort: 'message_stats.deliver_get_details.rate',
     columns: [QUEUE, figure('message_stats.deliver_get_details.rate', 'Deliver / get', rate), figure('consumers', 'Consumers')],
   },
   {
     id: 'largest',
-    title: 'Queues that hold the most',
+    title: 'Queues by size',
     list: 'queues',
     sort: 'message_bytes',
     columns: [QUEUE, figure('message_bytes', 'Bytes', bytes), figure('messages', 'Messages')],
   },
   {
     id: 'received',
-    title: 'Connections that send the most',
+    title: 'Connections by incoming traffic',
     list: 'connections',
     sort: 'recv_oct_details.rate',
     columns: [CONNECTION, { id: 'user', label: 'User name' }, figure('recv_oct_details.rate', 'From client', flow)],
   },
   {
     id: 'sent',
-    title: 'Connections that receive the most',
+    title: 'Connections by outgoing traffic',
     list: 'connections',
     sort: 'send_oct_details.rate',
     columns: [CONNECTION, { id: 'user', label: 'User name' }, figure('send_oct_details.rate', 'To client', flow)],
@@ -77,7 +77,7 @@ const LISTS = [
 /** @param {Page} page */
 function busiest(page) {
   const tables = LISTS.map(({ id, list, columns }) =>
-    table(page, { id: `busiest-${id}`, label: list, search: false, columns, empty: empty('Nothing at the moment.') }),
+    table(page, { id: `busiest-${id}`, label: list, search: false, columns, empty: empty('No activity.') }),
   );
   /** @param {string} list */
   const where = (list) => (list === 'connections' && page.vhost ? path`vhosts/${page.vhost}/connections` : page.within(list));
@@ -92,9 +92,9 @@ function busiest(page) {
       h(
         'p',
         { class: 'hint' },
-        'What most of the work is for, now. What each node uses is on ',
+        'The queues and connections with the highest load right now. For resource usage, see ',
         link('#/nodes', 'Nodes'),
-        '; who keeps messages for long is on ',
+        '. For slow consumers, see ',
         link('#/consumers', 'Consumers'),
         '.',
       ),

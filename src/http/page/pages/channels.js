@@ -24,7 +24,7 @@ const stateOf = (state) => state && badge(state, ['running', 'idle'].includes(st
 
 /** @param {any} channel */
 const mode = (channel) => [
-  channel.confirm && badge('C', '', 'confirm: publishers are told what has arrived'),
+  channel.confirm && badge('C', '', 'publisher confirms enabled'),
   channel.transactional && badge('T', '', 'transactional'),
 ];
 
@@ -90,8 +90,8 @@ function list(page) {
     columns: columns(),
     fields: FIELDS,
     empty: empty(
-      'No channels are open.',
-      h('p', { class: 'hint' }, 'Applications open them on their connections: see ', link('#/connections', 'Connections'), '.'),
+      'No open channels.',
+      h('p', { class: 'hint' }, 'Clients open channels on their connections. See ', link('#/connections', 'Connections'), '.'),
     ),
   });
   return async () => [h('h1', 'Channels'), await channels.load()];
@@ -181,7 +181,7 @@ const consumerTable = (page) =>
       },
       { id: 'arguments', label: 'Arguments', fixed: false, show: (consumer) => args(consumer.arguments) },
     ],
-    empty: empty('This channel consumes from no queue.'),
+    empty: empty('This channel has no consumers.'),
   });
 
 /** @param {Page} page @param {'exchange' | 'queue'} kind */

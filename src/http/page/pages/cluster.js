@@ -70,7 +70,7 @@ function cluster(page) {
       doctor?.findings.length > 0 &&
         h(
           'section',
-          { class: 'attention', 'aria-label': 'What needs attention' },
+          { class: 'attention', 'aria-label': 'Needs attention' },
           h(
             'ul',
             { class: 'findings' },
@@ -90,8 +90,8 @@ function cluster(page) {
         'Details',
         facts([
           ['Nodes', loaded && `${number(running)} of ${number(members.length)} running`],
-          ['Broker sets', doctor && `${number(doctor.sets)}; a queue is in one of them, with all its replicas`],
-          ['Versions', versions.length > 1 && `${versions.join(', ')}: an upgrade is under way`],
+          ['Broker sets', doctor && link('#/sets', number(doctor.sets))],
+          ['Versions', versions.length > 1 && `${versions.join(', ')} (rolling upgrade in progress)`],
           ['Tags', args(overview?.cluster_tags)],
         ]),
       ),
@@ -112,7 +112,7 @@ const naming = (page, now) =>
         label: 'Name',
         value: now,
         required: true,
-        hint: 'Clients get it when they connect, and federation uses it to tell clusters apart.',
+        hint: 'Identifies this cluster to clients when they connect.',
       },
     ],
     send: async ({ name }) => {

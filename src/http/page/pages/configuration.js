@@ -50,16 +50,20 @@ function configuration(page) {
           h('code', key.value),
           ' ',
           waits(key) &&
-            badge(`${key.after_restart || 'empty'} after a restart`, 'warn', 'It was read again; this key counts from the next start.'),
+            badge(
+              `${key.after_restart || 'empty'} after a restart`,
+              'warn',
+              'The configuration was reloaded, but this key takes effect only after a restart.',
+            ),
           key.without_effect && badge('no effect', 'warn', key.without_effect),
         ],
       },
-      { id: 'source', label: 'Said by', value: source },
+      { id: 'source', label: 'Source', value: source },
       { id: 'default', label: 'Default', hidden: true, show: (key) => h('code', key.default) },
-      { id: 'about', label: 'What it decides', hidden: true },
-      { id: 'needs_restart', label: 'Changed by', hidden: true, value: (key) => (key.needs_restart ? 'a restart' : 'SIGHUP') },
+      { id: 'about', label: 'Description', hidden: true },
+      { id: 'needs_restart', label: 'Applied on', hidden: true, value: (key) => (key.needs_restart ? 'restart' : 'reload (SIGHUP)') },
     ],
-    empty: empty('Nobody said anything: every key has its default.', h('p', { class: 'hint' }, 'Show all keys to see them.')),
+    empty: empty('All keys have their default values.', h('p', { class: 'hint' }, 'Select “Show defaults” to list them.')),
   });
   /** @param {Event} event */
   const whole = (event) => {
@@ -81,7 +85,7 @@ function configuration(page) {
           'label',
           { class: 'check' },
           h('input', { type: 'checkbox', checked: !said, onchange: whole, 'data-testid': 'all-keys' }),
-          ' Show defaults too',
+          ' Show defaults',
         ),
         nodes.length > 1 &&
           h(
@@ -100,7 +104,11 @@ function configuration(page) {
         h(
           'div',
           { class: 'attention' },
-          h('p', h('strong', `${plural(waiting, 'key')} will change when the node starts again.`), ' The file was read since it started.'),
+          h(
+            'p',
+            h('strong', `${plural(waiting, 'key')} will change when the node restarts.`),
+            ' The configuration file was reloaded after the node started.',
+          ),
         ),
       keys.show(said ? all.filter((/** @type {any} */ key) => key.source !== 'default' || waits(key)) : all),
     ];

@@ -22,7 +22,7 @@ const stateOf = (state) =>
   state && badge(state, state === 'running' ? '' : ['flow', 'blocking', 'blocked'].includes(state) ? 'warn' : 'bad');
 
 /** Somebody holds back what it publishes. @param {any} one */
-const heldBack = (one) => one.held && badge('held back', 'warn', one.held);
+const heldBack = (one) => one.held && badge('publishing blocked', 'warn', one.held);
 
 /** 1.4 KiB/s @param {any} value a second */
 const flow = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '–');
@@ -50,7 +50,7 @@ const columns = () => [
   { id: 'node', label: 'Node', hidden: true },
   { id: 'user', label: 'User name' },
   { id: 'state', label: 'State', show: (one) => [stateOf(one.state), ' ', heldBack(one)] },
-  { id: 'held', label: 'Held back', title: 'Why what it publishes is held back', hidden: true },
+  { id: 'held', label: 'Block reason', title: 'The reason given when publishing was blocked', hidden: true },
   { id: 'ssl', label: 'TLS', group: 'Details', value: (one) => (one.ssl ? 'yes' : 'no') },
   {
     id: 'ssl_protocol',
@@ -102,7 +102,7 @@ const FIELDS = {
 /** @type {import('../lib/views.js').Kept[]} */
 const VIEWS = [
   { name: 'All connections', view: { pattern: '', sort: '', reverse: false } },
-  { name: 'Held back', view: { pattern: 'held!=' } },
+  { name: 'Publishing blocked', view: { pattern: 'held!=' } },
   { name: 'Without a channel', view: { pattern: 'channels=0', sort: 'connected_at' } },
 ];
 /** Connections that one request of ours names. */
@@ -110,8 +110,8 @@ const AT_ONCE = 10_000;
 
 const NOBODY = () =>
   empty(
-    'No client is connected.',
-    h('p', { class: 'hint' }, 'Where clients connect to is on the ', link('#/', 'overview'), ', under ports and contexts.'),
+    'No connections.',
+    h('p', { class: 'hint' }, 'The listening ports are on the ', link('#/', 'overview'), ', under “Ports and contexts”.'),
   );
 
 /** @param {Page} page */
@@ -133,8 +133,8 @@ function list(page) {
       ? [
           ...(page.leveret
             ? [
-                { label: 'Hold back…', id: 'hold', run: (/** @type {any[]} */ rows) => hold(page, rows) },
-                { label: 'Let go', id: 'let-go', run: (/** @type {any[]} */ rows) => letGo(page, rows) },
+                { label: 'Block publishing…', id: 'hold', run: (/** @type {any[]} */ rows) => hold(page, rows) },
+                { label: 'Unblock', id: 'let-go', run: (/** @type {any[]} */ rows) => letGo(page, rows) },
               ]
             : []),
           { label: 'Force close', danger: true, run: (rows) => close(page, rows) },
@@ -157,7 +157,7 @@ function list(page) {
           page.go(value ? `#/connections?by=${value}` : '#/connections');
         },
       },
-      h('option', { value: '' }, 'Nothing'),
+      h('option', { value: '' }, 'None'),
       Object.entries(GROUPS).map(([key, { label }]) => h('option', { key, value: key }, label)),
     ),
   );
@@ -222,8 +222,8 @@ const groupTable = (page, label) =>
       { id: 'connections', label: 'Connections', number: true },
       {
         id: 'recent',
-        label: 'New this minute',
-        title: 'Opened in the last minute. Many are a client that does not keep its connection',
+        label: 'Opened in last minute',
+        title: 'A high number indicates connection churn: the client does not reuse its connections',
         number: true,
       },
       { id: 'channels', label: 'Channels', number: true },
@@ -243,7 +243,7 @@ const reasonField = () =>
         name: 'reason',
         pattern: '[ -~]*',
         maxlength: 200,
-        title: 'Letters without accents, digits and signs',
+        title: 'Printable ASCII characters only',
         autocomplete: 'off',
         'data-testid': 'reason',
       }),
@@ -251,7 +251,7 @@ const reasonField = () =>
   );
 
 /** @param {HTMLElement} field */
-const asked = (field) => h('label', { class: 'field' }, h('span', 'Reason, which the client is told'), field);
+const asked = (field) => h('label', { class: 'field' }, h('span', 'Reason (sent to the client)'), field);
 
 /** @param {any[]} connections */
 const titled = (connections) =>
@@ -279,15 +279,15 @@ const together = (page, connections, what, done) =>
 async function hold(page, connections) {
   const reason = reasonField();
   const text = [
-    h('p', 'What they publish waits in the clients until you let them go, as in an alarm. They go on consuming.'),
+    h('p', 'Publishing is blocked until you unblock it, as during a resource alarm. Consumers keep receiving messages.'),
     asked(reason),
   ];
-  if (!(await confirm({ title: `Hold back ${titled(connections)}?`, text, action: 'Hold back' }))) return false;
-  return together(page, connections, { action: 'block', reason: reason.value.trim() }, 'held back');
+  if (!(await confirm({ title: `Block publishing on ${titled(connections)}?`, text, action: 'Block publishing' }))) return false;
+  return together(page, connections, { action: 'block', reason: reason.value.trim() }, 'blocked');
 }
 
 /** @param {Page} page @param {any[]} connections */
-const letGo = (page, connections) => together(page, connections, { action: 'unblock' }, 'let go');
+const letGo = (page, connections) => together(page, connections, { action: 'unblock' }, 'unblocked');
 
 /**
  * Asks for a reason, then closes them.
@@ -303,12 +303,12 @@ async function close(page, connections, unacked) {
       `${plural(
         connections.reduce((sum, one) => sum + (one.channels ?? 0), 0),
         'channel',
-      )} will be closed with ${connections.length === 1 ? 'it' : 'them'}. `,
+      )} will also be closed. `,
       unacked === undefined
-        ? 'Messages that were not acknowledged go back to their queues.'
-        : unacked > 0 && `${plural(unacked, 'message')} that it did not acknowledge ${unacked === 1 ? 'goes' : 'go'} back to the queues.`,
+        ? 'Unacknowledged messages will be requeued.'
+        : unacked > 0 && `${plural(unacked, 'unacknowledged message')} will be requeued.`,
     ),
-    h('p', 'Most clients connect again by themselves.'),
+    h('p', 'Most clients reconnect automatically.'),
     asked(reason),
   ];
   if (
@@ -344,7 +344,7 @@ function one(page) {
       .map((column) =>
         column.id === 'name' ? { ...column, show: ({ name, number: at }) => link(to.channel(name), `Channel\u00a0${at}`) } : column,
       ),
-    empty: empty('No channel is open on this connection.'),
+    empty: empty('This connection has no open channels.'),
   });
   return async () => {
     const [connection, open] = await Promise.all([
@@ -401,7 +401,7 @@ function one(page) {
             ['Key exchange', connection.ssl_key_exchange],
             ['Cipher', connection.ssl_cipher],
             ['Hash', connection.ssl_hash],
-            ['Peer certificate', connection.peer_cert_subject ?? 'the client showed none'],
+            ['Peer certificate', connection.peer_cert_subject ?? 'none presented'],
             ['Issuer', connection.peer_cert_issuer],
             ['Serial number', connection.peer_cert_serial_number],
             ['Validity', connection.peer_cert_validity],
@@ -410,14 +410,14 @@ function one(page) {
       mayClose &&
         section(
           'connection-close',
-          page.leveret ? 'Hold back or close' : 'Close this connection',
+          page.leveret ? 'Block or close this connection' : 'Close this connection',
           h(
             'div',
             { class: 'buttons' },
             page.leveret &&
               (connection.held
-                ? h('button', { 'data-testid': 'let-go', onclick: () => letGo(page, [connection]) }, 'Let go')
-                : h('button', { 'data-testid': 'hold', onclick: () => hold(page, [connection]) }, 'Hold back…')),
+                ? h('button', { 'data-testid': 'let-go', onclick: () => letGo(page, [connection]) }, 'Unblock')
+                : h('button', { 'data-testid': 'hold', onclick: () => hold(page, [connection]) }, 'Block publishing…')),
             h(
               'button',
               {

@@ -57,8 +57,8 @@ function list(page) {
       { id: 'arguments', label: 'Arguments', fixed: false, show: (one) => args(one.arguments) },
     ],
     empty: empty(
-      'Nobody consumes.',
-      h('p', { class: 'hint' }, 'Messages wait in their queues until an application subscribes: see ', link('#/queues', 'Queues'), '.'),
+      'No consumers.',
+      h('p', { class: 'hint' }, 'Messages stay in their queues until a client consumes them. See ', link('#/queues', 'Queues'), '.'),
     ),
   });
   return async () => [h('h1', 'Consumers'), await consumers.load()];

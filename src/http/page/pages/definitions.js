@@ -55,10 +55,10 @@ const AT_ONCE = 10_000;
 
 /** @type {Record<State, [string, import('../lib/parts.js').Tone, string]>} */
 const STATES = {
-  new: ['new', 'good', 'Not there yet.'],
-  differs: ['differs', 'warn', 'There, but otherwise: the import replaces it.'],
-  stays: ['stays', '', 'There, but otherwise: an import does not change queues and exchanges. Delete it first if the file is right.'],
-  same: ['same', '', 'There as in the file.'],
+  new: ['new', 'good', 'Does not exist yet. The import creates it.'],
+  differs: ['differs', 'warn', 'Exists with different values. The import replaces it.'],
+  stays: ['skipped', '', 'Exists with different values. An import cannot change a queue or exchange: delete it first to apply the file.'],
+  same: ['unchanged', '', 'Already matches the file.'],
 };
 
 /** The same text for the same meaning: brokers write what is empty in several ways. @param {any} value @returns {string} */
@@ -108,7 +108,7 @@ function compare(file, there, vhost) {
               .filter((field) => valueOf(row, field) !== undefined && plain(valueOf(row, field)) !== plain(valueOf(now, field)))
               .map((field) =>
                 field === 'password_hash'
-                  ? ['password', 'its own', 'another']
+                  ? ['password', 'current', 'different']
                   : [field, said(valueOf(now, field)), said(valueOf(row, field))],
               )
           : [];
@@ -156,13 +156,13 @@ function exporting(page) {
         // A virtual host's name is never empty.
         options: [['', 'All'], .../** @type {string[]} */ (page.vhosts)],
         value: page.vhost,
-        hint: 'Queues, exchanges, bindings, policies and parameters; of all virtual hosts also users and permissions. Messages are not in it.',
+        hint: 'Exports queues, exchanges, bindings, policies and parameters. “All” adds users and permissions. Messages are not included.',
       },
       {
         name: 'open',
-        label: 'Without secrets',
+        label: 'Omit secrets',
         kind: 'check',
-        hint: 'To show to others: users and permissions are left out, and logins in the addresses of shovels and federation.',
+        hint: 'Leaves out users, permissions, and the credentials in shovel and federation URIs, so that the file can be shared.',
       },
       { name: 'name', label: 'Filename', value: `${name}.json`, required: true },
     ],
@@ -196,7 +196,7 @@ function importing(page) {
       { id: 'name', label: 'Name' },
       {
         id: 'differences',
-        label: 'Now → in the file',
+        label: 'Current → imported',
         value: (change) => change.differences.map((/** @type {string[]} */ [field, now, then]) => `${field}: ${now} → ${then}`).join('; '),
         show: (change) =>
           h(
@@ -233,10 +233,10 @@ function importing(page) {
       h(
         'p',
         `${count(chosen)} from ${name}. `,
-        replaced.length > 0 && `${plural(replaced.length, 'definition')} that differ are replaced.`,
+        replaced.length > 0 && `${plural(replaced.length, 'existing definition')} will be replaced.`,
       ),
-      users > 0 && h('p', h('strong', `${plural(users, 'user')} may get another password.`)),
-      h('p', 'Nothing is deleted, and no message is touched.'),
+      users > 0 && h('p', h('strong', `${plural(users, 'user')} may get a different password.`)),
+      h('p', 'Nothing is deleted, and messages are not affected.'),
     ];
     if (!(await confirm({ title: 'Import definitions?', text, action: `Import ${plural(chosen.length, 'definition')}` }))) return false;
     // What the file says of itself: the version tells how old hashes were made.
@@ -249,7 +249,7 @@ function importing(page) {
         for (const change of rows.slice(at, at + AT_ONCE)) (part[change.list] ??= []).push(change.row);
         await page.api.post(vhost === undefined ? 'definitions' : path`definitions/${vhost}`, { ...head, ...part });
       }
-    }, 'Imported.');
+    }, 'Definitions imported.');
     // What comes before something wrong is imported all the same.
     await act(look);
     if (!done) page.refresh();
@@ -258,7 +258,7 @@ function importing(page) {
 
   const choose = form({
     id: 'import',
-    submit: 'Compare with what is there',
+    submit: 'Preview changes',
     keep: true,
     fields: [
       {
@@ -266,13 +266,13 @@ function importing(page) {
         label: 'Definitions file',
         kind: 'file',
         required: true,
-        hint: 'Nothing is changed before you have seen what would be.',
+        hint: 'Nothing is imported until you review and confirm the changes.',
       },
       {
         name: 'vhost',
         label: 'Into virtual host',
         kind: 'select',
-        options: [['', 'As the file says'], .../** @type {string[]} */ (page.vhosts)],
+        options: [['', 'As specified in the file'], .../** @type {string[]} */ (page.vhosts)],
       },
     ],
     send: async ({ file: chosen, vhost }) => {
@@ -314,11 +314,15 @@ function importing(page) {
               { class: 'buttons', role: 'group', 'aria-label': 'Show' },
               filter('', 'All', changes.length),
               /** @type {State[]} */ (Object.keys(STATES)).map((state) =>
-                filter(state, state[0].toUpperCase() + state.slice(1), changes.filter((change) => change.state === state).length),
+                filter(
+                  state,
+                  STATES[state][0].replace(/^./, (letter) => letter.toUpperCase()),
+                  changes.filter((change) => change.state === state).length,
+                ),
               ),
             ),
             !changes.some((change) => change.state === 'new' || change.state === 'differs') &&
-              h('p', { 'data-testid': 'nothing' }, 'All that an import can change is there already as in the file.'),
+              h('p', { 'data-testid': 'nothing' }, 'Nothing to import: everything that an import can change already matches the file.'),
             list.show(only ? changes.filter((change) => change.state === only) : changes),
           ]),
   ];
@@ -343,11 +347,11 @@ function parsed(text, name) {
   try {
     content = JSON.parse(text.replace(/^\uFEFF/, ''));
   } catch (error) {
-    throw new Error(`${name} is not JSON: ${/** @type {Error} */ (error).message}`, { cause: error });
+    throw new Error(`${name} is not valid JSON: ${/** @type {Error} */ (error).message}`, { cause: error });
   }
   const wrong = Object.keys(KINDS).find((list) => content?.[list] !== undefined && !isRows(content[list]));
-  if (wrong) throw new Error(`${wrong} in ${name} is no list of ${singular(wrong)} definitions.`);
-  if (!Object.keys(KINDS).some((list) => content?.[list])) throw new Error(`${name} has no definitions of a broker.`);
+  if (wrong) throw new Error(`“${wrong}” in ${name} must be a list of ${singular(wrong)} definitions.`);
+  if (!Object.keys(KINDS).some((list) => content?.[list])) throw new Error(`${name} contains no broker definitions.`);
   return content;
 }
 
@@ -366,11 +370,11 @@ function target(content, chosen, known) {
   named.delete(undefined);
   if (chosen) {
     if (named.size > 1)
-      throw new Error(`The file is of ${named.size} virtual hosts, which cannot go into one: import it as the file says.`);
+      throw new Error(`The file covers ${named.size} virtual hosts and cannot be imported into one. Choose “As specified in the file”.`);
     return chosen;
   }
   if (!single) return undefined;
   const own = content.original_vhost_name ?? [...named][0];
   if (known.includes(own)) return own;
-  throw new Error('The file is of one virtual host that is not here, or does not say which: choose the one it goes into.');
+  throw new Error('The file does not name an existing virtual host. Choose the virtual host to import into.');
 }

@@ -49,13 +49,13 @@ function federation(page) {
     if (rows.length > 0) return [h('h1', 'Federation Status'), links.show(rows)];
     return told(
       'Federation',
-      page.leveret ? 'This broker does not federate with others.' : 'No federation link runs.',
+      page.leveret ? 'This broker does not support federation.' : 'No federation links are running.',
       [
         'A ',
         link(page.user.can('policymaker') ? '#/dynamic-shovels' : '#/shovels', 'shovel'),
-        ' carries messages from another broker that speaks AMQP 0-9-1 to this one, or the other way.',
+        ' moves messages between this broker and any other AMQP 0-9-1 broker, in either direction.',
       ],
-      'Nodes that are close to each other are better one cluster: any node takes any connection.',
+      'For nodes on the same network, use a single cluster: clients can connect to any node.',
     );
   };
 }
@@ -65,16 +65,16 @@ function traces(page) {
   return () =>
     told(
       'Trace files',
-      'This broker writes no trace files.',
+      'This broker does not write trace files.',
       page.leveret &&
         page.user.can('monitoring') && [
           link('#/trace', 'Trace'),
-          ' shows the life of a message: who published it, where it went, who got it.',
+          ' shows the timeline of a message: its publisher, routing and deliveries.',
         ],
       [
-        'A copy of every message of a virtual host goes to the exchange amq.rabbitmq.trace while its tracing is on: ',
-        page.user.can('administrator') ? link('#/vhosts', 'Virtual Hosts') : 'an administrator can start it',
-        '. Bind a queue to it.',
+        'While tracing is enabled for a virtual host, every message is copied to the exchange amq.rabbitmq.trace. To enable it, ',
+        page.user.can('administrator') ? ['see ', link('#/vhosts', 'Virtual Hosts')] : 'ask an administrator',
+        '. Then bind a queue to that exchange.',
       ],
     );
 }
@@ -84,9 +84,9 @@ function streams(page) {
   return () =>
     told(
       'Stream connections',
-      page.leveret ? 'This broker does not speak the stream protocol.' : 'This page does not show them.',
-      ['Clients read and write streams over AMQP 0-9-1: they are among ', link('#/connections', 'Connections'), '.'],
-      ['Streams themselves are among ', link('#/queues', 'Queues and Streams'), '.'],
+      page.leveret ? 'This broker does not support the stream protocol.' : 'This UI does not list stream protocol connections.',
+      ['Clients that use streams over AMQP 0-9-1 are listed under ', link('#/connections', 'Connections'), '.'],
+      ['Streams are listed under ', link('#/queues', 'Queues and Streams'), '.'],
     );
 }
 
@@ -95,8 +95,8 @@ function tables(page) {
   return () =>
     told(
       'Processes and tables',
-      'This broker has no Erlang processes to look into.',
-      page.user.can('monitoring') && [link('#/top', 'Busiest'), ' names the queues and connections that most of the work is for.'],
-      page.user.can('monitoring') && [link('#/nodes', 'Nodes'), ' shows what each node uses of memory, disk and descriptors.'],
+      'This broker has no Erlang processes or ETS tables.',
+      page.user.can('monitoring') && [link('#/top', 'Busiest'), ' lists the queues and connections with the highest load.'],
+      page.user.can('monitoring') && [link('#/nodes', 'Nodes'), ' shows each node’s memory, disk and file descriptor usage.'],
     );
 }

@@ -39,7 +39,7 @@ const predeclared = (name) => name === '' || name.startsWith('amq.');
 const features = (exchange) => [
   exchange.durable && badge('D', '', 'durable'),
   exchange.auto_delete && badge('AD', '', 'auto-delete'),
-  exchange.internal && badge('I', '', 'internal: only other exchanges send to it'),
+  exchange.internal && badge('I', '', 'internal: accepts messages only from other exchanges'),
   Object.entries(exchange.arguments ?? {}).map(([key, value]) =>
     badge(key === 'alternate-exchange' ? 'AE' : 'Args', '', `${key}: ${JSON.stringify(value)}`),
   ),
@@ -53,7 +53,7 @@ function list(page) {
     const what = plural(own.length, 'exchange');
     const busy = own.filter((row) => row.message_stats?.publish_in_details?.rate > 0);
     const text = [
-      own.length < rows.length && h('p', 'Those that every virtual host has stay.'),
+      own.length < rows.length && h('p', 'Predeclared exchanges cannot be deleted and are skipped.'),
       h(
         'p',
         own
@@ -61,8 +61,8 @@ function list(page) {
           .map(({ name }) => name)
           .join(', ') + (own.length > 8 ? ` and ${number(own.length - 8)} more` : ''),
       ),
-      h('p', 'Their bindings will be gone. Messages that are in queues stay; whoever publishes to them gets an error.'),
-      busy.length > 0 && h('p', h('strong', `Messages come to ${number(busy.length)} of them right now.`)),
+      h('p', 'Their bindings will be deleted, and publishing to them will fail. Queued messages are not affected.'),
+      busy.length > 0 && h('p', h('strong', `Clients are publishing to ${number(busy.length)} of them right now.`)),
     ];
     if (own.length === 0 || !(await confirm({ title: `Delete ${what}?`, text, action: `Delete ${what}` }))) return false;
     return actEach(
@@ -85,18 +85,28 @@ function list(page) {
       { id: 'message_stats.publish_in_details.rate', label: 'Rate in', group: 'Message rates', number: true, format: rate },
       { id: 'message_stats.publish_out_details.rate', label: 'Rate out', group: 'Message rates', number: true, format: rate },
     ],
-    actions: [{ label: 'Delete', danger: true, run: remove }],
+    actions: [{ label: 'Delete', danger: true, run: remove, allowed: ({ vhost, name }) => page.may('configure', vhost, name) }],
   });
   const add = addition(page);
-  return async () => [h('h1', 'Exchanges'), await exchanges.load(), section('add-exchange', 'Add a new exchange', add, { open: false })];
+  return async () => [
+    h('h1', 'Exchanges'),
+    await exchanges.load(),
+    page.vhosts.some((vhost) => page.may('configure', vhost)) && section('add-exchange', 'Add a new exchange', add, { open: false }),
+  ];
 }
 
 /** Arguments and the types they are of; '' is all. @type {[string, import('../lib/form.js').Argument][]} */
 const ARGUMENTS = [
-  ['', { key: 'alternate-exchange', label: 'Alternate exchange', help: 'where messages go that no binding takes' }],
-  ['x-delayed-message', { key: 'x-delayed-type', label: 'Delayed type', value: 'direct', help: 'how it routes once the delay is over' }],
-  ['x-consistent-hash', { key: 'hash-header', label: 'Hash header', help: 'the header that is hashed, in place of the routing key' }],
-  ['x-consistent-hash', { key: 'hash-property', label: 'Hash property', value: 'message_id', help: 'the property that is hashed' }],
+  ['', { key: 'alternate-exchange', label: 'Alternate exchange', help: 'receives messages that match no binding' }],
+  [
+    'x-delayed-message',
+    { key: 'x-delayed-type', label: 'Delayed type', value: 'direct', help: 'exchange type used for routing after the delay' },
+  ],
+  ['x-consistent-hash', { key: 'hash-header', label: 'Hash header', help: 'header to hash instead of the routing key' }],
+  [
+    'x-consistent-hash',
+    { key: 'hash-property', label: 'Hash property', value: 'message_id', help: 'property to hash instead of the routing key' },
+  ],
   [
     'x-recent-history',
     {
@@ -104,7 +114,7 @@ const ARGUMENTS = [
       label: 'History length',
       type: 'number',
       value: '20',
-      help: 'messages that a new binding gets at once',
+      help: 'number of recent messages sent to a new binding',
     },
   ],
 ];
@@ -128,9 +138,9 @@ function addition(page) {
         required: true,
         check: (name) =>
           new TextEncoder().encode(name).length > 255
-            ? 'Name has more than 255 bytes.'
+            ? 'The name must be at most 255 bytes long.'
             : predeclared(name)
-              ? 'Names that begin with amq. are the broker’s own.'
+              ? 'Names that start with “amq.” are reserved.'
               : undefined,
       },
       {
@@ -149,8 +159,20 @@ function addition(page) {
           ['false', 'Transient'],
         ],
       },
-      { name: 'auto_delete', label: 'Auto delete', kind: 'select', options: no, hint: 'Deleted when its last binding goes.' },
-      { name: 'internal', label: 'Internal', kind: 'select', options: no, hint: 'Takes messages from other exchanges only.' },
+      {
+        name: 'auto_delete',
+        label: 'Auto delete',
+        kind: 'select',
+        options: no,
+        hint: 'Deletes the exchange when its last binding is removed.',
+      },
+      {
+        name: 'internal',
+        label: 'Internal',
+        kind: 'select',
+        options: no,
+        hint: 'An internal exchange accepts messages only from other exchanges.',
+      },
       {
         name: 'arguments',
         label: 'Arguments',
@@ -167,7 +189,7 @@ function addition(page) {
         arguments: given,
       });
       page.refresh();
-      return ['Exchange ', link(to.exchange(vhost, name), name), ' is there. Bind queues to it next.'];
+      return ['Exchange ', link(to.exchange(vhost, name), name), ' added. Next, bind a queue to it.'];
     },
   });
 }
@@ -191,16 +213,16 @@ function one(page) {
     ]);
     const now = exchange.message_stats?.publish_in_details?.rate;
     const text = [
-      h('p', h('strong', plural(leaving.length + coming.length, 'binding')), ' will be gone with it. Messages that are in queues stay.'),
+      h('p', h('strong', plural(leaving.length + coming.length, 'binding')), ' will also be deleted. Queued messages are not affected.'),
       h(
         'p',
-        now > 0 ? h('strong', `Messages come to it right now, ${rate(now)}. `) : 'No messages come to it now. ',
-        'Whoever publishes to it gets an error.',
+        now > 0 ? h('strong', `Clients are publishing to this exchange at ${rate(now)}. `) : 'This exchange is idle. ',
+        'Publishing to it will fail.',
       ),
     ];
     if (
       (await confirm({ title: `Delete ${name}?`, text, action: 'Delete exchange', type: now > 0 ? name : undefined })) &&
-      (await act(() => page.api.delete(at), `${name} is deleted.`))
+      (await act(() => page.api.delete(at), `Exchange ${name} deleted.`))
     )
       page.go('#/exchanges');
   };
@@ -220,8 +242,8 @@ function one(page) {
         'div',
         { class: 'charts' },
         chart.rates(stats, [
-          ['publish_in', 'Publish (in)', 'Messages that came to this exchange'],
-          ['publish_out', 'Publish (out)', 'Messages that it sent on, once for each queue'],
+          ['publish_in', 'Publish (in)', 'Messages published to this exchange'],
+          ['publish_out', 'Publish (out)', 'Messages routed by this exchange, counted once per destination queue'],
         ]),
       ),
       section(
@@ -239,20 +261,26 @@ function one(page) {
         ? section(
             'exchange-default',
             'Bindings',
-            h('p', 'Every queue is bound to the default exchange by its own name. It can be neither bound nor deleted.'),
+            h(
+              'p',
+              'Every queue is implicitly bound to the default exchange, with its name as the routing key. ' +
+                'The default exchange cannot be bound, unbound or deleted.',
+            ),
           )
         : [
             section('exchange-source', 'Bindings from this exchange', outgoing.show(leaving), { count: leaving.length }),
             section('exchange-destination', 'Bindings to this exchange', incoming.show(coming), { open: false, count: coming.length }),
           ],
-      section('exchange-routing', 'Why is a message routed where it is?', routing.show(), { open: false }),
-      section(
-        'exchange-publish',
-        'Publish message',
-        exchange.internal ? h('p', 'This exchange is internal: only other exchanges send messages to it.') : publish,
-        { open: false },
-      ),
+      section('exchange-routing', 'Test routing', routing.show(), { open: false }),
+      page.may('write', vhost, name) &&
+        section(
+          'exchange-publish',
+          'Publish message',
+          exchange.internal ? h('p', 'This exchange is internal. Clients cannot publish to it directly.') : publish,
+          { open: false },
+        ),
       !predeclared(name) &&
+        page.may('configure', vhost, name) &&
         section(
           'exchange-delete',
           'Delete this exchange',
@@ -304,10 +332,10 @@ function explainer(page, vhost, name) {
 
   const ask = form({
     id: 'route',
-    submit: 'Explain',
+    submit: 'Test routing',
     keep: true,
     fields: [
-      { name: 'key', label: 'Routing key', hint: 'Nothing is published: the bindings are read and followed.' },
+      { name: 'key', label: 'Routing key', hint: 'Shows where a message would be routed. Nothing is published.' },
       { name: 'headers', label: 'Headers', kind: 'arguments' },
     ],
     send: async ({ key, headers }) => {
@@ -325,12 +353,12 @@ function explainer(page, vhost, name) {
     h(
       'li',
       { key: at },
-      fits === true ? badge('takes it', 'good') : fits ? badge('may take it', 'warn') : badge('does not'),
+      fits === true ? badge('match', 'good') : fits ? badge('possible match', 'warn') : badge('no match'),
       h(
         'div',
         `${binding.destination_type} `,
         place(binding.destination_type, binding.destination),
-        binding.routing_key && [' by ', h('code', binding.routing_key)],
+        binding.routing_key && [' with key ', h('code', binding.routing_key)],
         `: ${why}`,
       ),
     );
@@ -343,8 +371,8 @@ function explainer(page, vhost, name) {
       'div',
       { key: of, class: 'message', 'data-testid': 'step' },
       type === 'missing'
-        ? h('p', h('strong', of), ' is not there: the message is lost here.')
-        : h('p', 'At ', h('strong', place('exchange', of)), `, ${type}:`, taken.length === 0 && ' no binding takes it.'),
+        ? h('p', h('strong', of), ' does not exist, so the message is dropped.')
+        : h('p', 'Exchange ', h('strong', place('exchange', of)), ` (${type}):`, taken.length === 0 && ' no binding matches.'),
       h(
         'ul',
         { class: 'findings' },
@@ -352,22 +380,29 @@ function explainer(page, vhost, name) {
         missed.slice(0, MISSES).map((one, at) => line(one, taken.length + at)),
       ),
       missed.length > MISSES &&
-        h('p', { class: 'hint' }, `${plural(missed.length - MISSES, 'more binding')} ${missed.length - MISSES === 1 ? 'does' : 'do'} not.`),
-      alternate !== undefined && h('p', 'So it goes on to the alternate exchange ', place('exchange', alternate), '.'),
+        h(
+          'p',
+          { class: 'hint' },
+          `${plural(missed.length - MISSES, 'more binding')} ${missed.length - MISSES === 1 ? 'does' : 'do'} not match.`,
+        ),
+      alternate !== undefined && h('p', 'The message is passed to the alternate exchange ', place('exchange', alternate), '.'),
     );
   };
 
   const result = () => {
     if (!found) return null;
     const { steps, queues } = found;
-    const goes = [...queues].map(([queue, sure], at) => [at > 0 && ', ', place('queue', queue), !sure && ' (perhaps)']);
+    const goes = [...queues].map(([queue, sure], at) => [at > 0 && ', ', place('queue', queue), !sure && ' (possibly)']);
     return [
       h(
         'p',
         { 'data-testid': 'route' },
         queues.size > 0
-          ? [badge('routed', 'good'), ` It goes to ${plural(queues.size, 'queue')}: `, goes]
-          : [badge('unroutable', 'bad'), ' It goes to no queue: it is dropped, or sent back if the publisher asked for that (mandatory).'],
+          ? [badge('routed', 'good'), ` The message is routed to ${plural(queues.size, 'queue')}: `, goes]
+          : [
+              badge('unroutable', 'bad'),
+              ' The message reaches no queue. It is dropped, or returned to the publisher if the mandatory flag is set.',
+            ],
       ),
       steps.map(shown),
     ];

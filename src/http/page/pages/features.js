@@ -19,7 +19,8 @@ export default {
 };
 
 /** The broker's own pages on a feature; some brokers have none. @param {any} feature */
-const more = ({ doc_url: url }) => /^https?:/.test(url ?? '') && h('a', { href: url, target: '_blank', rel: 'noreferrer' }, 'More');
+const more = ({ doc_url: url }) =>
+  /^https?:/.test(url ?? '') && h('a', { href: url, target: '_blank', rel: 'noreferrer' }, 'Documentation');
 
 /** @param {any} flag */
 const waits = (flag) => flag.state === 'disabled';
@@ -60,15 +61,15 @@ function flags(page) {
   async function enable(chosen) {
     const text = [
       h('p', chosen.map((flag) => flag.name).join(', ')),
-      h('p', 'This cannot be undone, and nodes of a release that does not know it can no longer join.'),
-      chosen.some((flag) => flag.stability === 'experimental') && h('p', h('strong', 'It is experimental: not for data that matters.')),
+      h('p', 'This cannot be undone. Nodes that run a release without this feature can no longer join the cluster.'),
+      chosen.some((flag) => flag.stability === 'experimental') && h('p', h('strong', 'Do not enable experimental features in production.')),
     ];
     const action = `Enable ${plural(chosen.length, 'feature flag')}`;
     if (!(await confirm({ title: `${action}?`, text, action }))) return;
     // One after the other: some need those before them.
     await act(async () => {
       for (const flag of chosen) await page.api.put(path`feature-flags/${flag.name}/enable`);
-    }, 'Enabled.');
+    }, 'Feature flags enabled.');
     page.refresh();
   }
 
@@ -92,7 +93,7 @@ function flags(page) {
               h('button', { class: 'primary', onclick: () => enable(stable) }, 'Enable all stable feature flags'),
             ),
           )
-        : h('p', { class: 'hint' }, 'All stable feature flags are enabled. Others appear here after an upgrade.'),
+        : h('p', { class: 'hint' }, 'All stable feature flags are enabled. New flags may appear after an upgrade.'),
       // What waits comes first.
       list.show([...all].sort((a, b) => Number(waits(b)) - Number(waits(a)))),
     ];
@@ -131,7 +132,7 @@ function deprecated(page) {
       { id: 'state', label: 'State', hidden: true },
       { id: 'desc', label: 'Description', show: (feature) => h('p', feature.desc, ' ', more(feature)) },
     ],
-    empty: empty('This broker names no deprecated features.'),
+    empty: empty('This broker reports no deprecated features.'),
   });
   return async () => {
     // Brokers before 3.13 have neither.
@@ -143,8 +144,8 @@ function deprecated(page) {
         h(
           'p',
           h('strong', plural(used.size, 'deprecated feature')),
-          ' in use here. Applications should do without before they are removed. ',
-          used.has('transient_nonexcl_queues') && link('#/queues', 'See the queues that are not durable.'),
+          ' in use. Update your applications before a future release removes support. ',
+          used.has('transient_nonexcl_queues') && link('#/queues', 'Check for non-durable queues.'),
         ),
       list.show(all ?? []),
     ];

@@ -99,7 +99,7 @@ function graph(page) {
       root,
       spots.length === 0
         ? empty(
-            all.spots.length > 0 ? 'Nothing fits what you chose.' : 'There are no queues yet.',
+            all.spots.length > 0 ? 'Nothing matches the filter.' : 'There are no queues yet.',
             all.spots.length === 0 && link('#/queues', 'Add a queue'),
           )
         : h(
@@ -194,7 +194,7 @@ function graph(page) {
           { class: 'toolbar' },
           h('input', {
             type: 'search',
-            placeholder: total > MOST ? 'Search queues' : 'Search, with all that is connected',
+            placeholder: total > MOST ? 'Search queues' : 'Search by name',
             'aria-label': 'Search the graph',
             'data-testid': 'search-graph',
             spellcheck: 'false',
@@ -214,8 +214,8 @@ function graph(page) {
             ` Only dead ends (${number(ends)})`,
           ),
           queues.filtered_count > MOST &&
-            h('span', { class: 'total' }, `The first ${MOST} of ${plural(queues.filtered_count, 'queue')}: search for others.`),
-          h('span', { class: 'total tools' }, '━ more messages ╌╌ dead letters, alternate exchanges'),
+            h('span', { class: 'total' }, `Showing ${MOST} of ${plural(queues.filtered_count, 'queue')}. Search to find others.`),
+          h('span', { class: 'total tools' }, '━ thicker: higher rate ╌╌ dead letters, alternate exchanges'),
         ),
         root,
       ),
@@ -258,7 +258,7 @@ function model(queues, exchanges, bindings, consumers, connections) {
     const dead = queue.arguments?.['x-dead-letter-exchange'] ?? queue.effective_policy_definition?.['dead-letter-exchange'];
     if (dead !== undefined) connect(id, idOf('exchange', queue.vhost, dead), 'dead');
     const waits = !queue.consumers && queue.messages > 0 && queue.type !== 'stream';
-    const count = waits ? `${number(queue.messages)} wait` : queue.messages > 0 ? plural(queue.messages, 'message') : 'empty';
+    const count = waits ? `${number(queue.messages)} waiting` : queue.messages > 0 ? plural(queue.messages, 'message') : 'empty';
     return spot(
       id,
       'queue',
@@ -285,7 +285,7 @@ function model(queues, exchanges, bindings, consumers, connections) {
     if (!used && (name === '' || name.startsWith('amq.'))) continue;
     const lost = into > 0 && out === 0;
     const nowhere = !leaves.has(id) && name !== '';
-    const note = lost ? `${rate(into)} unroutable` : nowhere ? 'leads nowhere' : into > 0 ? `${type}, ${rate(into)}` : type;
+    const note = lost ? `${rate(into)} unroutable` : nowhere ? 'no bindings' : into > 0 ? `${type}, ${rate(into)}` : type;
     spots.push(spot(id, 'exchange', name || '(AMQP default)', note, lost ? 'bad' : nowhere ? 'warn' : '', to.exchange(vhost, name)));
   }
   nameHosts(spots);
@@ -296,7 +296,7 @@ function model(queues, exchanges, bindings, consumers, connections) {
     if (there.has(edge.to)) continue;
     const [, vhost, name] = JSON.parse(edge.to);
     there.add(edge.to);
-    spots.push(spot(edge.to, 'exchange', name, 'is not there: messages are lost', 'bad', to.exchange(vhost, name)));
+    spots.push(spot(edge.to, 'exchange', name, 'missing: messages are dropped', 'bad', to.exchange(vhost, name)));
   }
   measure(edges.values(), queues, exchanges);
   return { spots, edges: [...edges.values()].filter(({ from }) => there.has(from)) };
@@ -336,9 +336,9 @@ function clientsOf(consumers, connections, connect) {
   /** @type {Map<string, { name: string, count: number, connections: Set<string>, by: Record<string, string> }>} */
   const found = new Map();
   for (const { queue, channel_details: channel } of consumers) {
-    const { user = 'somebody', peer_host: host = '', connection_name: connection = '' } = channel ?? {};
+    const { user = 'unknown user', peer_host: host = '', connection_name: connection = '' } = channel ?? {};
     const given = named.get(connection);
-    const name = given || `${user} at ${host || 'a host'}`;
+    const name = given || `${user} at ${host || 'unknown host'}`;
     const id = JSON.stringify(['client', '', name]);
     if (!queue?.name || !connect(queue.vhost, queue.name, id)) continue;
     const by = given ? { by: 'name', of: given } : { by: 'host', of: host };
@@ -402,7 +402,7 @@ function joined(spots, edges, opened) {
     shown.push({
       ...first,
       id: key,
-      name: open ? `Fold ${plural(members.length, 'queue')}` : plural(members.length, 'queue'),
+      name: open ? `Collapse ${plural(members.length, 'queue')}` : plural(members.length, 'queue'),
       note: open ? `${begin}…` : begin ? `${begin}…` : `${names[0]}, ${names[1]}…`,
       members,
     });

@@ -22,17 +22,17 @@ function list(page) {
   /** @param {any[]} keys */
   async function end(keys) {
     const names = keys.slice(0, 8).map((key) => h('p', h('code', key.id), ` of ${key.user}${key.note && `: ${key.note}`}`));
-    const action = `End ${plural(keys.length, 'key')}`;
+    const action = `Delete ${plural(keys.length, 'key')}`;
     const text = [
       names,
       keys.length > 8 && h('p', `and ${number(keys.length - 8)} more`),
-      h('p', 'Programs that sign with them are refused from now on. Queues and messages stay.'),
+      h('p', 'Requests signed with a deleted key are rejected. Queues and messages are not affected.'),
     ];
     if (!(await confirm({ title: `${action}?`, text, action }))) return false;
     return actEach(
       keys,
       (key) => page.api.delete(path`leveret/keys/${key.id}`),
-      (count) => `${count} ended.`,
+      (count) => `${count} deleted.`,
     );
   }
 
@@ -47,16 +47,16 @@ function list(page) {
       { id: 'note', label: 'Note' },
       { id: 'created_at', label: 'Created', number: true, format: date },
     ],
-    actions: [{ label: 'End', danger: true, run: end }],
+    actions: [{ label: 'Delete', danger: true, run: end }],
     empty: empty(
       'There are no access keys.',
-      h('p', { class: 'hint' }, 'Programs that use the HTTP queue APIs sign their requests with one. Make the first below.'),
+      h('p', { class: 'hint' }, 'Clients of the SQS, SNS and CMQ APIs sign their requests with an access key. Create one below.'),
     ),
   });
 
   const add = form({
     id: 'add-key',
-    submit: 'Make key',
+    submit: 'Create key',
     fields: [
       ...(everybody
         ? [
@@ -75,7 +75,7 @@ function list(page) {
           ]
         : []),
       { name: 'vhost', label: 'Virtual host', kind: 'select', options: page.vhosts, value: page.vhost || page.vhosts[0] },
-      { name: 'note', label: 'Note', hint: 'For people: which program uses it.' },
+      { name: 'note', label: 'Note', hint: 'Optional, for example the application that uses the key.' },
     ],
     send: async (values) => {
       const made = await page.api.post('leveret/keys', values);
@@ -87,14 +87,14 @@ function list(page) {
   return async () => [
     h('div', { class: 'title' }, h('h1', 'Access Keys')),
     keys.show(await page.api.get('leveret/keys')),
-    section('add-key', 'Make a key', add, { open: false }),
+    section('add-key', 'Create an access key', add, { open: false }),
   ];
 }
 
 /** Shows a new key with its secret. @param {any} made */
 const told = (made) =>
-  open('The new key', (close) => [
-    h('p', h('strong', 'The secret is shown only now.'), ' Put it where the program finds it; if it is lost, make another key.'),
+  open('Access key created', (close) => [
+    h('p', h('strong', 'The secret is shown only once.'), ' Store it securely. If you lose it, create a new key.'),
     facts([
       ['Key ID', h('code', { 'data-testid': 'key-id' }, made.id)],
       ['Secret', h('code', { 'data-testid': 'key-secret' }, made.secret)],
@@ -104,11 +104,7 @@ const told = (made) =>
     h(
       'div',
       { class: 'buttons' },
-      h(
-        'button',
-        { 'data-testid': 'copy-secret', onclick: () => act(() => copy(made.secret), 'The secret is copied.') },
-        'Copy the secret',
-      ),
-      h('button', { class: 'primary', onclick: close, 'data-testid': 'key-kept' }, 'I have it'),
+      h('button', { 'data-testid': 'copy-secret', onclick: () => act(() => copy(made.secret), 'Secret copied.') }, 'Copy secret'),
+      h('button', { class: 'primary', onclick: close, 'data-testid': 'key-kept' }, 'Done'),
     ),
   ]);

@@ -39,11 +39,11 @@ function one(page, kind, label) {
   const what = kind === 'vhost' ? 'virtual host' : 'user';
   /** @param {any} row */
   const clear = async (row) => {
-    const text = `${row[kind]} is no longer held to: ${limited(kind, row.value)}.`;
+    const text = `These limits will be removed from ${row[kind]}: ${limited(kind, row.value)}.`;
     if (!(await confirm({ title: `Clear the limits of ${row[kind]}?`, text, action: 'Clear limits' }))) return;
     await act(async () => {
       for (const key of Object.keys(row.value)) await page.api.delete(path`${`${kind}-limits`}/${row[kind]}/${key}`);
-    }, 'Cleared.');
+    }, 'Limits cleared.');
     page.refresh();
   };
   const list = table(page, {
@@ -64,7 +64,7 @@ function one(page, kind, label) {
             {
               id: 'change',
               label: '',
-              title: 'Buttons',
+              title: 'Actions',
               fixed: false,
               value: () => '',
               show: (/** @type {any} */ row) =>
@@ -84,7 +84,7 @@ function one(page, kind, label) {
     ],
     empty: empty(
       `No ${what} has limits.`,
-      admin && h('p', { class: 'hint' }, 'Set one below to keep a client that went wrong from taking all.'),
+      admin && h('p', { class: 'hint' }, 'Limits stop a faulty client from exhausting the broker’s resources.'),
     ),
   });
   const add = admin && addition(page, kind, label);
@@ -121,12 +121,12 @@ const addition = (page, kind, label) =>
         label: 'Value',
         kind: 'number',
         required: true,
-        check: (value) => (value < 0 ? 'A limit is 0 or more.' : undefined),
+        check: (value) => (value < 0 ? 'The limit must be 0 or greater.' : undefined),
       },
     ],
     send: async ({ name, limit, value }) => {
       await page.api.put(path`${`${kind}-limits`}/${name}/${limit}`, { value });
       page.refresh();
-      return `The limit of ${name} is set.`;
+      return `Limit set for ${name}.`;
     },
   });

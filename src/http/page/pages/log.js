@@ -34,9 +34,7 @@ function log(page) {
   let lines = [];
   let [next, count, missed, failure, begun, held] = ['', 0, 0, '', false, false];
   const list = element(h('ol'));
-  const scroller = element(
-    h('div', { class: 'log', tabindex: 0, role: 'log', 'aria-live': 'off', 'aria-label': 'Lines of the log' }, list),
-  );
+  const scroller = element(h('div', { class: 'log', tabindex: 0, role: 'log', 'aria-live': 'off', 'aria-label': 'Log lines' }, list));
 
   /** @param {any} answer */
   function take(answer) {
@@ -106,7 +104,7 @@ function log(page) {
     select.value = '';
     act(
       () => page.api.put('leveret/log/level', { level: wanted, ...(node ? { node } : {}) }),
-      `The node writes from ${wanted} on, until it starts again.`,
+      `Log level set to ${wanted} until the node restarts or reloads its configuration.`,
     );
   };
 
@@ -129,8 +127,8 @@ function log(page) {
           { class: 'toolbar' },
           h('input', {
             type: 'search',
-            'aria-label': 'Text in the line',
-            placeholder: 'Text in the line',
+            'aria-label': 'Search the log',
+            placeholder: 'Search the log',
             'data-testid': 'log-text',
             value: text,
             onchange: chosen('text'),
@@ -139,7 +137,7 @@ function log(page) {
             'level',
             'Level',
             level,
-            [['', 'All levels'], ...LEVELS.slice(1).map((one) => [one, `${one} and worse`])],
+            [['', 'All levels'], ...LEVELS.slice(1).map((one) => [one, `${one} and above`])],
             chosen('level'),
           ),
           nodes.length > 1 &&
@@ -150,21 +148,21 @@ function log(page) {
               /** @type {string[]} */ (nodes).map((one) => [one, one]),
               chosen('node'),
             ),
-          h('span', { class: 'total', role: 'status' }, held ? 'Held. Lines still come.' : plural(lines.length, 'line')),
+          h('span', { class: 'total', role: 'status' }, held ? 'Paused. New lines are buffered.' : plural(lines.length, 'line')),
           h(
             'span',
             { class: 'tools' },
             page.user.can('administrator') &&
-              select('write', 'Least level that the node writes', '', [['', 'Log level…'], ...LEVELS.map((one) => [one, one])], write),
-            h('button', { class: 'quiet', 'data-testid': 'log-hold', 'aria-pressed': held, onclick: hold }, held ? 'Go on' : 'Hold'),
+              select('write', 'Set the node’s log level', '', [['', 'Set log level…'], ...LEVELS.map((one) => [one, one])], write),
+            h('button', { class: 'quiet', 'data-testid': 'log-hold', 'aria-pressed': held, onclick: hold }, held ? 'Resume' : 'Pause'),
             h('button', { class: 'quiet', 'data-testid': 'log-download', onclick: save }, 'Download'),
           ),
         ),
-        failure && h('p', { class: 'failure', role: 'alert' }, `${failure} It is asked again by itself.`),
-        missed > 0 && h('p', { class: 'hint' }, `${number(missed)} lines went by unseen.`),
+        failure && h('p', { class: 'failure', role: 'alert' }, `${failure} Retrying automatically.`),
+        missed > 0 && h('p', { class: 'hint' }, `${number(missed)} lines were skipped.`),
         scroller,
         lines.length === 0 &&
-          empty(level || text ? 'No line fits. New ones appear here.' : 'Nothing was written yet. New lines appear here.'),
+          empty(level || text ? 'No lines match the filter. New matches appear here.' : 'The log is empty. New lines appear here.'),
       ),
     ];
   };

@@ -25,11 +25,11 @@ export default { routes: { '#/queues/:vhost/:name/messages': browse } };
 
 /** The API's state, RabbitMQ's word, what is in it, the queue's count of them. @type {[string, string, string, string?][]} */
 const STATES = [
-  ['ready', 'Ready', 'No message waits here.', 'messages_ready'],
-  ['leased', 'Unacked', 'No consumer holds a message.', 'messages_unacknowledged'],
-  ['delayed', 'Delayed', 'No message waits for its time. The header x-delay holds one back.'],
-  ['dead', 'Dead', 'No dead letter is on its way from here.', 'messages_dlx'],
-  ['consumed', 'Consumed', 'No message is kept. A queue with x-rewind, or a policy with rewind, keeps what was consumed.'],
+  ['ready', 'Ready', 'No ready messages.', 'messages_ready'],
+  ['leased', 'Unacked', 'No unacknowledged messages.', 'messages_unacknowledged'],
+  ['delayed', 'Delayed', 'No delayed messages. Publish with the x-delay header to delay a message.', 'messages_delayed'],
+  ['dead', 'Dead-lettering', 'No messages are waiting to be sent to the dead letter exchange.', 'messages_dlx'],
+  ['consumed', 'Consumed', 'No consumed messages are retained. To retain them, use the x-rewind argument or a rewind policy.'],
 ];
 const TIMES = ['since', 'until'];
 const FILTERS = ['text', 'routing_key', 'message_id', 'correlation_id', 'header', ...TIMES];
@@ -101,7 +101,7 @@ function browse(page) {
       if (next === null) break;
       skip = next;
     }
-    throw new Error('This message is no longer there: it was consumed or dropped meanwhile.');
+    throw new Error('This message was consumed or dropped after the list was loaded.');
   }
 
   /** All that match, whole. */
@@ -114,7 +114,8 @@ function browse(page) {
       size += answer.items.reduce((/** @type {number} */ sum, /** @type {any} */ one) => sum + one.payload_bytes, 0);
       if (items.length > COPIED_MAX || size > COPIED_BYTES_MAX)
         throw new Error(
-          `These are more than ${number(COPIED_MAX)} messages or ${bytes(COPIED_BYTES_MAX)}. Look for fewer, or move them by “Dead letters”.`,
+          `Cannot copy more than ${number(COPIED_MAX)} messages or ${bytes(COPIED_BYTES_MAX)} at once. ` +
+            'Narrow the filter, or move the messages instead.',
         );
       if (answer.next === null) return items;
       skip = answer.next;
@@ -139,7 +140,7 @@ function browse(page) {
   /** Whether the broker takes out this one alone: not what a consumer has, nor what is gone. @param {any} item */
   const pickable = (item) => alone(item) && type !== 'stream' && ['ready', 'delayed'].includes(state[0]);
   /** @type {import('../lib/table.js').Action[]} */
-  const actions = [{ label: 'Copy…', run: copyTo }];
+  const actions = [{ label: 'Copy…', run: copyTo, allowed: () => page.may('write', vhost) }];
   const list = messageTable(page, state[0], () => found?.at ?? 0, {
     show: (row) => viewer(page, { vhost, name, whole, replaced: pickable(row) ? chosen.replaced : undefined }, found?.items ?? [row], row),
     actions,
@@ -174,10 +175,10 @@ function browse(page) {
       h(
         'span',
         { class: 'total', 'data-testid': 'looked' },
-        some && `${plural(found.items.length, 'message')} as of ${time(found.at)}. None was taken.`,
+        some && `${plural(found.items.length, 'message')} as of ${time(found.at)}. Browsing does not consume them.`,
       ),
       back && link(back, before.has(here) ? '‹ Previous' : '‹ First'),
-      next && h('a', { href: next, 'data-testid': 'next' }, some ? `Next ${number(count)} ›` : 'Look further ›'),
+      next && h('a', { href: next, 'data-testid': 'next' }, some ? `Next ${number(count)} ›` : 'Continue search ›'),
       some &&
         h(
           'span',
@@ -186,13 +187,14 @@ function browse(page) {
             h(
               'button',
               { class: 'quiet', 'data-testid': 'move-all', onclick: () => act(move.ask) },
-              filtered ? 'Move all that match…' : 'Move all…',
+              filtered ? 'Move all matches…' : 'Move all…',
             ),
-          h(
-            'button',
-            { class: 'quiet', 'data-testid': 'copy-all', disabled: reading, onclick: copyAll },
-            reading ? 'Reading…' : filtered ? 'Copy all that match…' : 'Copy all…',
-          ),
+          page.may('write', vhost) &&
+            h(
+              'button',
+              { class: 'quiet', 'data-testid': 'copy-all', disabled: reading, onclick: copyAll },
+              reading ? 'Reading…' : filtered ? 'Copy all matches…' : 'Copy all…',
+            ),
         ),
     );
   };
@@ -202,13 +204,16 @@ function browse(page) {
 
   return async () => {
     if (!page.leveret)
-      return [h('h1', 'Messages'), empty('This broker shows messages only by getting them.', link(to.queue(vhost, name), name))];
+      return [
+        h('h1', 'Messages'),
+        empty('This broker cannot browse messages. Use “Get messages” on the queue’s page.', link(to.queue(vhost, name), name)),
+      ];
     const { runs, did, shown } = await move.look();
     // Reload the list after a move. A short move can finish before the page sees it running, and then only its result tells.
     if ((moving && !runs) || did !== result) again();
     [moving, result] = [runs, did];
     const [queue] = await Promise.all([
-      page.api.get(at, { columns: 'name,vhost,type,messages_ready,messages_unacknowledged,messages_dlx' }),
+      page.api.get(at, { columns: 'name,vhost,type,messages_ready,messages_unacknowledged,messages_delayed,messages_dlx' }),
       found ?? page.secondary('messages', load),
     ]);
     type = queue.type;
@@ -216,9 +221,9 @@ function browse(page) {
     const nothing = !found
       ? notLoaded()
       : found.next !== null
-        ? empty(`None was found among the first ${number(found.looked)} messages.`)
+        ? empty(`No match in the first ${number(found.looked)} messages.`)
         : filtered
-          ? empty('No message matches.', link(part(vhost, name, 'messages', { state: state[0] }), 'Show all'))
+          ? empty('No messages match the filter.', link(part(vhost, name, 'messages', { state: state[0] }), 'Show all'))
           : empty(state[2]);
     return [
       head(page, queue, 'messages', `Messages in ${name}`),
@@ -257,17 +262,17 @@ function browse(page) {
 function filterForm(given, go) {
   /** @type {[string, string, string][]} */
   const texts = [
-    ['text', 'Text in the body', ''],
+    ['text', 'Payload contains', ''],
     ['routing_key', 'Routing key', 'a.*.#'],
-    ['message_id', 'Message id', ''],
-    ['correlation_id', 'Correlation id', ''],
+    ['message_id', 'Message ID', ''],
+    ['correlation_id', 'Correlation ID', ''],
     ['header', 'Header', 'name=value'],
     ['since', 'Published since', '1h30m'],
     ['until', 'Published until', '2027-01-31 12:00'],
   ];
   const root = form({
     id: 'look',
-    submit: 'Look',
+    submit: 'Search',
     keep: true,
     fields: [
       ...texts.map(([key, label]) => ({
@@ -275,9 +280,9 @@ function filterForm(given, go) {
         label,
         value: TIMES.includes(key) ? typed(given[key] ?? '') : given[key],
         check: (/** @type {string} */ value) =>
-          key === 'header' && value && !/[=:]/.test(value) ? 'Write name=value, as tenant=t1.' : undefined,
+          key === 'header' && value && !/[=:]/.test(value) ? 'Use the form name=value, such as tenant=t1.' : undefined,
       })),
-      { name: 'count', label: 'At once', kind: 'select', value: given.count, options: ['50', '200', '1000'] },
+      { name: 'count', label: 'Page size', kind: 'select', value: given.count, options: ['50', '200', '1000'] },
     ],
     send: async (values) => {
       const times = { since: moment(values.since), until: moment(values.until) };
@@ -329,7 +334,7 @@ function messageTable(page, state, now, { show, actions }) {
   /** @type {Column} */
   const died = {
     id: 'died',
-    label: 'Died in',
+    label: 'Source queue',
     value: (row) => deaths(row)[0]?.queue,
     show: (row) => {
       const last = deaths(row)[0];
@@ -347,6 +352,7 @@ function messageTable(page, state, now, { show, actions }) {
     {
       id: 'published_at',
       label: 'Age',
+      title: 'Time since the message was published',
       number: true,
       value: (row) => now() - row.published_at,
       show: (row) => h('span', { title: date(row.published_at) }, age(Math.max(0, now() - row.published_at))),
@@ -358,16 +364,16 @@ function messageTable(page, state, now, { show, actions }) {
     ...(state === 'leased'
       ? /** @type {Column[]} */ ([
           { id: 'consumer.consumer_tag', label: 'Consumer', show: (row) => consumerOf(row) },
-          { id: 'leased_until', label: 'Until', title: 'Held until', format: (value) => (value ? time(value) : '–') },
+          { id: 'leased_until', label: 'Lease expires', time: true, format: (value) => (value ? time(value) : '–') },
         ])
       : []),
     ...(state === 'delayed' ? /** @type {Column[]} */ ([{ id: 'visible_at', label: 'Visible at', format: date }]) : []),
-    ...(state === 'dead' ? /** @type {Column[]} */ ([{ id: 'reason', label: 'Died by' }]) : []),
+    ...(state === 'dead' ? /** @type {Column[]} */ ([{ id: 'reason', label: 'Reason' }]) : []),
     { id: 'expires_at', label: 'Expires', hidden: true, format: date },
     {
       id: 'acquired_count',
-      label: 'Handed out',
-      title: 'Times handed out',
+      label: 'Deliveries',
+      title: 'Number of times the message was delivered',
       number: true,
       hidden: true,
     },

@@ -21,16 +21,16 @@ function list(page) {
   const nodes = nodeTable(page);
   const groups = replicas(page);
   const reset = async () => {
-    const text = 'Counts, rates and charts of all nodes begin anew. Queues and messages are not touched.';
+    const text = 'This resets the counters, rates and charts of all nodes. Queues and messages are not affected.';
     if (await confirm({ title: 'Reset the statistics of all nodes?', text, action: 'Reset statistics' }))
-      await act(() => page.api.delete('reset'), 'The statistics begin anew.');
+      await act(() => page.api.delete('reset'), 'Statistics reset.');
     page.refresh();
   };
   return async () => {
     const [members, shown] = await Promise.all([page.api.get('nodes'), page.secondary('queue replicas', groups)]);
     return [
       h('h1', 'Nodes'),
-      section('members', 'Members of the cluster', nodes.show(members), { count: members.length }),
+      section('members', 'Cluster members', nodes.show(members), { count: members.length }),
       shown,
       page.user.can('administrator') &&
         h('div', { class: 'buttons' }, h('button', { 'data-testid': 'reset-all', onclick: reset }, 'Reset the statistics of all nodes')),
@@ -58,26 +58,29 @@ function replicas(page, node) {
       {
         id: 'leader',
         label: 'Leader',
-        show: ({ leader }) => (leader ? link(to.node(leader), leader) : badge('no leader', 'bad', 'These queues wait for a majority')),
+        show: ({ leader }) =>
+          leader
+            ? link(to.node(leader), leader)
+            : badge('no leader', 'bad', 'These queues are unavailable until a majority of their replicas is running'),
       },
       {
         id: 'members',
         label: 'Members',
         value: names,
         show: (/** @type {Group} */ { members }) =>
-          members.map((member) => badge(member.online ? member.name : `${member.name} is away`, member.online ? '' : 'bad')),
+          members.map((member) => badge(member.online ? member.name : `${member.name} is down`, member.online ? '' : 'bad')),
       },
       { id: 'queues', label: 'Queues', number: true },
       {
         id: 'behind',
-        label: 'Behind',
-        title: 'Entries of the log that the slowest follower has yet to get. The node that answers knows them of what it leads.',
+        label: 'Lag',
+        title: 'Replication lag of the slowest replica, in log entries. Known only where the node that serves this page is the leader',
         number: true,
         value: behind,
         hidden: !page.leveret,
       },
     ],
-    empty: empty('No queue is replicated.', h('p', { class: 'hint' }, 'Quorum queues and streams are, on up to three nodes.')),
+    empty: empty('No replicated queues.', h('p', { class: 'hint' }, 'Quorum queues and streams are replicated across nodes.')),
   });
   return async () => {
     const { items, total_count: total } = await page.api.get('queues', {
@@ -89,8 +92,8 @@ function replicas(page, node) {
     const shown = all.filter(({ leader, members }) => !node || leader === node || members.some((member) => member.name === node));
     return section(
       'replicas',
-      'Where queues are replicated',
-      [groups.show(shown), total > LOOKED_AT && h('p', { class: 'hint' }, `Of the first ${LOOKED_AT} of ${plural(total, 'queue')}.`)],
+      'Queue replicas',
+      [groups.show(shown), total > LOOKED_AT && h('p', { class: 'hint' }, `Based on the first ${LOOKED_AT} of ${plural(total, 'queue')}.`)],
       { count: shown.length },
     );
   };
@@ -164,9 +167,9 @@ function one(page) {
   let memory = null;
 
   const reset = async () => {
-    const text = 'Counts, rates and charts of this node begin anew. Queues and messages are not touched.';
+    const text = 'This resets the counters, rates and charts of this node. Queues and messages are not affected.';
     if (await confirm({ title: `Reset the statistics of ${name}?`, text, action: 'Reset statistics' }))
-      await act(() => page.api.delete(path`reset/${name}`), 'The statistics begin anew.');
+      await act(() => page.api.delete(path`reset/${name}`), 'Statistics reset.');
     page.refresh();
   };
 
@@ -182,7 +185,7 @@ function one(page) {
     const state = !node.running
       ? badge('not running', 'bad')
       : node.being_drained
-        ? badge('maintenance', 'warn', 'It takes no new clients and leads no queue')
+        ? badge('maintenance', 'warn', 'The node accepts no new connections and hosts no queue leaders')
         : badge('running', 'good');
     return [
       h('p', { class: 'crumbs' }, link('#/nodes', 'Nodes')),
@@ -201,7 +204,10 @@ function one(page) {
           ),
         ),
       !node.running &&
-        empty('This node does not answer.', h('p', { class: 'hint' }, 'It is stopped, or the others cannot reach it. Its log says why.')),
+        empty(
+          'This node is not responding.',
+          h('p', { class: 'hint' }, 'It is stopped, or the other nodes cannot reach it. Check its log.'),
+        ),
       node.running && [
         limits(node),
         h(
@@ -236,7 +242,7 @@ const limits = (node) =>
         meter(
           node.mem_used,
           node.mem_limit,
-          [`${bytes(node.mem_used)} of ${bytes(node.mem_limit)}`, node.mem_alarm && ', alarm: publishers wait'],
+          [`${bytes(node.mem_used)} of ${bytes(node.mem_limit)}`, node.mem_alarm && ', alarm: publishers are blocked'],
           node.mem_alarm ? 'bad' : 'good',
           'Memory used',
         ),
@@ -246,9 +252,12 @@ const limits = (node) =>
         meter(
           node.disk_free_limit,
           node.disk_free,
-          [`${bytes(node.disk_free)} free, limit ${bytes(node.disk_free_limit)}`, node.disk_free_alarm && ', alarm: publishers wait'],
+          [
+            `${bytes(node.disk_free)} free, limit ${bytes(node.disk_free_limit)}`,
+            node.disk_free_alarm && ', alarm: publishers are blocked',
+          ],
           node.disk_free_alarm ? 'bad' : 'good',
-          'Limit of free space, of what is free',
+          'Free disk space limit as a share of the free space',
         ),
       ],
       [
@@ -271,16 +280,16 @@ const details = (page, node) =>
       ['Uptime', age(node.uptime)],
       ['Cores', number(node.processors)],
       ['RabbitMQ version', node.rabbitmq_version ?? node.applications?.find((/** @type {any} */ one) => one.name === 'rabbit')?.version],
-      ['Process', node.os_pid],
+      ['OS PID', node.os_pid],
       ['Type', node.type === 'ram' && 'RAM'],
-      ['Network partition', node.partitions?.length > 0 && h('span', { class: 'bad' }, `it does not see ${node.partitions.join(', ')}`)],
+      ['Network partition', node.partitions?.length > 0 && h('span', { class: 'bad' }, `cannot reach ${node.partitions.join(', ')}`)],
     ]),
     facts([
-      ['Data folder', node.db_dir],
-      ['Configuration', node.config_files?.length > 0 ? lines(node.config_files) : 'no file: defaults'],
-      ['Log', lines(node.log_files)],
+      ['Data directory', node.db_dir],
+      ['Config files', node.config_files?.length > 0 ? lines(node.config_files) : 'none (using defaults)'],
+      ['Log files', lines(node.log_files)],
       [
-        'Listens on',
+        'Listeners',
         lines(
           (page.overview.listeners ?? [])
             .filter((/** @type {any} */ one) => one.node === node.name)
@@ -307,7 +316,7 @@ function parts(memory, again) {
   const total = used.reduce((sum, [, value]) => sum + value, 0);
   return section(
     'node-memory',
-    'Memory by use',
+    'Memory details',
     [
       facts(used.map(([key, value]) => [key.replaceAll('_', ' '), meter(value, total, bytes(value), 'good', key)])),
       h('div', { class: 'buttons' }, h('button', { onclick: again }, 'Update')),
@@ -327,7 +336,7 @@ const advanced = (page, node, reset) => {
       ['Exchange types', enabled(node.exchange_types)],
       ['Applications', lines((node.applications ?? []).map((/** @type {any} */ one) => `${one.name} ${one.version}`))],
       [
-        'Links to other nodes',
+        'Cluster links',
         lines((node.cluster_links ?? []).map((/** @type {any} */ one) => `${one.name}: ${one.peer_addr} port ${one.peer_port}`)),
       ],
     ]),

@@ -161,7 +161,7 @@ const pinnedCharts = (page, chart) =>
         return h('div', { key }, about, chart.chart(key, one.title, seriesOf(object, one.figures)));
       } catch (error) {
         if (/** @type {any} */ (error).status !== 404) throw error;
-        return h('div', { key }, about, h('p', { class: 'hint' }, 'It is no longer there.'));
+        return h('div', { key }, about, h('p', { class: 'hint' }, 'This object no longer exists.'));
       }
     }),
   );
@@ -169,9 +169,10 @@ const pinnedCharts = (page, chart) =>
 /** The queues that may need attention. @param {Page} page */
 async function watchedQueues(page) {
   const [fullest, growing, again, unavailable] = await Promise.all([
-    queuesBy(page, 'messages'),
+    // A stream keeps its messages after delivery, so its growth is normal.
+    queuesBy(page, 'messages', page.leveret ? 'type!=stream' : undefined),
     // RabbitMQ fails to sort by a rate while a new queue has none.
-    page.leveret ? queuesBy(page, 'messages_details.rate') : [],
+    page.leveret ? queuesBy(page, 'messages_details.rate', 'type!=stream') : [],
     page.leveret ? queuesBy(page, 'message_stats.redeliver_details.rate') : [],
     page.leveret ? queuesBy(page, 'messages', 'state!=running state!=idle state!=flow') : [],
   ]);
@@ -203,7 +204,7 @@ function deadLetters(page) {
   /** @param {any} queue */
   const ask = async (queue) => {
     // A peek needs the leader of the queue's broker set.
-    if (!['running', 'idle'].includes(queue.state)) return;
+    if (!['running', 'idle'].includes(queue.state) || !page.may('read', queue.vhost, queue.name)) return;
     const answer = await page.api.maybe(at(queue), { count: 1, truncate: 1 }).catch(() => null);
     known.set(at(queue), Boolean(answer?.items[0]?.properties?.headers?.['x-death']));
   };
@@ -221,24 +222,24 @@ function alarms(nodes) {
   const finding = (node, what, next) => ({ severity: 'critical', about: node.name, what, next });
   return nodes.flatMap((node) =>
     [
-      !node.running && finding(node, 'The node does not run or cannot be reached.', 'Start it, or see its log.'),
+      !node.running && finding(node, 'The node is down or unreachable.', 'Start the node, or check its log.'),
       node.mem_alarm &&
         finding(
           node,
-          `Memory alarm: ${bytes(node.mem_used)} of ${bytes(node.mem_limit)} are used. Publishers are blocked.`,
-          'Consume or purge, or give it more memory.',
+          `Memory alarm: ${bytes(node.mem_used)} of ${bytes(node.mem_limit)} used. Publishers are blocked.`,
+          'Consume or purge messages, or give the node more memory.',
         ),
       node.disk_free_alarm &&
         finding(
           node,
-          `Disk alarm: ${bytes(node.disk_free)} are free, the limit is ${bytes(node.disk_free_limit)}. Publishers are blocked.`,
-          'Free disk space.',
+          `Disk alarm: ${bytes(node.disk_free)} free, below the limit of ${bytes(node.disk_free_limit)}. Publishers are blocked.`,
+          'Free up disk space on the node.',
         ),
       node.partitions?.length > 0 &&
         finding(
           node,
-          `Network partition: it does not see ${node.partitions.join(', ')}.`,
-          'Mend the network, then restart the smaller side.',
+          `Network partition: the node cannot reach ${node.partitions.join(', ')}.`,
+          'Repair the network, then restart the nodes on the minority side.',
         ),
     ].filter(Boolean),
   );
@@ -253,7 +254,7 @@ function place(about, nodes) {
 
 /**
  * @param {any[]} findings
- * @param {Partial<Record<'fullest' | 'growing' | 'again' | 'unavailable' | 'slow', any[]>>} watched the top queues, and the slowest consumers
+ * @param {Partial<Record<'fullest' | 'growing' | 'again' | 'unavailable' | 'slow', any[]>>} watched top queues and slow consumers
  * @param {any[]} nodes
  * @param {(queue: any) => boolean} isDead
  * @param {boolean} healthy whether every check has loaded and there is no outage
@@ -270,19 +271,20 @@ function attention(findings, { fullest = [], growing = [], again = [], unavailab
   };
   for (const queue of unavailable) add(queue, `unavailable (${queue.state})`);
   for (const queue of growing.length > 0 ? growing : fullest)
-    if (queue.messages_details?.rate >= 1) add(queue, queue.consumers > 0 ? 'grows: consumers are too slow' : 'grows');
+    if (queue.type !== 'stream' && queue.messages_details?.rate >= 1)
+      add(queue, queue.consumers > 0 ? 'growing: consumers cannot keep up' : 'growing');
   for (const queue of fullest) if (deserted(queue)) add(queue, isDead(queue) ? 'dead letters' : 'no consumers');
   for (const queue of again)
-    if (queue.message_stats?.redeliver_details?.rate >= 1)
-      add(queue, `${rate(queue.message_stats.redeliver_details.rate)} delivered again`);
-  for (const { queue, consumer_tag: tag, oldest_unacknowledged_age: held } of slow) add(queue, `${tag} keeps a message for ${age(held)}`);
+    if (queue.message_stats?.redeliver_details?.rate >= 1) add(queue, `${rate(queue.message_stats.redeliver_details.rate)} redelivered`);
+  for (const { queue, consumer_tag: tag, oldest_unacknowledged_age: held } of slow)
+    add(queue, `${tag} has not acknowledged a message for ${age(held)}`);
   const fine = findings.length === 0 && queues.size === 0;
   if (fine && !healthy) return false;
   return h(
     'section',
-    { class: `attention ${fine ? 'fine' : ''}`, 'aria-label': 'What needs attention', 'data-testid': 'attention' },
-    !fine && h('h2', 'What needs attention'),
-    fine && h('p', badge('OK', 'good'), ' Nothing needs attention: no alarms, and no queue grows or waits for consumers.'),
+    { class: `attention ${fine ? 'fine' : ''}`, 'aria-label': 'Needs attention', 'data-testid': 'attention' },
+    !fine && h('h2', 'Needs attention'),
+    fine && h('p', badge('OK', 'good'), ' No alarms, no growing queues, and no messages waiting without a consumer.'),
     findings.length > 0 &&
       h(
         'ul',
@@ -431,7 +433,7 @@ function definitionForms(page) {
         label: 'Filename for download',
         value: `${page.overview.node ?? 'broker'}_${new Date().toISOString().slice(0, 10)}.json`.replace('@', '_'),
         required: true,
-        hint: `Of ${scope}: queues, exchanges, bindings, policies${page.vhost ? '' : ', users with the hashes of their passwords'}. Messages are not in it.`,
+        hint: `Exports the queues, exchanges, bindings and policies of ${scope}${page.vhost ? '' : ', and users with their password hashes'}. Messages are not included.`,
       },
     ],
     keep: true,
@@ -446,7 +448,7 @@ function definitionForms(page) {
         label: 'Definitions file',
         kind: 'file',
         required: true,
-        hint: `Into ${scope}. What is there and not in the file stays; users, permissions and policies of the same name are replaced.`,
+        hint: `Imports into ${scope}. Nothing is deleted. Users, permissions and policies with the same name are replaced.`,
       },
     ],
     send: async ({ file }) => {
@@ -454,14 +456,14 @@ function definitionForms(page) {
       try {
         content = JSON.parse(await file.text());
       } catch {
-        throw new Error(`${file.name} is not JSON.`);
+        throw new Error(`${file.name} is not valid JSON.`);
       }
       const lists = Object.entries(content).filter(([, value]) => Array.isArray(value) && value.length > 0);
       const counts = lists.map(([key, value]) => plural(value.length, singular(key), key).replaceAll('_', ' ')).join(', ');
       if (
         !(await confirm({
           title: 'Import definitions',
-          text: `${file.name} has ${counts || 'nothing'}. They go into ${scope}.`,
+          text: `${file.name} contains ${counts || 'no definitions'}. Import into ${scope}?`,
           action: 'Import',
         }))
       )

@@ -30,7 +30,7 @@ export default {
 
 /** @type {Operation[]} */
 const OPERATIONS = [
-  { id: 'all', label: 'Anything', name: 'Queue or exchange', needs: ['configure', 'write', 'read'] },
+  { id: 'all', label: 'All operations', name: 'Queue or exchange', needs: ['configure', 'write', 'read'] },
   { id: 'publish', label: 'Publish', name: 'Exchange', needs: ['write'], topic: 'name' },
   { id: 'consume', label: 'Consume, get or purge', name: 'Queue', needs: ['read'] },
   { id: 'queue', label: 'Declare or delete a queue', name: 'Queue', needs: ['configure'] },
@@ -105,15 +105,15 @@ function permissions(page) {
     const { user, vhost, what, key = '' } = typed;
     const { needs, needsOther, topic, ...ends } = operation(what);
     const [name, other] = [typed[ends.name], typed[ends.other ?? '']];
-    if (!user || !name || (needsOther && !other)) return h('p', { class: 'hint' }, 'Name a user and what it is about.');
-    if (!users.has(user)) return h('p', { class: 'hint' }, `There is no user ${user}.`);
+    if (!user || !name || (needsOther && !other)) return h('p', { class: 'hint' }, 'Enter a user and a resource name.');
+    if (!users.has(user)) return h('p', { class: 'hint' }, `User ${user} does not exist.`);
     const row = rows.find((one) => one.user === user && one.vhost === vhost);
     if (!row)
       return h(
         'p',
-        badge('Refused', 'bad'),
-        `${user} has no permission in ${vhost}, so it cannot even connect to it. `,
-        link(`#/${path`users/${user}`}`, 'Set one'),
+        badge('Denied', 'bad'),
+        `${user} has no permissions in ${vhost} and cannot connect to it. `,
+        link(`#/${path`users/${user}`}`, 'Set permissions'),
       );
     /** @type {{ right: string, of: string, by: string, fits: boolean | null }[]} */
     const checks = [
@@ -131,9 +131,9 @@ function permissions(page) {
     const answers = checks.map((check) => check.fits);
     const [word, tone] =
       what === 'all' && answers.includes(true) && answers.includes(false)
-        ? ['In part', /** @type {const} */ ('warn')]
+        ? ['Partly allowed', /** @type {const} */ ('warn')]
         : answers.includes(false)
-          ? ['Refused', /** @type {const} */ ('bad')]
+          ? ['Denied', /** @type {const} */ ('bad')]
           : answers.includes(null)
             ? ['Unknown', /** @type {const} */ ('warn')]
             : ['Allowed', /** @type {const} */ ('good')];
@@ -160,7 +160,7 @@ function permissions(page) {
               h(
                 'td',
                 check.fits === null
-                  ? 'Only the broker knows this pattern.'
+                  ? 'The browser cannot evaluate this pattern.'
                   : check.fits
                     ? badge('matches', 'good')
                     : badge('does not match', 'bad'),
@@ -195,14 +195,14 @@ function permissions(page) {
               label: name,
               when: ({ what }) => [operation(what).name, operation(what).other].includes(name),
               suggest: suggested(name),
-              hint: name === ANY ? 'It need not exist. The default exchange is amq.default.' : undefined,
+              hint: name === ANY ? 'The resource does not have to exist. Use amq.default for the default exchange.' : undefined,
             }),
         ),
         {
           name: 'key',
           label: 'Routing key',
           when: ({ what }) => Boolean(operation(what).topic),
-          hint: 'Counts where the user has topic permissions for the exchange.',
+          hint: 'Checked only if the user has topic permissions for the exchange.',
         },
       ],
       preview: (now) => {
@@ -229,7 +229,7 @@ function permissions(page) {
         show: (/** @type {any} */ row) => h('code', row[id] === '' ? '(none)' : row[id]),
       })),
     ],
-    empty: empty('Nobody has a permission.', h('p', link('#/users', 'Choose a user to set one'))),
+    empty: empty('No permissions are set.', h('p', link('#/users', 'Choose a user to set permissions'))),
   });
 
   return async () => {
@@ -243,7 +243,7 @@ function permissions(page) {
     judge();
     return [
       h('h1', 'Permissions'),
-      section('check', 'May a user do this?', check),
+      section('check', 'Check a user’s access', check),
       list.show(page.vhost ? rows.filter((row) => row.vhost === page.vhost) : rows),
     ];
   };

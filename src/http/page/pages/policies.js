@@ -44,49 +44,87 @@ const APPLY = [
 
 /** The types that know a key; what an operator may say; what it means. @type {[number, boolean, import('../lib/form.js').Argument][]} */
 const KEYS = [
-  [QUEUE, true, { key: 'message-ttl', label: 'Message TTL', type: 'number', help: 'milliseconds a message waits at most' }],
   [
     QUEUE,
     true,
-    { key: 'expires', label: 'Auto expire', type: 'number', help: 'milliseconds without use after which the queue is deleted' },
+    { key: 'message-ttl', label: 'Message TTL', type: 'number', help: 'how long a message can stay in the queue, in milliseconds' },
   ],
-  [QUEUE, true, { key: 'max-length', label: 'Max length', type: 'number', help: 'ready messages' }],
-  [ALL, true, { key: 'max-length-bytes', label: 'Max length bytes', type: 'number', help: 'bytes of ready messages' }],
+  [
+    QUEUE,
+    true,
+    {
+      key: 'expires',
+      label: 'Auto expire',
+      type: 'number',
+      help: 'how long the queue can be unused before it is deleted, in milliseconds',
+    },
+  ],
+  [QUEUE, true, { key: 'max-length', label: 'Max length', type: 'number', help: 'maximum number of ready messages' }],
+  [ALL, true, { key: 'max-length-bytes', label: 'Max length bytes', type: 'number', help: 'maximum total body size of ready messages' }],
   [
     QUEUE,
     true,
     { key: 'overflow', label: 'Overflow behaviour', value: 'reject-publish', help: 'drop-head, reject-publish or reject-publish-dlx' },
   ],
-  [QUEUE, false, { key: 'dead-letter-exchange', label: 'Dead letter exchange', help: 'where rejected and expired messages go' }],
-  [QUEUE, false, { key: 'dead-letter-routing-key', label: 'Dead letter routing key', help: 'otherwise they keep their own' }],
-  [QUORUM, true, { key: 'delivery-limit', label: 'Delivery limit', type: 'number', value: '20', help: 'failed deliveries; -1 is none' }],
+  [QUEUE, false, { key: 'dead-letter-exchange', label: 'Dead letter exchange', help: 'receives rejected and expired messages' }],
+  [
+    QUEUE,
+    false,
+    { key: 'dead-letter-routing-key', label: 'Dead letter routing key', help: 'replaces the routing key of dead-lettered messages' },
+  ],
+  [
+    QUORUM,
+    true,
+    {
+      key: 'delivery-limit',
+      label: 'Delivery limit',
+      type: 'number',
+      value: '20',
+      help: 'maximum number of failed deliveries; -1 for no limit',
+    },
+  ],
   [
     QUORUM,
     false,
     { key: 'dead-letter-strategy', label: 'Dead letter strategy', value: 'at-least-once', help: 'at-most-once or at-least-once' },
   ],
-  [QUORUM, true, { key: 'target-group-size', label: 'Target group size', type: 'number', help: 'replicas' }],
-  [STREAM, false, { key: 'max-age', label: 'Max age', value: '7D', help: 'a number and Y, M, D, h, m or s' }],
-  [STREAM, false, { key: 'stream-max-segment-size-bytes', label: 'Max segment size in bytes', type: 'number', help: 'of files on disk' }],
+  [QUORUM, true, { key: 'target-group-size', label: 'Target group size', type: 'number', help: 'number of replicas' }],
+  [STREAM, false, { key: 'max-age', label: 'Max age', value: '7D', help: 'a number followed by a unit: Y, M, D, h, m or s' }],
+  [
+    STREAM,
+    false,
+    { key: 'stream-max-segment-size-bytes', label: 'Max segment size in bytes', type: 'number', help: 'maximum size of a segment file' },
+  ],
   [ALL, false, { key: 'queue-leader-locator', label: 'Leader locator', value: 'balanced', help: 'client-local or balanced' }],
-  [EXCHANGE | ALL, false, { key: 'alternate-exchange', label: 'Alternate exchange', help: 'where messages go that fit no binding' }],
+  [EXCHANGE | ALL, false, { key: 'alternate-exchange', label: 'Alternate exchange', help: 'receives messages that match no binding' }],
 ];
 /** @type {typeof KEYS} */
 const OURS = [
   [
     ALL,
     true,
-    { key: 'rewind', label: 'Rewind', type: 'number', value: '86400000', help: 'milliseconds that consumed messages can come again' },
+    {
+      key: 'rewind',
+      label: 'Rewind',
+      type: 'number',
+      value: '86400000',
+      help: 'how long consumed messages are retained for a rewind, in milliseconds',
+    },
   ],
   [
     ALL,
     true,
-    { key: 'retention', label: 'Retention', type: 'number', help: 'milliseconds after which a message is gone, consumed or not' },
+    { key: 'retention', label: 'Retention', type: 'number', help: 'how long a message is stored, consumed or not, in milliseconds' },
   ],
   [
     ALL,
     true,
-    { key: 'deduplication', label: 'Deduplication', type: 'number', help: 'milliseconds in which a repeated message is dropped' },
+    {
+      key: 'deduplication',
+      label: 'Deduplication',
+      type: 'number',
+      help: 'window in which duplicate messages are dropped, in milliseconds',
+    },
   ],
 ];
 
@@ -158,9 +196,10 @@ const shown = (vhost, some) => [
  * @param {any[]} others of the same scope
  */
 function effects(policy, all, others) {
-  if (!pattern(policy.pattern)) return h('p', { class: 'hint' }, 'Only the broker can tell what this pattern matches.');
+  if (!pattern(policy.pattern)) return h('p', { class: 'hint' }, 'No preview: the browser cannot evaluate this pattern.');
   const matched = all.filter((thing) => fits(policy, thing));
-  if (matched.length === 0) return h('p', 'It matches nothing that is there now. Queues and exchanges that are declared later get it.');
+  if (matched.length === 0)
+    return h('p', 'No existing queue or exchange matches. The policy will apply to matching ones that are declared later.');
   const rivals = others
     .filter((other) => other.vhost === policy.vhost && other.name !== policy.name && other.priority >= policy.priority)
     .map((other) => ({ ...other, shared: matched.filter((thing) => fits(other, thing)) }))
@@ -173,7 +212,8 @@ function effects(policy, all, others) {
         'p',
         { key: other.name, class: equal ? 'failure' : 'hint', 'data-testid': equal ? 'equal' : 'higher' },
         equal
-          ? `${other.name} has the same priority, ${other.priority}, and also matches ${counted(other.shared)}. Only one policy applies to each: give one of the two a higher priority.`
+          ? `${other.name} has the same priority, ${other.priority}, and also matches ${counted(other.shared)}. ` +
+              'Only one policy applies to each: give one of the two a higher priority.'
           : `${other.name} has a higher priority, ${other.priority}, and applies to ${counted(other.shared)} of these instead.`,
       );
     }),
@@ -240,7 +280,7 @@ function edit(page, scope, things, policy) {
         label: 'Pattern',
         required: true,
         value: policy?.pattern,
-        hint: 'A regular expression that is searched in names: ^orders\\. is for those that begin so.',
+        hint: 'A regular expression. For example, ^orders\\. matches names that start with “orders.”.',
       },
       {
         name: 'apply-to',
@@ -256,7 +296,7 @@ function edit(page, scope, things, policy) {
         label: 'Priority',
         kind: 'number',
         value: String(policy?.priority ?? 0),
-        hint: 'Of the policies that match, the one with the highest applies, alone.',
+        hint: 'If several policies match, only the one with the highest priority applies.',
       },
       {
         name: 'definition',
@@ -267,14 +307,13 @@ function edit(page, scope, things, policy) {
           [...KEYS, ...(page.leveret ? OURS : [])]
             .filter(([kinds, allowed]) => kinds & reach(typed['apply-to'])[2] && (allowed || !operator))
             .map(([, , argument]) => argument),
-        check: (definition) =>
-          Object.keys(definition).length === 0 ? 'Definition has nothing in it: add what the policy sets.' : undefined,
+        check: (definition) => (Object.keys(definition).length === 0 ? 'Add at least one key to the definition.' : undefined),
       },
     ],
     send: async ({ vhost = policy?.vhost, name = policy?.name, priority, ...rest }) => {
       await page.api.put(path`${scope}/${vhost}/${name}`, { ...rest, priority: priority || 0 });
       page.refresh();
-      return [`The ${WORDS[scope].one} `, link(`#/${path`${scope}/${vhost}/${name}`}`, name), ' is set.'];
+      return [`The ${WORDS[scope].one} `, link(`#/${path`${scope}/${vhost}/${name}`}`, name), ' was saved.'];
     },
   });
 }
@@ -289,13 +328,13 @@ function list(page) {
     const remove = async (chosen) => {
       const text = [
         h('p', chosen.map((policy) => policy.name).join(', ')),
-        h('p', 'What they set no longer holds. Where another policy matches, that one applies.'),
+        h('p', 'Their settings will no longer apply. Where another policy matches, it applies instead.'),
       ];
       const action = `Delete ${plural(chosen.length, words.one, scope.replace('-', ' '))}`;
       if (!(await confirm({ title: `${action}?`, text, action }))) return false;
       return act(async () => {
         for (const { vhost, name } of chosen) await page.api.delete(path`${scope}/${vhost}/${name}`);
-      }, 'Deleted.');
+      }, 'Policies deleted.');
     };
     const policies = table(page, {
       id: scope,
@@ -369,14 +408,14 @@ function one(page, scope) {
       h(
         'p',
         matched.length > 0
-          ? ['What it sets no longer holds for ', h('strong', counted(matched)), '.']
-          : 'It matches nothing that is there now.',
+          ? ['Its settings will no longer apply to ', h('strong', counted(matched)), '.']
+          : 'No existing queue or exchange matches this policy.',
       ),
       next.length > 0 && h('p', `Another policy then applies to ${counted(next)} of these.`),
     ];
     if (
       (await confirm({ title: `Delete ${name}?`, text, action: `Delete ${words.one}` })) &&
-      (await act(() => page.api.delete(path`${scope}/${vhost}/${name}`), `${name} is deleted.`))
+      (await act(() => page.api.delete(path`${scope}/${vhost}/${name}`), `Policy ${name} deleted.`))
     )
       page.go('#/policies');
   };
@@ -385,7 +424,7 @@ function one(page, scope) {
     // A single one may only be read by who may change it.
     const [others, all] = await Promise.all([page.api.get(path`${scope}/${vhost}`), things(vhost)]);
     const policy = others.find((/** @type {any} */ one_) => one_.name === name);
-    if (!policy) throw new ApiError(404, '', `There is no ${words.one} ${name}.`);
+    if (!policy) throw new ApiError(404, '', `The ${words.one} ${name} does not exist.`);
     update ??= may ? edit(page, scope, things, policy) : undefined;
     return [
       h('p', { class: 'crumbs' }, link('#/policies', 'Policies'), page.vhosts.length > 1 && ` › ${vhost}`),

@@ -2,16 +2,18 @@
 import { path } from '../lib/api.js';
 import { bindings } from '../lib/bindings.js';
 import { charts, flows } from '../lib/chart.js';
-import { lag } from '../lib/consumers.js';
+import { capacity, lag } from '../lib/consumers.js';
+import { addQueueForm } from '../lib/declare.js';
 import { act, actEach, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
-import { bytes, date, number, plural, rate } from '../lib/format.js';
+import { bytes, COUNT_HELP, date, number, plural, rate, stored } from '../lib/format.js';
 import { counting, journey } from '../lib/journey.js';
 import { publisher, shown } from '../lib/message.js';
 import { args, badge, empty, facts, link, section, to } from '../lib/parts.js';
-import { another, exists, parts } from '../lib/queue.js';
+import { another, exists, mayPublish, parts } from '../lib/queue.js';
 import { notLoaded } from '../lib/secondary.js';
+import { settings } from '../lib/settings.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -48,6 +50,7 @@ const FIELDS = {
   consumers: 'consumers',
   ready: 'messages_ready',
   unacked: 'messages_unacknowledged',
+  delayed: 'messages_delayed',
   messages: 'messages',
   bytes: 'message_bytes',
   incoming: 'message_stats.publish_details.rate',
@@ -56,60 +59,9 @@ const FIELDS = {
 /** @type {import('../lib/views.js').Kept[]} */
 const VIEWS = [
   { name: 'All queues', view: { pattern: '', sort: '', reverse: false } },
-  { name: 'Messages wait, nobody consumes', view: { pattern: 'ready>0 consumers=0', sort: 'messages_ready', reverse: true } },
-  { name: 'Unused and empty', view: { pattern: 'messages=0 consumers=0' } },
-  { name: 'Delivered again and again', view: { pattern: 'redelivered>0', sort: 'messages', reverse: true } },
-];
-
-const CLASSIC = 1;
-const QUORUM = 2;
-const STREAM = 4;
-const QUEUE = CLASSIC | QUORUM;
-
-/** @type {[number, import('../lib/form.js').Argument][]} */
-const ARGUMENTS = [
-  [QUEUE, { key: 'x-expires', label: 'Auto expire', type: 'number', help: 'milliseconds without use after which the queue is deleted' }],
-  [QUEUE, { key: 'x-message-ttl', label: 'Message TTL', type: 'number', help: 'milliseconds a message waits at most' }],
-  [
-    QUEUE,
-    {
-      key: 'x-overflow',
-      label: 'Overflow behaviour',
-      value: 'reject-publish',
-      help: 'drop-head, reject-publish or reject-publish-dlx, when the queue is full',
-    },
-  ],
-  [
-    QUEUE,
-    {
-      key: 'x-single-active-consumer',
-      label: 'Single active consumer',
-      type: 'boolean',
-      help: 'one consumer gets messages, the others stand by',
-    },
-  ],
-  [QUEUE, { key: 'x-dead-letter-exchange', label: 'Dead letter exchange', help: 'where rejected and expired messages go' }],
-  [
-    QUEUE,
-    { key: 'x-dead-letter-routing-key', label: 'Dead letter routing key', help: 'their new routing key; otherwise they keep their own' },
-  ],
-  [QUEUE, { key: 'x-max-length', label: 'Max length', type: 'number', help: 'ready messages' }],
-  [QUEUE | STREAM, { key: 'x-max-length-bytes', label: 'Max length bytes', type: 'number', help: 'bytes of ready messages' }],
-  [
-    QUORUM,
-    {
-      key: 'x-delivery-limit',
-      label: 'Delivery limit',
-      type: 'number',
-      help: 'failed deliveries after which a message is dropped or dead-lettered; -1 is none',
-    },
-  ],
-  [QUORUM, { key: 'x-quorum-initial-group-size', label: 'Initial cluster size', type: 'number', help: 'replicas' }],
-  [QUORUM, { key: 'x-dead-letter-strategy', label: 'Dead letter strategy', value: 'at-least-once', help: 'at-most-once or at-least-once' }],
-  [CLASSIC, { key: 'x-max-priority', label: 'Maximum priority', type: 'number', value: '10', help: 'the highest priority, up to 255' }],
-  [STREAM, { key: 'x-max-age', label: 'Max time retention', value: '7D', help: 'a number and Y, M, D, h, m or s' }],
-  [STREAM, { key: 'x-stream-max-segment-size-bytes', label: 'Max segment size in bytes', type: 'number', help: 'of files on disk' }],
-  [QUEUE | STREAM, { key: 'x-queue-leader-locator', label: 'Leader locator', value: 'balanced', help: 'client-local or balanced' }],
+  { name: 'Ready messages, no consumers', view: { pattern: 'ready>0 consumers=0', sort: 'messages_ready', reverse: true } },
+  { name: 'Unused and empty', view: { pattern: 'messages=0 delayed=0 consumers=0' } },
+  { name: 'With redeliveries', view: { pattern: 'redelivered>0', sort: 'messages', reverse: true } },
 ];
 
 /** @param {string} state */
@@ -126,7 +78,7 @@ const others = (queue) =>
 const features = (queue) => [
   queue.durable && badge('D', '', 'durable'),
   queue.auto_delete && badge('AD', '', 'auto-delete'),
-  queue.exclusive && badge('Excl', '', 'exclusive: of one connection'),
+  queue.exclusive && badge('Excl', '', 'exclusive: owned by one connection'),
   Object.entries(queue.arguments ?? {})
     .filter(([key]) => MARKS[key])
     .map(([key, value]) => badge(MARKS[key], '', `${key}: ${value}`)),
@@ -137,7 +89,7 @@ const features = (queue) => [
 function list(page) {
   /** @param {string} title @param {(queue: any) => string} where @param {string} done */
   const bulk = (title, where, done) => async (/** @type {any[]} */ queues) => {
-    const messages = queues.reduce((sum, queue) => sum + (queue.messages ?? 0), 0);
+    const messages = queues.reduce((sum, queue) => sum + stored(queue), 0);
     const names =
       queues
         .slice(0, 8)
@@ -165,7 +117,11 @@ function list(page) {
     path: () => page.within('queues'),
     fields: FIELDS,
     views: VIEWS,
-    empty: empty('There are no queues yet.', h('p', { class: 'hint' }, 'Applications declare theirs when they start; or add one below.')),
+    narrow: ['name', 'messages_ready', 'messages_unacknowledged', 'messages', 'messages_delayed'],
+    empty: empty(
+      'There are no queues yet.',
+      h('p', { class: 'hint' }, 'Applications usually declare their queues. You can also add one below.'),
+    ),
     columns: [
       { id: 'vhost', label: 'Virtual host', hidden: page.vhosts.length < 2 || page.vhost !== '' },
       { id: 'name', label: 'Name', show: (queue) => link(to.queue(queue.vhost, queue.name), queue.name) },
@@ -174,25 +130,44 @@ function list(page) {
       { id: 'arguments', label: 'Features', fixed: false, value: (queue) => JSON.stringify(queue.arguments), show: features },
       { id: 'policy', label: 'Policy', show: (queue) => queue.policy && link(to.policy(queue.vhost, queue.policy), queue.policy) },
       { id: 'consumers', label: 'Consumers', number: true },
-      {
-        id: 'consumer_capacity',
-        label: 'Capacity',
-        title: 'Consumer capacity: how much of the time consumers could take more',
-        number: true,
-        hidden: true,
-        format: percent,
-      },
+      // Leveret’s capacity is derived from the consumers, which the list does not include.
+      ...(page.leveret ? [] : [{ id: 'consumer_capacity', label: 'Consumer capacity', number: true, hidden: true, format: percent }]),
       { id: 'state', label: 'State', show: (queue) => stateOf(queue.state) },
-      { id: 'messages_ready', label: 'Ready', group: 'Messages', number: true },
-      { id: 'messages_unacknowledged', label: 'Unacked', group: 'Messages', number: true },
-      { id: 'messages', label: 'Total', group: 'Messages', number: true },
+      { id: 'messages_ready', label: 'Ready', title: COUNT_HELP.ready, group: 'Messages', number: true },
+      { id: 'messages_unacknowledged', label: 'Unacked', title: COUNT_HELP.unacked, group: 'Messages', number: true },
+      { id: 'messages', label: 'Total', title: COUNT_HELP.total, group: 'Messages', number: true },
+      ...(page.leveret
+        ? [{ id: 'messages_delayed', label: 'Delayed', title: COUNT_HELP.delayed, group: 'Messages', number: true, sparse: true }]
+        : []),
       { id: 'messages_ram', label: 'In memory', group: 'Messages', number: true, hidden: true },
       { id: 'messages_persistent', label: 'Persistent', group: 'Messages', number: true, hidden: true },
-      { id: 'message_bytes', label: 'Bytes', title: 'Bytes of all messages', group: 'Messages', number: true, format: bytes, hidden: true },
+      {
+        id: 'message_bytes',
+        label: 'Bytes',
+        title: 'Total size of the message bodies',
+        group: 'Messages',
+        number: true,
+        format: bytes,
+        hidden: true,
+      },
       { id: 'message_bytes_ready', label: 'Bytes ready', group: 'Messages', number: true, format: bytes, hidden: true },
       { id: 'message_bytes_unacknowledged', label: 'Bytes unacked', group: 'Messages', number: true, format: bytes, hidden: true },
-      { id: 'message_stats.publish_details.rate', label: 'Incoming', group: 'Message rates', number: true, format: rate },
-      { id: 'message_stats.deliver_get_details.rate', label: 'Deliver / get', group: 'Message rates', number: true, format: rate },
+      {
+        id: 'message_stats.publish_details.rate',
+        label: 'Incoming',
+        title: 'Messages routed to the queue per second',
+        group: 'Message rates',
+        number: true,
+        format: rate,
+      },
+      {
+        id: 'message_stats.deliver_get_details.rate',
+        label: 'Deliver / get',
+        title: 'Messages delivered to consumers or fetched with basic.get per second',
+        group: 'Message rates',
+        number: true,
+        format: rate,
+      },
       {
         id: 'message_stats.redeliver_details.rate',
         label: 'Redelivered',
@@ -201,95 +176,39 @@ function list(page) {
         format: rate,
         hidden: true,
       },
-      { id: 'message_stats.ack_details.rate', label: 'Ack', group: 'Message rates', number: true, format: rate },
+      {
+        id: 'message_stats.ack_details.rate',
+        label: 'Ack',
+        title: 'Messages acknowledged per second',
+        group: 'Message rates',
+        number: true,
+        format: rate,
+      },
     ],
     actions: [
-      { label: 'Purge', run: bulk('Purge', (queue) => path`queues/${queue.vhost}/${queue.name}/contents`, 'purged') },
-      { label: 'Delete', danger: true, run: bulk('Delete', (queue) => path`queues/${queue.vhost}/${queue.name}`, 'deleted') },
+      {
+        label: 'Purge',
+        allowed: ({ vhost, name, type }) => type !== 'stream' && page.may('read', vhost, name),
+        run: bulk('Purge', (queue) => path`queues/${queue.vhost}/${queue.name}/contents`, 'purged'),
+      },
+      {
+        label: 'Delete',
+        danger: true,
+        allowed: ({ vhost, name }) => page.may('configure', vhost, name),
+        run: bulk('Delete', (queue) => path`queues/${queue.vhost}/${queue.name}`, 'deleted'),
+      },
     ],
   });
-  const add = addition(page);
-  return async () => [h('h1', 'Queues and Streams'), await queues.load(), section('add-queue', 'Add a new queue', add, { open: false })];
+  const add = addQueueForm(page);
+  return async () => [
+    h('h1', 'Queues and Streams'),
+    await queues.load(),
+    page.vhosts.some((vhost) => page.may('configure', vhost)) && section('add-queue', 'Add a new queue', add, { open: false }),
+  ];
 }
 
 /** @param {unknown} share */
 const percent = (share) => (typeof share === 'number' ? `${Math.round(share * 100)}%` : '–');
-
-/** @param {Page} page */
-function addition(page) {
-  /** @param {import('../lib/form.js').Values} values */
-  const kind = ({ type }) => ({ quorum: QUORUM, stream: STREAM })[/** @type {string} */ (type)] ?? CLASSIC;
-  const nodes = [...new Set((page.overview.listeners ?? []).map((/** @type {any} */ one) => one.node))];
-  return form({
-    id: 'add-queue',
-    submit: 'Add queue',
-    fields: [
-      { name: 'vhost', label: 'Virtual host', kind: 'select', options: page.vhosts, value: page.vhost || page.vhosts[0] },
-      {
-        name: 'type',
-        label: 'Type',
-        kind: 'select',
-        options: [
-          ['', 'Default for virtual host'],
-          ['classic', 'Classic'],
-          ['quorum', 'Quorum'],
-          ['stream', 'Stream'],
-        ],
-      },
-      {
-        name: 'name',
-        label: 'Name',
-        required: true,
-        check: (name) => (new TextEncoder().encode(name).length > 255 ? 'Name has more than 255 bytes.' : undefined),
-      },
-      {
-        name: 'durable',
-        label: 'Durability',
-        kind: 'select',
-        options: [
-          ['true', 'Durable'],
-          ['false', 'Transient'],
-        ],
-        when: (values) => kind(values) === CLASSIC && values.type !== '',
-      },
-      {
-        name: 'auto_delete',
-        label: 'Auto delete',
-        kind: 'select',
-        options: [
-          ['false', 'No'],
-          ['true', 'Yes'],
-        ],
-        when: (values) => kind(values) === CLASSIC && values.type !== '',
-        hint: 'Deleted when its last consumer leaves.',
-      },
-      {
-        name: 'node',
-        label: 'Node',
-        kind: 'select',
-        options: [['', 'Any'], .../** @type {string[]} */ (nodes)],
-        when: () => nodes.length > 1,
-      },
-      {
-        name: 'arguments',
-        label: 'Arguments',
-        kind: 'arguments',
-        hints: (values) => ARGUMENTS.filter(([kinds]) => kinds & kind(values)).map(([, argument]) => argument),
-      },
-    ],
-    send: async ({ vhost, type, name, durable = 'true', auto_delete = 'false', node, arguments: given }) => {
-      const all = type ? { 'x-queue-type': type, ...given } : given;
-      await page.api.put(path`queues/${vhost}/${name}`, {
-        durable: durable === 'true',
-        auto_delete: auto_delete === 'true',
-        arguments: all,
-        ...(node ? { node } : {}),
-      });
-      page.refresh();
-      return ['Queue ', link(to.queue(vhost, name), name), ' is there.'];
-    },
-  });
-}
 
 const RATES = flows('publish', 'deliver', 'deliver_no_ack', 'ack', 'redeliver', 'get', 'get_no_ack', 'get_empty');
 
@@ -311,23 +230,24 @@ function one(page) {
       h(
         'p',
         h('strong', plural(queue.messages_ready, 'ready message')),
+        queue.messages_delayed > 0 && [' and ', h('strong', plural(queue.messages_delayed, 'delayed message'))],
         ` in ${name} will be lost. `,
-        queue.messages_unacknowledged > 0 && `${plural(queue.messages_unacknowledged, 'message')} that consumers hold stay.`,
+        queue.messages_unacknowledged > 0 && `${plural(queue.messages_unacknowledged, 'unacknowledged message')} will not be purged.`,
       ),
     ];
     if (await confirm({ title: `Purge ${name}?`, text, action: 'Purge messages' }))
-      await act(() => page.api.delete(`${at}/contents`), `${name} is purged.`);
+      await act(() => page.api.delete(`${at}/contents`), `Queue ${name} purged.`);
     page.refresh();
   };
   const remove = async () => {
     const queue = await page.api.get(at);
     const text = [
-      h('p', h('strong', plural(queue.messages ?? 0, 'message')), ` in ${name} and its bindings will be lost.`),
+      h('p', h('strong', plural(stored(queue), 'message')), ` in ${name} will be lost, and the queue’s bindings will be deleted.`),
       queue.consumers > 0 && h('p', `${plural(queue.consumers, 'consumer')} will be cancelled.`),
     ];
     if (
-      (await confirm({ title: `Delete ${name}?`, text, action: 'Delete queue', type: queue.messages > 1000 ? name : undefined })) &&
-      (await act(() => page.api.delete(at), `${name} is deleted.`))
+      (await confirm({ title: `Delete ${name}?`, text, action: 'Delete queue', type: stored(queue) > 1000 ? name : undefined })) &&
+      (await act(() => page.api.delete(at), `Queue ${name} deleted.`))
     )
       page.go('#/queues');
   };
@@ -340,34 +260,38 @@ function one(page) {
     ]);
     const stats = queue.message_stats ?? {};
     const stream = queue.type === 'stream';
+    const takes = !stream && page.may('read', vhost, name);
+    const deletes = page.may('configure', vhost, name);
     return [
       h('p', { class: 'crumbs' }, link('#/queues', 'Queues and Streams'), page.vhosts.length > 1 && ` › ${vhost}`),
       h('div', { class: 'title' }, h('h1', name), badge(queue.type), stateOf(queue.state), chart.selector()),
       parts(page, queue),
       h('div', { class: 'charts' }, chart.lengths(queue), chart.rates(stats, RATES)),
-      section('queue-details', 'Details', details(queue)),
+      section('queue-details', 'Details', details(page, queue)),
+      settings(page, queue),
       section('queue-consumers', 'Consumers', consumers.show(queue.consumer_details ?? []), { count: queue.consumer_details?.length ?? 0 }),
       section('queue-bindings', 'Bindings', binds ? bound.show(binds) : notLoaded(), { open: false, count: binds?.length }),
-      section('queue-publish', 'Publish message', publish, { open: false }),
-      !stream && section('queue-get', 'Get messages', get.show(), { open: false }),
-      move && !stream && section('queue-move', 'Move messages', moving, { open: false }),
-      section(
-        'queue-delete',
-        stream ? 'Delete' : 'Purge and delete',
-        h(
-          'div',
-          { class: 'buttons' },
-          !stream && h('button', { 'data-testid': 'purge', onclick: () => act(purge) }, 'Purge messages'),
-          h('button', { class: 'danger', 'data-testid': 'delete', onclick: () => act(remove) }, 'Delete queue'),
+      mayPublish(page, vhost) && section('queue-publish', 'Publish message', publish, { open: false }),
+      takes && section('queue-get', 'Get messages', get.show(), { open: false }),
+      move && takes && mayPublish(page, vhost) && section('queue-move', 'Move messages', moving, { open: false }),
+      (takes || deletes) &&
+        section(
+          'queue-delete',
+          !takes ? 'Delete' : deletes ? 'Purge and delete' : 'Purge',
+          h(
+            'div',
+            { class: 'buttons' },
+            takes && h('button', { 'data-testid': 'purge', onclick: () => act(purge) }, 'Purge messages'),
+            deletes && h('button', { class: 'danger', 'data-testid': 'delete', onclick: () => act(remove) }, 'Delete queue'),
+          ),
+          { open: false },
         ),
-        { open: false },
-      ),
     ];
   };
 }
 
-/** @param {any} queue */
-const details = (queue) =>
+/** @param {Page} page @param {any} queue */
+const details = (page, queue) =>
   h(
     'div',
     { class: 'columns' },
@@ -376,8 +300,16 @@ const details = (queue) =>
       ['Arguments', args(queue.arguments)],
       ['Policy', queue.policy && link(to.policy(queue.vhost, queue.policy), queue.policy)],
       ['Operator policy', queue.operator_policy],
-      ['Effective policy definition', args(queue.effective_policy_definition)],
-      ['Delivery limit', queue.delivery_limit !== undefined && String(queue.delivery_limit)],
+      [
+        'Effective policy definition',
+        args(queue.effective_policy_definition),
+        'The keys of the user policy and the operator policy, merged.',
+      ],
+      [
+        'Delivery limit',
+        queue.delivery_limit !== undefined && String(queue.delivery_limit),
+        'Failed deliveries after which a message is dropped or dead-lettered.',
+      ],
       ['Node', queue.node && link(to.node(queue.node), queue.node)],
       ['Leader', queue.leader !== queue.node && queue.leader],
       ['Online', queue.online?.length > 0 && `${queue.online.length} of ${queue.members?.length}: ${queue.online.join(', ')}`],
@@ -385,10 +317,27 @@ const details = (queue) =>
     ]),
     facts([
       ['Consumers', number(queue.consumers)],
-      ['Consumer capacity', percent(queue.consumer_capacity ?? queue.consumer_utilisation)],
+      [
+        'Consumer capacity',
+        h(
+          'span',
+          { 'data-testid': 'capacity' },
+          percent(page.leveret ? capacity(queue) : (queue.consumer_capacity ?? queue.consumer_utilisation)),
+        ),
+        page.leveret
+          ? 'The share of active consumers that can take a message now. A consumer cannot if it has reached its prefetch limit, or is stuck: ' +
+            'it has held a message for over a minute and acknowledges nothing.'
+          : 'The fraction of the time that the queue can deliver messages to consumers immediately. ' +
+            'Below 100%, add consumers or raise their prefetch count.',
+      ],
+      ['Messages delayed', queue.messages_delayed !== undefined && number(queue.messages_delayed), COUNT_HELP.delayed],
       ['Messages persistent', number(queue.messages_persistent)],
-      ['Messages kept to rewind', queue.messages_kept > 0 && number(queue.messages_kept)],
-      ['Message body bytes', bytes(queue.message_bytes)],
+      [
+        'Retained for rewind',
+        queue.messages_kept > 0 && number(queue.messages_kept),
+        'Messages that a rewind can reach, including those not yet consumed.',
+      ],
+      ['Message body bytes', bytes(queue.message_bytes), 'Total size of the bodies of ready and unacknowledged messages.'],
       ['Bytes ready', bytes(queue.message_bytes_ready)],
       ['Bytes unacked', bytes(queue.message_bytes_unacknowledged)],
       ['Process memory', queue.memory > 0 && bytes(queue.memory)],
@@ -418,7 +367,10 @@ const consumerTable = (page) =>
       { id: 'active', label: 'Active', show: (one) => (one.active ? badge('active', 'good') : badge(one.activity_status ?? 'waiting')) },
       { id: 'arguments', label: 'Arguments', fixed: false, show: (one) => args(one.arguments) },
     ],
-    empty: empty('Nobody consumes from this queue.', h('p', { class: 'hint' }, 'Messages wait until a consumer comes.')),
+    empty: empty(
+      'This queue has no consumers.',
+      h('p', { class: 'hint' }, 'Clients that poll, with basic.get or over HTTP, are not listed here.'),
+    ),
   });
 
 /** @param {Page} page @param {string} at */
@@ -434,10 +386,10 @@ function getter(page, at) {
         name: 'ackmode',
         label: 'Ack mode',
         kind: 'select',
-        hint: 'Getting is a delivery: messages that are requeued count as redelivered.',
+        hint: 'Getting a message counts as a delivery. Requeued messages are marked as redelivered.',
         options: [
           ['ack_requeue_true', 'Nack message, requeue true'],
-          ['ack_requeue_false', 'Automatic ack (they are gone)'],
+          ['ack_requeue_false', 'Automatic ack (removes the messages)'],
           ['reject_requeue_true', 'Reject, requeue true'],
           ['reject_requeue_false', 'Reject, requeue false (dropped or dead-lettered)'],
         ],
@@ -458,7 +410,7 @@ function getter(page, at) {
         kind: 'number',
         value: '1',
         required: true,
-        check: (count) => (count < 1 ? 'Messages is 1 or more.' : undefined),
+        check: (count) => (count < 1 ? 'The number of messages must be at least 1.' : undefined),
       },
     ],
     send: async ({ ackmode, encoding, count }) => {
@@ -466,8 +418,8 @@ function getter(page, at) {
       if (
         takes &&
         !(await confirm({
-          title: 'Take messages out?',
-          text: `Up to ${plural(count, 'message')} will leave the queue.`,
+          title: 'Remove messages from the queue?',
+          text: `Up to ${plural(count, 'message')} will be permanently removed from the queue.`,
           action: 'Get and remove',
         }))
       )
@@ -487,7 +439,7 @@ function mover(page, vhost, name) {
     submit: 'Move messages',
     fields: [
       another(page, vhost, name, {
-        hint: 'Those that are ready now are moved by a shovel, which ends by itself. Consumers may get some before it does.',
+        hint: 'A temporary shovel moves the messages that are ready now. Consumers may receive some of them first.',
       }),
       counting(page),
     ],
@@ -508,7 +460,7 @@ function mover(page, vhost, name) {
         'ack-mode': 'on-confirm',
         ...(counted ? { 'dest-add-count-header': true } : {}),
       });
-      return ['Messages go to ', link(to.queue(vhost, destination), destination), '.'];
+      return ['Moving messages to ', link(to.queue(vhost, destination), destination), '.'];
     },
   });
   return async () => {

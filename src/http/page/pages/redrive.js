@@ -6,8 +6,10 @@ import { form } from '../lib/form.js';
 import { number, plural } from '../lib/format.js';
 import { journey, leaving } from '../lib/journey.js';
 import { badge, empty, link, to } from '../lib/parts.js';
-import { another, exists, head, part } from '../lib/queue.js';
+import { another, exists, head, mayPublish, part } from '../lib/queue.js';
+import { follow } from '../lib/routing.js';
 import { notLoaded } from '../lib/secondary.js';
+import { deadLetterTarget } from '../lib/settings.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {{ home: string, reasons: string, messages: number, there: boolean }} Home */
@@ -26,6 +28,10 @@ function redrive(page) {
   /** Where the first would go; null until it was looked. @type {Home[] | null} */
   let homes = null;
   let looked = 0;
+  /** This queue's own dead-letter queues. @type {string[] | undefined} */
+  let targets;
+  /** Messages that returned to this queue, by a redrive or from a retry queue, are live again. @param {Home} row */
+  const isDead = ({ home, reasons }) => home !== '' && home !== name && !(reasons === 'expired' && targets?.includes(home));
 
   async function survey() {
     const { items } = await page.api.get(path`leveret/queues/${vhost}/${name}/messages`, { count: LOOKED, truncate: 0 });
@@ -60,52 +66,67 @@ function redrive(page) {
     columns: [
       {
         id: 'home',
-        label: 'Died in',
+        label: 'Source queue',
         show: ({ home, there }) =>
           home === ''
-            ? 'nowhere: no dead letters'
+            ? '(not dead-lettered)'
             : there
               ? link(to.queue(vhost, home), home)
-              : [home, ' ', badge('gone', 'warn', 'There is no such queue: its messages stay here.')],
+              : [home, ' ', badge('deleted', 'warn', 'This queue no longer exists, so a redrive leaves its messages here.')],
       },
-      { id: 'reasons', label: 'By' },
+      { id: 'reasons', label: 'Reason' },
       { id: 'messages', label: 'Messages', number: true },
     ],
   });
 
   const start = form({
     id: 'redrive',
-    submit: 'Send…',
+    submit: 'Redrive…',
     keep: true,
     fields: [
       {
         name: 'where',
-        label: 'Send',
+        label: 'Destination',
         kind: 'select',
         options: [
-          ['home', 'Each to the queue it died in'],
-          ['queue', 'All to another queue'],
+          ['home', 'Each message’s source queue'],
+          ['queue', 'Another queue'],
         ],
       },
       another(page, vhost, name, { when: ({ where }) => where === 'queue' }),
       {
         name: 'rate',
-        label: 'Messages a second',
+        label: 'Messages per second',
         kind: 'number',
-        hint: 'At most. Empty is as fast as it goes; slower lets consumers keep up.',
-        check: (rate) => (rate !== '' && rate < 1 ? 'Messages a second is 1 or more.' : undefined),
+        hint: 'Leave empty for no limit. A limit helps consumers keep up.',
+        check: (rate) => (rate !== '' && rate < 1 ? 'The rate must be at least 1 message per second.' : undefined),
       },
     ],
     send: async ({ where, to: destination, rate }) => {
       if (where === 'queue') await exists(page, vhost, destination);
       const count = await ready();
-      if (count === 0) throw new Error('The queue has no ready message.');
+      const live = (homes ?? []).filter((row) => !isDead(row)).reduce((sum, row) => sum + row.messages, 0);
+      if (count === 0) throw new Error('The queue has no ready messages.');
       const text =
         where === 'queue'
-          ? [h('strong', plural(count, 'message')), ` in ${name} go to ${destination}.`]
-          : [h('strong', plural(count, 'message')), ` in ${name} go to the queue each died in last. Those without one stay here.`];
-      const action = `Send ${plural(count, 'message')}`;
-      if (!(await confirm({ title: where === 'queue' ? `Move to ${destination}?` : 'Send home?', text: h('p', text), action }))) return;
+          ? [
+              h('strong', plural(count, 'message')),
+              ` in ${name} will be moved to ${destination}.`,
+              live > 0 && ` This includes ${plural(live, 'live message')}.`,
+            ]
+          : [
+              h('strong', plural(count, 'message')),
+              ` in ${name} will be moved back to the queue that last dead-lettered each. Messages without a source queue stay here.`,
+            ];
+      const action = `Redrive ${plural(count, 'message')}`;
+      if (
+        !(await confirm({
+          title: where === 'queue' ? `Move to ${destination}?` : 'Redrive to the source queues?',
+          text: h('p', text),
+          action,
+        }))
+      )
+        return;
       await travel.begin({
         ...leaving(vhost, name),
         ...(where === 'queue' ? { 'dest-queue': destination } : { 'dest-home': true }),
@@ -114,19 +135,33 @@ function redrive(page) {
     },
   });
 
+  /** @param {number} count of ready messages */
+  function contents(count) {
+    if (!homes) return notLoaded();
+    const messages = link(part(vhost, name, 'messages'), plural(count, 'ready message'));
+    const scope = looked < count ? [`the first ${number(looked)} of `, messages] : ['its ', messages];
+    if (!homes.some(isDead))
+      return h('div', { class: 'empty', 'data-testid': 'no-dead-letters' }, h('p', 'This queue has no dead letters among ', scope, '.'));
+    return [h('p', { class: 'hint' }, 'Source queues of ', scope, ':'), places.show(homes), mayPublish(page, vhost) && start];
+  }
+
   return async () => {
     if (!page.leveret)
-      return [h('h1', 'Dead letters'), empty('This broker sends none home.', link(to.queue(vhost, name), `Move messages of ${name}`))];
-    if (!page.user.can('policymaker'))
-      return [h('h1', 'Dead letters'), empty('Only policymakers and administrators may send messages on.')];
-    const [queue, { runs, ran, did, shown }] = await Promise.all([
-      page.api.get(path`queues/${vhost}/${name}`, { columns: 'name,vhost,type,messages_ready' }),
-      travel.look(),
-    ]);
+      return [
+        h('h1', 'Dead letters'),
+        empty('This broker does not support redrive.', link(to.queue(vhost, name), `Move messages from ${name}`)),
+      ];
+    if (!page.user.can('policymaker')) return [h('h1', 'Dead letters'), empty('Redrive requires the policymaker or administrator tag.')];
+    const [queue, { runs, ran, did, shown }] = await Promise.all([page.api.get(path`queues/${vhost}/${name}`), travel.look()]);
     if (runs) homes = null;
-    else if (!homes) await page.secondary('dead letters', async () => (homes = await survey()));
+    const outdated = !homes || looked !== Math.min(queue.messages_ready, LOOKED);
+    [targets] = await Promise.all([
+      page.secondary('dead-letter queues', () => deadLetterQueues(page, queue)),
+      !runs && outdated && page.secondary('dead letters', async () => (homes = await survey())),
+    ]);
     return [
-      head(page, queue, 'redrive', `Dead letters in ${name}`),
+      head(page, queue, 'redrive', `Dead letters: ${name}`),
+      destination(queue, targets),
       shown,
       !runs &&
         ran &&
@@ -135,30 +170,64 @@ function redrive(page) {
           { class: 'attention fine', role: 'status', 'data-testid': 'done' },
           h(
             'p',
-            h('strong', did || 'They are sent.'),
-            queue.messages_ready > 0 && ` ${plural(queue.messages_ready, 'message')} came since, or found no queue, and are here.`,
+            h('strong', did || 'Redrive finished.'),
+            queue.messages_ready > 0 &&
+              ` ${plural(queue.messages_ready, 'message')} remaining: new arrivals, or messages without a source queue.`,
           ),
         ),
       !runs &&
         h(
           'div',
           { class: 'card' },
-          queue.messages_ready === 0
-            ? empty('The queue is empty.', h('p', { class: 'hint' }, 'Nothing has died, or all went home.'))
-            : !homes
-              ? notLoaded()
-              : [
-                  h(
-                    'p',
-                    { class: 'hint' },
-                    looked < queue.messages_ready ? `The first ${number(looked)} of ` : '',
-                    link(part(vhost, name, 'messages'), plural(queue.messages_ready, 'ready message')),
-                    looked < queue.messages_ready ? ' died in:' : ':',
-                  ),
-                  places.show(homes),
-                  start,
-                ],
+          queue.messages_ready === 0 ? empty('This queue holds no dead letters.') : contents(queue.messages_ready),
         ),
     ];
   };
+}
+
+/**
+ * The queues that can receive the dead letters of a queue.
+ * @param {import('../lib/page.js').Page} page @param {any} queue @returns {Promise<string[]>}
+ */
+async function deadLetterQueues(page, queue) {
+  const target = deadLetterTarget(queue);
+  if (!target) return [];
+  const { exchange, key } = target;
+  if (exchange === '') return key ? [key] : [];
+  const { queues } = await follow(exchange, { key: key ?? '', headers: {} }, async (name) => {
+    const at = path`exchanges/${queue.vhost}/${name}`;
+    const found = await page.api.get(at).catch((error) => {
+      if (error.status !== 404) throw error;
+    });
+    if (!found) return null;
+    // The route may depend on each message's own routing key or headers. Then every binding is a candidate.
+    const type = key === undefined || found.type === 'headers' ? 'fanout' : found.type;
+    return { ...found, type, alternate: found.arguments?.['alternate-exchange'], bindings: await page.api.get(`${at}/bindings/source`) };
+  });
+  return [...queues.keys()];
+}
+
+/** Says where the dead letters of a source queue go. @param {any} queue @param {string[] | undefined} targets */
+function destination(queue, targets) {
+  const target = deadLetterTarget(queue);
+  if (!target) return false;
+  const exchange = link(to.exchange(queue.vhost, target.exchange), target.exchange || '(AMQP default)');
+  return h(
+    'div',
+    { class: 'attention fine', 'data-testid': 'dead-letter-queues' },
+    targets?.length
+      ? h(
+          'p',
+          'This queue sends its dead letters to ',
+          targets.map((name, at) => [at > 0 && ', ', link(part(queue.vhost, name, 'redrive'), name)]),
+          '. Inspect and redrive them there.',
+        )
+      : h(
+          'p',
+          'This queue sends its dead letters to the exchange ',
+          exchange,
+          '.',
+          targets && target.exchange !== '' && ' No queue receives them from it, so they are dropped.',
+        ),
+  );
 }

@@ -17,9 +17,9 @@ export default { routes: { '#/queues/:vhost/:name/replay': replay } };
 const COUNTED_FOR = 3000;
 /** A filter of the message browser, and of a shovel. @type {[string, string, string, string][]} */
 const FILTERS = [
-  ['routing_key', 'routing-key', 'Routing key', 'Only these: a pattern such as order.#'],
-  ['header', 'header', 'Header', 'Only these: name=value'],
-  ['text', 'text', 'Text in the body', 'Only these'],
+  ['routing_key', 'routing-key', 'Routing key', 'Optional filter: a pattern such as order.#'],
+  ['header', 'header', 'Header', 'Optional filter: name=value'],
+  ['text', 'text', 'Payload contains', 'Optional filter: text that the payload must contain'],
 ];
 
 /** Seconds back from now, as a stream's consumer takes them. @param {string} since as the API's times */
@@ -28,7 +28,7 @@ function back(since) {
   const ago = /^(?:\d+[smhd])+$/.test(since)
     ? [...since.matchAll(/(\d+)([smhd])/g)].reduce((sum, [, count, unit]) => sum + Number(count) * units[/** @type {'s'} */ (unit)], 0)
     : (Date.now() - Number(since)) / 1000;
-  if (!(ago >= 0)) throw new Error(`Since is a time in the past. ${HINT}`);
+  if (!(ago >= 0)) throw new Error(`The start time must be in the past. ${HINT}`);
   return Math.max(1, Math.ceil(ago));
 }
 
@@ -54,14 +54,14 @@ function replay(page) {
     submit: 'Replay…',
     keep: true,
     fields: [
-      { name: 'since', label: 'What came since', value: '1h', hint: `${HINT} Empty is all that is there.` },
+      { name: 'since', label: 'Published since', value: '1h', hint: `${HINT} Leave empty to replay the whole stream.` },
       {
         name: 'where',
         label: 'Send copies to',
         kind: 'select',
         options: [
           ['queue', 'A queue'],
-          ['exchange', 'An exchange, with their own routing keys'],
+          ['exchange', 'An exchange, keeping the routing keys'],
         ],
       },
       another(page, vhost, name, { when: ({ where }) => where === 'queue' }),
@@ -75,10 +75,10 @@ function replay(page) {
       ...FILTERS.map(([id, , label, hint]) => ({ name: id, label, hint })),
       {
         name: 'rate',
-        label: 'Messages a second',
+        label: 'Messages per second',
         kind: 'number',
-        hint: 'At most. Empty is as fast as it goes.',
-        check: (rate) => (rate !== '' && rate < 1 ? 'Messages a second is 1 or more.' : undefined),
+        hint: 'Maximum rate. Leave empty for no limit.',
+        check: (rate) => (rate !== '' && rate < 1 ? 'The rate must be at least 1 message per second.' : undefined),
       },
     ],
     send: async ({ since, where, to, exchange, rate, ...typed }) => {
@@ -89,7 +89,7 @@ function replay(page) {
       const chosen = FILTERS.filter(([id]) => typed[id]);
       const some = await matching({ since: from, ...Object.fromEntries(chosen.map(([id]) => [id, typed[id]])) });
       const target = where === 'queue' ? to : `the exchange ${exchange}`;
-      const text = [h('p', h('strong', some), `: copies go to ${target}.`), h('p', `${name} stays as it is.`)];
+      const text = [h('p', h('strong', some), ` will be copied to ${target}.`), h('p', `${name} is not changed.`)];
       if (!(await confirm({ title: `Replay into ${target}?`, text, action: 'Replay' }))) return;
       await travel.begin({
         ...leaving(vhost, name),
@@ -103,7 +103,7 @@ function replay(page) {
 
   return async () => {
     if (!page.leveret || !page.user.can('policymaker'))
-      return [h('h1', 'Replay'), empty('Only policymakers and administrators may send messages again, on brokers that can.')];
+      return [h('h1', 'Replay'), empty('Replay requires a Leveret broker and the policymaker or administrator tag.')];
     const [queue, { runs, did, shown }] = await Promise.all([
       page.api.get(path`queues/${vhost}/${name}`, { columns: 'name,vhost,type,messages' }),
       travel.look(),

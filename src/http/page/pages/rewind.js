@@ -3,10 +3,11 @@ import { path } from '../lib/api.js';
 import { act, confirm, toast } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
-import { age, bytes, date, number, plural } from '../lib/format.js';
+import { age, bytes, date, number, plural, stored } from '../lib/format.js';
 import { journey } from '../lib/journey.js';
 import { empty, facts, link, section } from '../lib/parts.js';
 import { another, exists, head, part } from '../lib/queue.js';
+import { effective } from '../lib/settings.js';
 import { HINT, moment } from '../lib/when.js';
 
 /** @typedef {{ messages: number, message_bytes: number, first_published_at: number | null, last_published_at: number | null }} Rewound */
@@ -39,14 +40,14 @@ function rewind(page) {
     fields: [
       {
         name: 'ago',
-        label: 'What came since',
+        label: 'Published since',
         kind: 'select',
         value: '1h',
         options: [
           ['10m', 'Ten minutes ago'],
           ['1h', 'An hour ago'],
           ['1d', 'A day ago'],
-          ['0', 'Ever: all that is kept'],
+          ['0', 'The oldest retained message'],
           ['', 'Another time…'],
         ],
       },
@@ -65,14 +66,14 @@ function rewind(page) {
     // As it is now, not as it was at the preview.
     const would = await ask({ to, dry_run: true });
     const text = [
-      h('p', told(would), ` become visible again in ${name}.`),
-      h('p', 'Consumers get them before what is new, and do their work on them once more.'),
+      h('p', told(would), ` will be requeued in ${name}.`),
+      h('p', 'Consumers will receive and process them again, ahead of newer messages.'),
     ];
     preview.would = would;
     if (would.messages === 0) return page.refresh();
-    if (!(await confirm({ title: `Rewind ${name}?`, text, action: `Bring back ${plural(would.messages, 'message')}` }))) return;
+    if (!(await confirm({ title: `Rewind ${name}?`, text, action: `Requeue ${plural(would.messages, 'message')}` }))) return;
     const done = await ask({ to });
-    toast(`${plural(done.messages, 'message')} came back.`);
+    toast(`${plural(done.messages, 'message')} requeued.`);
     preview = null;
     last = undefined;
     await page.refresh();
@@ -80,9 +81,9 @@ function rewind(page) {
   const undo = async () => {
     const would = await ask({ undo: true, dry_run: true });
     if (would.messages > 0) {
-      const text = h('p', told(would), ' are taken back. Those that consumers have got meanwhile are not.');
-      if (!(await confirm({ title: 'Undo the rewind?', text, action: `Take back ${plural(would.messages, 'message')}` }))) return;
-      toast(`${plural((await ask({ undo: true })).messages, 'message')} taken back.`);
+      const text = h('p', told(would), ' will be removed from the queue again. Messages delivered since the rewind are not affected.');
+      if (!(await confirm({ title: 'Undo the rewind?', text, action: `Remove ${plural(would.messages, 'message')}` }))) return;
+      toast(`${plural((await ask({ undo: true })).messages, 'message')} removed.`);
     }
     last = undefined;
     await page.refresh();
@@ -95,13 +96,13 @@ function rewind(page) {
     keep: true,
     fields: [
       another(page, vhost, name, { name: 'target' }),
-      { name: 'since', label: 'What came since', value: '1h', required: true, hint: HINT },
+      { name: 'since', label: 'Published since', value: '1h', required: true, hint: HINT },
       ...[
-        ['routing_key', 'Routing key', 'Only these: a pattern such as order.#'],
-        ['header', 'Header', 'Only these: name=value'],
-        ['text', 'Text in the body', 'Only these'],
+        ['routing_key', 'Routing key', 'Optional filter: a pattern such as order.#'],
+        ['header', 'Header', 'Optional filter: name=value'],
+        ['text', 'Payload contains', 'Optional filter: text that the payload must contain'],
       ].map(([key, label, hint]) => ({ name: key, label, hint })),
-      { name: 'rate', label: 'Messages a second', kind: 'number', hint: 'At most. Empty is as fast as it goes.' },
+      { name: 'rate', label: 'Messages per second', kind: 'number', hint: 'Maximum rate. Leave empty for no limit.' },
     ],
     send: async ({ since, ...values }) => {
       await exists(page, vhost, values.target);
@@ -110,10 +111,10 @@ function rewind(page) {
       const text = [
         h(
           'p',
-          kept === undefined ? 'What is kept since then' : h('strong', plural(kept, 'message')),
-          ` is looked at; copies of what fits go to ${values.target}.`,
+          kept === undefined ? 'The retained messages' : h('strong', plural(kept, 'message')),
+          ` will be scanned, and matches will be copied to ${values.target}.`,
         ),
-        h('p', `${name} stays as it is.`),
+        h('p', `${name} is not changed.`),
       ];
       if (!(await confirm({ title: `Replay into ${values.target}?`, text, action: 'Replay' }))) return;
       const { shovel } = /** @type {any} */ (await ask(what));
@@ -122,9 +123,9 @@ function rewind(page) {
   });
 
   return async () => {
-    if (!page.leveret) return [h('h1', 'Rewind'), empty('This broker keeps no consumed messages.')];
+    if (!page.leveret) return [h('h1', 'Rewind'), empty('This broker does not support rewind.')];
     const [queue, { runs, ran, did, shown }] = await Promise.all([page.api.get(path`queues/${vhost}/${name}`), travel.look()]);
-    const kept = queue.arguments['x-rewind'] ?? queue.effective_policy_definition?.rewind;
+    const kept = effective(queue, { key: 'rewind', capped: true })?.value;
     const top = head(page, queue, 'rewind', `Rewind ${name}`);
     if (!kept)
       return [
@@ -133,11 +134,12 @@ function rewind(page) {
           'div',
           { class: 'card' },
           empty(
-            'This queue does not keep what was consumed.',
+            'This queue does not retain consumed messages.',
             h(
               'p',
               { class: 'hint' },
-              'Declare it with x-rewind, or give it a policy with rewind: milliseconds, 15 days at most. It keeps from then on.',
+              'To enable rewind, set a rewind window in the queue’s settings, with the x-rewind argument, or with a policy. ' +
+                'Only messages consumed after that are retained.',
             ),
             page.user.can('policymaker') && link('#/policies', 'Policies'),
           ),
@@ -146,7 +148,7 @@ function rewind(page) {
     // Who may not rewind is told when they try.
     if (last === undefined)
       await page.secondary('the last rewind', async () => (last = await ask({ undo: true, dry_run: true }).catch(() => null)));
-    const consumed = Math.max(0, queue.messages_kept - queue.messages);
+    const consumed = Math.max(0, queue.messages_kept - stored(queue));
     return [
       top,
       last &&
@@ -154,21 +156,21 @@ function rewind(page) {
         h(
           'div',
           { class: 'attention', 'data-testid': 'undoable' },
-          h('p', 'The last rewind brought back ', told(last), ' that no consumer has got since.'),
+          h('p', 'Still waiting for delivery after the last rewind: ', told(last), '.'),
           h('div', { class: 'buttons' }, h('button', { onclick: () => act(undo), 'data-testid': 'undo' }, 'Undo the rewind…')),
         ),
       h(
         'div',
         { class: 'card' },
         facts([
-          ['Keeps what was consumed', `for ${age(kept)}`],
+          ['Rewind window', age(kept)],
           [
-            'Kept now',
+            'Retained',
             consumed > 0
               ? link(part(vhost, name, 'messages', { state: 'consumed' }), plural(consumed, 'consumed message'))
               : 'no consumed messages',
           ],
-          ['Waiting now', `${plural(queue.messages_ready, 'ready message')}, ${number(queue.messages_unacknowledged)} unacked`],
+          ['Queued', `${plural(queue.messages_ready, 'ready message')}, ${number(queue.messages_unacknowledged)} unacked`],
         ]),
         choice,
       ),
@@ -177,14 +179,17 @@ function rewind(page) {
           'div',
           { class: 'attention', role: 'status', 'data-testid': 'preview' },
           preview.would.messages === 0
-            ? h('p', 'No message would come: what was published since then waits, is with consumers, or is no longer kept.')
+            ? h('p', 'Nothing to rewind. Messages published since then are still queued, unacknowledged, or no longer retained.')
             : [
-                h('p', told(preview.would), ' would come again. Nothing is done yet.'),
+                h('p', told(preview.would), ' would be requeued. Nothing has been changed yet.'),
                 h(
                   'div',
                   { class: 'buttons' },
                   h('button', { class: 'danger', 'data-testid': 'rewind', onclick: () => act(go) }, `Rewind ${name}…`),
-                  link(part(vhost, name, 'messages', { state: 'consumed', since: preview.to === '0' ? '' : preview.to }), 'Look at them'),
+                  link(
+                    part(vhost, name, 'messages', { state: 'consumed', since: preview.to === '0' ? '' : preview.to }),
+                    'View these messages',
+                  ),
                 ),
               ],
         ),
@@ -194,7 +199,7 @@ function rewind(page) {
         h(
           'div',
           { class: 'attention fine', role: 'status', 'data-testid': 'replayed' },
-          h('p', h('strong', 'The copies are there.'), did && ` ${did}`),
+          h('p', h('strong', 'Replay finished.'), did && ` ${did}`),
         ),
       page.user.can('policymaker') && !runs && section('replay', 'Replay into another queue', elsewhere, { open: false }),
     ];

@@ -26,14 +26,14 @@ function member({ node, state, entries_behind: behind, silent_ms: silent }) {
   const bad = state === 'away';
   const far = behind >= FAR;
   const words = [
-    state === 'leader' ? '' : state,
+    state === 'leader' ? '' : bad ? 'down' : state,
     behind > 0 && `${number(behind)} behind`,
-    bad && silent > 0 && `silent for ${age(silent)}`,
+    bad && silent > 0 && `unreachable for ${age(silent)}`,
   ].filter(Boolean);
   return h(
     'li',
     { key: node ?? '' },
-    node ? link(to.node(node), node) : 'a node that left',
+    node ? link(to.node(node), node) : '(removed node)',
     ' ',
     badge(
       state === 'leader' ? 'leader' : words.join(', '),
@@ -57,25 +57,25 @@ function list(page) {
         show: (set) => [
           set.leader
             ? link(to.node(set.leader), set.leader)
-            : badge('no leader', 'bad', 'Its queues wait until a majority of its members runs.'),
+            : badge('no leader', 'bad', 'Its queues are unavailable until a majority of its replicas is running.'),
           set.leader &&
             set.preferred_leader &&
-            set.leader !== set.preferred_leader && [' ', badge('moved', '', `The cluster wants it on ${set.preferred_leader} again.`)],
+            set.leader !== set.preferred_leader && [' ', badge('not preferred', '', `The preferred leader is ${set.preferred_leader}.`)],
         ],
       },
       { id: 'members', label: 'Members', fixed: false, show: (set) => h('ul', set.members.map(member)) },
       {
         id: 'behind',
         label: 'Lag',
-        title: 'Entries of the log that the slowest member has yet to get',
+        title: 'Replication lag of the slowest replica, in log entries',
         number: true,
         value: lag,
       },
       { id: 'queues', label: 'Queues', number: true, show: (set) => (set.id === 0 ? '–' : number(set.queues)) },
-      { id: 'log_bytes', label: 'Log', title: 'What the leader’s log takes of the disk', number: true, format: bytes },
-      { id: 'term', label: 'Term', title: 'Counts the elections of leaders', number: true, hidden: true },
+      { id: 'log_bytes', label: 'Log size', title: 'Disk space used by the leader’s log', number: true, format: bytes },
+      { id: 'term', label: 'Term', title: 'Raft term; increases with each leader election', number: true, hidden: true },
     ],
-    empty: empty('There are no broker sets.', h('p', { class: 'hint' }, 'The first is made with the first queue.')),
+    empty: empty('There are no broker sets.', h('p', { class: 'hint' }, 'The first broker set is created with the first queue.')),
   });
   return async () => {
     const all = await page.api.get('leveret/sets');
@@ -85,7 +85,8 @@ function list(page) {
       h(
         'p',
         { class: 'hint' },
-        'Queues live in sets of up to three replicas; the topology is the set that knows which exchanges, queues and users there are.',
+        'A broker set is a Raft group that replicates many queues. ' +
+          'The topology set stores the definitions: exchanges, queues, users and policies.',
       ),
       outage([], all),
       sets.show(all),

@@ -34,6 +34,9 @@ const stateOf = (row) =>
     row.state === 'running' ? (row.blocked_status === 'blocked' ? 'warn' : 'good') : row.state === 'starting' ? 'warn' : 'bad',
   );
 
+/** The reason why a shovel failed, or a warning about one that runs. @param {any} row */
+const problem = ({ reason, warning }) => (reason || warning) && h('p', { class: 'failure' }, text(reason || warning));
+
 /**
  * What one end is: of a status by `src_queue`, of a definition by `src-queue`.
  * @param {any} value if it is known @param {'src' | 'dest'} end @param {string} [vhost] of this cluster, to link there
@@ -42,12 +45,12 @@ function place(value, end, vhost) {
   if (!value) return '';
   /** @param {string} key */
   const of = (key) => value[`${end}-${key}`] ?? value[`${end}_${key}`];
-  if (of('home')) return 'each message’s own queue';
+  if (of('home')) return 'each message’s source queue';
   if (of('queue')) return ['queue ', vhost === undefined ? of('queue') : link(to.queue(vhost, of('queue')), of('queue'))];
   if (of('address')) return `address ${of('address')}`;
   const key = of('exchange_key') ?? of('exchange-key');
   const exchange = of('exchange');
-  if (exchange === undefined) return 'the exchange it was published to';
+  if (exchange === undefined) return 'each message’s original exchange';
   return [
     'exchange ',
     vhost === undefined ? exchange : link(to.exchange(vhost, exchange), exchange || '(AMQP default)'),
@@ -72,7 +75,7 @@ function status(page) {
   const defined = (row) => (row.src_uri ? row : values.get(`${row.vhost}/${row.name}`));
   /** @param {any} row */
   const restart = async (row) => {
-    await act(() => page.api.delete(path`shovels/vhost/${row.vhost}/${row.name}/restart`), `${row.name} starts anew.`);
+    await act(() => page.api.delete(path`shovels/vhost/${row.vhost}/${row.name}/restart`), `Restarting shovel ${row.name}.`);
     page.refresh();
   };
   const list = table(page, {
@@ -86,7 +89,7 @@ function status(page) {
         show: (row) => (row.type === 'dynamic' && may ? link(address(row.vhost, row.name), row.name) : row.name),
       },
       { id: 'node', label: 'Node', hidden: true },
-      { id: 'state', label: 'State', show: (row) => [stateOf(row), row.reason && h('p', { class: 'failure' }, text(row.reason))] },
+      { id: 'state', label: 'State', show: (row) => [stateOf(row), problem(row)] },
       { id: 'src', label: 'Source', value: (row) => text(place(defined(row), 'src')) },
       { id: 'dest', label: 'Destination', value: (row) => text(place(defined(row), 'dest')) },
       { id: 'src_uri', label: 'Source URI', hidden: true },
@@ -98,10 +101,10 @@ function status(page) {
         label: 'Remaining',
         group: 'Messages',
         number: true,
-        format: (value) => (value === 'unlimited' ? 'no end' : number(value)),
+        format: (value) => (value === 'unlimited' ? 'unlimited' : number(value)),
       },
       { id: 'reason', label: 'Reason', value: (row) => text(row.reason), hidden: true },
-      { id: 'timestamp', label: 'Last changed', title: 'Last changed, by the clock of the node', hidden: true },
+      { id: 'timestamp', label: 'Last changed', title: 'Time of the last state change, on the node’s clock', hidden: true },
       {
         id: 'restart',
         label: '',
@@ -111,14 +114,14 @@ function status(page) {
         show: (row) => may && row.type === 'dynamic' && h('button', { 'data-testid': 'restart', onclick: () => restart(row) }, 'Restart'),
       },
     ],
-    empty: empty('No shovel runs.', may && h('p', link('#/dynamic-shovels', 'Add one'))),
+    empty: empty('No shovels are running.', may && h('p', link('#/dynamic-shovels', 'Add a shovel'))),
   });
   return async () => {
     const [rows, known] = await Promise.all([page.api.maybe(page.within('shovels')), may ? page.api.get('parameters/shovel') : []]);
     values = new Map(known.map((/** @type {any} */ one_) => [`${one_.vhost}/${one_.name}`, one_.value]));
     return [
       h('h1', 'Shovel Status'),
-      rows ? list.show(rows) : empty('This broker has no shovels: its plugin rabbitmq_shovel_management is not enabled.'),
+      rows ? list.show(rows) : empty('Shovel status is unavailable: the rabbitmq_shovel_management plugin is not enabled.'),
     ];
   };
 }
@@ -132,11 +135,14 @@ function management(page) {
   /** @param {any[]} chosen */
   const remove = async (chosen) => {
     const action = `Delete ${plural(chosen.length, 'shovel')}`;
-    const what = [h('p', chosen.map((row) => row.name).join(', ')), h('p', 'They stop. Messages that were not moved stay where they are.')];
+    const what = [
+      h('p', chosen.map((row) => row.name).join(', ')),
+      h('p', 'The shovels will stop. Messages not yet moved stay at the source.'),
+    ];
     if (!(await confirm({ title: `${action}?`, text: what, action }))) return false;
     return act(async () => {
       for (const { vhost, name } of chosen) await page.api.delete(path`parameters/shovel/${vhost}/${name}`);
-    }, 'Deleted.');
+    }, 'Shovels deleted.');
   };
   const list = table(page, {
     id: 'dynamic-shovels',
@@ -155,7 +161,7 @@ function management(page) {
     actions: [{ label: 'Delete', danger: true, run: remove }],
     empty: empty(
       'There are no shovels.',
-      h('p', { class: 'hint' }, 'A shovel moves messages from a queue to another one, here or on another broker.'),
+      h('p', { class: 'hint' }, 'A shovel moves messages from a source to a destination, on this broker or a remote one.'),
     ),
   });
   const add = edit(page);
@@ -178,7 +184,7 @@ function ends(page, end) {
       label: `${words} URI`,
       required: true,
       value: 'amqp://',
-      hint: source ? 'amqp:// is this broker; another one is amqp://user:password@host/vhost, or amqps://….' : undefined,
+      hint: source ? 'Use amqp:// for this broker, or amqp://user:password@host/vhost for a remote one (amqps:// for TLS).' : undefined,
     },
     {
       name: `${end}-kind`,
@@ -187,7 +193,7 @@ function ends(page, end) {
       options: [
         ['queue', 'Queue'],
         ['exchange', 'Exchange'],
-        ...(!source && page.leveret ? [/** @type {[string, string]} */ (['home', 'The queue each message died in'])] : []),
+        ...(!source && page.leveret ? [/** @type {[string, string]} */ (['home', 'Each dead letter’s source queue (redrive)'])] : []),
       ],
     },
     { name: `${end}-queue`, label: `${words} queue`, required: true, suggest: names(page, page.within('queues')), when: is('queue') },
@@ -197,13 +203,13 @@ function ends(page, end) {
       required: source,
       suggest: names(page, page.within('exchanges')),
       when: is('exchange'),
-      hint: source ? undefined : 'Without a name the one each message was published to.',
+      hint: source ? undefined : 'Leave empty to use each message’s original exchange.',
     },
     {
       name: `${end}-exchange-key`,
       label: 'Routing key',
       when: is('exchange'),
-      hint: source ? undefined : 'Without one each message keeps its own.',
+      hint: source ? undefined : 'Leave empty to keep each message’s routing key.',
     },
   ];
 }
@@ -229,7 +235,7 @@ const edit = (page) =>
         when: (typed) => typed['src-kind'] === 'queue',
       },
       { name: 'src-prefetch-count', label: 'Prefetch count', kind: 'number', value: '1000' },
-      { name: 'reconnect-delay', label: 'Reconnect delay', kind: 'number', value: '5', hint: 'Seconds; 0 does not try again.' },
+      { name: 'reconnect-delay', label: 'Reconnect delay', kind: 'number', value: '5', hint: 'In seconds. 0 disables reconnection.' },
       {
         name: 'ack-mode',
         label: 'Acknowledgement mode',
@@ -237,7 +243,7 @@ const edit = (page) =>
         options: [
           ['on-confirm', 'On confirm: no message is lost'],
           ['on-publish', 'On publish'],
-          ['no-ack', 'No ack: fastest, and loses messages'],
+          ['no-ack', 'No ack: fastest, but can lose messages'],
         ],
         when: (typed) => typed['dest-kind'] !== 'home',
       },
@@ -246,8 +252,8 @@ const edit = (page) =>
         label: 'Rate',
         kind: 'number',
         when: () => page.leveret,
-        hint: 'Messages a second at most; without a number there is no limit.',
-        check: (value) => (value !== '' && value < 1 ? 'Rate is 1 or more.' : undefined),
+        hint: 'Maximum messages per second. Leave empty for no limit.',
+        check: (value) => (value !== '' && value < 1 ? 'The rate must be at least 1.' : undefined),
       },
       { name: 'dest-add-forward-headers', label: 'Add forwarding headers', kind: 'check' },
     ],
@@ -255,7 +261,7 @@ const edit = (page) =>
       const there = await page.api.get(path`parameters/shovel/${vhost}/${name}`).catch((error) => {
         if (error.status !== 404) throw error;
       });
-      if (there) throw new Error(`There is a shovel ${name} already in ${vhost}.`);
+      if (there) throw new Error(`Shovel ${name} already exists in ${vhost}.`);
       const value = {
         'src-protocol': 'amqp091',
         'dest-protocol': 'amqp091',
@@ -264,7 +270,11 @@ const edit = (page) =>
       };
       await page.api.put(path`parameters/shovel/${vhost}/${name}`, { component: 'shovel', vhost, name, value });
       page.refresh();
-      return ['Shovel ', link(address(vhost, name), name), from === 'queue' ? ` takes from ${typed['src-queue']}.` : ' is there.'];
+      return [
+        'Shovel ',
+        link(address(vhost, name), name),
+        from === 'queue' ? ` added. It consumes from ${typed['src-queue']}.` : ' added.',
+      ];
     },
   });
 
@@ -273,10 +283,10 @@ function one(page) {
   const { vhost, name } = page.params;
   const at = path`parameters/shovel/${vhost}/${name}`;
   const remove = async () => {
-    const what = 'It stops. Messages that were not moved stay where they are.';
+    const what = 'The shovel will stop. Messages not yet moved stay at the source.';
     if (
       (await confirm({ title: `Delete ${name}?`, text: what, action: 'Delete shovel' })) &&
-      (await act(() => page.api.delete(at), `${name} is deleted.`))
+      (await act(() => page.api.delete(at), `Shovel ${name} deleted.`))
     )
       page.go('#/dynamic-shovels');
   };
@@ -296,7 +306,7 @@ function one(page) {
       h('p', { class: 'crumbs' }, link('#/dynamic-shovels', 'Shovel Management'), page.vhosts.length > 1 && ` › ${vhost}`),
       h('div', { class: 'title' }, h('h1', name), now && stateOf(now)),
       section('shovel-details', 'Details', [
-        now?.reason && h('p', { class: 'failure' }, text(now.reason)),
+        now && problem(now),
         h(
           'div',
           { class: 'columns' },
@@ -320,7 +330,7 @@ function one(page) {
         h(
           'div',
           { class: 'buttons' },
-          h('button', { 'data-testid': 'restart', onclick: () => act(restart, `${name} starts anew.`) }, 'Restart'),
+          h('button', { 'data-testid': 'restart', onclick: () => act(restart, `Restarting shovel ${name}.`) }, 'Restart'),
           h('button', { class: 'danger', 'data-testid': 'delete', onclick: () => act(remove) }, 'Delete shovel'),
         ),
         { open: false },

@@ -32,8 +32,8 @@ export default {
 
 /** @type {[string, string, string][]} */
 const FIELDS = [
-  ['message_id', 'Message id', ''],
-  ['correlation_id', 'Correlation id', ''],
+  ['message_id', 'Message ID', ''],
+  ['correlation_id', 'Correlation ID', ''],
   ['header', 'Header', 'name=value'],
   ['receipt', 'Receipt', ''],
   ['queue', 'Queue', ''],
@@ -67,7 +67,7 @@ function trace(page) {
   };
   const search = form({
     id: 'trace',
-    submit: 'Find',
+    submit: 'Search',
     keep: true,
     fields: [
       ...(page.vhosts.length > 1
@@ -95,7 +95,7 @@ function trace(page) {
       found = /** @type {NonNullable<typeof found>} */ (
         page.leveret ? await page.api.maybe(path`leveret/trace/${vhost}`, without(given, 'vhost')) : null
       );
-      if (!found) return [h('h1', 'Trace'), empty('This broker does not trace messages.')];
+      if (!found) return [h('h1', 'Trace'), empty('This broker does not support message tracing.')];
     }
     const { items, next, incomplete } = found;
     const lives = named ? grouped(items) : [];
@@ -107,27 +107,24 @@ function trace(page) {
         search,
         items.length === 0
           ? next !== null
-            ? empty('Nothing was found so far. The trace goes on.')
+            ? empty('No events found so far. Continue the search to scan the rest of the trace.')
             : empty(
-                named
-                  ? 'Nothing is known of such a message.'
-                  : given.since
-                    ? 'Nothing was noted in this time.'
-                    : 'Nothing was noted in the last hour.',
+                named ? 'No traced message matches.' : given.since ? 'No events in this period.' : 'No events in the last hour.',
                 h(
                   'p',
                   { class: 'hint' },
-                  'Traced is what is published to queues and exchanges with x-trace: true or a policy with trace, and messages with the header x-trace: true.',
+                  'To trace messages, set x-trace: ' +
+                    'true as a queue argument, exchange argument or message header, or apply a policy with the trace key.',
                 ),
               )
           : !named && list.show(items),
       ),
       lives.map(([uid, events]) => life(vhost, uid, events, address({ vhost, uid }))),
-      incomplete && h('p', { class: 'hint' }, 'This is not all that happened to these messages: open one of them.'),
+      incomplete && h('p', { class: 'hint' }, 'Some events are not shown. Open a message to see its full timeline.'),
       next !== null &&
         h(
           'p',
-          link(address({ ...given, vhost, since: next }), items.length === 0 ? 'Look further ›' : 'Next ›'),
+          link(address({ ...given, vhost, since: next }), items.length === 0 ? 'Continue search ›' : 'Next ›'),
           h('span', { class: 'hint' }, ` from ${date(next)}`),
         ),
     ];
@@ -150,15 +147,16 @@ function grouped(events) {
 function places(events) {
   /** @type {Map<string, [string, 'good' | 'warn' | 'bad' | '']>} */
   const at = new Map();
-  for (const { event, queue = '', queues = [], lease } of events) {
-    if (event === 'delivered') at.set(queue, lease ? ['with a consumer', 'warn'] : ['consumed', 'good']);
+  for (const { event, queue = '', queues = [], lease, reason } of events) {
+    if (event === 'delivered') at.set(queue, lease ? ['unacked', 'warn'] : ['consumed', 'good']);
     else if (event === 'acked' || event === 'settled') at.set(queue, ['consumed', 'good']);
+    else if (event === 'rewound' && reason === 'undo') at.set(queue, ['consumed', 'good']);
     else if (event === 'rejected') at.set(queue, ['rejected', 'bad']);
-    else if (event === 'dead-lettered') at.set(queue, ['died', 'bad']);
+    else if (event === 'dead-lettered') at.set(queue, ['dead-lettered', 'bad']);
     else if (event === 'expired') at.set(queue, ['expired', 'bad']);
     else if (event === 'purged') at.set(queue, ['purged', 'bad']);
-    else if (['requeued', 'released', 'lease-expired', 'rewound'].includes(event)) at.set(queue, ['waits', '']);
-    for (const one of queues) at.set(one, ['waits', '']);
+    else if (['requeued', 'released', 'lease-expired', 'rewound'].includes(event)) at.set(queue, ['ready', '']);
+    for (const one of queues) at.set(one, ['ready', '']);
   }
   return [...at].map(([queue, [state, tone]]) => [queue, state, tone]);
 }
@@ -218,28 +216,29 @@ function told(vhost, event) {
   const here = queue && link(to.queue(vhost, queue), queue);
   const route = [
     exchange ? ['exchange ', link(to.exchange(vhost, exchange), exchange)] : 'the default exchange',
-    ' with the key ',
+    ' with routing key ',
     h('code', key),
-    queues.length > 0 ? [', to ', places_(vhost, queues)] : ', to no queue',
+    queues.length > 0 ? [', routed to ', places_(vhost, queues)] : ', not routed to any queue',
   ];
   /** @type {Record<string, [string, Child]>} */
   const texts = {
     published: [queues.length > 0 ? '' : 'bad', [h('strong', 'Published'), ' to ', route]],
     returned: ['bad', [h('strong', 'Returned'), ` to its publisher: ${reason}`]],
     refused: ['bad', [h('strong', 'Refused'), `: ${reason}`]],
-    delivered: ['', [h('strong', event.redelivered ? 'Delivered again' : 'Delivered'), ' from ', here, tag && [' to ', h('code', tag)]]],
-    extended: ['', [h('strong', 'Kept longer'), ' by its consumer', until && `, until ${clock.format(until)}`]],
+    delivered: ['', [h('strong', event.redelivered ? 'Redelivered' : 'Delivered'), ' from ', here, tag && [' to ', h('code', tag)]]],
+    extended: ['', [h('strong', 'Lease extended'), ' by its consumer', until && `, until ${clock.format(until)}`]],
     acked: ['good', [h('strong', 'Acknowledged'), ' in ', here]],
     settled: ['good', [h('strong', 'Settled'), ' by its receipt in ', here]],
-    requeued: ['warn', [h('strong', 'Given back'), ' to ', here, ' by its consumer']],
+    requeued: ['warn', [h('strong', 'Requeued'), ' to ', here, ' by its consumer']],
     rejected: ['bad', [h('strong', 'Rejected'), ' in ', here, ' by its consumer']],
-    released: ['warn', [h('strong', 'Given back'), ' to ', here, ': its consumer left']],
-    'lease-expired': ['warn', [h('strong', 'Given back'), ' to ', here, ': its consumer took too long']],
-    'dead-lettered': ['bad', [h('strong', 'Died'), ' in ', here, ` (${reason}), and went on to `, route]],
+    released: ['warn', [h('strong', 'Requeued'), ' to ', here, ': its consumer disconnected']],
+    'lease-expired': ['warn', [h('strong', 'Requeued'), ' to ', here, ': the lease expired']],
+    'dead-lettered': ['bad', [h('strong', 'Dead-lettered'), ' in ', here, ` (${reason}) and republished to `, route]],
     expired: ['bad', [h('strong', 'Expired'), ' in ', here]],
-    purged: ['bad', [h('strong', 'Purged'), ' with ', here]],
+    purged: ['bad', [h('strong', 'Purged'), ' from ', here]],
     moved: ['', [h('strong', 'Moved'), ' with ', here, `, ${reason}`]],
-    rewound: ['', [h('strong', 'Rewound'), ' with ', here, ': it waits again']],
+    rewound: ['', [h('strong', reason === 'undo' ? 'Rewind undone' : 'Rewound'), ' in ', here]],
+    read: ['', [h('strong', 'Read'), ' from the retained messages of ', here]],
   };
   // A later broker may know more.
   return texts[event.event] ?? ['', [h('strong', event.event), here && [' in ', here]]];
@@ -247,7 +246,7 @@ function told(vhost, event) {
 
 /** @param {Event} event */
 const who = ({ user, client, connection, payload_bytes: size, node, implied }) =>
-  [user, client, connection, size !== undefined && bytes(size), node, implied && 'by its deadline'].filter(Boolean).join(' · ');
+  [user, client, connection, size !== undefined && bytes(size), node, implied && 'inferred from its deadline'].filter(Boolean).join(' · ');
 
 /** What happened to any messages. @param {Page} page @param {string} vhost @param {(uid: string) => string} address */
 const eventTable = (page, vhost, address) =>
@@ -256,7 +255,7 @@ const eventTable = (page, vhost, address) =>
     label: 'events',
     key: (row) => `${row.time} ${row.uid} ${row.event} ${row.queue} ${row.lease} ${row.node}`,
     columns: [
-      { id: 'time', label: 'Time', show: (row) => h('span', { title: date(row.time) }, clock.format(row.time)) },
+      { id: 'time', label: 'Time', time: true, show: (row) => h('span', { title: date(row.time) }, clock.format(row.time)) },
       { id: 'event', label: 'Event', show: (row) => badge(row.event, /** @type {any} */ (told(vhost, row)[0])) },
       {
         id: 'queue',
@@ -266,13 +265,13 @@ const eventTable = (page, vhost, address) =>
       },
       { id: 'exchange', label: 'Exchange' },
       { id: 'routing_key', label: 'Routing key', show: (row) => row.routing_key && h('code', row.routing_key) },
-      { id: 'properties.message_id', label: 'Message id' },
+      { id: 'properties.message_id', label: 'Message ID' },
       { id: 'messages', label: 'Messages', number: true, hidden: true },
       { id: 'user', label: 'User', hidden: true },
       { id: 'connection', label: 'Connection', hidden: true },
       { id: 'consumer_tag', label: 'Consumer', hidden: true },
       { id: 'reason', label: 'Reason' },
       { id: 'node', label: 'Node', hidden: true },
-      { id: 'uid', label: 'Message', fixed: false, show: (row) => row.uid && link(address(row.uid), 'Its life') },
+      { id: 'uid', label: 'Message', fixed: false, show: (row) => row.uid && link(address(row.uid), 'View trace') },
     ],
   });

@@ -21,11 +21,11 @@ export default {
 
 /** @type {[string, string][]} */
 const TAGS = [
-  ['administrator', 'sees and changes everything'],
-  ['monitoring', 'sees all nodes and connections'],
-  ['policymaker', 'sets policies and shovels'],
-  ['management', 'sees what the own permissions reach'],
-  ['impersonator', 'may publish in other users’ names'],
+  ['administrator', 'full access to the management UI and API'],
+  ['monitoring', 'can view all nodes, connections and channels'],
+  ['policymaker', 'can manage policies and shovels'],
+  ['management', 'can use the management UI in the user’s own virtual hosts'],
+  ['impersonator', 'can publish with another user’s user_id'],
 ];
 
 /** @param {string} name */
@@ -59,7 +59,7 @@ function list(page) {
         value: (user) => vhosts(user).join(', '),
         show: (user) => {
           const all = vhosts(user);
-          if (all.length === 0) return badge('No access', 'warn', 'Clients cannot connect as this user until it has a permission.');
+          if (all.length === 0) return badge('No access', 'warn', 'Clients cannot connect as this user until you set a permission.');
           return all.length > 5 ? `${all.slice(0, 5).join(', ')} and ${number(all.length - 5)} more` : all.join(', ');
         },
       },
@@ -74,8 +74,8 @@ function list(page) {
     const names = chosen.map((user) => user.name);
     const text = [
       h('p', names.slice(0, 8).join(', '), names.length > 8 && ` and ${number(names.length - 8)} more`),
-      h('p', 'Their connections are closed. What they declared stays, with its messages.'),
-      names.includes(page.user.name) && h('p', h('strong', 'You are one of them.')),
+      h('p', 'Their connections will be closed. The queues and exchanges that they declared are kept.'),
+      names.includes(page.user.name) && h('p', h('strong', 'You are logged in as one of these users.')),
     ];
     const action = `Delete ${plural(names.length, 'user')}`;
     if (!(await confirm({ title: `${action}?`, text, action, type: names.length > 20 ? String(names.length) : undefined }))) return false;
@@ -94,7 +94,7 @@ function list(page) {
       { name: 'name', label: 'Username', required: true },
       ...credentials([
         ['password', 'Password'],
-        ['hash', 'Password, given as its hash'],
+        ['hash', 'Password hash'],
         ['none', 'No password'],
       ]),
       tagField(''),
@@ -104,10 +104,10 @@ function list(page) {
         if (error.status !== 404) throw error;
       });
       // The API would take it for a new password.
-      if (there) throw new Error(`There is a user ${name} already.`);
+      if (there) throw new Error(`User ${name} already exists.`);
       await page.api.put(path`users/${name}`, { tags, ...secretOf(secret) });
       page.refresh();
-      return ['User ', link(address(name), name), ' is there. Set a permission next, so that clients can connect.'];
+      return ['User ', link(address(name), name), ' added. Next, set a permission so that clients can connect.'];
     },
   });
 
@@ -144,7 +144,7 @@ const hashing = (page) =>
         label: 'Password',
         kind: 'password',
         required: true,
-        hint: 'For a file of definitions: nobody is changed by this.',
+        hint: 'Computes a hash for use in a definitions file. No user is changed.',
       },
     ],
     send: async ({ password }) => {
@@ -154,7 +154,7 @@ const hashing = (page) =>
         h(
           'div',
           { class: 'buttons' },
-          h('button', { onclick: () => act(() => copy(made), 'The hash is copied.') }, 'Copy'),
+          h('button', { onclick: () => act(() => copy(made), 'Hash copied.') }, 'Copy'),
           h('button', { class: 'primary', onclick: close }, 'Close'),
         ),
       ]);
@@ -163,7 +163,7 @@ const hashing = (page) =>
 
 /** Fields of a password or what stands in its place. @param {[string, string][]} options @returns {Field[]} */
 const credentials = (options) => [
-  { name: 'login', label: 'Logs in with', kind: 'select', options },
+  { name: 'login', label: 'Credentials', kind: 'select', options },
   { name: 'password', label: 'Password', kind: 'password', required: true, when: ({ login }) => login === 'password' },
   {
     name: 'again',
@@ -171,14 +171,14 @@ const credentials = (options) => [
     kind: 'password',
     required: true,
     when: ({ login }) => login === 'password',
-    check: (again, { password }) => (again === password ? undefined : 'The passwords differ.'),
+    check: (again, { password }) => (again === password ? undefined : 'The passwords do not match.'),
   },
   {
     name: 'hash',
     label: 'Password hash',
     required: true,
     when: ({ login }) => login === 'hash',
-    hint: 'Base64 of a salt of four bytes and the SHA-256 of salt and password, as in exported definitions.',
+    hint: 'Base64 of a 4-byte salt followed by SHA-256(salt + password), as in exported definitions.',
   },
 ];
 
@@ -194,7 +194,7 @@ const tagField = (value) => ({
   hint: h(
     'span',
     { class: 'hints' },
-    'For this page and the HTTP API:',
+    'Access to the management UI and API:',
     TAGS.map(([tag, help]) =>
       h('button', { type: 'button', key: tag, title: help, onclick: (/** @type {Event} */ event) => toggle(event, tag) }, tag),
     ),
@@ -226,12 +226,12 @@ function one(page) {
     const count = open.filter((/** @type {any} */ one_) => one_.user === name).length;
     const text = [
       h('p', count > 0 ? [h('strong', plural(count, 'connection')), ' of this user will be closed.'] : 'This user has no connections.'),
-      h('p', 'What it declared stays, with its messages.'),
+      h('p', 'The queues and exchanges that this user declared are kept.'),
       name === page.user.name && h('p', h('strong', 'You are logged in as this user.')),
     ];
     if (
       (await confirm({ title: `Delete ${name}?`, text, action: 'Delete user' })) &&
-      (await act(() => page.api.delete(at), `${name} is deleted.`))
+      (await act(() => page.api.delete(at), `User ${name} deleted.`))
     )
       page.go('#/users');
   };
@@ -251,7 +251,7 @@ function one(page) {
         'user-details',
         'Details',
         facts([
-          ['Tags', tagsOf(user).join(', ') || 'None: this user cannot log in to this page'],
+          ['Tags', tagsOf(user).join(', ') || 'None: this user cannot log in to the management UI'],
           ['Can log in with password', hasPassword(user)],
           ['Limits', limited('user', user.limits) || 'None'],
         ]),
@@ -259,7 +259,7 @@ function one(page) {
       section(
         'user-permissions',
         'Permissions',
-        [permissions.show(rows), h('p', link(`#/permissions?${new URLSearchParams({ user: name })}`, 'Check what this user may do'))],
+        [permissions.show(rows), h('p', link(`#/permissions?${new URLSearchParams({ user: name })}`, 'Check this user’s access'))],
         { count: rows.length },
       ),
       section('user-topic-permissions', 'Topic permissions', topics.show(topicRows), {
@@ -290,9 +290,9 @@ const updating = (page, user) =>
     keep: true,
     fields: [
       ...credentials([
-        ['', 'What it has now'],
+        ['', 'Keep unchanged'],
         ['password', 'New password'],
-        ['hash', 'New password, given as its hash'],
+        ['hash', 'New password hash'],
         ['none', 'No password'],
       ]),
       tagField(tagsOf(user).join(', ')),
@@ -304,9 +304,9 @@ const updating = (page, user) =>
         login === 'none' &&
         now.password_hash &&
         !(await confirm({
-          title: 'Take the password away?',
-          text: `${user.name} can then no longer log in with a password, neither here nor as a client.`,
-          action: 'Take the password away',
+          title: 'Remove the password?',
+          text: `${user.name} will no longer be able to log in with a password, in the management UI or as a client.`,
+          action: 'Remove password',
         }))
       )
         return;
@@ -316,6 +316,6 @@ const updating = (page, user) =>
       const change = () => page.api.put(at, { tags, ...secret });
       await (login === 'password' && user.name === page.user.name ? session.renew(user.name, typed.password, change) : change());
       page.refresh();
-      return `${user.name} is updated.`;
+      return `User ${user.name} updated.`;
     },
   });

@@ -4,7 +4,7 @@ import { charts, flows } from '../lib/chart.js';
 import { act, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
-import { bytes, number, plural, rate } from '../lib/format.js';
+import { bytes, number, plural, rate, stored } from '../lib/format.js';
 import { limited, limits } from '../lib/limits.js';
 import { badge, facts, link, section } from '../lib/parts.js';
 import { rights } from '../lib/rights.js';
@@ -48,14 +48,14 @@ const tagsOf = (vhost) => vhost.tags ?? [];
 /** Settings of a new one or of one that is there. @param {any} [vhost] @returns {Field[]} */
 const settings = (vhost) => [
   { name: 'description', label: 'Description', value: vhost?.description },
-  { name: 'tags', label: 'Tags', value: vhost && tagsOf(vhost).join(', '), hint: 'Words of your own, separated by commas.' },
+  { name: 'tags', label: 'Tags', value: vhost && tagsOf(vhost).join(', '), hint: 'Free-form tags, separated by commas.' },
   {
     name: 'default_queue_type',
     label: 'Default queue type',
     kind: 'select',
-    options: vhost && typeOf(vhost) ? TYPES : [['', 'Default of the broker'], ...TYPES],
+    options: vhost && typeOf(vhost) ? TYPES : [['', 'Broker default'], ...TYPES],
     value: vhost && typeOf(vhost),
-    hint: 'Of queues that are declared without a type.',
+    hint: 'Applies to queues that are declared without a type.',
   },
 ];
 
@@ -86,7 +86,7 @@ function list(page) {
         value: (vhost) => usersOf(vhost).join(', '),
         show: (vhost) => {
           const all = usersOf(vhost);
-          if (all.length === 0) return badge('No users', 'warn', 'Nobody can connect to it until a permission is set.');
+          if (all.length === 0) return badge('No users', 'warn', 'No user can connect to this virtual host until you set a permission.');
           return all.length > 3 ? `${all.slice(0, 3).join(', ')} and ${number(all.length - 3)} more` : all.join(', ');
         },
       },
@@ -109,10 +109,10 @@ function list(page) {
     submit: 'Add virtual host',
     fields: [{ name: 'name', label: 'Name', required: true }, ...settings()],
     send: async ({ name, ...values }) => {
-      if (page.vhosts.includes(name)) throw new Error(`There is a virtual host ${name} already.`);
+      if (page.vhosts.includes(name)) throw new Error(`Virtual host ${name} already exists.`);
       await page.api.put(path`vhosts/${name}`, given(values));
       page.go(address(name));
-      return `Virtual host ${name} is there.`;
+      return `Virtual host ${name} added.`;
     },
   });
   return async () => {
@@ -141,7 +141,7 @@ function one(page) {
 
   /** @param {boolean} on */
   const trace = async (on) => {
-    const text = 'A copy of every message that is published or delivered here goes to the exchange amq.rabbitmq.trace. This costs speed.';
+    const text = 'Every published or delivered message will be copied to the exchange amq.rabbitmq.trace. This reduces throughput.';
     if (on && !(await confirm({ title: `Trace ${name}?`, text, action: 'Start tracing' }))) return;
     // Some brokers take what is left out for empty.
     const vhost = await page.api.get(at);
@@ -162,15 +162,15 @@ function one(page) {
     const text = [
       h(
         'p',
-        h('strong', plural(queues.total_count, 'queue'), ' with ', plural(vhost.messages ?? 0, 'message')),
-        ' will be lost, and all exchanges, bindings, policies and permissions of this virtual host.',
+        h('strong', plural(queues.total_count, 'queue'), ' with ', plural(stored(vhost), 'message')),
+        ' will be deleted, along with all exchanges, bindings, policies and permissions of this virtual host.',
       ),
-      h('p', 'Its connections are closed.'),
+      h('p', 'Its connections will be closed.'),
     ];
     const type = queues.total_count > 0 ? name : undefined;
     if (
       (await confirm({ title: `Delete ${name}?`, text, action: 'Delete virtual host', type })) &&
-      (await act(() => page.api.delete(at), `${name} is deleted.`))
+      (await act(() => page.api.delete(at), `Virtual host ${name} deleted.`))
     )
       page.go('#/vhosts');
   };
@@ -210,7 +210,7 @@ function one(page) {
             'Protected from deletion',
             kept !== undefined && [
               kept ? 'yes ' : 'no ',
-              h('button', { 'data-testid': 'protect', onclick: () => act(() => protect(!kept)) }, kept ? 'Lift' : 'Protect'),
+              h('button', { 'data-testid': 'protect', onclick: () => act(() => protect(!kept)) }, kept ? 'Remove protection' : 'Protect'),
             ],
           ],
         ]),
@@ -229,7 +229,7 @@ function one(page) {
           'div',
           { class: 'buttons' },
           h('button', { class: 'danger', disabled: kept, 'data-testid': 'delete', onclick: () => act(remove) }, 'Delete virtual host'),
-          kept && h('p', { class: 'hint' }, 'It is protected from deletion: lift that first, in its details.'),
+          kept && h('p', { class: 'hint' }, 'This virtual host is protected from deletion. Remove the protection under Details first.'),
         ),
         { open: false },
       ),
@@ -247,6 +247,6 @@ const updating = (page, vhost) =>
     send: async (values) => {
       await page.api.put(path`vhosts/${vhost.name}`, given(values));
       page.refresh();
-      return `${vhost.name} is updated.`;
+      return `Virtual host ${vhost.name} updated.`;
     },
   });
