@@ -2,7 +2,11 @@
 //! remembered, since frames of one channel come in runs.
 
 use super::channel::{Channel, Stage};
-use crate::base::{ChannelId, HashMap};
+use crate::base::{ChannelId, HashMap, Millis};
+
+/// After a client's `channel.close-ok`, its frames on that channel are ignored for this long. Clients that write from several
+/// threads, such as the Java client with Netty, can send a method just after their close-ok.
+const STRAGGLERS_FOR: Millis = Millis(2_000);
 
 #[derive(Debug, Default)]
 pub(super) struct Channels {
@@ -10,6 +14,8 @@ pub(super) struct Channels {
     free: Vec<usize>,
     by_number: HashMap<ChannelId, usize>,
     last: Option<(ChannelId, usize)>,
+    /// Channels that the broker has closed, and the end of their [`STRAGGLERS_FOR`]. At most one entry per channel number.
+    closed: HashMap<ChannelId, Millis>,
 }
 
 impl Channels {
@@ -43,6 +49,7 @@ impl Channels {
     pub fn insert(&mut self, channel: Channel) {
         self.remove(channel.id);
         let id = channel.id;
+        self.closed.remove(&id);
         let slot = self.free.pop().unwrap_or_else(|| {
             if self.slots.is_empty() {
                 // Most connections have one channel.
@@ -61,6 +68,17 @@ impl Channels {
         self.last = None;
         self.free.push(slot);
         self.slots[slot].take()
+    }
+
+    /// Removes a channel whose closing by the broker the client has acknowledged.
+    pub fn close_acknowledged(&mut self, id: ChannelId, now: Millis) {
+        self.remove(id);
+        self.closed.insert(id, now.plus(STRAGGLERS_FOR));
+    }
+
+    /// Whether the client acknowledged the closing of this channel a moment ago.
+    pub fn was_just_closed(&self, id: ChannelId, now: Millis) -> bool {
+        self.closed.get(&id).is_some_and(|until| now < *until)
     }
 
     /// Whether any channel waits for an answer, and so may hold commands behind it.

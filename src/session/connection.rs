@@ -322,6 +322,7 @@ impl Session {
         let Some(channel) = self.channels.get(id) else {
             return match piece {
                 ChannelFrame::Method(method) => self.unopened(id, &method),
+                _ if self.channels.was_just_closed(id, self.core.now) => Ok(()),
                 _ => self.unexpected(METHOD_DUE),
             };
         };
@@ -355,7 +356,7 @@ impl Session {
         };
         if channel.stage != Stage::Open {
             if channel.discard(&mut self.core, &command) {
-                self.channels.remove(id);
+                self.channels.close_acknowledged(id, self.core.now);
             }
             return Ok(());
         }
@@ -367,6 +368,16 @@ impl Session {
     fn unopened(&mut self, id: ChannelId, method: &Method) -> Result<(), Failure> {
         let open = matches!(method, Method::Other(class)
             if matches!(**class, AMQPClass::Channel(ChannelClass::Open(_))));
+        if !open && self.channels.was_just_closed(id, self.core.now) {
+            if matches!(method, Method::Other(class)
+                if matches!(**class, AMQPClass::Channel(ChannelClass::Close(_))))
+            {
+                // The client waits for this response.
+                let close_ok = amq_protocol::protocol::channel::CloseOk {};
+                self.core.send(id, &ChannelClass::CloseOk(close_ok).class());
+            }
+            return Ok(());
+        }
         if !open {
             return Err((expected_open(), ids(method)));
         }

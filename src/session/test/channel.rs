@@ -154,6 +154,23 @@ fn after_our_close_everything_is_discarded_until_close_ok() {
 }
 
 #[test]
+fn frames_just_after_the_clients_close_ok_are_ignored() {
+    let mut peer = Peer::with_channel();
+    peer.session
+        .fail_channel(ChannelId(1), not_found(), (60, 40));
+    peer.expect(&["1 Close"], &[]);
+    peer.answer(1, ChannelAnswer::Done);
+    peer.expect(&[], &["1 Close { reply_code: 404"]);
+    peer.send(1, channel_close_ok());
+    peer.send(1, declare("a", false));
+    peer.bytes(&publish(1, "q", "x"));
+    peer.expect(&[], &[]);
+    peer.send(1, channel_close());
+    peer.expect(&[], &["1 CloseOk"]);
+    peer.open_channel(1);
+}
+
+#[test]
 fn a_client_that_closes_before_it_knows_of_the_error_is_told_of_it_first() {
     // Before the error was found, before the channel's answer, and after.
     for (busy, late) in [(false, false), (true, false), (false, true)] {
