@@ -9,6 +9,7 @@
 mod behind;
 use crate::common::load;
 mod moving;
+mod ordered_move;
 mod over_http;
 mod shovelling;
 mod stopping;

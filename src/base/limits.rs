@@ -38,6 +38,10 @@ pub const GROUP_MORE_MAX: usize = 1_000;
 pub const RECEIVE_LIMIT_MAX: u64 = 1_000;
 /// Publishes a queue with `x-deduplication` knows, about 100 bytes each; past it the oldest is forgotten.
 pub const REPEATS_KNOWN_MAX: usize = 1_000_000;
+/// Deduplication keys that one command copies when a queue moves, about 25 bytes each.
+pub const WINDOW_ENTRIES_AT_ONCE: usize = 4_096;
+/// Longest time, in milliseconds, that a queue withholds deliveries while a node returns messages that were leased ahead.
+pub const RECALL_WAIT_MS: u64 = 2_000;
 /// Access keys of one user.
 pub const KEYS_PER_USER_MAX: usize = 100;
 /// Shortest and longest `x-retention`, and the longest `x-rewind`, in milliseconds (CMQ: 60 s to 15 days).

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use crate::base::{ChannelId, ConsumerId, QueueId, SetId};
 use crate::cluster::Refusal;
@@ -13,6 +14,9 @@ use super::clients::Client;
 use super::connection::{Connection, Posted, Work};
 use super::consumer::HolderKind;
 use super::queues::Asker;
+
+/// Requests get this long to finish after their client has left, such as a queue.delete with no-wait just before the close.
+const FINISH_WITHIN: Duration = Duration::from_secs(1);
 
 /// The queues that went with what was ended.
 fn deleted(answer: Result<Reply, Refusal>) -> Vec<QueueId> {
@@ -98,6 +102,7 @@ impl Connection {
         for consumer in &gone {
             self.forget_consumer(*consumer);
         }
+        self.consumers.rejected.forget(channel);
         self.consumers.holders.retain(|(of, ..), _| *of != channel);
         self.work.retain(
             |work| !matches!(work, Work::Deliver(_, delivery, _) if gone.contains(&delivery.consumer)),
@@ -148,9 +153,32 @@ impl Connection {
         }
     }
 
+    /// Lets the requests of a client that has left finish, or abandons those that cannot finish soon.
+    async fn end_requests(&mut self) {
+        let cluster = &self.node.cluster;
+        for (set, seqs) in self.publisher.confirms.unconfirmed() {
+            // The client has no confirm for these, so it will publish them again elsewhere.
+            if let Some(handle) = cluster.set(set) {
+                handle.outbox().abandon_if_fenced(seqs);
+            }
+        }
+        // A node that was frozen or cut off may only now have read a request whose client left long ago.
+        let is_current = cluster.sets().all(|(set, _)| cluster.is_sure(set));
+        let limit = if is_current {
+            FINISH_WITHIN
+        } else {
+            Duration::ZERO
+        };
+        let finished = async { while self.tasks.join_next().await.is_some() {} };
+        if tokio::time::timeout(limit, finished).await.is_err() {
+            self.abandoned.cancel();
+            while self.tasks.join_next().await.is_some() {}
+        }
+    }
+
     /// The socket is gone: requests under way come to their end, then everything is released.
     pub(super) async fn clean_up(mut self) {
-        while self.tasks.join_next().await.is_some() {}
+        self.end_requests().await;
         while let Ok(posted) = self.posted_now() {
             if let Posted::Declared {
                 exclusive: Some(queue),

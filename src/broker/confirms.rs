@@ -176,6 +176,20 @@ impl PendingConfirms {
         }
     }
 
+    /// The sequence numbers of the publishes that have no verdict yet, by set.
+    pub fn unconfirmed(&self) -> impl Iterator<Item = (SetId, impl Iterator<Item = u64>)> {
+        let waiting = self.sets.iter().filter(|waiting| !waiting.items.is_empty());
+        waiting.map(|waiting| {
+            (
+                waiting.set,
+                waiting
+                    .items
+                    .iter()
+                    .flat_map(|item| item.first_seq..=item.last_seq),
+            )
+        })
+    }
+
     /// A channel is closed: its publishes get no verdict, also when its number is used again.
     pub fn forget(&mut self, channel: ChannelId) {
         for item in self.sets.iter_mut().flat_map(|waiting| &mut waiting.items) {

@@ -16,9 +16,10 @@ use tokio::io::Interest;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use crate::base::{ChannelId, Clock, ConsumerId, HashSet, QueueId, SessionId, SetId, SystemClock};
-use crate::cluster::{Event, Mailbox, ReadError};
+use crate::cluster::{Event, Mailbox, ReadError, SharedTopology};
 use crate::model::set::Delivery;
 use crate::model::topology::user_shown;
 use crate::session::{self, ChannelAnswer, ConnectionAnswer};
@@ -134,6 +135,8 @@ pub(super) struct Connection {
     pub exclusive: HashSet<QueueId>,
     pub reply_bytes: Arc<AtomicUsize>,
     pub tasks: JoinSet<()>,
+    /// Cancelled when the client has left and its unfinished requests are abandoned.
+    pub abandoned: CancellationToken,
     /// A delivery's entry on its way from the disk.
     pub loading: Option<Loading>,
     /// The entry that came, held until its run is delivered.
@@ -199,6 +202,7 @@ pub(super) async fn run(node: Arc<Node>, mut wire: Wire, ends: Ends) {
         exclusive: HashSet::default(),
         reply_bytes: Arc::default(),
         tasks: JoinSet::new(),
+        abandoned: CancellationToken::new(),
         loading: None,
         loaded: None,
         tally: Tally::default(),
@@ -286,7 +290,9 @@ impl Connection {
                     .reset(tokio::time::Instant::now() + Duration::from_millis(wait));
             }
             let full = self.full_outbox();
+            let paused = self.publisher.paused.as_ref().map(|paused| paused.version);
             let may_read = full.is_none()
+                && paused.is_none()
                 && self.session.wants_input()
                 && !self.session.is_closed()
                 && self.session.output().len() < OUTPUT_HIGH;
@@ -316,6 +322,7 @@ impl Connection {
                 Some(order) = self.orders.recv() => self.obey(order),
                 (set, index, read) = loaded(&mut self.loading) => self.loading_done(set, index, read),
                 () = room(full.as_deref()) => {}
+                () = switched(&self.node.cluster.topology, paused) => {}
                 () = until(self.consumers.say_at) => {
                     self.consumers.say_at = None;
                     self.say_sent(|_, _| true);
@@ -359,11 +366,9 @@ impl Connection {
             self.follow_queues();
         }
         self.do_work();
+        self.handle_requests();
         if self.input_refused && self.wants_input() {
             self.take_input(SystemClock.now());
-        }
-        while let Some(request) = self.session.poll_request() {
-            self.handle(request);
         }
         self.session.flush_confirms();
         self.kick();
@@ -471,6 +476,14 @@ async fn loaded(loading: &mut Option<Loading>) -> (SetId, u64, Result<Bytes, Rea
 async fn until(at: Option<Instant>) {
     match at {
         Some(at) => tokio::time::sleep_until(at).await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn switched(topology: &SharedTopology, paused_at: Option<u64>) {
+    match paused_at {
+        // Boxed, because few connections ever wait here.
+        Some(version) => Box::pin(topology.changed_since(version)).await,
         None => std::future::pending().await,
     }
 }

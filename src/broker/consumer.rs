@@ -177,6 +177,8 @@ pub(super) struct Consumers {
     pub all: BTreeMap<ConsumerId, LocalConsumer>,
     /// Who holds what basic.get took of a queue's part.
     pub holders: HashMap<(ChannelId, QueueId, SetId), ConsumerId>,
+    /// The queues in which each channel has rejected messages recently.
+    pub rejected: super::rejected::Rejections,
     /// What the direct replies of each are sent to.
     pub reply_tokens: HashMap<ConsumerId, String>,
     /// What was known when they were last attached to the parts of their queues.

@@ -26,7 +26,7 @@ use super::node::Node;
 use super::parts::drop_parts;
 use super::replies::{ADDRESS_PREFIX, ReplyMessage};
 use super::retained::{LetterKey, Retained};
-use super::routes::by_set;
+use super::routes::{by_set, switching_version};
 use super::story;
 use super::wishes::group;
 
@@ -49,6 +49,8 @@ pub async fn run(node: Arc<Node>, effects: mpsc::Receiver<SetEffect>) {
         retained: Retained::default(),
         ready: VecDeque::new(),
         held: BTreeMap::new(),
+        paused: VecDeque::new(),
+        parts_version: 0,
         events: Vec::new(),
     };
     worker.run(effects).await;
@@ -85,6 +87,10 @@ struct Worker {
     ready: VecDeque<(SetId, DeadLetter)>,
     /// To be sent when fewer are under way to this set.
     held: BTreeMap<SetId, VecDeque<(SetId, DeadLetter)>>,
+    /// To be sent when their target queue has been switched to another set.
+    paused: VecDeque<(SetId, DeadLetter)>,
+    /// The version of the queues' parts by which letters are being routed.
+    parts_version: u64,
     events: Vec<Event>,
 }
 
@@ -99,6 +105,8 @@ struct Letter {
     sets: Vec<(SetId, Vec<QueueId>)>,
     /// The key of its message group, if a queue there needs it.
     group: u32,
+    /// Whether a queue there is being switched to another set.
+    switching: bool,
     /// For the trace, if it is traced.
     story: Option<story::TracedDeath>,
 }
@@ -117,7 +125,8 @@ enum Prepared {
 impl Worker {
     async fn run(mut self, mut effects: mpsc::Receiver<SetEffect>) {
         loop {
-            while let Some((set, letter)) = self.ready.pop_front() {
+            let version = self.node.cluster.topology.version();
+            while let Some((set, letter)) = self.next_ready() {
                 self.send(set, letter).await;
             }
             let cluster = &self.node.cluster;
@@ -132,11 +141,22 @@ impl Worker {
                 },
                 () = self.mailbox.ready() => self.settle(),
                 () = until(due) => self.try_again(),
+                () = self.node.cluster.topology.changed_since(version), if !self.paused.is_empty() => {}
             }
             if effects.is_empty() && self.node.cluster.effects.take_missed() {
                 self.ask_again();
             }
         }
+    }
+
+    /// The next letter to send. After a queue has moved, those that waited for it come first.
+    fn next_ready(&mut self) -> Option<(SetId, DeadLetter)> {
+        let version = self.node.cluster.topology.parts_version();
+        if std::mem::replace(&mut self.parts_version, version) != version {
+            self.paused.append(&mut self.ready);
+            std::mem::swap(&mut self.paused, &mut self.ready);
+        }
+        self.ready.pop_front()
     }
 
     /// Some effects did not fit the channel; the state has them all.
@@ -219,6 +239,11 @@ impl Worker {
             Prepared::Nowhere => flight.refused = true,
             Prepared::Unreadable => return self.retained.again(key, Instant::now() + READ_AFTER),
             Prepared::Letter(ready) => {
+                let topology = Arc::clone(&self.node.cluster.topology);
+                let _publishing = topology.publishing();
+                if ready.switching || topology.parts_version() != self.parts_version {
+                    return self.paused.push_back((set, letter));
+                }
                 let full = ready.sets.iter().map(|(to, _)| *to);
                 if let Some(to) = full.into_iter().find(|to| self.is_full(*to)) {
                     self.held.entry(to).or_default().push_back((set, letter));
@@ -479,7 +504,12 @@ impl Worker {
                 Prepared::Nowhere
             };
         }
+        let targets = sets.iter().flat_map(|(_, queues)| queues.iter().copied());
+        let switching = cluster
+            .topology
+            .read(|topology| switching_version(topology, targets));
         Prepared::Letter(Box::new(Letter {
+            switching: switching.is_some(),
             rekeyed: message.flags.rekeyed,
             group: if groups {
                 group(&obituary.properties)

@@ -19,6 +19,7 @@ use crate::model::topology::{
 use crate::session::{self, ChannelAnswer};
 
 use super::deadline::{note_progress, optional_step};
+use super::get::Withheld;
 use super::holder::LeaseHolder;
 use super::node::Node;
 use super::queues::Asker;
@@ -350,6 +351,7 @@ impl Direct {
         let (mut messages, mut bytes, mut holders) = (Vec::new(), 0, Vec::new());
         for set in record.sets() {
             let mut holder = LeaseHolder::new(&self.0, set)?;
+            let mut withheld = Withheld::default();
             while messages.len() < count && bytes < bytes_max {
                 let get = Command::Get {
                     queue: record.id,
@@ -369,8 +371,13 @@ impl Direct {
                     false => reply.await?,
                 };
                 note_progress();
+                // The leases of this call would keep a moving queue from delivering more.
+                let may_wait = no_ack || messages.is_empty();
+                if reply == Reply::Late && may_wait && withheld.retry().await {
+                    continue;
+                }
                 // A part may have ended since its place was looked up.
-                if matches!(reply, Reply::GotNothing | Reply::NoQueue) {
+                if matches!(reply, Reply::GotNothing | Reply::NoQueue | Reply::Late) {
                     break;
                 }
                 if let Reply::Got { delivery, .. } = &reply

@@ -1,8 +1,12 @@
 //! basic.get: asks the parts of a queue in turn, and reads what was got.
 
+use std::time::Duration;
+
+use tokio::time::Instant;
+
 use crate::amqp::{ProtocolError, ReplyCode};
 use crate::base::{ChannelId, ClusterLevel, ConsumerId, SetId};
-use crate::cluster::SetHandle;
+use crate::cluster::{PendingReply, SetHandle};
 use crate::model::batch;
 use crate::model::set::{Command, Reply};
 use crate::model::topology::{Permission, QueueKind, QueueRecord};
@@ -15,6 +19,56 @@ use super::queues::{Asker, count, no_queue, soft};
 use super::requests::{answer, stopping};
 use super::stats::QueueType;
 use super::stream::no_stream;
+
+/// A get waits this long for a message that its queue withholds to keep the order. That covers the longest wait of a move for
+/// leases in the old part, and of a queue for messages leased ahead.
+const WITHHELD_WITHIN: Duration = Duration::from_secs(7);
+const WITHHELD_RETRY: Duration = Duration::from_millis(20);
+
+/// The retries of a get that was answered with [`Reply::Late`].
+#[derive(Default)]
+pub(super) struct Withheld(Option<Instant>);
+
+impl Withheld {
+    /// Pauses before the next attempt. Returns false if the time is up, and the queue counts as empty.
+    pub async fn retry(&mut self) -> bool {
+        let since = *self.0.get_or_insert_with(Instant::now);
+        tokio::time::sleep(WITHHELD_RETRY).await;
+        since.elapsed() < WITHHELD_WITHIN
+    }
+}
+
+/// Sends each part its get until one has a message. `sent` is the first part's get, if it is already on its way.
+/// Returns the last part that was asked and its reply, which is `None` if the reply was lost.
+async fn take_one(
+    asks: &[(SetHandle, Command)],
+    mut sent: Option<PendingReply>,
+) -> Option<(&SetHandle, Option<Reply>)> {
+    let mut withheld = Withheld::default();
+    loop {
+        let (mut last, mut late) = (None, false);
+        for (handle, get) in asks {
+            let pending = sent.take().unwrap_or_else(|| handle.asking(get));
+            let reply = match get {
+                // Without acknowledgements, a repeat would consume a second message.
+                Command::Get { no_ack: true, .. } => pending.answer_once().await.ok(),
+                _ => pending.answer().await.ok(),
+            };
+            last = Some(match reply {
+                Some(Reply::Late) => {
+                    late = true;
+                    (handle, Some(Reply::GotNothing))
+                }
+                // A part may have been retired since the queue was looked up.
+                Some(Reply::GotNothing | Reply::NoQueue) => (handle, reply),
+                _ => return Some((handle, reply)),
+            });
+        }
+        if !late || !withheld.retry().await {
+            return last;
+        }
+    }
+}
 
 impl Connection {
     pub(super) fn get(&mut self, channel: ChannelId, queue: &str, no_ack: bool) {
@@ -41,11 +95,13 @@ impl Connection {
                 .session
                 .answer_channel(channel, ChannelAnswer::Failed(error));
         }
-        // Whichever part is asked first is drained first.
+        // The parts of a spread queue take turns. A moving queue is asked oldest part first.
         self.publisher.rotation += 1;
         let mut sets: Vec<SetId> = record.sets().collect();
-        let turn = self.publisher.rotation as usize % sets.len().max(1);
-        sets.rotate_left(turn);
+        if !record.is_moving() {
+            let turn = self.publisher.rotation as usize % sets.len().max(1);
+            sets.rotate_left(turn);
+        }
         let mut asks = Vec::new();
         for set in sets {
             let Some(handle) = self.node.cluster.set(set).cloned() else {
@@ -66,28 +122,16 @@ impl Connection {
         let first = asks.first().map(|(handle, get)| handle.asking(get));
         let asker = self.asker();
         let queue = record.id;
-        self.task(async move {
-            let mut reply = match first {
-                // Without acks a second one would take a second message.
-                Some(first) if no_ack => first.answer_once().await.ok(),
-                Some(first) => first.answer().await.ok(),
-                None => None,
-            };
-            let mut from = asks.first().map(|(handle, _)| handle.clone());
-            for (handle, get) in asks.iter().skip(1) {
-                // A part may have ended since its place was looked up.
-                if !matches!(reply, Some(Reply::GotNothing | Reply::NoQueue)) {
-                    break;
-                }
-                let next = handle.asking(get);
-                reply = match no_ack {
-                    true => next.answer_once().await.ok(),
-                    false => next.answer().await.ok(),
-                };
-                from = Some(handle.clone());
+        let rejected = self.consumers.rejected.of(channel);
+        self.abandonable_task(async move {
+            let mut taken = take_one(&asks, first).await;
+            if !rejected.is_empty() && matches!(taken, Some((_, Some(Reply::GotNothing)))) {
+                // The client may be looking for the messages that it has just rejected.
+                rejected.dead_lettered(&asker.node).await;
+                taken = take_one(&asks, None).await;
             }
-            let got = match from {
-                Some(handle) => asker.got(reply, &handle, &record, no_ack).await,
+            let got = match taken {
+                Some((handle, reply)) => asker.got(reply, handle, &record, no_ack).await,
                 None => Err(stopping()),
             };
             Some(Posted::Got(channel, queue, answer(got)))

@@ -57,6 +57,7 @@ mod meters;
 mod moved;
 mod node;
 mod parts;
+mod paused;
 mod pick;
 #[cfg(feature = "sim")]
 pub mod pipe;
@@ -68,6 +69,7 @@ mod pushed;
 mod queues;
 mod receipt;
 mod receive;
+mod rejected;
 mod relay;
 mod replies;
 mod requests;

@@ -13,6 +13,7 @@ use crate::session::{ChannelAnswer, PublishRequest, PublishRun, Settlement};
 use super::confirms::PendingConfirms;
 use super::connection::{Connection, Posted};
 use super::meters::Count;
+use super::paused::Paused;
 use super::receipt::EXCHANGE;
 use super::replies::{ADDRESS_PREFIX, ReplyMessage};
 use super::routes::{Route, Routed, Routes, with_parts};
@@ -26,6 +27,8 @@ const PUBLISH_METHOD: (u16, u16) = (60, 40);
 pub(super) struct Publisher {
     pub confirms: PendingConfirms,
     pub routes: Routes,
+    /// The request that waits for a queue to be switched to another set.
+    pub paused: Option<Box<Paused>>,
     /// Channels whose transaction has a publish that was refused.
     pub tx_refused: HashSet<ChannelId>,
     /// Where the publishes of transactions go, in their order.
@@ -48,26 +51,42 @@ impl Connection {
         channel: ChannelId,
         publishes: impl IntoIterator<Item = PublishRequest>,
     ) {
-        if let Err(error) = publishes
-            .into_iter()
-            .try_for_each(|publish| self.publish(channel, &publish))
-        {
-            self.session.fail_channel(channel, error, PUBLISH_METHOD);
+        let mut publishes = publishes.into_iter();
+        while let Some(publish) = publishes.next() {
+            match self.publish(channel, &publish) {
+                Ok(None) => {}
+                Ok(Some(version)) => {
+                    let rest = std::iter::once(publish).chain(publishes);
+                    return self.pause(channel, rest.collect(), None, version);
+                }
+                Err(error) => return self.session.fail_channel(channel, error, PUBLISH_METHOD),
+            }
         }
     }
 
+    /// Publishes one message. If it has to wait instead, returns [`Route::switching`].
     fn publish(
         &mut self,
         channel: ChannelId,
         publish: &PublishRequest,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<Option<u64>, ProtocolError> {
         if publish.exchange == EXCHANGE.as_bytes() {
-            return self.redeem(channel, publish);
+            return self.redeem(channel, publish).map(|()| None);
+        }
+        let route = self.route(publish);
+        if let Some(version) = route.as_ref().ok().and_then(|route| self.waits_for(route)) {
+            return Ok(Some(version));
         }
         self.received(channel, publish, publish.confirm.is_some());
-        let route = self.route(publish)?;
-        self.send(channel, publish, &route, publish.confirm, false);
-        Ok(())
+        self.send(channel, publish, &*route?, publish.confirm, false);
+        Ok(None)
+    }
+
+    /// A node that is shutting down does not wait for a switch.
+    fn waits_for(&self, route: &Route) -> Option<u64> {
+        route
+            .switching
+            .filter(|_| !self.node.supervisor.is_stopping())
     }
 
     /// As [`Self::publish_each`]. Where there is nothing to do but to store them in one set, they are routed once and appended under
@@ -332,18 +351,20 @@ impl Connection {
     pub(super) fn commit(
         &mut self,
         channel: ChannelId,
-        publishes: &[PublishRequest],
+        publishes: Vec<PublishRequest>,
         settlements: Vec<Settlement>,
     ) {
+        let routes = self.publisher.tx_routes.get(&channel).into_iter().flatten();
+        let routes: Vec<Route> = routes
+            .map(|route| route.again(&self.node.cluster.topology))
+            .collect();
+        if let Some(version) = routes.iter().find_map(|route| self.waits_for(route)) {
+            return self.pause(channel, publishes, Some(settlements), version);
+        }
         self.publisher.tx_refused.remove(&channel);
-        let routes = self
-            .publisher
-            .tx_routes
-            .remove(&channel)
-            .unwrap_or_default();
+        self.publisher.tx_routes.remove(&channel);
         for (number, (publish, route)) in publishes.iter().zip(routes).enumerate() {
             self.received(channel, publish, false);
-            let route = route.again(&self.node.cluster.topology);
             self.send(channel, publish, &route, Some(number as u64), true);
         }
         self.settle(settlements);

@@ -133,6 +133,7 @@ impl Drop for Asking {
         let Some(mut asked) = self.asked.take() else {
             return;
         };
+        asked.abandon();
         // Without a runtime the node has ended.
         if tokio::runtime::Handle::try_current().is_err() {
             return;

@@ -49,13 +49,22 @@ impl Connection {
         });
     }
 
-    /// As [`Self::task`], for a channel's answer.
+    /// As [`Self::task`], for work that is dropped if the client has left. Dropping it withdraws its commands.
+    pub(super) fn abandonable_task(
+        &mut self,
+        work: impl Future<Output = Option<Posted>> + Send + 'static,
+    ) {
+        let abandoned = self.abandoned.clone();
+        self.task(async move { abandoned.run_until_cancelled(work).await.flatten() });
+    }
+
+    /// As [`Self::abandonable_task`], for a channel's answer.
     pub(super) fn answer_later(
         &mut self,
         channel: ChannelId,
         work: impl Future<Output = Result<ChannelAnswer, ProtocolError>> + Send + 'static,
     ) {
-        self.task(async move { Some(Posted::Answer(channel, answer(work.await))) });
+        self.abandonable_task(async move { Some(Posted::Answer(channel, answer(work.await))) });
     }
 
     /// Who asks, for what runs apart from the connection.
@@ -103,7 +112,7 @@ impl Connection {
                 publishes,
                 settlements,
             } => {
-                self.commit(channel, &publishes, settlements);
+                self.commit(channel, publishes, settlements);
             }
             ChannelRequest::LimitChannel { prefetch } => self.limit_channel(channel, prefetch),
             ChannelRequest::Consume(request) => self.consume(channel, &request),

@@ -38,6 +38,8 @@ pub(super) struct Route {
     pub nowhere: bool,
     /// Exchange and key alone decide it.
     pub steady: bool,
+    /// A topology version in which one of its queues is being switched to another set. Publishers wait for the next version.
+    pub switching: Option<u64>,
     /// Whether it is traced.
     pub traces: Traces,
     /// Its queues as the trace names them, once that was needed.
@@ -48,7 +50,8 @@ impl Route {
     /// Its one set and the queues there, if every publish with the same exchange and key goes to them, and nobody looks into one that
     /// asks for nothing.
     pub fn plain(&self) -> Option<(SetId, &[QueueId])> {
-        let looks = self.once || self.groups || self.traces == Traces::Always;
+        let looks =
+            self.once || self.groups || self.traces == Traces::Always || self.switching.is_some();
         match &self.sets[..] {
             [(set, queues)] if self.steady && self.spread.is_empty() && !self.nowhere && !looks => {
                 Some((*set, queues))
@@ -63,7 +66,9 @@ impl Route {
         let queues = queues.chain(self.spread.iter().map(|(queue, _)| queue));
         let mut targets = Vec::new();
         let mut spread = Vec::new();
+        let mut switching = None;
         topology.read(|topology| {
+            switching = switching_version(topology, queues.clone().copied());
             for queue in queues {
                 match topology.spread(*queue) {
                     Some(parts) => spread.push((*queue, parts.to_vec())),
@@ -81,6 +86,7 @@ impl Route {
             meter: Arc::clone(&self.meter),
             nowhere: self.nowhere,
             steady: self.steady,
+            switching,
             traces: self.traces,
             told: OnceLock::new(),
         }
@@ -119,6 +125,16 @@ pub(super) fn by_set(targets: &[QueueTarget]) -> Vec<(SetId, Vec<QueueId>)> {
         }
     }
     sets
+}
+
+/// Returns the topology's version if one of `queues` is being switched to another set.
+pub(super) fn switching_version(
+    topology: &Topology,
+    mut queues: impl Iterator<Item = QueueId>,
+) -> Option<u64> {
+    queues
+        .any(|queue| topology.is_switching(queue))
+        .then(|| topology.version())
 }
 
 /// Publishes of one connection that go to the same part of a spread queue before the next part has its turn: enough
@@ -212,6 +228,7 @@ impl Routes {
         let mut found = 0;
         let (mut once, mut groups, mut delays) = (false, false, false);
         let mut traces = Traces::Never;
+        let mut switching = None;
         let result = topology.read(|topology| {
             if !allowed {
                 topology.check_permission(
@@ -243,6 +260,7 @@ impl Routes {
             let exchange = topology.exchange(publish.vhost, &name);
             delays = exchange.is_some_and(|exchange| exchange.kind == ExchangeKind::Delayed);
             traces = topology.traces(publish.vhost, &name, &self.targets);
+            switching = switching_version(topology, self.targets.iter().map(|to| to.queue));
             spread = take_spread(topology, &mut self.targets);
             routed
         })?;
@@ -256,6 +274,7 @@ impl Routes {
             meter: publish.meters.exchange(publish.vhost, publish.exchange),
             nowhere: found <= result.histories,
             steady: cacheable && result.cacheable,
+            switching,
             traces,
             told: OnceLock::new(),
         });

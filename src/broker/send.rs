@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
-use crate::amqp::{ProtocolError, RawProperties};
+use crate::amqp::{ProtocolError, RawProperties, ReplyCode};
 use crate::base::{Clock, Millis, SetId, WallClock};
 use crate::cluster::{Event, Mailbox};
 use crate::model::batch::{MessageFlags, MessageParts};
@@ -53,11 +53,20 @@ struct Sent {
 enum Appended {
     /// The message is on its way, or no queue takes it.
     Done { routed: bool },
-    /// Nothing was appended, because the outbox of this set is full.
-    Full(SetId),
+    /// Nothing was appended.
+    Blocked(Obstacle),
 }
 
-/// Publications whose confirms are still to come.
+/// The reason for which a message has to wait.
+#[derive(Clone, Copy)]
+enum Obstacle {
+    /// The outbox of this set is full.
+    Full(SetId),
+    /// In this version of the topology, one of its queues is being switched to another set.
+    Switching(u64),
+}
+
+/// Publications whose confirms are still to come. Those that are unconfirmed when this is dropped are withdrawn.
 #[must_use]
 pub struct Sending {
     node: Arc<Node>,
@@ -89,7 +98,17 @@ impl Sending {
                 self.answers[sent.of] = Err(Refused::Timeout(text.clone()));
             }
         }
-        self.answers
+        std::mem::take(&mut self.answers)
+    }
+}
+
+impl Drop for Sending {
+    fn drop(&mut self) {
+        for of_set in self.sent.chunk_by(|one, next| one.set == next.set) {
+            if let Some(handle) = self.node.cluster.set(of_set[0].set) {
+                handle.outbox().abandon(of_set.iter().map(|sent| sent.seq));
+            }
+        }
     }
 }
 
@@ -163,15 +182,22 @@ impl Direct {
             answers: Vec::with_capacity(publications.len()),
         };
         let mut routes = Routes::default();
-        while let Some(set) = self.append_all(origin, publications, &mut routes, &mut sending) {
-            let sizes = publications.iter();
-            let bytes = sizes
-                .map(|one| one.body.as_ref().len() + one.properties.0.len())
-                .sum();
-            match self
-                .wait_for_space(origin, set, bytes, sending.deadline)
-                .await
-            {
+        while let Some(obstacle) = self.append_all(origin, publications, &mut routes, &mut sending)
+        {
+            let waited = match obstacle {
+                Obstacle::Full(set) => {
+                    let sizes = publications
+                        .iter()
+                        .map(|one| one.body.as_ref().len() + one.properties.0.len());
+                    let bytes = sizes.sum();
+                    self.wait_for_space(origin, set, bytes, sending.deadline)
+                        .await
+                }
+                Obstacle::Switching(version) => {
+                    self.wait_for_switch(version, sending.deadline).await
+                }
+            };
+            match waited {
                 Ok(()) => {}
                 Err(error) if sending.sent.is_empty() => return Err(error),
                 // All later messages are refused too, so that none overtakes this one.
@@ -188,20 +214,29 @@ impl Direct {
         Ok(sending)
     }
 
-    /// Appends the messages that have no answer yet. Stops at the first that meets a full outbox, and returns that set.
+    async fn wait_for_switch(&self, version: u64, deadline: Instant) -> Result<(), ProtocolError> {
+        let switched = self.0.node.cluster.topology.changed_since(version);
+        timeout_at(deadline, switched).await.map_err(|_| {
+            let text = "The message was not published, because its queue is being moved to another broker set. Try again.";
+            ProtocolError::new(ReplyCode::ResourceError, text)
+        })
+    }
+
+    /// Appends the messages that have no answer yet. Stops at the first that has to wait, and returns the reason.
     fn append_all(
         &self,
         origin: MessageOrigin,
         publications: &[Publication<impl AsRef<[u8]>>],
         routes: &mut Routes,
         sending: &mut Sending,
-    ) -> Option<SetId> {
-        let (access, mut full) = (self.0.node.access.load(), None);
+    ) -> Option<Obstacle> {
+        let (access, mut blocked) = (self.0.node.access.load(), None);
+        let _publishing = self.0.node.cluster.topology.publishing();
         for publication in &publications[sending.answers.len()..] {
             match self.append(origin, &access.session, routes, publication, sending) {
                 Ok(Appended::Done { routed }) => sending.answers.push(Ok(routed)),
-                Ok(Appended::Full(set)) => {
-                    full = Some(set);
+                Ok(Appended::Blocked(obstacle)) => {
+                    blocked = Some(obstacle);
                     break;
                 }
                 Err(error) => sending.answers.push(Err(error.into())),
@@ -210,12 +245,15 @@ impl Direct {
         let mut sets: Vec<SetId> = sending.sent.iter().map(|sent| sent.set).collect();
         sets.sort_unstable();
         sets.dedup();
-        for set in sets.into_iter().chain(full) {
+        if let Some(Obstacle::Full(set)) = blocked {
+            sets.push(set);
+        }
+        for set in sets {
             if let Ok(handle) = self.0.set(set) {
                 handle.kick();
             }
         }
-        full
+        blocked
     }
 
     /// Checks and routes one message, and appends it to the outbox of each of its sets or of none.
@@ -255,6 +293,9 @@ impl Direct {
             meters: &self.0.node.meters,
         };
         let route = routes.find(&self.0.node.cluster.topology, &routed)?;
+        if let Some(version) = route.switching {
+            return Ok(Appended::Blocked(Obstacle::Switching(version)));
+        }
         let (options, stored) = wishes(properties, ttl_ms.map(Millis), &route, || WallClock.now());
         let turn = match options.key {
             Some(key) => key.name as u64,
@@ -266,7 +307,7 @@ impl Direct {
             // A batch that has begun to enter an outbox enters it whole.
             let begun = || sending.sent.iter().any(|sent| sent.set == *set);
             if !self.0.set(*set)?.outbox().has_room() && !begun() {
-                return Ok(Appended::Full(*set));
+                return Ok(Appended::Blocked(Obstacle::Full(*set)));
             }
         }
         self.count_routed(&route);

@@ -31,6 +31,11 @@ impl Connection {
                 entry.tags.remove(&no);
             }
             let set = entry.set;
+            if matches!(outcome, SettleOutcome::Reject) {
+                self.consumers
+                    .rejected
+                    .note(entry.channel, set, entry.queue);
+            }
             let waits = self.consumers.limited || returns || entry.waits(count);
             let (channel, kind) = (entry.channel, entry.queue_type());
             self.tally.touch(channel);

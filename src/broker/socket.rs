@@ -51,12 +51,8 @@ impl Connection {
         loop {
             let before = self.input.len();
             self.session.handle_input(&mut self.input, now);
-            let mut asked = false;
-            while let Some(request) = self.session.poll_request() {
-                asked = true;
-                self.handle(request);
-            }
-            self.input_refused = !self.session.wants_input();
+            let asked = self.handle_requests();
+            self.input_refused = !self.session.wants_input() || self.publisher.paused.is_some();
             if self.input.is_empty() || self.input_refused || (!asked && self.input.len() == before)
             {
                 return;
@@ -65,7 +61,9 @@ impl Connection {
     }
 
     pub(super) fn wants_input(&self) -> bool {
-        self.session.wants_input() && self.full_outbox().is_none()
+        self.session.wants_input()
+            && self.full_outbox().is_none()
+            && self.publisher.paused.is_none()
     }
 
     /// Whether what waited for room in the output can go on.

@@ -201,6 +201,16 @@ async fn a_queue_moves_and_is_spread_unseen_by_its_clients() {
         placed(&cluster, &seen, &["move", QUEUE, &set.to_string()]).await;
         watch(&seen, "moved", length).await;
     }
+    for publisher in 0..PUBLISHERS {
+        let deliveries = seen.deliveries.lock().unwrap();
+        let own = deliveries
+            .iter()
+            .filter(|message| message.publisher as usize == publisher);
+        assert!(
+            rises_in(1, own.map(|message| message.number)),
+            "a move keeps the order"
+        );
+    }
     placed(&cluster, &seen, &["spread", QUEUE, "3"]).await;
     let spread = parts(&cluster).expect("a spread queue is shown");
     assert_eq!(spread.matches("active").count(), SETS, "{spread}");

@@ -124,8 +124,10 @@ fn the_topology_answers_a_command_that_was_overtaken() {
         batches.push(outbox.seal(Millis(1)).unwrap());
     }
     apply_with_gap(&mut replica, &outbox, &batches[0], &batches[1]);
-    for answer in &mut answers {
-        answer.try_recv().unwrap();
+    for answer in answers {
+        futures_util::FutureExt::now_or_never(answer)
+            .unwrap()
+            .unwrap();
     }
 }
 

@@ -24,3 +24,5 @@ pub(super) mod table;
 pub(super) mod topology_replica;
 pub(super) mod vault;
 pub(super) mod waits;
+#[cfg(test)]
+mod withdraw_test;

@@ -8,20 +8,24 @@
 //!   applied < first of `sent` ≤ … < first of `builder` ≤ next
 //!   the machine ignores a repeat, so a batch may be proposed again whenever its fate is unknown
 
-use std::collections::VecDeque;
+mod batches;
+mod withdraw;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::base::limits;
 use crate::base::{Millis, PipeId, QueueId, SetId};
-use crate::model::batch::{BatchBuilder, MessageParts, PublishOptions, restamp, restamped};
+use crate::model::batch::{BatchBuilder, MessageParts, PublishOptions, restamped};
 use crate::model::set::{Command, First};
 
+use self::batches::{Batches, SentBatch};
+pub use self::withdraw::AbandonOnDrop;
 use super::latency::Latency;
 use super::mailbox::{Event, Mailbox};
 
@@ -44,7 +48,7 @@ pub struct Refusal;
 pub struct Outbox<R> {
     set: SetId,
     pipe: PipeId,
-    inner: Mutex<Inner<R>>,
+    inner: Mutex<Batches<R>>,
     waiting_bytes: AtomicUsize,
     applied: AtomicU64,
     /// How far the pipe was applied when all last went again for a gap.
@@ -63,97 +67,6 @@ pub struct Outbox<R> {
     room: Notify,
 }
 
-#[derive(Debug)]
-struct Inner<R> {
-    builder: BatchBuilder,
-    /// Commands in `builder` that are no reason to send it.
-    unhurried: u32,
-    first_seq: u64,
-    next_seq: u64,
-    batch: u64,
-    contributors: Vec<Arc<Mailbox>>,
-    /// Batches closed by their size, before `builder`.
-    closed: VecDeque<ClosedBatch>,
-    closed_bytes: usize,
-    sent: VecDeque<SentBatch>,
-    /// By rising sequence number, as they are answered.
-    replies: VecDeque<(u64, oneshot::Sender<R>)>,
-    latency: Latency,
-}
-
-impl<R> Inner<R> {
-    /// Bytes of commands not proposed yet.
-    fn waiting(&self) -> usize {
-        let open = if self.builder.commands() == 0 {
-            0
-        } else {
-            self.builder.size()
-        };
-        self.closed_bytes + open
-    }
-
-    /// Seals what the builder holds.
-    fn seal(&mut self, pipe: PipeId, stamp: Millis) -> SentBatch {
-        let payload = self.builder.seal(pipe, self.first_seq, stamp);
-        let (last_seq, contributors) = self.sealed();
-        SentBatch {
-            last_seq,
-            since: None,
-            payload,
-            contributors,
-        }
-    }
-
-    /// Ends the builder's batch, which waits for its turn.
-    fn close(&mut self, pipe: PipeId) {
-        let payload = self.builder.close(pipe, self.first_seq);
-        let (last_seq, contributors) = self.sealed();
-        self.closed_bytes += payload.len();
-        self.closed.push_back(ClosedBatch {
-            last_seq,
-            payload,
-            contributors,
-        });
-    }
-
-    fn sealed(&mut self) -> (u64, Vec<Arc<Mailbox>>) {
-        self.first_seq = self.next_seq;
-        self.batch += 1;
-        self.unhurried = 0;
-        (self.next_seq - 1, std::mem::take(&mut self.contributors))
-    }
-}
-
-/// A batch that has no time yet: how long it waits is not known, and time to live counts from when it goes.
-#[derive(Debug)]
-struct ClosedBatch {
-    last_seq: u64,
-    payload: BytesMut,
-    contributors: Vec<Arc<Mailbox>>,
-}
-
-impl ClosedBatch {
-    fn go(mut self, stamp: Millis) -> SentBatch {
-        let whole = restamp(&mut self.payload, stamp);
-        debug_assert!(whole, "a batch was closed");
-        SentBatch {
-            last_seq: self.last_seq,
-            since: None,
-            payload: self.payload.freeze(),
-            contributors: self.contributors,
-        }
-    }
-}
-
-#[derive(Debug)]
-struct SentBatch {
-    last_seq: u64,
-    /// When it went on its way.
-    since: Option<Instant>,
-    payload: Bytes,
-    contributors: Vec<Arc<Mailbox>>,
-}
-
 impl<R> Outbox<R> {
     /// An empty pipe; its first command has sequence number 1.
     #[must_use]
@@ -161,19 +74,7 @@ impl<R> Outbox<R> {
         Self {
             set,
             pipe,
-            inner: Mutex::new(Inner {
-                builder: BatchBuilder::default(),
-                unhurried: 0,
-                first_seq: 1,
-                next_seq: 1,
-                batch: 0,
-                contributors: Vec::new(),
-                closed: VecDeque::new(),
-                closed_bytes: 0,
-                sent: VecDeque::new(),
-                replies: VecDeque::new(),
-                latency: Latency::default(),
-            }),
+            inner: Mutex::default(),
             waiting_bytes: AtomicUsize::new(0),
             applied: AtomicU64::new(0),
             gap: AtomicU64::new(u64::MAX),
@@ -280,26 +181,39 @@ impl<R> Outbox<R> {
 
     /// As [`Self::ask`]; [`Self::kick`] follows.
     pub fn ask_later(&self, command: &Command) -> oneshot::Receiver<R> {
+        self.ask_numbered(command).1
+    }
+
+    /// As [`Self::ask_later`]; also returns the command's sequence number.
+    pub fn ask_numbered(&self, command: &Command) -> (u64, oneshot::Receiver<R>) {
         self.ask_with(|builder| builder.command(command))
     }
 
-    /// As [`Self::ask`], for another machine's command.
-    pub fn ask_opaque(&self, bytes: &[u8]) -> oneshot::Receiver<R> {
-        let answer = self.ask_with(|builder| builder.opaque(bytes));
+    /// As [`Self::ask`], for another machine's command. The command is withdrawn if the future is dropped before the reply.
+    pub fn ask_opaque(
+        self: &Arc<Self>,
+        bytes: &[u8],
+    ) -> impl Future<Output = Result<R, Refusal>> + use<R> {
+        let (seq, answer) = self.ask_with(|builder| builder.opaque(bytes));
+        let guard = AbandonOnDrop::new(self, seq);
         self.kick();
-        answer
+        async move {
+            let answer = answer.await;
+            guard.disarm();
+            answer.map_err(|_| Refusal)
+        }
     }
 
-    fn ask_with(&self, write: impl FnOnce(&mut BatchBuilder)) -> oneshot::Receiver<R> {
+    fn ask_with(&self, write: impl FnOnce(&mut BatchBuilder)) -> (u64, oneshot::Receiver<R>) {
         let (tx, rx) = oneshot::channel();
         let mut inner = self.inner.lock();
         write(&mut inner.builder);
         let pushed = self.pushed(&mut inner, None);
         inner.replies.push_back((pushed.seq, tx));
-        rx
+        (pushed.seq, rx)
     }
 
-    fn pushed(&self, inner: &mut Inner<R>, from: Option<&Arc<Mailbox>>) -> Pushed {
+    fn pushed(&self, inner: &mut Batches<R>, from: Option<&Arc<Mailbox>>) -> Pushed {
         let seq = inner.next_seq;
         inner.next_seq += 1;
         if let Some(from) = from {
@@ -370,17 +284,10 @@ impl<R> Outbox<R> {
     /// Seals what waits into a payload, which counts as in flight from here on. `None` if nothing waits.
     pub fn seal(&self, stamp: Millis) -> Option<Bytes> {
         let mut inner = self.inner.lock();
-        let mut batch = match inner.closed.pop_front() {
-            Some(closed) => {
-                inner.closed_bytes -= closed.payload.len();
-                closed.go(stamp)
-            }
-            None if inner.builder.commands() == inner.unhurried => return None,
-            None => inner.seal(self.pipe, stamp),
-        };
-        let payload = batch.payload.clone();
-        batch.since = Some(Instant::now());
-        inner.sent.push_back(batch);
+        if !inner.has_closed() && inner.builder.commands() > inner.unhurried {
+            inner.close(self.pipe);
+        }
+        let payload = inner.send(self.set, stamp, Some(Instant::now()))?;
         self.in_flight.fetch_add(1, Ordering::AcqRel);
         self.waiting_bytes.store(inner.waiting(), Ordering::Relaxed);
         drop(inner);
@@ -399,12 +306,7 @@ impl<R> Outbox<R> {
     /// Payloads in flight, oldest first, to be sent again after a leader change.
     #[must_use]
     pub fn unapplied(&self) -> Vec<Bytes> {
-        self.inner
-            .lock()
-            .sent
-            .iter()
-            .map(|batch| batch.payload.clone())
-            .collect()
+        self.inner.lock().send_again(self.set)
     }
 
     /// Asks the proposer to propose everything in flight again.
@@ -419,13 +321,9 @@ impl<R> Outbox<R> {
 
     /// The answer to the command `seq`, from this node's replica.
     pub fn reply(&self, seq: u64, reply: R) {
-        let waiting = {
-            let replies = &mut self.inner.lock().replies;
-            let at = replies.binary_search_by_key(&seq, |(asked, _)| *asked);
-            at.ok().and_then(|at| replies.remove(at))
-        };
-        if let Some((_, tx)) = waiting {
-            // The asker may be gone with its connection; its command stands.
+        let waiting = self.inner.lock().take_reply(seq);
+        if let Some(tx) = waiting {
+            // The caller may have stopped waiting.
             drop(tx.send(reply));
         }
     }
@@ -469,6 +367,7 @@ impl<R> Outbox<R> {
                 done += 1;
             }
         }
+        inner.forget_withdrawn(seq);
         drop(inner);
         if done > 0 {
             if self.in_flight.fetch_sub(done, Ordering::AcqRel) == done {
@@ -526,11 +425,9 @@ impl<R> Outbox<R> {
         if inner.builder.commands() > 0 {
             inner.close(self.pipe);
         }
-        let closed = std::mem::take(&mut inner.closed);
-        self.in_flight.fetch_add(closed.len(), Ordering::AcqRel);
-        let closed = closed.into_iter().map(|closed| closed.go(Millis(0)));
-        inner.sent.extend(closed);
-        inner.closed_bytes = 0;
+        while inner.send(self.set, Millis(0), None).is_some() {
+            self.in_flight.fetch_add(1, Ordering::AcqRel);
+        }
         let last = inner.next_seq - 1;
         inner.builder.command(&Command::OpenPipe);
         let pushed = self.pushed(&mut inner, None);
@@ -538,7 +435,7 @@ impl<R> Outbox<R> {
         self.give_up_in(inner, last);
     }
 
-    fn give_up_in(&self, mut inner: MutexGuard<'_, Inner<R>>, seq: u64) {
+    fn give_up_in(&self, mut inner: MutexGuard<'_, Batches<R>>, seq: u64) {
         inner.replies.retain(|(asked, _)| *asked > seq);
         let gone = |batch: &SentBatch| batch.last_seq <= seq;
         let last = inner.sent.iter().rfind(|batch| gone(batch));

@@ -305,10 +305,11 @@ impl Remote {
                     self.begin_anew();
                 }
             }
+            PipeEvent::Fenced(epoch) => self.outbox.fenced(epoch),
             PipeEvent::Refused(seq) => self.outbox.refused(seq),
             PipeEvent::Repeats(seq, first) => self.outbox.repeats(seq, first),
             PipeEvent::Reply(seq, reply) => {
-                if let Some(body) = body {
+                if let Some(body) = body.filter(|_| self.outbox.is_awaited(seq)) {
                     self.keep_got(&reply, body);
                 }
                 self.outbox.reply(seq, reply);

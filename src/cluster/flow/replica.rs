@@ -273,7 +273,14 @@ impl SetReplica {
             now: batch.stamp,
         };
         self.machine.begin(meta, &mut self.effects);
+        let sent_in = batch.epoch;
         while let Some((chunk, mut items)) = batch.next_chunk()? {
+            let epoch = self.machine.epoch(chunk.pipe);
+            if sent_in < epoch {
+                while items.next_item()?.is_some() {}
+                self.report_fenced(index, chunk.pipe, epoch);
+                continue;
+            }
             let mut run: Option<(Source, Enqueue)> = None;
             let mut seq = chunk.first_seq;
             loop {
@@ -317,6 +324,15 @@ impl SetReplica {
         self.ring.applied(index);
         self.deadline.set(self.machine.next_deadline());
         Ok(())
+    }
+
+    /// Notifies a pipe's node that its batch was not applied, because the pipe has reached `epoch` since it was sent.
+    fn report_fenced(&self, index: u64, pipe: PipeId, epoch: u64) {
+        if self.tells(pipe) {
+            self.outbox.fenced(epoch);
+        } else {
+            self.keep_for(pipe, index, PipeEvent::Fenced(epoch));
+        }
     }
 
     /// Joins a publish to the run before it, or starts a new one.

@@ -26,6 +26,8 @@ pub enum PipeEvent {
     Applied(u64),
     /// Something that followed this sequence number came without what is between: it is to be sent again from there.
     Gap(u64),
+    /// A batch was not applied, because it was sent before the pipe reached this epoch.
+    Fenced(u64),
     /// The publish at this sequence number was refused.
     Refused(u64),
     /// The publish at this sequence number was a repeat, of this.

@@ -16,7 +16,7 @@ use crate::raft::Group;
 use super::local_set::LocalSet;
 use super::mailbox::Mailbox;
 use super::others::Others;
-use super::outbox::{Outbox, Pushed, Refusal};
+use super::outbox::{AbandonOnDrop, Outbox, Pushed, Refusal};
 use super::remote::Remote;
 use super::replica::SetReplica;
 
@@ -69,11 +69,12 @@ pub enum SetHandle {
     },
 }
 
-/// A command on its way to a set.
+/// A command on its way to a set. Dropping this withdraws the command, if it [can be](Command::is_withdrawable).
 pub struct PendingReply {
     handle: SetHandle,
     command: Command,
     answer: oneshot::Receiver<Reply>,
+    guard: Option<AbandonOnDrop<Reply>>,
 }
 
 impl PendingReply {
@@ -82,20 +83,11 @@ impl PendingReply {
     ///
     /// # Errors
     /// [`Refusal`] if the set is elsewhere and can be heard no more.
-    pub async fn answer(self) -> Result<Reply, Refusal> {
-        let Self {
-            handle,
-            command,
-            mut answer,
-        } = self;
+    pub async fn answer(mut self) -> Result<Reply, Refusal> {
         loop {
-            match answer.await {
-                Ok(reply) => return Ok(reply),
-                Err(_) if !handle.is_here() => return Err(Refusal),
-                Err(_) => {
-                    answer = handle.outbox().ask(&command);
-                    handle.kick();
-                }
+            match self.answered().await {
+                Err(Refusal) if self.handle.is_here() => self = self.handle.asking(&self.command),
+                answer => return answer,
             }
         }
     }
@@ -105,15 +97,24 @@ impl PendingReply {
     /// # Errors
     /// As there.
     pub async fn answered(&mut self) -> Result<Reply, Refusal> {
-        (&mut self.answer).await.map_err(|_| Refusal)
+        let answer = (&mut self.answer).await;
+        if let Some(guard) = self.guard.take() {
+            guard.disarm();
+        }
+        answer.map_err(|_| Refusal)
+    }
+
+    /// Withdraws the command, and keeps listening: a copy that was already sent may still be applied and answered.
+    pub fn abandon(&mut self) {
+        self.guard = None;
     }
 
     /// As [`Self::answer`], for a command that must not come twice.
     ///
     /// # Errors
     /// [`Refusal`] also if the answer was skipped.
-    pub async fn answer_once(self) -> Result<Reply, Refusal> {
-        self.answer.await.map_err(|_| Refusal)
+    pub async fn answer_once(mut self) -> Result<Reply, Refusal> {
+        self.answered().await
     }
 }
 
@@ -194,12 +195,16 @@ impl SetHandle {
 
     /// As [`Self::ask`], with the command appended before this returns.
     pub fn asking(&self, command: &Command) -> PendingReply {
-        let answer = self.outbox().ask_later(command);
+        let (seq, answer) = self.outbox().ask_numbered(command);
+        let guard = command
+            .is_withdrawable()
+            .then(|| AbandonOnDrop::new(self.outbox(), seq));
         self.kick();
         PendingReply {
             handle: self.clone(),
             command: command.clone(),
             answer,
+            guard,
         }
     }
 

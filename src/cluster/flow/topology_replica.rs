@@ -4,19 +4,23 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
 use crate::base::coding::{Reader, Truncated, Writer};
-use crate::base::{Millis, NodeId, PipeId, SetId};
+use crate::base::{ClusterLevel, Millis, NodeId, PipeId, SetId};
 use crate::model::Meta;
 use crate::model::batch::{Batch, BatchError, Item};
-use crate::model::topology::{Topology, TopologyCommand, TopologyReply};
+use crate::model::topology::{MembersCommand, Topology, TopologyCommand, TopologyReply};
 use crate::raft::{Machine, MachineError};
 
 use super::outbox::Outbox;
+
+/// Longest time that a thread blocks at once while it waits for publishers.
+const PUBLISHERS_WAIT: Duration = Duration::from_millis(20);
 
 /// A copy of the topology to read from.
 #[derive(Debug, Default)]
@@ -27,12 +31,41 @@ pub struct SharedTopology {
     policies_version: AtomicU64,
     access_version: AtomicU64,
     changes: watch::Sender<u64>,
+    /// The state machine's clock, in milliseconds.
+    clock: AtomicU64,
+    /// Read-locked from routing a publish until it is in its outbox.
+    publishers: RwLock<()>,
 }
 
 impl SharedTopology {
     /// Reads under the lock: no await inside.
     pub fn read<T>(&self, read: impl FnOnce(&Topology) -> T) -> T {
         read(&self.topology.read())
+    }
+
+    /// As [`Self::read`]; also returns an epoch, which is higher for every later version of the topology. It includes the clock, so
+    /// that it keeps rising after a restore from a backup.
+    pub fn read_with_epoch<T>(&self, read: impl FnOnce(&Topology) -> T) -> (T, u64) {
+        let clock = self.clock.load(Ordering::Acquire);
+        self.read(|topology| (read(topology), clock + topology.version()))
+    }
+
+    /// A publisher holds this guard from routing until its message is in the outbox, without an await in between.
+    pub fn publishing(&self) -> RwLockReadGuard<'_, ()> {
+        self.publishers.read()
+    }
+
+    /// Completes when every publish that was routed before the call is in its outbox.
+    pub async fn publishers_flushed(&self) {
+        while self.publishers.try_write_for(PUBLISHERS_WAIT).is_none() {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Completes when the version is no longer `version`.
+    pub async fn changed_since(&self, version: u64) {
+        let mut changes = self.changes();
+        while self.version() == version && changes.changed().await.is_ok() {}
     }
 
     /// Tells of every change; a slow reader hears of the newest only.
@@ -92,10 +125,40 @@ pub struct TopologyReplica {
     outbox: Arc<Outbox<TopologyReply>>,
     /// Last applied (incarnation, sequence number) of each node's pipe.
     pipes: BTreeMap<NodeId, (u64, u64)>,
+    /// (Incarnation, epoch) of each node that the cluster has given up. Batches from earlier epochs are not applied.
+    epochs: BTreeMap<NodeId, (u64, u64)>,
     last: Millis,
 }
 
 const SNAPSHOT_VERSION: u8 = 1;
+/// The version with the epochs of pipes, written from feature level 6 on.
+const SNAPSHOT_VERSION_EPOCHS: u8 = 2;
+
+fn put_by_node(out: &mut Vec<u8>, by_node: &BTreeMap<NodeId, (u64, u64)>) {
+    out.put_varint(by_node.len() as u64);
+    for (node, (incarnation, value)) in by_node {
+        out.put_varint(node.0);
+        out.put_varint(*incarnation);
+        out.put_varint(*value);
+    }
+}
+
+fn get_by_node(reader: &mut Reader<'_>) -> Result<BTreeMap<NodeId, (u64, u64)>, Truncated> {
+    let mut by_node = BTreeMap::new();
+    for _ in 0..reader.varint()? {
+        let node = NodeId(reader.varint()?);
+        by_node.insert(node, (reader.varint()?, reader.varint()?));
+    }
+    Ok(by_node)
+}
+
+/// The value that `by_node` has for this incarnation of a node, or 0.
+fn of_pipe(by_node: &BTreeMap<NodeId, (u64, u64)>, pipe: PipeId) -> u64 {
+    match by_node.get(&pipe.node) {
+        Some((incarnation, value)) if *incarnation == pipe.incarnation => *value,
+        _ => 0,
+    }
+}
 
 impl TopologyReplica {
     /// An empty replica.
@@ -105,6 +168,7 @@ impl TopologyReplica {
             shared,
             outbox,
             pipes: BTreeMap::new(),
+            epochs: BTreeMap::new(),
             last: Millis(0),
         }
     }
@@ -118,12 +182,21 @@ impl TopologyReplica {
     fn apply_batch(&mut self, index: u64, payload: &Bytes) -> Result<(), BatchError> {
         let mut batch = Batch::new(payload)?;
         self.last = self.last.max(batch.stamp);
+        self.shared.clock.store(self.last.0, Ordering::Release);
         let meta = Meta {
             index,
             now: self.last,
         };
+        let sent_in = batch.epoch;
         while let Some((chunk, mut items)) = batch.next_chunk()? {
             let pipe = chunk.pipe;
+            let epoch = of_pipe(&self.epochs, pipe);
+            if sent_in < epoch {
+                if pipe == self.outbox.pipe() {
+                    self.outbox.fenced(epoch);
+                }
+                continue;
+            }
             let mut seq = chunk.first_seq;
             while let Some(item) = items.next_item()? {
                 let Item::Opaque(bytes) = item else {
@@ -133,6 +206,13 @@ impl TopologyReplica {
                     self.pipes.insert(pipe.node, (pipe.incarnation, seq));
                     let command = TopologyCommand::decode(&mut Reader::new(bytes))
                         .map_err(|_| BatchError::Unknown)?;
+                    if let TopologyCommand::Members(MembersCommand::CloseNode {
+                        node,
+                        incarnation,
+                    }) = command
+                    {
+                        self.advance_epoch(PipeId { node, incarnation });
+                    }
                     let reply = {
                         let mut topology = self.shared.topology.write();
                         let reply = topology.apply(meta, command);
@@ -159,9 +239,18 @@ impl TopologyReplica {
 
     /// Last applied sequence number of the pipe; 0 if none of this incarnation was.
     fn last_seq(&self, pipe: PipeId) -> u64 {
-        match self.pipes.get(&pipe.node) {
-            Some((incarnation, seq)) if *incarnation == pipe.incarnation => *seq,
-            _ => 0,
+        of_pipe(&self.pipes, pipe)
+    }
+
+    fn has_epochs(&self) -> bool {
+        self.shared.read(Topology::level) >= ClusterLevel::SIXTH
+    }
+
+    fn advance_epoch(&mut self, pipe: PipeId) {
+        if self.has_epochs() {
+            let next = (pipe.incarnation, of_pipe(&self.epochs, pipe) + 1);
+            let epoch = self.epochs.entry(pipe.node).or_default();
+            *epoch = next.max(*epoch);
         }
     }
 
@@ -173,15 +262,16 @@ impl TopologyReplica {
 
     fn restore_from(&mut self, bytes: &[u8]) -> Result<(), Truncated> {
         let mut reader = Reader::new(bytes);
-        if reader.u8()? != SNAPSHOT_VERSION {
+        let version = reader.u8()?;
+        if !(SNAPSHOT_VERSION..=SNAPSHOT_VERSION_EPOCHS).contains(&version) {
             return Err(Truncated);
         }
         self.last = Millis(reader.u64()?);
-        self.pipes.clear();
-        for _ in 0..reader.varint()? {
-            let node = NodeId(reader.varint()?);
-            self.pipes
-                .insert(node, (reader.varint()?, reader.varint()?));
+        self.shared.clock.store(self.last.0, Ordering::Release);
+        self.pipes = get_by_node(&mut reader)?;
+        self.epochs.clear();
+        if version >= SNAPSHOT_VERSION_EPOCHS {
+            self.epochs = get_by_node(&mut reader)?;
         }
         let mut topology = Topology::new();
         topology.restore(reader.rest()).map_err(|_| Truncated)?;
@@ -216,6 +306,7 @@ pub(in crate::cluster) fn found_anew(
     let mut replica = TopologyReplica::new(Arc::clone(&shared), Arc::new(outbox));
     replica.restore(state)?;
     replica.pipes.clear();
+    replica.epochs.clear();
     let founded = shared
         .topology
         .write()
@@ -234,13 +325,16 @@ impl Machine for TopologyReplica {
 
     fn snapshot(&mut self) -> Vec<u8> {
         let mut out = Vec::new();
-        out.put_u8(SNAPSHOT_VERSION);
+        let has_epochs = self.has_epochs();
+        out.put_u8(if has_epochs {
+            SNAPSHOT_VERSION_EPOCHS
+        } else {
+            SNAPSHOT_VERSION
+        });
         out.put_u64_le(self.last.0);
-        out.put_varint(self.pipes.len() as u64);
-        for (node, (incarnation, seq)) in &self.pipes {
-            out.put_varint(node.0);
-            out.put_varint(*incarnation);
-            out.put_varint(*seq);
+        put_by_node(&mut out, &self.pipes);
+        if has_epochs {
+            put_by_node(&mut out, &self.epochs);
         }
         out.put_slice(&self.shared.topology.read().snapshot());
         out

@@ -1,17 +1,14 @@
 //! Answers to questions about the cluster, by any member: join, status, drain, forget, where queues live.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::base::{ClusterLevel, NodeId, SetId};
-use crate::model::set::Command;
 use crate::model::topology::{
-    Formation, MembersCommand, NodeState, Part, PartState, QueueKind, QueueRecord, TopologyCommand,
-    TopologyReply,
+    Formation, MembersCommand, NodeState, PartState, TopologyCommand, TopologyReply,
 };
 
 use super::planner::voters_needed;
@@ -73,10 +70,8 @@ impl Cluster {
                 self.set_state(&node, state).await
             }
             Ask::Forget { node } => self.set_state(&node, NodeState::Leaving).await,
-            Ask::Place { .. } => match self.leader_places(&ask).await {
-                Some(told) => Ok(told),
-                None => self.place_here(ask).await,
-            },
+            Ask::Place { .. } => Ok(self.place_queue(ask).await),
+            Ask::Flush { set } => self.flush(set).await.map(|()| Told::Noted),
             Ask::Figures(question) => Ok(self.figures.told(question).await),
         };
         answered.unwrap_or_else(|error| Told::Refused(error.to_string()))
@@ -188,113 +183,6 @@ impl Cluster {
         ))
     }
 
-    async fn place_here(&self, ask: Ask) -> Result<Told, Refusal> {
-        let Ask::Place {
-            vhost,
-            queue,
-            sets,
-            parts,
-        } = ask
-        else {
-            return Ok(Told::Refused("no wish where a queue is to live".to_owned()));
-        };
-        if !self.serves.load(Ordering::Acquire) {
-            return Ok(Told::Refused("the node starts".to_owned()));
-        }
-        self.topology_barrier().await?;
-        let id = self
-            .topology
-            .read(|topology| topology.queue(&vhost, &queue).map(|record| record.id));
-        let _one = match id {
-            Some(id) => Some(self.moves.begin(id).await),
-            None => None,
-        };
-        self.place_queue(&vhost, &queue, sets, parts).await
-    }
-
-    /// Lets a queue live in `sets`, or in `count` of the controller's choice. What is elsewhere drains.
-    async fn place_queue(
-        &self,
-        vhost: &str,
-        queue: &str,
-        sets: Vec<SetId>,
-        count: u32,
-    ) -> Result<Told, Refusal> {
-        let record = self
-            .topology
-            .read(|topology| topology.queue(vhost, queue).cloned());
-        let Some(record) = record else {
-            return Ok(Told::Refused(format!(
-                "no queue '{queue}' in vhost '{vhost}'"
-            )));
-        };
-        if record.is_local() {
-            return Ok(Told::Refused("the queue lives with its node".to_owned()));
-        }
-        if record.kind == QueueKind::Stream {
-            // What it holds stays where it is and keeps its numbers.
-            return Ok(Told::Refused("a stream stays in its set".to_owned()));
-        }
-        if record.has_groups() {
-            // Of two parts each would hand out messages of the same group.
-            let why = "a queue with message groups stays in its set";
-            return Ok(Told::Refused(why.to_owned()));
-        }
-        let sets = match sets.is_empty() {
-            true => self.choose_sets(&record, count.max(1) as usize),
-            false => sets,
-        };
-        let known = self
-            .topology
-            .read(|topology| sets.iter().all(|set| topology.set(*set).is_some()));
-        if !known {
-            return Ok(Told::Refused("no such set".to_owned()));
-        }
-        // The parts exist before anybody is sent there.
-        for set in &sets {
-            if let Some(handle) = self.set(*set) {
-                let config = Box::new(self.config_of(&record));
-                let queue = record.id;
-                handle.ask(&Command::Create { queue, config }).await?;
-            }
-        }
-        let active = sets.iter().map(|set| Part {
-            set: *set,
-            state: PartState::Active,
-        });
-        let before = record.parts.iter().filter(|part| !sets.contains(&part.set));
-        let drains = before.map(|part| Part {
-            set: part.set,
-            state: PartState::Draining,
-        });
-        let parts = active.chain(drains).collect();
-        let queue = record.id;
-        Ok(
-            match self
-                .change_members(MembersCommand::SetParts { queue, parts })
-                .await?
-            {
-                TopologyReply::Failed(error) => Told::Refused(error.text.to_string()),
-                _ => {
-                    let sets: Vec<String> = sets.iter().map(SetId::to_string).collect();
-                    let title = record.title();
-                    Told::Text(format!("{title} lives in {}", sets.join(", ")))
-                }
-            },
-        )
-    }
-
-    fn choose_sets(&self, record: &QueueRecord, count: usize) -> Vec<SetId> {
-        let mut load: Vec<(bool, u64, SetId)> = self.topology.read(|topology| {
-            let sets = topology.sets();
-            sets.map(|set| (!record.lives_in(set.id), topology.queues_in(set.id), set.id))
-                .collect()
-        });
-        // Where it lives already it may stay, then where there are fewest.
-        load.sort_unstable();
-        load.into_iter().take(count).map(|(.., set)| set).collect()
-    }
-
     /// Every node's report, and a line for each that gives none.
     async fn status(&self) -> String {
         let nodes: Vec<_> = self
@@ -330,6 +218,7 @@ impl Cluster {
                     .map(|part| match part.state {
                         PartState::Active => format!("{} active", part.set),
                         PartState::Draining => format!("{} draining", part.set),
+                        PartState::Incoming => format!("{} incoming", part.set),
                     })
                     .collect();
                 text += &format!(

@@ -119,7 +119,9 @@ async fn configure(
         });
         for (queue, config) in differing.unwrap_or_default() {
             let config = Box::new(config);
-            handle.push(&Command::Configure { queue, config });
+            let pushed = handle.push(&Command::Configure { queue, config });
+            // If this node is given up, the next leader configures the queue from newer policies.
+            handle.outbox().abandon_if_fenced([pushed.seq]);
         }
         handle.kick();
         tokio::task::yield_now().await;

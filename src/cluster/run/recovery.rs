@@ -11,13 +11,12 @@ use futures_util::future::{join_all, select_all};
 use tokio::time::timeout;
 
 use super::elections;
+use super::queue_repair::queues_of;
 use super::start::Cluster;
 use crate::base::{QueueId, SetId};
 use crate::cluster::flow::outbox::Refusal;
-use crate::cluster::flow::replica::SetReplica;
 use crate::cluster::flow::waits;
 use crate::model::set::Command;
-use crate::model::topology::QueueRecord;
 
 /// A start stops waiting for a set that has had no leader for this long.
 const LEADERLESS_MAX: Duration = Duration::from_secs(10);
@@ -109,42 +108,17 @@ impl Cluster {
 
     /// Deletes the queues of `sets` that have no record, and creates those that have only a record.
     async fn match_records(&self, sets: &[SetId]) -> Result<(), Refusal> {
-        let mut known = Vec::new();
-        for (set, handle) in self.sets().filter(|(set, _)| sets.contains(set)) {
-            let ids = |replica: &SetReplica| {
-                let queues = replica.machine().queues().map(|(id, _)| id);
-                queues.collect::<Vec<QueueId>>()
-            };
-            known.push((set, handle, handle.with(ids).unwrap_or_default()));
-        }
+        let hosted = self.sets().filter(|(set, _)| sets.contains(set));
+        let hosted: Vec<_> = hosted
+            .map(|(set, handle)| (set, handle, queues_of(handle)))
+            .collect();
         // A queue that another node created just now has a record, but this copy of the topology may be behind.
         self.topology_barrier().await?;
-        let records: Vec<QueueRecord> = self
-            .topology
-            .read(|topology| topology.queues().cloned().collect());
         let mut pending = Vec::new();
-        for (set, handle, known) in known {
-            let gone = known.into_iter().filter(|id| {
-                self.topology
-                    .read(|topology| topology.queue_by_id(*id).is_none())
-            });
-            for queue in gone {
-                let delete = Command::Delete {
-                    queue,
-                    if_unused: false,
-                    if_empty: false,
-                };
-                pending.push(handle.asking(&delete));
-            }
-            for record in records.iter().filter(|record| record.lives_in(set)) {
-                let here = handle.with(|replica| replica.machine().has_queue(record.id));
-                if here == Some(false) {
-                    let config = Box::new(self.config_of(record));
-                    pending.push(handle.asking(&Command::Create {
-                        queue: record.id,
-                        config,
-                    }));
-                }
+        for (set, handle, queues) in hosted {
+            let (repairs, epoch) = self.find_repairs(set, &queues);
+            for (queue, repair) in repairs {
+                pending.push(handle.asking(&self.repair_command(queue, repair, epoch)));
             }
         }
         for answer in pending {

@@ -237,6 +237,7 @@ impl Cluster {
         cluster.serves.store(true, Ordering::Release);
         supervisor.spawn_chore("moves", moves::run(it()));
         supervisor.spawn_chore("tell of moves", moves::tell(it()));
+        supervisor.spawn_chore("queue repair", super::queue_repair::run(it()));
         supervisor.spawn_chore("policies", policies::run(it()));
         supervisor.spawn_chore("access keys", keys::reseal(it()));
         supervisor.spawn_chore("watch nodes", controller::watch_nodes(it(), patience));

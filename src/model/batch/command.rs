@@ -7,6 +7,8 @@ use crate::base::{ClusterLevel, ConsumerId, Millis, NodeId, Position, QueueId, S
 use crate::model::set::{Claim, Command, Outcome, Rewind, Wish};
 
 use super::config::{decode_config, decode_consumer, encode_config, encode_consumer};
+use super::part::{get_change, put_change};
+use super::reader::wide;
 
 pub(super) const PUBLISH: u8 = 1;
 pub(super) const OPAQUE: u8 = 2;
@@ -38,6 +40,9 @@ const REDEEM_CLAIMED: u8 = 26;
 const PICK: u8 = 27;
 const AHEAD: u8 = 28;
 const RECALL: u8 = 29;
+const CHANGE_PART: u8 = 30;
+const INSPECT_PART: u8 = 31;
+const EXPORT_WINDOW: u8 = 32;
 
 /// Writes any command but a publish, which the builder writes with its message.
 pub(super) fn encode(out: &mut BytesMut, command: &Command) {
@@ -200,6 +205,26 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_varint(consumer.0);
             out.put_varint(*first);
         }
+        Command::ChangePart {
+            queue,
+            epoch,
+            change,
+        } => {
+            out.put_u8(CHANGE_PART);
+            out.put_varint(queue.0);
+            out.put_varint(*epoch);
+            put_change(out, change);
+        }
+        Command::InspectPart { queue } => {
+            out.put_u8(INSPECT_PART);
+            out.put_varint(queue.0);
+        }
+        Command::ExportWindow { queue, after } => {
+            out.put_u8(EXPORT_WINDOW);
+            out.put_varint(queue.0);
+            out.put_flag(after.is_some());
+            after.iter().for_each(|name| out.put_u128_le(*name));
+        }
         Command::Tick => out.put_u8(TICK),
         Command::Retire { queue } => {
             out.put_u8(RETIRE);
@@ -344,6 +369,18 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
         RECALL => Command::Recall {
             consumer: ConsumerId(reader.varint()?),
             first: reader.varint()?,
+        },
+        CHANGE_PART => Command::ChangePart {
+            queue: queue(reader)?,
+            epoch: reader.varint()?,
+            change: get_change(reader)?,
+        },
+        INSPECT_PART => Command::InspectPart {
+            queue: queue(reader)?,
+        },
+        EXPORT_WINDOW => Command::ExportWindow {
+            queue: queue(reader)?,
+            after: reader.flag()?.then(|| wide(reader)).transpose()?,
         },
         TICK => Command::Tick,
         RETIRE => Command::Retire {

@@ -11,7 +11,7 @@
 //! | 8 | 8 | stamp: the leader's clock, ms since the epoch |
 //! | 16 | 4 | slots: messages in the directory |
 //! | 20 | 4 | offset of the directory |
-//! | 24 | 8 | reserved, 0 |
+//! | 24 | 8 | the epoch of the sender's pipe; always 0 below feature level 6 |
 //! | 32 | … | chunks, then the directory |
 //!
 //! A chunk is what one pipe sent: node u64, incarnation u64, sequence number of its first command u64, commands u32,
@@ -26,14 +26,16 @@
 mod command;
 mod config;
 mod message;
+mod part;
 mod reader;
 mod writer;
 
 pub use message::{
     Message, MessageError, MessageFlags, MessageParts, MessageView, message, stamp, survivors, view,
 };
+pub use part::{get_part_status, get_window, put_part_status, put_window};
 pub use reader::{Batch, BatchError, Chunk, Item, Items, PublishItem};
-pub use writer::{BatchBuilder, PublishOptions, apart, restamp, restamped};
+pub use writer::{BatchBuilder, PublishOptions, apart, restamp, restamped, set_epoch, withdraw};
 
 const MAGIC_WHOLE: u8 = 0xB1;
 const MAGIC_SURVIVORS: u8 = 0xB2;

@@ -31,6 +31,10 @@ impl From<Truncated> for BatchError {
 pub struct Batch<'a> {
     /// The leader's clock when it was sealed.
     pub stamp: Millis,
+    /// The epoch of the sender's pipe when it sent the batch.
+    pub epoch: u64,
+    /// The offset of the directory, where the chunks end.
+    pub(super) directory: usize,
     chunks: u32,
     rest: Reader<'a>,
     slot: u32,
@@ -116,11 +120,14 @@ impl<'a> Batch<'a> {
         let stamp = Millis(reader.u64()?);
         let _slots = reader.u32()?;
         let directory = reader.u32()? as usize;
+        let epoch = reader.u64()?;
         let body = payload
             .get(HEADER_SIZE..directory)
             .ok_or(BatchError::Truncated)?;
         Ok(Self {
             stamp,
+            epoch,
+            directory,
             chunks,
             rest: Reader::new(body),
             slot: 0,
@@ -159,12 +166,17 @@ impl<'a> Batch<'a> {
     }
 }
 
-fn wide(reader: &mut Reader<'_>) -> Result<u128, Truncated> {
+pub(super) fn wide(reader: &mut Reader<'_>) -> Result<u128, Truncated> {
     let (low, high) = (reader.u64()?, reader.u64()?);
     Ok(u128::from(high) << 64 | u128::from(low))
 }
 
 impl<'a> Items<'_, 'a> {
+    /// The encoded commands that have not been read yet.
+    pub(super) fn unread(&self) -> &'a [u8] {
+        self.reader.rest()
+    }
+
     /// The next command if it is a publish, as most are: an [`Item`] is several times its size.
     ///
     /// # Errors

@@ -2,8 +2,8 @@ use bytes::Bytes;
 
 use crate::base::{ClusterLevel, ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId};
 use crate::model::set::{
-    Claim, Command, ConsumerConfig, Credit, First, Keeps, Key, Outcome, Overdue, QueueConfig,
-    Rewind, StreamRules, StreamStart, Wish,
+    Claim, Command, ConsumerConfig, Credit, First, Keeps, Key, Outcome, Overdue, PartChange,
+    QueueConfig, Rewind, StreamRules, StreamStart, WindowEntry, Wish,
 };
 
 use super::*;
@@ -165,6 +165,14 @@ fn every_truncation_is_an_error_and_no_panic() {
         };
         assert!(matches!(read(), Err(_) | Ok(3)));
         assert!(message(&cut, 0).is_err() || end > payload.len() - 8);
+    }
+}
+
+fn change_part(change: PartChange) -> Command {
+    Command::ChangePart {
+        queue: QueueId(7),
+        epoch: 1 << 41,
+        change,
     }
 }
 
@@ -340,6 +348,23 @@ fn every_command_comes_back() {
             count: 128,
         },
         Command::OpenPipe,
+        Command::InspectPart { queue: QueueId(7) },
+        Command::ExportWindow {
+            queue: QueueId(7),
+            after: Some(1 << 100),
+        },
+        change_part(PartChange::Hold),
+        change_part(PartChange::Import(vec![WindowEntry {
+            name: 1 << 100,
+            age: Millis(2),
+            last: 9,
+            gaps: vec![(3, 4), (10, u64::MAX)],
+        }])),
+        change_part(PartChange::Release {
+            active: Some((SessionId(4), 8)),
+        }),
+        change_part(PartChange::Seal),
+        change_part(PartChange::Open),
         Command::Retire { queue: QueueId(7) },
         Command::CloseNode {
             node: crate::base::NodeId(3),

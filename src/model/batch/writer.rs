@@ -8,11 +8,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 #[cfg(doc)]
 use crate::base::ClusterLevel;
-use crate::base::coding::Writer;
+use crate::base::coding::{Reader, Writer};
 use crate::base::{Millis, PipeId, QueueId};
 use crate::model::set::{Command, Key};
 
 use super::message::{self, MessageParts};
+use super::reader::{Batch, BatchError, Item};
 use super::{CHUNK_HEADER_SIZE, HEADER_SIZE, MAGIC_WHOLE, VERSION, command};
 
 const SLAB_BYTES: usize = 2 * 1024 * 1024;
@@ -237,5 +238,47 @@ pub fn restamp(payload: &mut [u8], stamp: Millis) -> bool {
     false
 }
 
-/// Where the stamp stands in a payload's header.
+/// Writes the epoch of the sender's pipe into a payload that the sender built.
+pub fn set_epoch(payload: &mut [u8], epoch: u64) {
+    payload[EPOCH_AT..EPOCH_AT + 8].copy_from_slice(&epoch.to_le_bytes());
+}
+
+/// Copies a payload that [`BatchBuilder`] built, and replaces each command whose sequence number is `withdrawn` by the one that
+/// `no_op` appends. All commands keep their sequence numbers. The copy has no stamp and no epoch.
+///
+/// # Errors
+/// [`BatchError`] if the payload is not such a batch.
+pub fn withdraw(
+    payload: &[u8],
+    withdrawn: impl Fn(u64) -> bool,
+    no_op: impl Fn(&mut BatchBuilder),
+) -> Result<BytesMut, BatchError> {
+    let mut batch = Batch::new(payload)?;
+    let end = batch.directory;
+    let mut directory = Reader::new(&payload[end..]);
+    let (chunk, mut items) = batch.next_chunk()?.ok_or(BatchError::Truncated)?;
+    let mut copy = BatchBuilder::default();
+    for seq in chunk.first_seq.. {
+        let unread = items.unread();
+        let Some(item) = items.next_item()? else {
+            break;
+        };
+        let is_publish = matches!(item, Item::Publish(_));
+        let record = is_publish.then(|| directory.u32()).transpose()?;
+        if withdrawn(seq) {
+            no_op(&mut copy);
+            continue;
+        }
+        let (from, to) = ((end - unread.len()) as u32, copy.buffer.len() as u32);
+        copy.directory
+            .extend(record.map(|record| record - from + to));
+        copy.buffer
+            .put_slice(&unread[..unread.len() - items.unread().len()]);
+        copy.commands += 1;
+    }
+    Ok(copy.close(chunk.pipe, chunk.first_seq))
+}
+
+/// The offsets of the stamp and the epoch in a payload's header.
 const STAMP_AT: usize = 8;
+const EPOCH_AT: usize = 24;

@@ -1,5 +1,6 @@
 //! What may be asked of a set's queue machine. Time and every outside decision come in with the command.
 
+use super::part::PartChange;
 #[cfg(doc)]
 use crate::base::limits;
 use crate::base::{ClusterLevel, ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId};
@@ -32,8 +33,21 @@ pub enum Command {
     },
     /// Ends a part of a queue that lives elsewhere now: deletes it if nothing at all is left in it, not even on its way to a
     /// consumer (from [`ClusterLevel::SECOND`] on); publishes that still
-    /// come are refused. `Reply::Count(0)`, `Reply::NotEmpty` or `Reply::NoQueue`.
+    /// come are refused. From [`ClusterLevel::SIXTH`] on the part must be sealed. `Reply::Count(0)`, `Reply::NotEmpty` or
+    /// `Reply::NoQueue`.
     Retire { queue: QueueId },
+    /// Performs one step of a queue move. `Reply::Part`, `Reply::NotEmpty` or `Reply::NoQueue`; `Reply::Late` if a change with a
+    /// higher `epoch` was applied, or below [`ClusterLevel::SIXTH`].
+    ChangePart {
+        queue: QueueId,
+        epoch: u64,
+        change: PartChange,
+    },
+    /// Reads the state of a queue's part (from [`ClusterLevel::SIXTH`] on). `Reply::Part` or `Reply::NoQueue`.
+    InspectPart { queue: QueueId },
+    /// Reads the next [`limits::WINDOW_ENTRIES_AT_ONCE`] keys of a queue's deduplication window (from [`ClusterLevel::SIXTH`] on).
+    /// `Reply::Window` or `Reply::NoQueue`.
+    ExportWindow { queue: QueueId, after: Option<u128> },
     /// Removes the ready messages; unsettled ones stay, but for those that were received without a connection from a queue with
     /// groups. `Reply::Count`, of the ready ones.
     Purge { queue: QueueId },
@@ -61,8 +75,8 @@ pub enum Command {
     /// Lets a consumer that acknowledges be leased `count` more than its prefetch while no other takes messages: its node keeps
     /// them until the client has settled others. At most [`limits::LEASES_AHEAD_MAX`]; from [`ClusterLevel::FIFTH`] on.
     Ahead { consumer: ConsumerId, count: u32 },
-    /// Takes back what a consumer was leased from the number `first` on: no client has seen it, nor will. If no other takes messages,
-    /// that is as if it had never been; otherwise `redelivered`.
+    /// Takes back what a consumer was leased from the number `first` on: no client has seen it, nor will. The messages return
+    /// unmarked, unless another consumer may have received later ones: then they are `redelivered`.
     /// Nothing more goes ahead until [`Command::Ahead`]. What follows [`Effect::Recalled`](super::Effect::Recalled) is new.
     Recall { consumer: ConsumerId, first: u64 },
     /// basic.qos global=true: all consumers of (session, channel) in this set together hold at most `limit`
@@ -73,7 +87,8 @@ pub enum Command {
         limit: u32,
     },
     /// basic.get. Leases the next message to `holder` (made on first use, owned by `session`), or consumes it at
-    /// once if `no_ack`. `Reply::Got`, `Reply::GotNothing` or `Reply::NoQueue`.
+    /// once if `no_ack`. `Reply::Got`, `Reply::GotNothing` or `Reply::NoQueue`; from [`ClusterLevel::SIXTH`] on `Reply::Late` if
+    /// the next message is being withheld to keep the order, so that the caller should retry.
     Get {
         queue: QueueId,
         holder: ConsumerId,
@@ -125,6 +140,7 @@ pub enum Command {
     OpenPipe,
     /// A node is thought lost: what its incarnations up to this one held is released, their consumers end. Unless this
     /// incarnation came back more often than `returns`: then nothing is done. `Reply::Done`, or `Reply::Returned`.
+    /// From [`ClusterLevel::SIXTH`] on it also advances the epoch of the node's pipe, which fences the batches that the node sent.
     CloseNode {
         node: NodeId,
         incarnation: u64,
@@ -141,6 +157,24 @@ pub enum Command {
 }
 
 impl Command {
+    /// Whether the command is withdrawn when its caller stops waiting for the reply. These commands would harm messages that
+    /// arrive in the meantime. All others are harmless when late, or release resources and must run.
+    #[must_use]
+    pub fn is_withdrawable(&self) -> bool {
+        matches!(
+            self,
+            Self::Purge { .. }
+                | Self::Delete { .. }
+                | Self::Get { .. }
+                | Self::Receive { .. }
+                | Self::Pick { .. }
+                | Self::Rewind { .. }
+                | Self::Configure { .. }
+                | Self::Retire { .. }
+                | Self::ChangePart { .. }
+        )
+    }
+
     /// A run, or one message that has a key.
     #[must_use]
     pub fn publish(run: Enqueue, key: Option<Key>) -> Self {

@@ -14,7 +14,15 @@ use super::queue::{Ground, Queue};
 use crate::base::ConsumerId;
 
 impl Queue {
+    /// Whether deliveries wait for older messages: those in the queue's previous broker set, or those that were leased ahead.
+    pub(super) fn withholds(&self, ground: &Ground) -> bool {
+        self.part.held || self.awaits_recall(ground)
+    }
+
     pub(super) fn pick(&mut self, ground: &mut Ground) -> Option<(ConsumerId, u64, bool)> {
+        if self.withholds(ground) {
+            return None;
+        }
         if self.config.single_active {
             let id = self.active?;
             if self.heir.is_some_and(|heir| heir != id) {

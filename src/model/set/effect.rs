@@ -6,6 +6,8 @@
 use crate::base::{ConsumerId, Millis, PipeId, Position, QueueId};
 
 use super::command::{First, Source};
+use super::deduplication::WindowEntry;
+use super::part::PartStatus;
 
 /// One thing to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -147,7 +149,7 @@ pub enum Reply {
     Got { delivery: Delivery, ready: u64 },
     /// basic.get on an empty queue.
     GotNothing,
-    /// Redeem of a lease that had ended; Subscribe and Receive of what is not known yet.
+    /// Redeem of a lease that had ended; Subscribe and Receive of what is not known yet; Get of a withheld message; a stale ChangePart.
     Late,
     /// Receive: the messages, in their order; none if there were none.
     Received {
@@ -164,6 +166,10 @@ pub enum Reply {
     Picked(Vec<Delivery>),
     /// Pick: so many were taken out of the middle of the queue that no more can be remembered.
     Full,
+    /// ChangePart and InspectPart: the state of the part after the command.
+    Part(PartStatus),
+    /// ExportWindow: the next keys, in the order of their names; none after the last.
+    Window(Vec<WindowEntry>),
 }
 
 /// A run of messages that were received.

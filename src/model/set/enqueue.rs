@@ -4,15 +4,49 @@
 //! Not here: what a full queue drops (deliver.rs).
 
 use super::Source;
-use super::command::{Enqueue, Overflow};
+use super::command::{Enqueue, Key, Overflow};
+use super::deduplication::Verdict;
 use super::effect::{DeathReason, Effect, Effects};
 use super::lease::Piece;
 use super::machine::SetMachine;
 use super::pages::{NEVER, Run};
 use super::queue::{Ground, Queue};
-use crate::base::{Millis, Position};
+use crate::base::{ClusterLevel, Millis, Position};
 
 impl SetMachine {
+    /// Enqueues one message, unless the queue's deduplication window contains its key.
+    pub(super) fn enqueue_once(
+        &mut self,
+        source: Source,
+        run: Enqueue,
+        mut key: Key,
+        effects: &mut Effects,
+    ) {
+        let queue = self.queues.get_mut(&run.queue);
+        if let Some(queue) = queue.filter(|queue| !queue.part.sealed)
+            && let Some(window) = queue.config.once
+        {
+            let refuses = queue.refuses_when_full() && queue.room(run.size) == 0;
+            let verdict = match (self.level >= ClusterLevel::SIXTH, refuses) {
+                (false, _) => Verdict::Unchecked,
+                (true, true) => Verdict::Refused,
+                (true, false) if queue.part.moved_in => Verdict::StoredAfterMove,
+                (true, false) => Verdict::Stored,
+            };
+            let known = queue.known.get_or_insert_default();
+            known.expire(window, self.ground.now);
+            if known.is_duplicate(key) {
+                queue.flow.repeats += 1;
+                let first = key.first.and(known.firsts.get(&key.name));
+                effects.extend(first.map(|first| Effect::Repeats(source, *first)));
+                return;
+            }
+            key.first = key.first.filter(|_| self.level >= ClusterLevel::FIFTH);
+            known.record(key, verdict, self.ground.now);
+        }
+        self.enqueue(source, 0, run, effects);
+    }
+
     pub(super) fn enqueue(
         &mut self,
         source: Source,
@@ -26,9 +60,11 @@ impl SetMachine {
         {
             return;
         }
-        let Some(queue) = self.queues.get_mut(&run.queue) else {
-            if self.moved.contains(&run.queue) {
-                // Whoever sent it did not know yet where the queue lives: it must not count as delivered.
+        let queue = self.queues.get_mut(&run.queue);
+        let sealed = queue.as_ref().is_some_and(|queue| queue.part.sealed);
+        let Some(queue) = queue.filter(|_| !sealed) else {
+            if sealed || self.moved.contains(&run.queue) {
+                // The publisher's node did not know that the queue has moved, so the publish must not be confirmed.
                 let seqs = (skip..run.count).map(|slot| source.seq + u64::from(slot));
                 effects.extend(seqs.map(|seq| Effect::Refused(Source { seq, ..source })));
             }
@@ -52,7 +88,7 @@ impl SetMachine {
             group: if queue.groups.is_some() { run.group } else { 0 },
         };
         let mut piece = Piece::new(fresh, level);
-        if queue.is_stream() || queue.config.overflow == Overflow::DropHead {
+        if !queue.refuses_when_full() {
             let due = delay.map(|_| visible_at);
             admit_all(queue, piece, due, ttl, ground, effects);
             return;
@@ -73,6 +109,12 @@ impl SetMachine {
             }
         }
         refuse(queue, Source { seq, ..source }, piece, ground, effects);
+    }
+}
+
+impl Queue {
+    fn refuses_when_full(&self) -> bool {
+        !self.is_stream() && self.config.overflow != Overflow::DropHead
     }
 }
 

@@ -269,10 +269,11 @@ impl Queue {
 
     /// Ready messages; 0 if nobody may have one.
     pub(super) fn left(&mut self, ground: &mut Ground) -> u64 {
-        match self.groups.is_some() && self.head(0, ground.store.get_mut()).is_none() {
-            true => 0,
-            false => self.ready,
+        let blocked = self.groups.is_some() && self.head(0, ground.store.get_mut()).is_none();
+        if blocked || self.part.held {
+            return 0;
         }
+        self.ready
     }
 
     /// Finds out again what follows from what stands where; `out` is what consumers have.

@@ -246,8 +246,9 @@ impl SetMachine {
             let limited = consumer.limited && !consumer.no_ack;
             let heir = queue.heir.is_none_or(|heir| heir == *id);
             let turn = !queue.config.single_active || (queue.active == Some(*id) && heir);
-            let waiting = turn && !limited && self.any_free(queue);
-            let next = queue.top().filter(|_| waiting);
+            let delivers = !queue.withholds(&self.ground);
+            let waiting = turn && delivers && !limited && self.any_free(queue);
+            let next = queue.top().filter(|_| waiting && queue.contended.is_none());
             if next.is_some_and(|level| queue.config.goes_ahead(level)) {
                 assert!(
                     queue.only_taker() != Some(*id) || consumer.room_ahead() == 0,

@@ -397,4 +397,5 @@ pub(super) enum Timer {
     Expires(QueueId),
     Past(QueueId),
     Litter,
+    Recall(QueueId),
 }

@@ -63,6 +63,8 @@ pub struct SetMachine {
     pub(super) opened: BTreeSet<(PipeId, SessionId)>,
     /// Queues of which a part was here and was retired.
     pub(super) moved: BTreeSet<QueueId>,
+    /// For each node that the cluster has given up: its incarnation, and how often that happened ([`Self::epoch`]).
+    pub(super) epochs: BTreeMap<NodeId, (u64, u64)>,
     pub(super) ground: Ground,
 }
 
@@ -87,6 +89,7 @@ impl SetMachine {
             members: BTreeSet::new(),
             opened: BTreeSet::new(),
             moved: BTreeSet::new(),
+            epochs: BTreeMap::new(),
             ground: Ground {
                 now: Millis(0),
                 consumers: BTreeMap::new(),
@@ -159,6 +162,7 @@ impl SetMachine {
                 }
             }
             Timer::Litter => self.ground.sweep(budget),
+            Timer::Recall(id) => self.end_contention(id, effects),
         }
     }
 
@@ -430,6 +434,16 @@ impl SetMachine {
     #[must_use]
     pub fn last_seq(&self, pipe: PipeId) -> u64 {
         self.pipe(pipe).map_or(0, |known| known.last_seq)
+    }
+
+    /// The current epoch of a pipe. A batch from an earlier epoch is *fenced*: it was sent before the cluster gave its node up, and
+    /// must not be applied. The node sends it again without the commands that its clients have abandoned.
+    #[must_use]
+    pub fn epoch(&self, pipe: PipeId) -> u64 {
+        match self.epochs.get(&pipe.node) {
+            Some((incarnation, epoch)) if *incarnation == pipe.incarnation => *epoch,
+            _ => 0,
+        }
     }
 
     pub(super) fn pipe(&self, pipe: PipeId) -> Option<Pipe> {

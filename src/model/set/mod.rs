@@ -4,6 +4,7 @@ mod active;
 mod ahead;
 mod command;
 mod dead;
+mod deduplication;
 mod delayed;
 mod deliver;
 mod effect;
@@ -17,8 +18,8 @@ mod level;
 mod live;
 mod look;
 mod machine;
-mod once;
 mod pages;
+mod part;
 mod past;
 mod perform;
 mod pick;
@@ -40,6 +41,7 @@ pub use command::{
     Claim, Command, ConsumerConfig, Credit, DelayedRetry, Enqueue, First, Keeps, Key, Outcome,
     Overdue, Overflow, QueueConfig, Rewind, Source, StreamRules, StreamStart, Wish,
 };
+pub use deduplication::WindowEntry;
 pub use effect::{
     DeadLetter, DeathReason, Delivery, Effect, Effects, Ended, ReceivedRun, Reply, Rewound,
     TimedOut,
@@ -49,5 +51,6 @@ pub use live::LiveMap;
 pub use look::{Seen, State};
 pub use machine::{Applied, SetMachine, SnapshotError};
 pub use pages::{MemoryPages, PageError, Pages};
+pub use part::{ConsumerChannel, PartChange, PartStatus};
 pub use receive::receiver_of;
 pub use totals::{Flow, QueueStats, Totals};

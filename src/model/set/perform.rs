@@ -9,7 +9,7 @@ use super::effect::{Effect, Effects, Reply};
 use super::lease::{Consumer, Leases, OnWay, Timer};
 use super::machine::SetMachine;
 use super::queue::Queue;
-use super::{Command, Credit, First, Key, Rewind, Source, receiver_of};
+use super::{Command, Credit, Rewind, Source, receiver_of};
 use crate::base::{ClusterLevel, ConsumerId, PipeId, QueueId, SessionId};
 
 impl SetMachine {
@@ -27,11 +27,7 @@ impl SetMachine {
             }
             Command::EnqueueOnce(publish) => {
                 let (run, key) = *publish;
-                if !self.knows(run.queue, key) {
-                    self.enqueue(source, skip, run, effects);
-                } else if let Some(first) = self.first(run.queue, key) {
-                    effects.push(Effect::Repeats(source, first));
-                }
+                self.enqueue_once(source, run, key, effects);
                 return;
             }
             Command::Settle {
@@ -107,6 +103,15 @@ impl SetMachine {
                 if_empty,
             } => self.delete_if(queue, if_unused, if_empty, effects),
             Command::Retire { queue } => self.retire_part(queue, effects),
+            Command::ChangePart {
+                queue,
+                epoch,
+                change,
+            } => self.change_part(queue, epoch, change, effects),
+            Command::InspectPart { queue } => {
+                self.part_status(queue).map_or(Reply::NoQueue, Reply::Part)
+            }
+            Command::ExportWindow { queue, after } => self.export_window(queue, after),
             Command::Purge { queue: id } => match self.queues.get_mut(&id) {
                 Some(queue) if queue.is_stream() => Reply::Count(0),
                 Some(queue) => {
@@ -168,35 +173,6 @@ impl SetMachine {
             }
         };
         effects.push(Effect::Reply(source, reply));
-    }
-
-    /// Whether a queue has taken this publish already.
-    fn knows(&mut self, queue: QueueId, mut key: Key) -> bool {
-        key.first = key.first.filter(|_| self.level >= ClusterLevel::FIFTH);
-        let Some(queue) = self.queues.get_mut(&queue) else {
-            return false;
-        };
-        let Some(window) = queue.config.once else {
-            return false;
-        };
-        let repeats = queue
-            .known
-            .get_or_insert_default()
-            .repeats(key, window, self.ground.now);
-        queue.flow.repeats += u64::from(repeats);
-        repeats
-    }
-
-    /// What who repeats a publish is told, if that is asked for.
-    fn first(&self, queue: QueueId, key: Key) -> Option<First> {
-        key.first?;
-        self.queues
-            .get(&queue)?
-            .known
-            .as_ref()?
-            .firsts
-            .get(&key.name)
-            .copied()
     }
 
     fn rewind(&mut self, id: QueueId, to: Rewind, dry: bool, effects: &mut Effects) -> Reply {
@@ -359,7 +335,9 @@ impl SetMachine {
         };
         let some_on_way = self.level >= ClusterLevel::SECOND && queue.holders.iter().any(on_way);
         let held = stats.ready + stats.unsettled + stats.delayed + stats.dead_letters + stats.kept;
-        if held > 0 || some_on_way {
+        // A late command must not retire a part that has become active again.
+        let open = self.level >= ClusterLevel::SIXTH && !queue.part.sealed;
+        if held > 0 || some_on_way || open {
             return Reply::NotEmpty;
         }
         self.moved.insert(id);
@@ -384,6 +362,7 @@ impl SetMachine {
             (queue.heads_armed, Timer::Heads(id)),
             (queue.delayed_armed, Timer::Delayed(id)),
             (queue.expires_armed, Timer::Expires(id)),
+            (queue.contended.map(|(_, until)| until), Timer::Recall(id)),
         ];
         for (armed, timer) in timers {
             if let Some(at) = armed {
@@ -458,6 +437,12 @@ impl SetMachine {
             return Reply::NoQueue;
         };
         queue.touch(&mut self.ground);
+        if self.level >= ClusterLevel::SIXTH {
+            queue.contend(&mut self.ground);
+        }
+        if queue.awaits_recall(&self.ground) || (queue.part.held && queue.ready > 0) {
+            return Reply::Late;
+        }
         let got = queue.get(holder, no_ack, &mut self.ground, effects);
         if got.is_some() {
             // What has expired right behind it does not count as ready.

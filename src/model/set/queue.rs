@@ -10,13 +10,14 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::command::QueueConfig;
+use super::deduplication::Known;
 use super::delayed::Delayed;
 use super::effect::{DeadLetter, DeathReason, Effect, Effects};
 use super::groups::Groups;
 use super::lease::{ChannelLimit, Consumer, Piece, Timer};
 use super::level::Level;
-use super::once::Known;
 use super::pages::NEVER;
+use super::part::PartFlags;
 use super::reader::Readers;
 use super::ready::Store;
 use super::receive::Track;
@@ -128,6 +129,10 @@ pub(super) struct Queue {
     pub groups: Option<Box<Groups>>,
     /// Messages that were counted as delivered and came back unsent.
     pub unsent: u64,
+    /// Whether a move has sealed or is holding this part of the queue.
+    pub part: PartFlags,
+    /// The consumer that had messages leased ahead when a competitor arrived, and the end of the wait for them ([`super::ahead`]).
+    pub contended: Option<(ConsumerId, Millis)>,
 }
 
 impl Queue {
@@ -169,6 +174,8 @@ impl Queue {
             tracked: BTreeMap::new(),
             early: BTreeMap::new(),
             unsent: 0,
+            part: PartFlags::default(),
+            contended: None,
         }
     }
 

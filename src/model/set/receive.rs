@@ -204,6 +204,9 @@ impl Queue {
         effects: &mut Effects,
     ) -> (Vec<ReceivedRun>, bool) {
         let mut runs = Vec::new();
+        if self.part.held {
+            return (runs, false);
+        }
         let room = ground.consumers.get(&holder).map_or(0, Consumer::room);
         let most = wish.count.min(limits::RECEIVED_AT_ONCE_MAX);
         let (mut left, mut bytes) = (u64::from(most).min(room), wish.bytes);

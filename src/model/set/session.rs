@@ -86,6 +86,9 @@ impl SetMachine {
             queue.settle_down(&mut self.ground, effects);
             return;
         }
+        if self.level >= ClusterLevel::SIXTH && !queue.config.single_active {
+            queue.contend(&mut self.ground);
+        }
         self.ground.totals.consumers += 1;
         queue.attached.push(id);
         queue
@@ -272,6 +275,11 @@ impl SetMachine {
 
     /// A node is thought lost: what it held is released. Should it live, its consumers hear that they ended.
     pub(super) fn close_node(&mut self, node: NodeId, incarnation: u64, effects: &mut Effects) {
+        if self.level >= ClusterLevel::SIXTH {
+            let next = (incarnation, self.epoch(PipeId { node, incarnation }) + 1);
+            let epoch = self.epochs.entry(node).or_default();
+            *epoch = next.max(*epoch);
+        }
         self.stop_waiting(node, incarnation, true, effects);
         let end = PipeId {
             node,

@@ -3,14 +3,15 @@
 //! | field | size | why |
 //! | --- | --- | --- |
 //! | magic `LVQM` | 4 | |
-//! | version | 1 | [`FIRST`] at level 1, [`SECOND`] at level 2, [`THIRD`] at level 3, [`FOURTH`] at level 4, [`VERSION`] from
-//! level 5 on, [`FIFTH`] by builds before the first release of that level |
+//! | version | 1 | [`FIRST`] at level 1, [`SECOND`] at level 2, [`THIRD`] at level 3, [`FOURTH`] at level 4, [`FIFTH`] at
+//! level 5 ([`GROUPS`] by builds before its release), [`VERSION`] from level 6 on |
 //! | body | | varints; lists are a count and their items, in the machine's own order |
 //! | more, from version 6 on | | the level; of consumers without acks, the runs on their way to them; what queues keep |
 //! | more, from version 7 on | | who reads the past, and whose leases outlive them |
 //! | more, from version 8 on | | of queues: the limit of receives, who waits, what came back, what was chosen |
 //! | more, from version 9 on | | queues with message groups, the last message of each; what who repeats a publish is told |
 //! | more, from version 10 on | | who may be leased messages ahead; of queues, what came back unsent |
+//! | more, from version 11 on | | the epochs of pipes; of queues, their part flags, contention and deduplication gaps |
 //! | crc32 | 4 | of all before it |
 //!
 //! Timers are not stored: they follow from what is armed. Not here: each value's own bytes (stored.rs), the contents of pages
@@ -19,10 +20,11 @@
 use std::sync::Arc;
 
 use super::LiveMap;
+use super::deduplication::Known;
 use super::lease::{OnWay, Piece, Timer};
 use super::machine::{SetMachine, SnapshotError};
-use super::once::Known;
 use super::pages::Pages;
+use super::part::PartFlags;
 use super::queue::Queue;
 use super::stored::{In, Out, PutLen, Stored};
 use super::stream::Stream;
@@ -31,9 +33,11 @@ use crate::base::{ClusterLevel, ConsumerId, Position, QueueId};
 
 const MAGIC: &[u8; 4] = b"LVQM";
 /// The version written.
-const VERSION: u8 = 10;
-/// See the table.
-const FIFTH: u8 = 9;
+const VERSION: u8 = 11;
+/// Written at the fifth level.
+const FIFTH: u8 = 10;
+/// The first version with message groups.
+const GROUPS: u8 = 9;
 /// Written at the fourth level.
 const FOURTH: u8 = 8;
 /// Written at the third level.
@@ -58,6 +62,7 @@ impl SetMachine {
             ClusterLevel::SECOND => SECOND,
             ClusterLevel::THIRD => THIRD,
             ClusterLevel::FOURTH => FOURTH,
+            ClusterLevel::FIFTH => FIFTH,
             _ => VERSION,
         });
         let ground = &self.ground;
@@ -105,6 +110,9 @@ impl SetMachine {
             self.put_grouped(&mut out);
             self.put_ahead(&mut out);
         }
+        if self.level >= ClusterLevel::SIXTH {
+            self.put_sixth(&mut out);
+        }
         let crc = crc32fast::hash(&out);
         out.extend_from_slice(&crc.to_le_bytes());
         out
@@ -143,9 +151,13 @@ impl SetMachine {
             let grouped = machine.get_grouped(&mut from);
             grouped.map_err(|_| SnapshotError::Damaged)?;
         }
-        if version > FIFTH {
+        if version > GROUPS {
             let ahead = machine.get_ahead(&mut from);
             ahead.map_err(|_| SnapshotError::Damaged)?;
+        }
+        if version > FIFTH {
+            let sixth = machine.get_sixth(&mut from);
+            sixth.map_err(|_| SnapshotError::Damaged)?;
         }
         machine.rearm();
         machine.share_configs();
@@ -336,6 +348,40 @@ impl SetMachine {
         Ok(())
     }
 
+    fn put_sixth(&self, out: &mut Out) {
+        self.epochs.put(out);
+        let flagged = self
+            .queues
+            .values()
+            .map(|queue| (queue.id, queue.part, queue.contended));
+        let flagged = flagged
+            .filter(|(_, part, contended)| *part != PartFlags::default() || contended.is_some());
+        flagged.collect::<Vec<_>>().put(out);
+        let gaps = self
+            .queues
+            .values()
+            .filter_map(|queue| Some((queue.id, &queue.known.as_ref()?.gaps)));
+        let gaps: Vec<_> = gaps.filter(|(_, gaps)| !gaps.is_empty()).collect();
+        gaps.len().put_len(out);
+        for (queue, gaps) in gaps {
+            queue.put(out);
+            gaps.put(out);
+        }
+    }
+
+    fn get_sixth(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        self.epochs = Stored::get(from)?;
+        for _ in 0..from.varint()? {
+            let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
+            (queue.part, queue.contended) = Stored::get(from)?;
+        }
+        for _ in 0..from.varint()? {
+            let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
+            queue.known.get_or_insert_default().gaps = Stored::get(from)?;
+        }
+        Ok(())
+    }
+
     fn rearm(&mut self) {
         let timers = &mut self.ground.timers;
         for (id, consumer) in &self.ground.consumers {
@@ -346,6 +392,7 @@ impl SetMachine {
             timers.extend(queue.delayed_armed.map(|at| (at, Timer::Delayed(*id))));
             timers.extend(queue.expires_armed.map(|at| (at, Timer::Expires(*id))));
             timers.extend(queue.past_armed.map(|at| (at, Timer::Past(*id))));
+            timers.extend(queue.contended.map(|(_, at)| (at, Timer::Recall(*id))));
         }
         timers.extend(self.ground.litter_armed.map(|at| (at, Timer::Litter)));
     }

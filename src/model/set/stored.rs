@@ -9,12 +9,13 @@ use std::sync::Arc;
 use super::command::{
     Credit, DelayedRetry, First, Keeps, Overdue, Overflow, QueueConfig, StreamRules,
 };
+use super::deduplication::Known;
 use super::effect::DeathReason;
 use super::lease::{ChannelLimit, Consumer, LeasedRun, Leases, OnWay, Piece};
 use super::level::Level;
 use super::machine::Pipe;
-use super::once::Known;
 use super::pages::{Run, get_run, put_run};
+use super::part::PartFlags;
 use super::past::{Again, Past};
 use super::queue::Queue;
 use super::reader::Readers;
@@ -135,8 +136,11 @@ impl Stored for Known {
     fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
         let keys: BTreeMap<u128, (Millis, u64)> = Stored::get(from)?;
         let ages = keys.iter().map(|(name, (at, _))| (*at, *name)).collect();
-        let firsts = BTreeMap::new();
-        Ok(Self { keys, ages, firsts })
+        Ok(Self {
+            keys,
+            ages,
+            ..Self::default()
+        })
     }
 }
 fields!(PipeId { node, incarnation });
@@ -185,6 +189,12 @@ fields!(QueueConfig {
     stream
 } + { keeps, once, receive_limit, groups });
 fields!(Track { no, due });
+fields!(PartFlags {
+    epoch,
+    sealed,
+    held,
+    moved_in
+});
 fields!(First { id, number });
 fields!(Keeps { rewind, retention });
 fields!(Again {
@@ -480,4 +490,4 @@ fields!(Queue {
     heads_armed,
     delayed_armed,
     expires_armed
-} + { flow, again, again_bytes, places, past_armed, known, readers, awaited, tracked, early, groups, unsent });
+} + { flow, again, again_bytes, places, past_armed, known, readers, awaited, tracked, early, groups, unsent, part, contended });

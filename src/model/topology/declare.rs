@@ -150,11 +150,7 @@ impl Topology {
         for part in &record.parts {
             *self.loads.entry(part.set).or_default() += 1;
         }
-        if record
-            .parts
-            .iter()
-            .any(|part| part.state == PartState::Draining)
-        {
+        if record.is_moving() {
             self.draining.insert(record.id);
         } else {
             self.draining.remove(&record.id);

@@ -8,7 +8,8 @@
 use bytes::BufMut;
 
 use super::command::{CodecError, Removed, TopologyReply};
-use super::record::{Part, PartState};
+use super::parts::{get_parts, put_parts};
+use super::record::Part;
 use super::{Topology, precondition};
 use crate::amqp::ProtocolError;
 use crate::base::coding::{Reader, Writer};
@@ -254,28 +255,6 @@ impl Topology {
         Ok(TopologyReply::Set(id))
     }
 
-    fn set_parts(
-        &mut self,
-        queue: QueueId,
-        parts: Vec<Part>,
-    ) -> Result<TopologyReply, ProtocolError> {
-        let known = parts.iter().all(|part| self.sets.contains_key(&part.set));
-        let active = parts.iter().any(|part| part.state == PartState::Active);
-        let record = self.queue_by_id(queue).filter(|record| !record.is_local());
-        let Some(record) = record.filter(|_| known && active) else {
-            return Err(precondition(format!("queue {queue} cannot live there")));
-        };
-        let mut record = record.clone();
-        record.parts = parts;
-        self.insert_queue(record.clone());
-        self.parts_version += 1;
-        self.changed();
-        Ok(TopologyReply::Queue {
-            record: Box::new(record),
-            created: false,
-        })
-    }
-
     /// What incarnations of `node` up to `incarnation` owned goes with them.
     pub(super) fn close_node(&mut self, node: NodeId, incarnation: u64) -> Removed {
         let mut removed = Removed::default();
@@ -429,6 +408,12 @@ pub enum MembersCommand {
     PutSet(SetRecord),
     /// Where a queue lives from now on. Answer: `Queue` or `Failed`.
     SetParts { queue: QueueId, parts: Vec<Part> },
+    /// As `SetParts`, only if the queue still has the `expected` parts (from feature level 6 on). Answer: `Queue` or `Failed`.
+    ReplaceParts {
+        queue: QueueId,
+        expected: Vec<Part>,
+        parts: Vec<Part>,
+    },
     /// All members know this level. Answer: `Done`.
     Raise { level: ClusterLevel },
 }
@@ -473,6 +458,16 @@ impl MembersCommand {
                 out.put_varint(queue.0);
                 put_parts(out, parts);
             }
+            Self::ReplaceParts {
+                queue,
+                expected,
+                parts,
+            } => {
+                out.put_u8(20);
+                out.put_varint(queue.0);
+                put_parts(out, expected);
+                put_parts(out, parts);
+            }
             Self::Raise { level } => {
                 out.put_u8(8);
                 out.put_u8(level.0);
@@ -504,6 +499,11 @@ impl MembersCommand {
                 queue: QueueId(reader.varint()?),
                 parts: get_parts(reader)?,
             },
+            20 => Self::ReplaceParts {
+                queue: QueueId(reader.varint()?),
+                expected: get_parts(reader)?,
+                parts: get_parts(reader)?,
+            },
             8 => Self::Raise {
                 level: ClusterLevel(reader.u8()?),
             },
@@ -533,7 +533,12 @@ impl Topology {
                 Ok(TopologyReply::Removed(self.close_node(node, incarnation)))
             }
             MembersCommand::PutSet(set) => self.put_set(set),
-            MembersCommand::SetParts { queue, parts } => self.set_parts(queue, parts),
+            MembersCommand::SetParts { queue, parts } => self.set_parts(queue, None, parts),
+            MembersCommand::ReplaceParts {
+                queue,
+                expected,
+                parts,
+            } => self.set_parts(queue, Some(&expected), parts),
             MembersCommand::Raise { level } => {
                 self.level = self.level.max(level);
                 self.number_vhosts();
@@ -542,25 +547,4 @@ impl Topology {
             }
         }
     }
-}
-
-pub(super) fn put_parts(out: &mut impl BufMut, parts: &[Part]) {
-    out.put_varint(parts.len() as u64);
-    for part in parts {
-        out.put_u32_le(part.set.0);
-        out.put_flag(part.state == PartState::Draining);
-    }
-}
-
-pub(super) fn get_parts(reader: &mut Reader<'_>) -> Result<Vec<Part>, CodecError> {
-    let mut parts = Vec::new();
-    for _ in 0..reader.varint()? {
-        let set = SetId(reader.u32()?);
-        let state = match reader.flag()? {
-            true => PartState::Draining,
-            false => PartState::Active,
-        };
-        parts.push(Part { set, state });
-    }
-    Ok(parts)
 }

@@ -26,6 +26,7 @@ mod keys;
 mod members;
 #[cfg(test)]
 mod members_test;
+mod parts;
 mod password;
 mod pattern;
 mod policy;
@@ -106,7 +107,7 @@ pub struct Topology {
     traced: HashSet<QueueId>,
     /// Queues with a part in each set. Lookup only.
     loads: HashMap<SetId, u64>,
-    /// Queues with a part that drains.
+    /// Queues with a part that is draining or incoming.
     draining: std::collections::BTreeSet<QueueId>,
     /// Rises with every change of where a queue lives.
     parts_version: u64,
@@ -219,7 +220,16 @@ impl Topology {
         self.loads.get(&set).copied().unwrap_or(0)
     }
 
-    /// Queues with a part that drains.
+    /// Whether publishers to a queue must wait, because it is being switched to another set.
+    #[must_use]
+    pub fn is_switching(&self, queue: QueueId) -> bool {
+        self.draining.contains(&queue)
+            && self
+                .queue_by_id(queue)
+                .is_some_and(|record| record.incoming().is_some())
+    }
+
+    /// Queues with a part that is draining or incoming.
     pub fn draining(&self) -> impl Iterator<Item = &QueueRecord> {
         self.draining.iter().filter_map(|id| self.queue_by_id(*id))
     }

@@ -64,6 +64,8 @@ pub enum PartState {
     Active,
     /// It only gives away what it has.
     Draining,
+    /// It is about to replace the active part. Publishers wait until it has (from feature level 6 on).
+    Incoming,
 }
 
 /// Where (a share of) a queue lives.
@@ -127,7 +129,7 @@ pub struct QueueRecord {
     pub kind: QueueKind,
     /// Arguments, with `x-queue-type`.
     pub arguments: Arc<FieldTable>,
-    /// Where it lives; at least one part.
+    /// Where it lives; at least one part. From feature level 6 on, draining parts come first, oldest first.
     pub parts: Vec<Part>,
     /// The node that declared it.
     pub node: NodeId,
@@ -159,6 +161,21 @@ impl QueueRecord {
             .iter()
             .filter(|part| part.state == PartState::Active);
         active.map(|part| part.set)
+    }
+
+    /// The set to which it is being switched, while publishers wait.
+    #[must_use]
+    pub fn incoming(&self) -> Option<SetId> {
+        let mut parts = self.parts.iter();
+        let incoming = parts.find(|part| part.state == PartState::Incoming);
+        incoming.map(|part| part.set)
+    }
+
+    /// Whether a move or a change of its spread is still in progress.
+    #[must_use]
+    pub fn is_moving(&self) -> bool {
+        let mut parts = self.parts.iter();
+        parts.any(|part| part.state != PartState::Active)
     }
 
     /// The sets that hold messages of it.

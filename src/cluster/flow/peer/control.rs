@@ -77,6 +77,11 @@ pub enum Ask {
         /// How many sets, if none are named.
         parts: u32,
     },
+    /// From the coordinator of a queue move: catch up with the topology, then with this set. The response is `Noted`.
+    Flush {
+        /// The set that the queue leaves.
+        set: SetId,
+    },
     /// Figures of this node, as whoever shows them asks for them.
     Figures(Bytes),
 }
@@ -199,6 +204,10 @@ impl Ask {
                 }
                 out.put_u32_le(*parts);
             }
+            Self::Flush { set } => {
+                out.put_u8(40);
+                out.put_u32_le(set.0);
+            }
             Self::Figures(question) => {
                 out.put_u8(32);
                 out.put_blob(question);
@@ -267,6 +276,9 @@ impl Ask {
                 }
             }
             32 => Self::Figures(Bytes::copy_from_slice(reader.blob()?)),
+            40 => Self::Flush {
+                set: SetId(reader.u32()?),
+            },
             _ => return Err(Truncated),
         })
     }

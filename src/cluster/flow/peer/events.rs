@@ -136,6 +136,7 @@ const REDEEMED: u8 = 8;
 const AVAILABLE: u8 = 9;
 const REPEATS: u8 = 10;
 const RECALLED: u8 = 11;
+const FENCED: u8 = 12;
 
 impl PipeEvents {
     /// As the parts of a message: the fields, then the bodies uncopied.
@@ -216,6 +217,10 @@ fn put_event(out: &mut Vec<u8>, event: &PipeEvent) {
             out.put_u8(GAP);
             out.put_varint(*seq);
         }
+        PipeEvent::Fenced(epoch) => {
+            out.put_u8(FENCED);
+            out.put_varint(*epoch);
+        }
         PipeEvent::Refused(seq) => {
             out.put_u8(REFUSED);
             out.put_varint(*seq);
@@ -265,6 +270,7 @@ fn get_event(reader: &mut Reader<'_>) -> Result<PipeEvent, Truncated> {
     Ok(match reader.u8()? {
         APPLIED => PipeEvent::Applied(reader.varint()?),
         GAP => PipeEvent::Gap(reader.varint()?),
+        FENCED => PipeEvent::Fenced(reader.varint()?),
         REFUSED => PipeEvent::Refused(reader.varint()?),
         REPEATS => {
             let seq = reader.varint()?;
@@ -355,10 +361,22 @@ mod test {
             Reply::Ended(Ended::Taken),
             Reply::Ended(Ended::Gone),
             Reply::Returned(5),
+            Reply::Part(crate::model::set::PartStatus {
+                sealed: true,
+                held: false,
+                undelivered: 1,
+                leased: 2,
+                delayed: 3,
+                dead_letters: 4,
+                retained: 5,
+                active: Some((crate::base::SessionId(6), 7)),
+            }),
+            Reply::Window(Vec::new()),
         ];
         let mut events: Vec<(PipeEvent, Bytes)> = vec![
             (PipeEvent::Applied(9), Bytes::new()),
             (PipeEvent::Gap(7), Bytes::new()),
+            (PipeEvent::Fenced(2), Bytes::new()),
             (PipeEvent::Refused(8), Bytes::new()),
             (
                 PipeEvent::Repeats(

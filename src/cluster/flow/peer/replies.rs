@@ -4,6 +4,7 @@ use bytes::BufMut;
 
 use crate::base::coding::{Reader, Truncated, Writer};
 use crate::base::{ConsumerId, Millis, Position, QueueId};
+use crate::model::batch::{get_part_status, get_window, put_part_status, put_window};
 use crate::model::set::{Delivery, Ended, ReceivedRun, Reply, Rewound};
 
 pub(super) fn put_delivery(out: &mut Vec<u8>, delivery: &Delivery) {
@@ -105,6 +106,14 @@ pub(super) fn put_reply(out: &mut Vec<u8>, reply: &Reply) {
                 .for_each(|delivery| put_delivery(out, delivery));
         }
         Reply::Full => out.put_u8(19),
+        Reply::Part(status) => {
+            out.put_u8(20);
+            put_part_status(out, status);
+        }
+        Reply::Window(entries) => {
+            out.put_u8(21);
+            put_window(out, entries);
+        }
         Reply::Ended(ended) => {
             out.put_u8(17);
             out.put_u8(match ended {
@@ -193,6 +202,8 @@ pub(super) fn get_reply(reader: &mut Reader<'_>) -> Result<Reply, Truncated> {
             Reply::Picked(picked)
         }
         19 => Reply::Full,
+        20 => Reply::Part(get_part_status(reader)?),
+        21 => Reply::Window(get_window(reader)?),
         _ => return Err(Truncated),
     })
 }

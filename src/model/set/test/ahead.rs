@@ -1,6 +1,6 @@
 //! Messages leased beyond a prefetch.
 
-use super::script::{Set, delivered, plain};
+use super::script::{Q, Set, delivered, plain};
 use crate::base::*;
 use crate::model::set::*;
 
@@ -32,9 +32,12 @@ fn what_nobody_has_room_for_goes_ahead_and_what_is_settled_makes_room() {
     );
     let next = set.settle(1, 1, 1, Outcome::Ack);
     assert_eq!(numbers(&next), [(1, 5, 1, true)]);
-    // Where several compete, each has what it may hold.
-    assert_eq!(numbers(&set.consume(2, 1)), [(2, 1, 1, false)]);
-    assert_eq!(numbers(&set.settle(1, 2, 4, Outcome::Ack)), []);
+    // A second consumer waits for the messages leased ahead. From then on each has only its prefetch.
+    assert_eq!(numbers(&set.consume(2, 1)), []);
+    assert_eq!(
+        numbers(&set.settle(1, 2, 4, Outcome::Ack)),
+        [(2, 1, 1, false)]
+    );
     assert_eq!(
         numbers(&set.settle(1, 5, 5, Outcome::Ack)),
         [(1, 6, 1, false)]
@@ -57,14 +60,54 @@ fn what_is_recalled_was_never_delivered_and_comes_in_its_order() {
 }
 
 #[test]
-fn what_is_recalled_while_another_consumes_says_that_it_may_have_been_seen() {
+fn a_second_consumer_gets_recalled_messages_first_and_unmarked() {
     let mut set = quick(3);
     set.publish(9);
-    assert_eq!(delivered(&set.consume(2, 2)), [(2, 1, (6, 4), 2, false)]);
+    assert_eq!(delivered(&set.consume(2, 2)), []);
+    let consumer = ConsumerId(1);
+    let recalled = set.run(Command::Recall { consumer, first: 2 });
+    assert_eq!(delivered(&recalled), [(2, 1, (6, 1), 2, false)]);
+}
+
+#[test]
+fn a_get_does_not_overtake_messages_leased_ahead() {
+    let mut set = quick(3);
+    set.publish(9);
+    let get = Command::Get {
+        queue: Q,
+        holder: ConsumerId(9),
+        session: SessionId(9),
+        channel: 1,
+        no_ack: true,
+    };
+    assert!(matches!(
+        set.run(get.clone())[..],
+        [Effect::Reply(_, Reply::Late)]
+    ));
+    let consumer = ConsumerId(1);
+    set.run(Command::Recall { consumer, first: 2 });
+    let [Effect::Reply(_, Reply::Got { delivery, .. })] = set.run(get)[..] else {
+        panic!("no message");
+    };
+    assert_eq!((delivery.first.slot(), delivery.redelivered), (1, false));
+}
+
+#[test]
+fn messages_recalled_after_another_consumer_got_later_ones_are_marked_as_redelivered() {
+    let mut set = quick(3);
+    let config = Box::new(QueueConfig {
+        visibility: Millis(60_000),
+        ..plain()
+    });
+    set.run(Command::Configure { queue: Q, config });
+    set.publish(9);
+    set.consume(2, 2);
+    let overdue = set.tick(limits::RECALL_WAIT_MS);
+    assert_eq!(delivered(&overdue), [(2, 1, (7, 4), 2, false)]);
     let consumer = ConsumerId(1);
     set.run(Command::Recall { consumer, first: 2 });
     let next = set.settle(2, 1, 2, Outcome::Ack);
-    assert_eq!(delivered(&next), [(2, 3, (6, 1), 2, true)]);
+    assert_eq!(delivered(&next), [(2, 3, (7, 1), 2, true)]);
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod ahead;
 mod groups;
 mod held;
 mod late;
+mod moves;
 mod past;
 mod picked;
 mod random;

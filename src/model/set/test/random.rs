@@ -305,8 +305,8 @@ proptest! {
         for driver in [&mut whole, &mut single] {
             driver.begin(1, 1000);
             driver.give(Command::OpenPipe);
-            let level = ClusterLevel(1 + steps.len() as u8 % 5);
-            if level == ClusterLevel::FIFTH {
+            let level = ClusterLevel(1 + steps.len() as u8 % 6);
+            if level >= ClusterLevel::FIFTH {
                 driver.give(Command::Raise { level });
             }
             for (at, config) in first.iter().enumerate() {

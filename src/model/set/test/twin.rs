@@ -12,6 +12,7 @@ mod commands;
 mod groups;
 mod holders;
 mod pair;
+mod part;
 mod queue;
 mod serve;
 
@@ -63,7 +64,13 @@ struct TwinQueue {
     /// When what is kept is looked at.
     look: Option<u64>,
     /// What was published when, by its key.
-    known: BTreeMap<u128, (u64, u64)>,
+    known: BTreeMap<u128, part::TwinKey>,
+    sealed: bool,
+    held: bool,
+    moved_in: bool,
+    epoch: u64,
+    /// The consumer whose messages leased ahead are awaited, and until when.
+    contended: Option<(ConsumerId, u64)>,
     /// Who is told once something is ready.
     awaited: BTreeMap<NodeId, PipeId>,
     /// Of the last message of a receive under way, its group.
@@ -195,7 +202,10 @@ impl Seen {
 }
 
 /// Runs of received messages one by one.
-pub(super) fn single(reply: Reply) -> Reply {
+pub(super) fn single(mut reply: Reply) -> Reply {
+    if let Reply::Window(entries) = &mut reply {
+        entries.iter_mut().for_each(|entry| entry.gaps.clear());
+    }
     let Reply::Received { runs, at, ready } = reply else {
         return reply;
     };
@@ -225,6 +235,8 @@ struct Twin {
     fourth: bool,
     /// Whether there are message groups.
     fifth: bool,
+    /// Whether queues move in order.
+    sixth: bool,
     /// Who read the past in this step.
     readers: BTreeSet<ConsumerId>,
     queues: BTreeMap<QueueId, TwinQueue>,
@@ -272,6 +284,7 @@ impl Twin {
                     }
                     self.serve(queue);
                 }
+                5 => self.end_contention(queue),
                 4 => {
                     self.queues.get_mut(&queue).unwrap().drop_past(self.now);
                     self.serve(queue);
@@ -330,6 +343,7 @@ impl Twin {
             .map(|l| (l.deadline, 0, l.consumer.0))
             .collect();
         for (id, q) in &self.queues {
+            events.extend(q.contended.map(|(_, until)| (until, 5, id.0)));
             events.extend(q.look.map(|at| (at, 4, id.0)));
             events.extend(q.delayed.iter().map(|(due, _)| (*due, 1, id.0)));
             if let (Some(age), Some(oldest)) = (q.max_age(), q.ready.first()) {
@@ -411,8 +425,9 @@ impl Twin {
 
     fn enqueue(&mut self, source: Source, run: Enqueue) {
         for slot in 0..run.count {
-            let Some(q) = self.queues.get_mut(&run.queue) else {
-                if self.moved.contains(&run.queue) {
+            let sealed = self.queues.get(&run.queue).is_some_and(|q| q.sealed);
+            let Some(q) = self.queues.get_mut(&run.queue).filter(|_| !sealed) else {
+                if sealed || self.moved.contains(&run.queue) {
                     let seq = source.seq + u64::from(slot);
                     self.seen.refused.push(Source { seq, ..source });
                 }

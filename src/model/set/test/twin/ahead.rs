@@ -24,13 +24,14 @@ impl Twin {
         }
         self.consumers.get_mut(&id).unwrap().ahead = 0;
         self.seen.recalled.insert(id);
+        let awaited = self.awaited_recall(self.consumers[&id].queue) == Some(id);
         let unsent = |lease: &TwinLease| lease.consumer == id && lease.no >= first;
         self.end(id, unsent, |twin, lease| {
             let q = twin.queues.get(&lease.queue);
             let others = |q: &TwinQueue| {
                 !q.config.single_active && q.attached.iter().any(|other| *other != id)
             };
-            if q.is_some_and(others) {
+            if q.is_some_and(others) && !awaited {
                 return twin.give_back(lease, false);
             }
             let mut message = lease.message;
@@ -55,14 +56,60 @@ impl Twin {
         }
     }
 
-    /// Who alone gets messages, if there is room.
+    pub(super) fn leased_ahead(&self, id: ConsumerId) -> usize {
+        match self
+            .consumers
+            .get(&id)
+            .filter(|c| !c.getter)
+            .map(|c| c.config.credit)
+        {
+            Some(Credit::Prefetch(limit)) => self.held(id).saturating_sub(limit as usize),
+            _ => 0,
+        }
+    }
+
+    /// A competitor arrives: the queue waits for the messages leased ahead.
+    pub(super) fn contend(&mut self, queue: QueueId) {
+        let is_ahead = |id: &ConsumerId| self.consumers[id].ahead > 0 && self.leased_ahead(*id) > 0;
+        if let Some(id) = self
+            .only_taker(queue)
+            .filter(is_ahead)
+            .filter(|_| self.sixth)
+        {
+            let q = self.queues.get_mut(&queue).unwrap();
+            q.contended
+                .get_or_insert((id, self.now + limits::RECALL_WAIT_MS));
+        }
+    }
+
+    pub(super) fn awaited_recall(&self, queue: QueueId) -> Option<ConsumerId> {
+        let (id, _) = self.queues.get(&queue)?.contended?;
+        (self.leased_ahead(id) > 0).then_some(id)
+    }
+
+    pub(super) fn end_contention(&mut self, queue: QueueId) {
+        if let Some(id) = self.awaited_recall(queue) {
+            self.consumers.get_mut(&id).unwrap().ahead = 0;
+        }
+        self.queues.get_mut(&queue).unwrap().contended = None;
+        self.serve(queue);
+    }
+
+    /// The consumer that may be leased messages ahead now.
     fn quickest(&self, queue: QueueId) -> Option<ConsumerId> {
+        let q = &self.queues[&queue];
+        let only = self
+            .only_taker(queue)
+            .filter(|_| !q.held && q.contended.is_none());
+        only.filter(|id| self.room_ahead(*id) > 0)
+    }
+
+    fn only_taker(&self, queue: QueueId) -> Option<ConsumerId> {
         let (q, first) = (&self.queues[&queue], self.first_in_line(queue));
-        let only = match q.config.single_active {
+        match q.config.single_active {
             true => q.active.filter(|_| q.active == first),
             false => first.filter(|_| q.attached.len() == 1),
-        };
-        only.filter(|id| self.room_ahead(*id) > 0)
+        }
     }
 
     /// What nobody has room for goes to the only consumer.

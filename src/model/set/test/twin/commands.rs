@@ -72,6 +72,7 @@ impl Twin {
                 self.third |= level >= ClusterLevel::THIRD;
                 self.fourth |= level >= ClusterLevel::FOURTH;
                 self.fifth |= level >= ClusterLevel::FIFTH;
+                self.sixth |= level >= ClusterLevel::SIXTH;
                 if !self.keeps && level >= ClusterLevel::SECOND {
                     self.keeps = true;
                     // Of what was given before, only the places are known.
@@ -161,6 +162,7 @@ impl Twin {
                 let leased = on_way || self.taken(queue).next().is_some();
                 match self.queues.get(&queue) {
                     None => Reply::NoQueue,
+                    Some(q) if self.sixth && !q.sealed => Reply::NotEmpty,
                     Some(q) if leased || q.holds_any() || !q.kept.is_empty() => Reply::NotEmpty,
                     Some(_) => {
                         self.moved.insert(queue);
@@ -182,12 +184,17 @@ impl Twin {
             },
             Command::EnqueueOnce(publish) => {
                 let (run, key) = *publish;
-                let q = self.queues.get_mut(&run.queue);
-                if !q.is_some_and(|q| q.repeats(key, self.now)) {
-                    self.enqueue(source, run);
-                }
-                return;
+                return self.enqueue_once(source, run, key);
             }
+            Command::ChangePart {
+                queue,
+                epoch,
+                change,
+            } => self.change_part(queue, epoch, change),
+            Command::InspectPart { queue } => {
+                self.part_status(queue).map_or(Reply::NoQueue, Reply::Part)
+            }
+            Command::ExportWindow { queue, after } => self.export_window(queue, after),
             Command::Rewind { queue, to, dry } => {
                 let leased = self.taken(queue);
                 let mut out: Vec<Position> = leased.map(|l| l.message.position).collect();

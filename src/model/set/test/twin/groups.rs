@@ -36,6 +36,9 @@ impl Twin {
 
     /// Ready messages, if somebody may have one.
     pub(super) fn left(&self, queue: QueueId) -> u64 {
+        if self.queues[&queue].held {
+            return 0;
+        }
         match self.queues[&queue].is_stream() || self.next(queue).is_some() {
             true => self.queues[&queue].ready.len() as u64,
             false => 0,

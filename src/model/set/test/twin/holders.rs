@@ -156,6 +156,10 @@ impl Twin {
         if q.exclusive.is_some() || config.exclusive && !alone {
             return Reply::ExclusiveUse;
         }
+        if !q.config.single_active {
+            self.contend(queue);
+        }
+        let q = self.queues.get_mut(&queue).unwrap();
         q.attached.push(id);
         q.ring
             .entry(Reverse(config.priority))
@@ -201,6 +205,11 @@ impl Twin {
         self.opened.insert((source.pipe, session));
         let fresh = TwinConsumer::getter(queue, session, channel);
         self.consumers.entry(holder).or_insert(fresh).config.no_ack = no_ack;
+        self.contend(queue);
+        let q = &self.queues[&queue];
+        if self.awaited_recall(queue).is_some() || q.held && !q.ready.is_empty() {
+            return Reply::Late;
+        }
         let Some(spot) = self.alive(queue) else {
             return Reply::GotNothing;
         };
@@ -228,7 +237,9 @@ impl Twin {
         own.config.visibility = wish.visibility.or(Some(q.config.visibility));
         own.config.overdue = Some(Overdue::Nothing);
         let (mut runs, mut bytes) = (Vec::new(), 0);
-        while let Some(spot) = self.alive(queue) {
+        while !self.queues[&queue].held
+            && let Some(spot) = self.alive(queue)
+        {
             let q = &self.queues[&queue];
             let (next, limit) = (&q.ready[spot], q.config.receive_limit);
             let more = runs.len() < wish.count as usize;

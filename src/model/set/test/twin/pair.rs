@@ -147,6 +147,23 @@ fn rewind() -> impl Strategy<Value = Rewind> {
     ]
 }
 
+fn part_change() -> impl Strategy<Value = PartChange> {
+    let entry = (0..5u128, 0..20u64, 0..part::NUMBERS).prop_map(|(name, age, last)| WindowEntry {
+        name,
+        age: Millis(age),
+        last,
+        gaps: Vec::new(),
+    });
+    let channel = ((1..4u64).prop_map(SessionId), 1..3u16);
+    prop_oneof![
+        Just(PartChange::Hold),
+        prop::collection::vec(entry, 0..3).prop_map(PartChange::Import),
+        prop::option::of(channel).prop_map(|active| PartChange::Release { active }),
+        Just(PartChange::Seal),
+        Just(PartChange::Open),
+    ]
+}
+
 fn extra() -> impl Strategy<Value = Command> {
     prop_oneof![
         12 => command(),
@@ -158,13 +175,18 @@ fn extra() -> impl Strategy<Value = Command> {
         1 => ((0..4u64).prop_map(NodeId), 0..4u64, 0..3u64)
             .prop_map(|(node, incarnation, returns)| Command::CloseNode { node, incarnation, returns }),
         1 => Just(Command::Return),
-        1 => prop_oneof![Just(ClusterLevel::SECOND), Just(ClusterLevel::THIRD), Just(ClusterLevel::FOURTH), Just(ClusterLevel::FIFTH)]
+        3 => ((1..4u64).prop_map(QueueId), 0..3u64, part_change())
+            .prop_map(|(queue, epoch, change)| Command::ChangePart { queue, epoch, change }),
+        1 => ((1..4u64).prop_map(QueueId), prop::option::of(0..5u128), any::<bool>()).prop_map(|(queue, after, export)| {
+            if export { Command::ExportWindow { queue, after } } else { Command::InspectPart { queue } }
+        }),
+        1 => prop_oneof![Just(ClusterLevel::SECOND), Just(ClusterLevel::THIRD), Just(ClusterLevel::FOURTH), Just(ClusterLevel::FIFTH), Just(ClusterLevel::SIXTH)]
             .prop_map(|level| Command::Raise { level }),
         4 => ((1..7u64).prop_map(ConsumerId), 1..20u64, outcome())
             .prop_map(|(consumer, no, outcome)| Command::Redeem { consumer, no, outcome, claim: None }),
         2 => ((1..4u64).prop_map(QueueId), rewind(), 0..4u8)
             .prop_map(|(queue, to, dry)| Command::Rewind { queue, to, dry: dry == 0 }),
-        2 => ((1..4u64).prop_map(QueueId), 0..5u128, 0..4u64, 0..30u32).prop_map(|(queue, name, number, size)| {
+        2 => ((1..4u64).prop_map(QueueId), 0..5u128, 0..part::NUMBERS, 0..30u32).prop_map(|(queue, name, number, size)| {
             let run = Enqueue {
                 queue, first: Position::new(0, 0), count: 1, size, ttl: None, priority: None, delay: None, group: 0 };
             Command::EnqueueOnce(Box::new((run, Key { name, number, first: None })))
@@ -194,13 +216,18 @@ proptest! {
             1 => pair.give(0, Command::Raise { level: ClusterLevel::SECOND }),
             2 => pair.give(0, Command::Raise { level: ClusterLevel::THIRD }),
             3 => pair.give(0, Command::Raise { level: ClusterLevel::FOURTH }),
-            _ => pair.give(0, Command::Raise { level: ClusterLevel::FIFTH }),
+            4 => pair.give(0, Command::Raise { level: ClusterLevel::FIFTH }),
+            _ => pair.give(0, Command::Raise { level: ClusterLevel::SIXTH }),
         }
         for (at, config) in first.into_iter().enumerate() {
             pair.give(0, Command::Create { queue: QueueId(at as u64 + 1), config: Box::new(config) });
         }
         for (mut command, wait, dice, node, other) in steps {
-            pair.begin(if dice == 1 { wait * 10 } else { wait });
+            pair.begin(match (dice, wait) {
+                (1, 13) => limits::RECALL_WAIT_MS,
+                (1, _) => wait * 10,
+                _ => wait,
+            });
             match &mut command {
                 Command::Enqueue(run) => run.first = Position::new(pair.index, 0),
                 Command::EnqueueOnce(publish) => publish.0.first = Position::new(pair.index, 0),

@@ -23,6 +23,11 @@ impl TwinQueue {
             before: None,
             look: None,
             known: BTreeMap::new(),
+            sealed: false,
+            held: false,
+            moved_in: false,
+            epoch: 0,
+            contended: None,
             awaited: BTreeMap::new(),
             open: None,
         }
@@ -136,19 +141,6 @@ impl TwinQueue {
             self.before = matches!(to, Rewind::Time(_)).then_some(had);
         }
         rewound
-    }
-
-    pub(super) fn repeats(&mut self, key: Key, now: u64) -> bool {
-        let Some(window) = self.config.once else {
-            return false;
-        };
-        self.known.retain(|_, (at, _)| *at + window.0 > now);
-        let known = self.known.get(&key.name);
-        if known.is_some_and(|(_, last)| key.number <= *last) {
-            return true;
-        }
-        self.known.insert(key.name, (now, key.number));
-        false
     }
 
     pub(super) fn top_own(&self) -> Option<usize> {

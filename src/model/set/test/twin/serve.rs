@@ -45,6 +45,9 @@ impl Twin {
 
     /// Whose turn it is: the first of the highest priority that can take one; who cannot leaves the ring.
     pub(super) fn pick(&mut self, queue: QueueId) -> Option<ConsumerId> {
+        if self.queues[&queue].held || self.awaited_recall(queue).is_some() {
+            return None;
+        }
         if self.queues[&queue].config.single_active {
             let first = self.first_in_line(queue);
             let active = self.queues[&queue].active;

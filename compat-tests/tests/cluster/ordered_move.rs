@@ -1,0 +1,98 @@
+//! A queue keeps its guarantees when it moves to another broker set, or the move is refused.
+
+use compat_tests::cluster::TestCluster;
+use compat_tests::skipped_on_foreign;
+use futures_util::StreamExt;
+use lapin::Channel;
+use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicGetOptions, BasicPublishOptions};
+use lapin::types::{AMQPValue, FieldTable};
+
+use crate::common::{PATIENCE, connect, declared, persistent};
+
+fn with(name: &str, value: AMQPValue) -> FieldTable {
+    let mut arguments = FieldTable::default();
+    arguments.insert(name.into(), value);
+    arguments
+}
+
+/// Publishes each number as the body and the message id, and waits for its confirm.
+async fn publish(channel: &Channel, queue: &str, numbers: std::ops::Range<u8>) {
+    for number in numbers {
+        let properties = persistent().with_message_id(number.to_string().into());
+        let (options, body) = (BasicPublishOptions::default(), [number]);
+        let sent = channel.basic_publish("".into(), queue.into(), options, &body, properties);
+        assert!(sent.await.unwrap().await.unwrap().is_ack());
+    }
+}
+
+fn move_to(cluster: &TestCluster, queue: &str, set: u32) -> Result<String, String> {
+    cluster.operate(0, &["move", queue, &set.to_string()])
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_move_keeps_order_deduplication_and_the_active_consumer_or_is_refused() {
+    if skipped_on_foreign("starting a cluster") {
+        return;
+    }
+    let cluster = TestCluster::start();
+    let sets = cluster.settled();
+    let connection = connect(&cluster.url(0)).await;
+
+    // A backlog in each of three sets, and every message published again after each move.
+    let window = with("x-deduplication", AMQPValue::LongInt(3_600_000));
+    let channel = declared(&connection, "orders", window).await;
+    for (set, end) in sets.iter().zip([5, 10, 15]) {
+        move_to(&cluster, "orders", *set).unwrap();
+        publish(&channel, "orders", 0..end).await;
+    }
+    let back = move_to(&cluster, "orders", sets[0]).unwrap_err();
+    assert!(back.contains("still holds messages"), "{back}");
+    let spread = cluster.operate(1, &["spread", "orders", "3"]).unwrap_err();
+    assert!(spread.contains("deduplication"), "{spread}");
+    let mut bodies = Vec::new();
+    let no_ack = BasicGetOptions { no_ack: true };
+    let deadline = std::time::Instant::now() + PATIENCE;
+    loop {
+        match channel.basic_get("orders".into(), no_ack).await.unwrap() {
+            Some(message) => bodies.extend_from_slice(&message.data),
+            None if bodies.len() >= 15 || std::time::Instant::now() > deadline => break,
+            None => {}
+        }
+    }
+    assert_eq!(bodies, Vec::from_iter(0..15));
+
+    let single_active = with("x-single-active-consumer", AMQPValue::Boolean(true));
+    declared(&connection, "single", single_active).await;
+    move_to(&cluster, "single", sets[0]).unwrap();
+    let mut consumers = Vec::new();
+    for node in [2, 1, 0] {
+        let connection = connect(&cluster.url(node)).await;
+        let channel = connection.create_channel().await.unwrap();
+        let (options, arguments) = (BasicConsumeOptions::default(), FieldTable::default());
+        let consumer = channel.basic_consume("single".into(), "c".into(), options, arguments);
+        consumers.push((consumer.await.unwrap(), channel, connection));
+    }
+    publish(&channel, "single", 0..3).await;
+    move_to(&cluster, "single", sets[1]).unwrap();
+    publish(&channel, "single", 3..6).await;
+    for number in 0..6 {
+        let next = tokio::time::timeout(PATIENCE, consumers[0].0.next()).await;
+        let delivery = next.expect("the first consumer stays active");
+        let delivery = delivery.unwrap().unwrap();
+        assert_eq!(delivery.data, [number]);
+        delivery.ack(BasicAckOptions::default()).await.unwrap();
+    }
+
+    for (queue, argument) in [
+        ("rewind", "x-rewind"),
+        ("a length limit", "x-max-length"),
+        ("priorities", "x-max-priority"),
+    ] {
+        let value = AMQPValue::LongInt(if queue == "rewind" { 600_000 } else { 9 });
+        declared(&connection, queue, with(argument, value)).await;
+        move_to(&cluster, queue, sets[0]).expect("an empty queue moves");
+        publish(&channel, queue, 0..1).await;
+        let refused = move_to(&cluster, queue, sets[1]).unwrap_err();
+        assert!(refused.contains(&format!("it has {queue}")), "{refused}");
+    }
+}

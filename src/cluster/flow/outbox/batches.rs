@@ -1,0 +1,157 @@
+//! The batches of an outbox, under its lock: the open one, those that are closed and wait, and those in flight.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::withdraw::Withdrawals;
+use crate::base::{Millis, PipeId, SetId};
+use crate::cluster::flow::latency::Latency;
+use crate::cluster::flow::mailbox::Mailbox;
+use crate::model::batch::{BatchBuilder, restamp};
+
+#[derive(Debug)]
+pub(super) struct Batches<R> {
+    pub builder: BatchBuilder,
+    /// Commands in `builder` that are no reason to send it.
+    pub unhurried: u32,
+    first_seq: u64,
+    pub next_seq: u64,
+    pub batch: u64,
+    pub contributors: Vec<Arc<Mailbox>>,
+    /// Batches closed by their size, before `builder`.
+    closed: VecDeque<ClosedBatch>,
+    closed_bytes: usize,
+    pub sent: VecDeque<SentBatch>,
+    /// Callers that wait for a reply, by rising sequence number.
+    pub replies: VecDeque<(u64, oneshot::Sender<R>)>,
+    pub latency: Latency,
+    pub withdrawals: Withdrawals,
+}
+
+/// A batch without a timestamp. It is stamped when it is sent, because time to live counts from then.
+#[derive(Debug)]
+struct ClosedBatch {
+    seqs: RangeInclusive<u64>,
+    payload: BytesMut,
+    contributors: Vec<Arc<Mailbox>>,
+}
+
+#[derive(Debug)]
+pub(super) struct SentBatch {
+    first_seq: u64,
+    pub last_seq: u64,
+    /// The time at which it was first sent.
+    pub since: Option<Instant>,
+    payload: Bytes,
+    pub contributors: Vec<Arc<Mailbox>>,
+}
+
+impl<R> Default for Batches<R> {
+    fn default() -> Self {
+        Self {
+            builder: BatchBuilder::default(),
+            unhurried: 0,
+            first_seq: 1,
+            next_seq: 1,
+            batch: 0,
+            contributors: Vec::new(),
+            closed: VecDeque::new(),
+            closed_bytes: 0,
+            sent: VecDeque::new(),
+            replies: VecDeque::new(),
+            latency: Latency::default(),
+            withdrawals: Withdrawals::default(),
+        }
+    }
+}
+
+impl<R> Batches<R> {
+    /// Bytes of commands not proposed yet.
+    pub fn waiting(&self) -> usize {
+        let open = if self.builder.commands() == 0 {
+            0
+        } else {
+            self.builder.size()
+        };
+        self.closed_bytes + open
+    }
+
+    /// Closes the open batch, which then waits for its turn.
+    pub fn close(&mut self, pipe: PipeId) {
+        let payload = self.builder.close(pipe, self.first_seq);
+        self.closed_bytes += payload.len();
+        self.closed.push_back(ClosedBatch {
+            seqs: self.first_seq..=self.next_seq - 1,
+            payload,
+            contributors: std::mem::take(&mut self.contributors),
+        });
+        self.first_seq = self.next_seq;
+        self.batch += 1;
+        self.unhurried = 0;
+    }
+
+    /// Whether a closed batch waits.
+    pub fn has_closed(&self) -> bool {
+        !self.closed.is_empty()
+    }
+
+    /// Puts the oldest closed batch in flight and returns its payload.
+    pub fn send(&mut self, set: SetId, stamp: Millis, since: Option<Instant>) -> Option<Bytes> {
+        let mut batch = self.closed.pop_front()?;
+        self.closed_bytes -= batch.payload.len();
+        self.withdrawals
+            .apply(set, batch.seqs.clone(), &mut batch.payload);
+        let whole = restamp(&mut batch.payload, stamp);
+        debug_assert!(whole, "a batch was closed");
+        let payload = batch.payload.freeze();
+        self.sent.push_back(SentBatch {
+            first_seq: *batch.seqs.start(),
+            last_seq: *batch.seqs.end(),
+            since,
+            payload: payload.clone(),
+            contributors: batch.contributors,
+        });
+        Some(payload)
+    }
+
+    /// Returns the payloads in flight, oldest first, as they are to be sent again.
+    pub fn send_again(&mut self, set: SetId) -> Vec<Bytes> {
+        if self.withdrawals.is_active() {
+            for batch in &mut self.sent {
+                let mut payload = BytesMut::from(std::mem::take(&mut batch.payload));
+                self.withdrawals
+                    .apply(set, batch.first_seq..=batch.last_seq, &mut payload);
+                batch.payload = payload.freeze();
+            }
+        }
+        self.sent
+            .iter()
+            .map(|batch| batch.payload.clone())
+            .collect()
+    }
+
+    /// Removes the caller that waits for the reply to `seq`.
+    pub fn take_reply(&mut self, seq: u64) -> Option<oneshot::Sender<R>> {
+        take_reply(&mut self.replies, seq)
+    }
+
+    /// Forgets the abandoned commands up to `applied`. A no-op has no reply, so their callers are forgotten too.
+    pub fn forget_withdrawn(&mut self, applied: u64) {
+        let replies = &mut self.replies;
+        self.withdrawals
+            .forget(applied, |seq| drop(take_reply(replies, seq)));
+    }
+}
+
+fn take_reply<R>(
+    replies: &mut VecDeque<(u64, oneshot::Sender<R>)>,
+    seq: u64,
+) -> Option<oneshot::Sender<R>> {
+    let at = replies.binary_search_by_key(&seq, |(asked, _)| *asked);
+    replies.remove(at.ok()?).map(|(_, caller)| caller)
+}

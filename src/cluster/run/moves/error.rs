@@ -1,0 +1,55 @@
+//! The reasons for which a queue is not moved. Each text follows "cannot move QUEUE: ".
+
+use crate::base::SetId;
+
+/// The reason for which a move, spread or gather was refused or failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum MoveError {
+    #[error("no such queue")]
+    NoSuchQueue,
+    #[error("it was deleted")]
+    Deleted,
+    #[error("there is no broker set {0}; `leveret cluster status` lists the sets")]
+    NoSuchSet(SetId),
+    #[error("this node is still starting; try again")]
+    Starting,
+    #[error("exclusive and transient queues stay on the node that declared them")]
+    Local,
+    #[error("a stream stays in its broker set, which assigns its offsets")]
+    Stream,
+    #[error("a queue with message groups stays in its broker set, which keeps each group in order")]
+    Groups,
+    #[error("it has {0}, which cannot be guaranteed across several broker sets")]
+    NotSpreadable(&'static str),
+    #[error("it has {0}, which only an ordered move keeps; finish the upgrade of all nodes first")]
+    NotUpgraded(&'static str),
+    #[error("it has {0}, so it can move only while it stores no messages")]
+    NotEmpty(&'static str),
+    #[error(
+        "it has a single active consumer and delayed messages; try again when they are delivered"
+    )]
+    Delayed,
+    #[error(
+        "broker set {0} still holds messages from an earlier move; try again when they are consumed"
+    )]
+    TargetNotEmpty(SetId),
+    #[error("broker set {0} does not respond; check that it has a quorum")]
+    SetUnavailable(SetId),
+    #[error(
+        "the cluster's topology does not respond; check that a majority of the nodes is running"
+    )]
+    NoTopology,
+    #[error(
+        "node {0} does not respond and may have publishes in flight; try again when it is back, \
+         or after consumer_disconnected_timeout"
+    )]
+    NodeUnreachable(String),
+    #[error("another node has taken over the move; `leveret cluster status` shows its progress")]
+    Superseded,
+    #[error(
+        "the request timed out, and the move may still complete; `leveret cluster status` shows its progress"
+    )]
+    TimedOut,
+    #[error("{0}")]
+    Topology(String),
+}

@@ -1,0 +1,117 @@
+//! The release of a queue's held part, once the parts before it have delivered their backlog.
+//!
+//! A held part is released when the older parts have no ready and no leased message. Delayed messages do not hold it.
+//! A consumer that acknowledges in batches waits for more messages before it settles the last old ones, and a slow job can keep its
+//! lease for hours. So leases hold the part only for [`LEASES_WAIT`]; first deliveries still keep their order. A queue with a single
+//! active consumer waits for all leases and delayed retries, because each part has an active consumer of its own.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use super::{CHECK_EVERY, Cluster, MoveError};
+use crate::base::{HashMap, QueueId, SetId};
+use crate::model::set::{PartChange, PartStatus};
+
+const LEASES_WAIT: Duration = Duration::from_secs(5);
+const POLL_MIN: Duration = Duration::from_millis(10);
+const POLL_MAX: Duration = Duration::from_millis(250);
+
+/// While this node leads the topology, runs one task for each moving queue.
+pub(super) async fn run(cluster: &Arc<Cluster>) {
+    // Each task, and the version of the parts at its start.
+    let mut tasks: HashMap<QueueId, (u64, JoinHandle<Option<()>>)> = HashMap::default();
+    let mut changes = cluster.topology.changes();
+    loop {
+        let coordinates = cluster.topology_group.is_leader() && cluster.moves_in_order();
+        let version = cluster.topology.parts_version();
+        tasks.retain(|_, (started, task)| {
+            !task.is_finished() || (coordinates && *started == version)
+        });
+        if coordinates {
+            let moving: Vec<QueueId> = cluster
+                .topology
+                .read(|topology| topology.draining().map(|record| record.id).collect());
+            for queue in moving {
+                tasks.entry(queue).or_insert_with(|| {
+                    let task = release_all(Arc::clone(cluster), queue);
+                    (version, cluster.supervisor.spawn_chore("queue move", task))
+                });
+            }
+        }
+        drop(tokio::time::timeout(CHECK_EVERY, changes.changed()).await);
+    }
+}
+
+/// Runs until no part of the queue is held, or this node no longer leads the topology.
+async fn release_all(cluster: Arc<Cluster>, queue: QueueId) {
+    let (mut pause, mut only_leases_since) = (POLL_MIN, None);
+    while cluster.topology_group.is_leader() {
+        match cluster.release_next(queue, &mut only_leases_since).await {
+            Ok(true) | Err(MoveError::Deleted) => return,
+            Ok(false) => {}
+            Err(error) => {
+                tracing::debug!(%queue, %error, "a step of a queue move failed and is retried")
+            }
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(POLL_MAX);
+    }
+}
+
+impl Cluster {
+    /// Releases the oldest held part if it may deliver. Returns whether no part is held.
+    async fn release_next(
+        &self,
+        id: QueueId,
+        only_leases_since: &mut Option<Instant>,
+    ) -> Result<bool, MoveError> {
+        let _lock = self.moves.begin(id).await;
+        self.switch(id).await?;
+        let queue = self.queue_snapshot(id)?;
+        let mut older: Vec<(SetId, PartStatus)> = Vec::new();
+        for set in queue.record.sets() {
+            if older.last().is_some_and(|(_, part)| part.undelivered > 0) {
+                *only_leases_since = None;
+                return Ok(false);
+            }
+            let Some(part) = self.read_part(set, id).await? else {
+                continue;
+            };
+            if !part.held {
+                older.push((set, part));
+                continue;
+            }
+            let single_active = queue.record.has_single_active();
+            let is_busy =
+                |part: &PartStatus| part.leased > 0 || (single_active && part.delayed > 0);
+            for (set, _) in older.iter().filter(|(_, part)| is_busy(part)) {
+                let since = only_leases_since.get_or_insert_with(Instant::now);
+                if single_active || since.elapsed() < LEASES_WAIT {
+                    return Ok(false);
+                }
+                self.flush_all(*set).await?;
+            }
+            let active = older.last().and_then(|(_, part)| part.active);
+            self.change_part(&queue, set, PartChange::Release { active })
+                .await?;
+            *only_leases_since = None;
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    /// As [`Self::inspect_part`]. A local replica that shows a backlog saves the write to the log.
+    async fn read_part(&self, set: SetId, queue: QueueId) -> Result<Option<PartStatus>, MoveError> {
+        let local = self
+            .set(set)
+            .and_then(|handle| handle.with(|replica| replica.machine().part_status(queue)));
+        let drains = |part: &PartStatus| part.sealed && !part.held && part.undelivered > 0;
+        match local.flatten().filter(drains) {
+            Some(part) => Ok(Some(part)),
+            None => self.inspect_part(set, queue).await,
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! The removal of a queue's draining parts.
+//!
+//! Invariant: a part is removed only when it is empty, and every node that may have clients knows that it takes no publishes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Cluster, MoveError};
+use crate::base::{HashMap, NodeId, QueueId, SetId};
+use crate::cluster::flow::peer::control::{Ask, Told};
+use crate::cluster::flow::set_handle::SetHandle;
+use crate::model::set::{Command, PartChange, Reply};
+use crate::model::topology::{PartState, QueueRecord};
+use crate::raft::Group;
+
+/// A part drains for at least this long, so that publishes that were routed to it can arrive.
+const DRAIN_MIN: Duration = Duration::from_secs(2);
+/// The set's own leader removes a part that has been empty for this long: the topology's leader may run an older release.
+const EMPTY_MAX: Duration = Duration::from_secs(30);
+/// A node that does not respond within this time is asked again at the next check.
+const REPORT_LIMIT: Duration = Duration::from_secs(2);
+
+/// The progress of one draining part.
+pub(super) struct Drain {
+    since: Instant,
+    /// The time since which the part is empty, as far as this node knows.
+    empty_since: Instant,
+    /// A topology index at which the part was draining.
+    announced: Option<u64>,
+}
+
+fn drains_in(record: &QueueRecord, set: SetId) -> bool {
+    let mut parts = record.parts.iter();
+    parts.any(|part| part.set == set && part.state == PartState::Draining)
+}
+
+/// Whether a part has messages; `None` if this node has no replica of its set.
+fn has_messages(handle: &SetHandle, queue: QueueId) -> Option<bool> {
+    handle.with(|replica| {
+        let stats = replica.machine().queue_stats(queue);
+        stats.is_some_and(|of| of.ready + of.unsettled + of.delayed + of.dead_letters > 0)
+    })
+}
+
+impl Cluster {
+    pub(super) async fn retire_drained(
+        self: &Arc<Self>,
+        drains: &mut HashMap<(QueueId, SetId), Drain>,
+    ) {
+        let found: Vec<(QueueId, SetId)> = self.topology.read(|topology| {
+            let parts = topology.draining().flat_map(|record| {
+                let draining = record.sets().filter(|set| drains_in(record, *set));
+                draining.map(|set| (record.id, set))
+            });
+            parts.collect()
+        });
+        drains.retain(|key, _| found.contains(key));
+        let mut indexes = None;
+        for (queue, set) in found {
+            let now = Instant::now();
+            let drain = drains.entry((queue, set)).or_insert(Drain {
+                since: now,
+                empty_since: now,
+                announced: None,
+            });
+            let Some(handle) = self.set(set) else {
+                continue;
+            };
+            if has_messages(handle, queue) == Some(true) {
+                drain.empty_since = now;
+                continue;
+            }
+            let leads_set = handle.group().is_some_and(Group::is_leader);
+            let overdue = leads_set && drain.empty_since.elapsed() >= EMPTY_MAX;
+            let coordinates = self.topology_group.is_leader() || overdue;
+            if !coordinates || drain.since.elapsed() < DRAIN_MIN {
+                continue;
+            }
+            let applied = || self.topology_group.metrics().applied.unwrap_or(0);
+            let announced = *drain.announced.get_or_insert_with(applied);
+            if indexes.is_none() {
+                indexes = Some(self.topology_indexes().await);
+            }
+            let waited_out = drain.since.elapsed() >= self.options.patience.leases;
+            let behind = indexes.iter().flatten().find(|(node, index)| {
+                let has_no_clients = *index == 0 && (waited_out || self.is_given_up(*node));
+                *index < announced && !has_no_clients
+            });
+            if let Some((node, _)) = behind {
+                tracing::debug!(%queue, %set, %node, "a drained part waits for a node that is behind");
+                continue;
+            }
+            let Ok(lock) = self.moves.lock(queue).try_lock_owned() else {
+                continue;
+            };
+            let cluster = Arc::clone(self);
+            self.supervisor.spawn_chore("retire part", async move {
+                let _lock = lock;
+                match cluster.retire_part(queue, set).await {
+                    Ok(()) | Err(MoveError::Deleted) => {}
+                    Err(error) => tracing::warn!(%queue, %set, %error, "failed to remove a drained part of a queue; retrying"),
+                }
+            });
+        }
+    }
+
+    /// Removes a part if it is still draining and is empty.
+    async fn retire_part(&self, id: QueueId, set: SetId) -> Result<(), MoveError> {
+        self.catch_up_topology().await?;
+        let queue = self.queue_snapshot(id)?;
+        let record = &queue.record;
+        if !drains_in(record, set) {
+            return Ok(());
+        }
+        if self.moves_in_order() {
+            match self.change_part(&queue, set, PartChange::Seal).await {
+                // An earlier attempt removed it from the set.
+                Ok(_) | Err(MoveError::Deleted) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let retired = self
+            .command_set(set, &Command::Retire { queue: id })
+            .await?;
+        if !matches!(retired, Reply::Count(_) | Reply::NoQueue) {
+            return Ok(());
+        }
+        let mut parts = record.parts.clone();
+        parts.retain(|part| part.set != set);
+        self.replace_parts(record, parts).await?;
+        tracing::info!(queue = %record.title(), %set, "removed the drained part of a queue from its old broker set");
+        Ok(())
+    }
+
+    /// The topology index that each other node has applied; 0 if it does not respond.
+    async fn topology_indexes(&self) -> Vec<(NodeId, u64)> {
+        let nodes: Vec<(NodeId, String)> = self.topology.read(|topology| {
+            let others = topology.nodes().filter(|node| node.id != self.pipe.node);
+            others.map(|node| (node.id, node.address.clone())).collect()
+        });
+        let requests = nodes.into_iter().map(|(node, address)| async move {
+            let request = self.options.links.control(&address, Ask::Report.encode());
+            let response = tokio::time::timeout(REPORT_LIMIT, request).await;
+            let response = response.ok().and_then(Result::ok);
+            let index = match response.map(|bytes| Told::decode(&bytes)) {
+                Some(Ok(Told::Text(report))) => applied_in(&report),
+                _ => None,
+            };
+            (node, index.unwrap_or(0))
+        });
+        futures_util::future::join_all(requests).await
+    }
+}
+
+/// Reads the applied index of the topology from a node's report.
+fn applied_in(report: &str) -> Option<u64> {
+    let topology = SetId::TOPOLOGY.to_string();
+    report.lines().find_map(|line| {
+        let fields: Vec<&str> = line.split('\t').collect();
+        let found = fields.first() == Some(&"replica") && fields.get(1) == Some(&&*topology);
+        fields.get(7).filter(|_| found)?.parse().ok()
+    })
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_report_gives_the_applied_index_of_the_topology() {
+        let report = "replica\t1\t2\tfollower\t3\t10\t10\t9\t1,2,3\nreplica\t0\t2\tleader\t3\t12\t11\t8\t2,4\n";
+        assert_eq!(applied_in(report), Some(8));
+        assert_eq!(applied_in("replica\t1\t2\tfollower\t3\t10\t10\t9\t1"), None);
+    }
+}

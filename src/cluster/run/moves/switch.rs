@@ -1,0 +1,148 @@
+//! The switch of a queue's publishers from its active part to its incoming one. Publishers wait while this runs, for a few commits.
+//!
+//! Invariant: every publish in the old part precedes every publish in the new one. The old part is sealed only after all nodes have
+//! stopped publishing to it, so it refuses only the publishes of nodes that the cluster had given up.
+//! If a step fails, the queue stays where it was and the incoming part is retired.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::place::with_active;
+use super::{Cluster, MoveError, STEP_LIMIT, Snapshot};
+use crate::base::{NodeId, QueueId, SetId};
+use crate::cluster::flow::outbox::Refusal;
+use crate::cluster::flow::peer::control::{Ask, Told};
+use crate::model::set::{Command, PartChange, Reply};
+use crate::model::topology::NodeRecord;
+
+const FLUSH_RETRY: Duration = Duration::from_millis(100);
+
+impl Cluster {
+    /// Completes or aborts the switch of a queue, if one is in progress. The caller holds the queue's lock.
+    pub(super) async fn switch(&self, queue: QueueId) -> Result<(), MoveError> {
+        let queue = self.queue_snapshot(queue)?;
+        let record = &queue.record;
+        let (source, Some(target)) = (record.set(), record.incoming()) else {
+            return Ok(());
+        };
+        let (name, from, to) = (record.title(), source, target);
+        let Err(error) = self.hand_over(&queue, source, target).await else {
+            self.replace_parts(record, with_active(record, &[target]))
+                .await?;
+            tracing::info!(queue = name, %from, %to, "queue moved; the new broker set delivers after the old one's backlog");
+            return Ok(());
+        };
+        if error != MoveError::Superseded {
+            tracing::warn!(queue = name, %from, %to, %error, "queue move aborted; the queue stays in its broker set");
+            if error != MoveError::SetUnavailable(source) {
+                // If this fails too, the set's leader opens the part later.
+                drop(self.change_part(&queue, source, PartChange::Open).await);
+            }
+            let mut parts = with_active(record, &[source]);
+            // The abandoned part is empty, so it must not wait for the others.
+            parts.sort_by_key(|part| part.set != target);
+            self.replace_parts(record, parts).await?;
+        }
+        Err(error)
+    }
+
+    async fn hand_over(
+        &self,
+        queue: &Snapshot,
+        source: SetId,
+        target: SetId,
+    ) -> Result<(), MoveError> {
+        let record = &queue.record;
+        self.change_part(queue, target, PartChange::Hold).await?;
+        self.flush_all(source).await?;
+        self.check_backlog(record).await?;
+        let old = self.change_part(queue, source, PartChange::Seal).await?;
+        self.copy_window(queue, source, target).await?;
+        if record.parts.len() == 2 && old.undelivered + old.leased == 0 {
+            let active = old.active;
+            self.change_part(queue, target, PartChange::Release { active })
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn copy_window(
+        &self,
+        queue: &Snapshot,
+        source: SetId,
+        target: SetId,
+    ) -> Result<(), MoveError> {
+        let (id, mut after) = (queue.record.id, None);
+        loop {
+            let export = Command::ExportWindow { queue: id, after };
+            let Reply::Window(entries) = self.command_set(source, &export).await? else {
+                return Err(MoveError::Deleted);
+            };
+            let Some(last) = entries.last() else {
+                return Ok(());
+            };
+            after = Some(last.name);
+            self.change_part(queue, target, PartChange::Import(entries))
+                .await?;
+        }
+    }
+
+    /// Runs [`Self::flush`] on every node that the cluster has not given up.
+    pub(super) async fn flush_all(&self, set: SetId) -> Result<(), MoveError> {
+        let nodes: Vec<NodeRecord> = self
+            .topology
+            .read(|topology| topology.nodes().cloned().collect());
+        let flushed = nodes.iter().map(|node| async move {
+            let flushed = tokio::time::timeout(STEP_LIMIT, self.flush_node(node, set)).await;
+            match flushed {
+                Err(_) if !self.is_given_up(node.id) => {
+                    Err(MoveError::NodeUnreachable(node.name.clone()))
+                }
+                _ => Ok(()),
+            }
+        });
+        futures_util::future::try_join_all(flushed).await.map(drop)
+    }
+
+    async fn flush_node(&self, node: &NodeRecord, set: SetId) {
+        while !self.is_given_up(node.id) {
+            let retry_at = Instant::now() + FLUSH_RETRY;
+            let flushed = if node.id == self.pipe.node {
+                self.flush(set).await.is_ok()
+            } else {
+                let request = Ask::Flush { set }.encode();
+                let response = self.options.links.control(&node.address, request).await;
+                response.is_ok_and(|bytes| Told::decode(&bytes) == Ok(Told::Noted))
+            };
+            if flushed {
+                return;
+            }
+            tokio::time::sleep_until(retry_at).await;
+        }
+    }
+
+    /// Whether a node has been unreachable for so long that its consumers have lost their leases.
+    pub(super) fn is_given_up(&self, node: NodeId) -> bool {
+        let silence = self.topology_group.heard().members.get(&node).copied();
+        silence
+            .flatten()
+            .is_some_and(|silence| silence >= self.options.patience.leases)
+    }
+
+    /// Completes when this node has the current topology, `set` has applied all that the node routed by an older one, and the
+    /// node's consumers have been handed all that `set` leased to them so far.
+    pub(in crate::cluster::run) async fn flush(&self, set: SetId) -> Result<(), Refusal> {
+        if !self.serves.load(Ordering::Acquire) {
+            // It has no clients yet, and catches up with the topology before it accepts any.
+            return Ok(());
+        }
+        self.topology_barrier().await?;
+        self.topology.publishers_flushed().await;
+        if self.table.get(set).is_some() {
+            self.round_trip(set).await?;
+        }
+        Ok(())
+    }
+}

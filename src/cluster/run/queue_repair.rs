@@ -1,0 +1,121 @@
+//! Repair of queues whose state in a broker set disagrees with the topology.
+//!
+//! Declaring, deleting and moving a queue each take steps in the topology and in a set. A client that gives up, a node that fails
+//! or a restore from a backup can leave them half done. The topology is authoritative. Each set's leader compares its set with it,
+//! and repairs a difference that two consecutive checks have found, so that operations in progress are left alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::start::Cluster;
+use crate::base::{HashMap, QueueId, SetId};
+use crate::cluster::flow::set_handle::SetHandle;
+use crate::model::set::{Command, PartChange};
+use crate::model::topology::Topology;
+use crate::raft::Group;
+
+const CHECK_EVERY: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Repair {
+    /// The set lacks a queue that should take publishes there.
+    Create,
+    /// The set has a queue that was deleted.
+    Delete,
+    /// The active part is sealed, and no switch is in progress.
+    Open,
+    /// The active part is held, and no older part is left.
+    Release,
+}
+
+type Repairs = BTreeSet<(QueueId, Repair)>;
+
+/// For each queue of a set, whether its part is sealed and whether it is held.
+type Queues = BTreeMap<QueueId, (bool, bool)>;
+
+/// Reads the queues of a set of which this node has a replica.
+pub(super) fn queues_of(handle: &SetHandle) -> Queues {
+    let queues = handle.with(|replica| replica.machine().part_flags().collect());
+    queues.unwrap_or_default()
+}
+
+fn differences(topology: &Topology, set: SetId, queues: &Queues) -> Repairs {
+    let deleted = queues
+        .keys()
+        .filter(|id| topology.queue_by_id(**id).is_none());
+    let mut repairs: Repairs = deleted.map(|id| (*id, Repair::Delete)).collect();
+    for record in topology.queues() {
+        if !record.active_sets().any(|active| active == set) {
+            continue;
+        }
+        let repair = match queues.get(&record.id) {
+            None => Repair::Create,
+            Some((true, _)) if record.incoming().is_none() => Repair::Open,
+            Some((_, true)) if !record.is_moving() => Repair::Release,
+            Some(_) => continue,
+        };
+        repairs.insert((record.id, repair));
+    }
+    repairs
+}
+
+/// Runs until the node stops.
+pub async fn run(cluster: Arc<Cluster>) {
+    let mut suspected: HashMap<SetId, Repairs> = HashMap::default();
+    loop {
+        tokio::time::sleep(CHECK_EVERY).await;
+        for (set, handle) in cluster.sets() {
+            let before = suspected.remove(&set).unwrap_or_default();
+            if !handle.group().is_some_and(Group::is_leader) {
+                continue;
+            }
+            if !before.is_empty() {
+                // This node's copy of the topology may be behind.
+                let barrier = tokio::time::timeout(CHECK_EVERY, cluster.topology_barrier());
+                if !matches!(barrier.await, Ok(Ok(()))) {
+                    continue;
+                }
+            }
+            let (found, epoch) = cluster.find_repairs(set, &queues_of(handle));
+            for (queue, repair) in found.intersection(&before) {
+                tracing::info!(%set, %queue, ?repair, "completing an interrupted queue declaration, deletion or move");
+                handle.push(&cluster.repair_command(*queue, *repair, epoch));
+                handle.kick();
+            }
+            suspected.insert(set, &found - &before);
+        }
+    }
+}
+
+impl Cluster {
+    /// Returns the repairs that `set` needs, and the epoch for them. `queues` must have been read before the topology.
+    pub(super) fn find_repairs(&self, set: SetId, queues: &Queues) -> (Repairs, u64) {
+        self.topology
+            .read_with_epoch(|topology| differences(topology, set, queues))
+    }
+
+    pub(super) fn repair_command(&self, queue: QueueId, repair: Repair, epoch: u64) -> Command {
+        let record = self
+            .topology
+            .read(|topology| topology.queue_by_id(queue).cloned());
+        let change = |change| Command::ChangePart {
+            queue,
+            epoch,
+            change,
+        };
+        match (repair, &record) {
+            (Repair::Create, Some(record)) => Command::Create {
+                queue,
+                config: Box::new(self.config_of(record)),
+            },
+            (Repair::Open, _) => change(PartChange::Open),
+            (Repair::Release, _) => change(PartChange::Release { active: None }),
+            (Repair::Delete | Repair::Create, _) => Command::Delete {
+                queue,
+                if_unused: false,
+                if_empty: false,
+            },
+        }
+    }
+}

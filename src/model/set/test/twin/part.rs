@@ -1,0 +1,117 @@
+//! Queue moves and deduplication in the reference model.
+
+use super::*;
+
+/// Sequence numbers below this are modelled one by one.
+pub(super) const NUMBERS: u64 = 4;
+
+/// A deduplication key: the time of its last use, its highest number, and the numbers that were not stored.
+#[derive(Clone, Debug)]
+pub(super) struct TwinKey {
+    at: u64,
+    last: u64,
+    missing: BTreeSet<u64>,
+}
+
+impl Twin {
+    pub(super) fn enqueue_once(&mut self, source: Source, run: Enqueue, key: Key) {
+        let (now, sixth) = (self.now, self.sixth);
+        if let Some(q) = self.queues.get_mut(&run.queue).filter(|q| !q.sealed)
+            && let Some(window) = q.config.once
+        {
+            q.known.retain(|_, known| known.at + window.0 > now);
+            let (known, number) = (q.known.get(&key.name).cloned(), key.number);
+            let stored = |known: &TwinKey| number <= known.last && !known.missing.contains(&number);
+            if known.as_ref().is_some_and(stored) {
+                return;
+            }
+            let limited = q.config.overflow != Overflow::DropHead && !q.is_stream();
+            let refused = sixth && limited && q.refuses(run.size);
+            let last = known.as_ref().map(|known| known.last);
+            let mut missing = known.map(|known| known.missing).unwrap_or_default();
+            match last {
+                _ if refused => missing.extend(last.map_or(0, |last| last + 1)..=number),
+                Some(last) => missing.retain(|n| *n != number && (number <= last || *n < number)),
+                None if q.moved_in => missing.extend(0..number),
+                None => missing.extend((sixth && number > 0).then_some(0)),
+            }
+            if !refused || last.is_some() || number > 0 {
+                let last = number.max(last.unwrap_or(0));
+                let at = now;
+                q.known.insert(key.name, TwinKey { at, last, missing });
+            }
+        }
+        self.enqueue(source, run);
+    }
+
+    /// The window without its gaps, which the tests of the deduplication module cover.
+    pub(super) fn export_window(&self, queue: QueueId, after: Option<u128>) -> Reply {
+        let Some(q) = self.queues.get(&queue) else {
+            return Reply::NoQueue;
+        };
+        let later = q.known.iter().filter(|(name, _)| Some(**name) > after);
+        let entries = later.map(|(name, known)| WindowEntry {
+            name: *name,
+            age: Millis(self.now - known.at),
+            last: known.last,
+            gaps: Vec::new(),
+        });
+        Reply::Window(entries.collect())
+    }
+
+    pub(super) fn part_status(&self, queue: QueueId) -> Option<PartStatus> {
+        let q = self.queues.get(&queue)?;
+        let consumers = || self.consumers.iter().filter(|(_, c)| c.queue == queue);
+        let ahead: usize = consumers().map(|(id, _)| self.leased_ahead(*id)).sum();
+        let unwritten: usize = consumers().map(|(_, c)| c.on_way.len()).sum();
+        let active = q.active.filter(|_| q.config.single_active);
+        let active = active.map(|id| &self.consumers[&id].config);
+        Some(PartStatus {
+            sealed: q.sealed,
+            held: q.held,
+            undelivered: (q.ready.len() + ahead) as u64,
+            leased: (self.taken(queue).count() + unwritten) as u64,
+            delayed: q.delayed.len() as u64,
+            dead_letters: q.dead.len() as u64,
+            retained: q.kept.len() as u64,
+            active: active.map(|config| (config.session, config.channel)),
+        })
+    }
+
+    pub(super) fn change_part(&mut self, queue: QueueId, epoch: u64, change: PartChange) -> Reply {
+        let Some(status) = self.part_status(queue) else {
+            return Reply::NoQueue;
+        };
+        let q = self.queues.get_mut(&queue).unwrap();
+        if !self.sixth || epoch < q.epoch {
+            return Reply::Late;
+        }
+        match change {
+            PartChange::Hold if status.undelivered + status.leased > 0 => return Reply::NotEmpty,
+            PartChange::Hold => (q.sealed, q.held, q.moved_in) = (false, true, true),
+            PartChange::Import(entries) => {
+                for entry in entries.iter().filter(|_| q.config.once.is_some()) {
+                    let (at, last) = (self.now - entry.age.0, entry.last);
+                    let missing = (last + 1..NUMBERS).filter(|_| last > 0).collect();
+                    if q.known.get(&entry.name).is_none_or(|own| own.last <= last) {
+                        q.known.insert(entry.name, TwinKey { at, last, missing });
+                    }
+                }
+            }
+            PartChange::Release { active } => {
+                let is_named = |id: &&ConsumerId| {
+                    let config = &self.consumers[*id].config;
+                    Some((config.session, config.channel)) == active
+                };
+                if std::mem::take(&mut q.held) {
+                    q.active = q.attached.iter().find(is_named).copied().or(q.active);
+                }
+            }
+            PartChange::Seal => q.sealed = true,
+            PartChange::Open => q.sealed = false,
+        }
+        q.epoch = epoch;
+        self.serve(queue);
+        Reply::Part(self.part_status(queue).unwrap())
+    }
+}
