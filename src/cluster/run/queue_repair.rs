@@ -18,7 +18,7 @@ use crate::raft::Group;
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Repair {
+pub(super) enum QueueRepair {
     /// The set lacks a queue that should take publishes there.
     Create,
     /// The set has a queue that was deleted.
@@ -29,7 +29,7 @@ pub(super) enum Repair {
     Release,
 }
 
-type Repairs = BTreeSet<(QueueId, Repair)>;
+type Repairs = BTreeSet<(QueueId, QueueRepair)>;
 
 /// For each queue of a set, whether its part is sealed and whether it is held.
 type Queues = BTreeMap<QueueId, (bool, bool)>;
@@ -44,15 +44,15 @@ fn differences(topology: &Topology, set: SetId, queues: &Queues) -> Repairs {
     let deleted = queues
         .keys()
         .filter(|id| topology.queue_by_id(**id).is_none());
-    let mut repairs: Repairs = deleted.map(|id| (*id, Repair::Delete)).collect();
+    let mut repairs: Repairs = deleted.map(|id| (*id, QueueRepair::Delete)).collect();
     for record in topology.queues() {
         if !record.active_sets().any(|active| active == set) {
             continue;
         }
         let repair = match queues.get(&record.id) {
-            None => Repair::Create,
-            Some((true, _)) if record.incoming().is_none() => Repair::Open,
-            Some((_, true)) if !record.is_moving() => Repair::Release,
+            None => QueueRepair::Create,
+            Some((true, _)) if record.incoming().is_none() => QueueRepair::Open,
+            Some((_, true)) if !record.is_moving() => QueueRepair::Release,
             Some(_) => continue,
         };
         repairs.insert((record.id, repair));
@@ -95,7 +95,12 @@ impl Cluster {
             .read_with_epoch(|topology| differences(topology, set, queues))
     }
 
-    pub(super) fn repair_command(&self, queue: QueueId, repair: Repair, epoch: u64) -> Command {
+    pub(super) fn repair_command(
+        &self,
+        queue: QueueId,
+        repair: QueueRepair,
+        epoch: u64,
+    ) -> Command {
         let record = self
             .topology
             .read(|topology| topology.queue_by_id(queue).cloned());
@@ -105,13 +110,13 @@ impl Cluster {
             change,
         };
         match (repair, &record) {
-            (Repair::Create, Some(record)) => Command::Create {
+            (QueueRepair::Create, Some(record)) => Command::Create {
                 queue,
                 config: Box::new(self.config_of(record)),
             },
-            (Repair::Open, _) => change(PartChange::Open),
-            (Repair::Release, _) => change(PartChange::Release { active: None }),
-            (Repair::Delete | Repair::Create, _) => Command::Delete {
+            (QueueRepair::Open, _) => change(PartChange::Open),
+            (QueueRepair::Release, _) => change(PartChange::Release { active: None }),
+            (QueueRepair::Delete | QueueRepair::Create, _) => Command::Delete {
                 queue,
                 if_unused: false,
                 if_empty: false,

@@ -36,7 +36,7 @@ pub struct WindowEntry {
 
 /// The result of a publish that was not a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum PublishOutcome {
     /// The rule below feature level 6: the publish is remembered whether or not it was stored.
     Unchecked,
     /// The queue stored it.
@@ -79,23 +79,27 @@ impl Known {
     }
 
     /// Records a publish that was not a duplicate.
-    pub fn record(&mut self, key: Key, verdict: Verdict, now: Millis) {
+    pub fn record(&mut self, key: Key, outcome: PublishOutcome, now: Millis) {
         let Key { name, number, .. } = key;
         let last = self.last(name);
-        match (verdict, last) {
-            (Verdict::Refused, None) if number == 0 => return,
-            (Verdict::Refused, Some(last)) if number <= last => {}
-            (Verdict::Refused, _) => self.add_gap(name, last.map_or(0, |last| last + 1), number),
+        match (outcome, last) {
+            (PublishOutcome::Refused, None) if number == 0 => return,
+            (PublishOutcome::Refused, Some(last)) if number <= last => {}
+            (PublishOutcome::Refused, _) => {
+                self.add_gap(name, last.map_or(0, |last| last + 1), number)
+            }
             (_, Some(last)) if number <= last => self.remove_gap(name, number, number),
             // This closes the open-ended gap of an imported publisher.
             (_, Some(_)) => self.remove_gap(name, number, u64::MAX),
             // A refused number 0 looks like a message id and was not recorded.
-            (Verdict::Stored, None) if number > 0 => self.add_gap(name, 0, 0),
-            (Verdict::StoredAfterMove, None) if number > 0 => self.add_gap(name, 0, number - 1),
+            (PublishOutcome::Stored, None) if number > 0 => self.add_gap(name, 0, 0),
+            (PublishOutcome::StoredAfterMove, None) if number > 0 => {
+                self.add_gap(name, 0, number - 1)
+            }
             (_, None) => {}
         }
         self.insert(name, now, number.max(last.unwrap_or(0)));
-        if let Some(first) = key.first.filter(|_| verdict != Verdict::Refused) {
+        if let Some(first) = key.first.filter(|_| outcome != PublishOutcome::Refused) {
             self.firsts.insert(name, first);
         }
     }
@@ -193,7 +197,13 @@ mod test {
     use super::*;
 
     /// Publishes with a window of 10 ms, and returns whether it was a duplicate.
-    fn publish(known: &mut Known, name: u128, number: u64, at: u64, verdict: Verdict) -> bool {
+    fn publish(
+        known: &mut Known,
+        name: u128,
+        number: u64,
+        at: u64,
+        outcome: PublishOutcome,
+    ) -> bool {
         let first = Some(First { id: name, number });
         let key = Key {
             name,
@@ -203,7 +213,7 @@ mod test {
         known.expire(Millis(10), Millis(at));
         let duplicate = known.is_duplicate(key);
         if !duplicate {
-            known.record(key, verdict, Millis(at));
+            known.record(key, outcome, Millis(at));
         }
         duplicate
     }
@@ -211,7 +221,7 @@ mod test {
     #[test]
     fn a_message_id_is_remembered_for_one_window_from_its_first_publish() {
         let mut known = Known::default();
-        let mut repeats = |name, at| publish(&mut known, name, 0, at, Verdict::Stored);
+        let mut repeats = |name, at| publish(&mut known, name, 0, at, PublishOutcome::Stored);
         assert!(!repeats(1, 100));
         assert!(repeats(1, 109), "a duplicate does not extend the window");
         assert!(!repeats(2, 109));
@@ -222,7 +232,7 @@ mod test {
     #[test]
     fn a_publisher_is_remembered_by_its_last_number() {
         let mut known = Known::default();
-        let mut repeats = |number, at| publish(&mut known, 7, number, at, Verdict::Stored);
+        let mut repeats = |number, at| publish(&mut known, 7, number, at, PublishOutcome::Stored);
         assert!(!repeats(5, 100));
         assert!(repeats(5, 101));
         assert!(repeats(3, 101));
@@ -237,18 +247,18 @@ mod test {
             let mut known = Known::default();
             for number in 0..4 {
                 let full = number == refused;
-                let verdict = if full {
-                    Verdict::Refused
+                let outcome = if full {
+                    PublishOutcome::Refused
                 } else {
-                    Verdict::Stored
+                    PublishOutcome::Stored
                 };
-                assert!(!publish(&mut known, 7, number, 100, verdict));
+                assert!(!publish(&mut known, 7, number, 100, outcome));
             }
             for number in 0..4 {
-                let duplicate = publish(&mut known, 7, number, 101, Verdict::Stored);
+                let duplicate = publish(&mut known, 7, number, 101, PublishOutcome::Stored);
                 assert_eq!(duplicate, number != refused, "{number} of {refused}");
             }
-            assert!(publish(&mut known, 7, refused, 102, Verdict::Stored));
+            assert!(publish(&mut known, 7, refused, 102, PublishOutcome::Stored));
         }
     }
 
@@ -256,12 +266,12 @@ mod test {
     fn too_many_gaps_cause_duplicates_and_no_loss() {
         let mut known = Known::default();
         for number in (1..1_000).step_by(2) {
-            publish(&mut known, 7, number, 100, Verdict::Refused);
-            publish(&mut known, 7, number + 1, 100, Verdict::Stored);
+            publish(&mut known, 7, number, 100, PublishOutcome::Refused);
+            publish(&mut known, 7, number + 1, 100, PublishOutcome::Stored);
         }
         assert_eq!(known.gaps[&7].len(), GAPS_MAX);
         for number in (1..1_000).step_by(2) {
-            assert!(!publish(&mut known, 7, number, 101, Verdict::Stored));
+            assert!(!publish(&mut known, 7, number, 101, PublishOutcome::Stored));
             assert!(known.gaps[&7].len() <= GAPS_MAX);
         }
     }
@@ -269,13 +279,20 @@ mod test {
     #[test]
     fn numbers_that_the_old_broker_set_refused_during_a_move_can_be_retried() {
         let (mut old, mut new) = (Known::default(), Known::default());
-        publish(&mut old, 7, 1, 100, Verdict::Stored);
+        publish(&mut old, 7, 1, 100, PublishOutcome::Stored);
         for entry in old.export(None, 10, Millis(104)) {
             new.import(&entry, Millis(5_000));
         }
         assert_eq!(new.keys[&7], (Millis(4_996), 1));
-        let mut repeats =
-            |name, number| publish(&mut new, name, number, 5_001, Verdict::StoredAfterMove);
+        let mut repeats = |name, number| {
+            publish(
+                &mut new,
+                name,
+                number,
+                5_001,
+                PublishOutcome::StoredAfterMove,
+            )
+        };
         assert!(repeats(7, 1));
         assert!(!repeats(7, 4) && !repeats(8, 4));
         assert!(!repeats(7, 2) && !repeats(8, 2));
@@ -287,12 +304,12 @@ mod test {
         let mut known = Known::default();
         let most = limits::REPEATS_KNOWN_MAX as u128;
         for name in 0..=most {
-            assert!(!publish(&mut known, name, 0, 1, Verdict::Stored));
+            assert!(!publish(&mut known, name, 0, 1, PublishOutcome::Stored));
         }
         assert_eq!(known.keys.len(), limits::REPEATS_KNOWN_MAX);
         assert_eq!(known.ages.len(), limits::REPEATS_KNOWN_MAX);
         assert_eq!(known.firsts.len(), limits::REPEATS_KNOWN_MAX);
-        assert!(publish(&mut known, most, 0, 1, Verdict::Stored));
-        assert!(!publish(&mut known, 0, 0, 1, Verdict::Stored));
+        assert!(publish(&mut known, most, 0, 1, PublishOutcome::Stored));
+        assert!(!publish(&mut known, 0, 0, 1, PublishOutcome::Stored));
     }
 }

@@ -5,7 +5,7 @@
 
 use super::Source;
 use super::command::{Enqueue, Key, Overflow};
-use super::deduplication::Verdict;
+use super::deduplication::PublishOutcome;
 use super::effect::{DeathReason, Effect, Effects};
 use super::lease::Piece;
 use super::machine::SetMachine;
@@ -27,11 +27,11 @@ impl SetMachine {
             && let Some(window) = queue.config.once
         {
             let refuses = queue.refuses_when_full() && queue.room(run.size) == 0;
-            let verdict = match (self.level >= ClusterLevel::SIXTH, refuses) {
-                (false, _) => Verdict::Unchecked,
-                (true, true) => Verdict::Refused,
-                (true, false) if queue.part.moved_in => Verdict::StoredAfterMove,
-                (true, false) => Verdict::Stored,
+            let outcome = match (self.level >= ClusterLevel::SIXTH, refuses) {
+                (false, _) => PublishOutcome::Unchecked,
+                (true, true) => PublishOutcome::Refused,
+                (true, false) if queue.part.moved_in => PublishOutcome::StoredAfterMove,
+                (true, false) => PublishOutcome::Stored,
             };
             let known = queue.known.get_or_insert_default();
             known.expire(window, self.ground.now);
@@ -42,7 +42,7 @@ impl SetMachine {
                 return;
             }
             key.first = key.first.filter(|_| self.level >= ClusterLevel::FIFTH);
-            known.record(key, verdict, self.ground.now);
+            known.record(key, outcome, self.ground.now);
         }
         self.enqueue(source, 0, run, effects);
     }

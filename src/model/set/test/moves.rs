@@ -144,6 +144,7 @@ fn the_deduplication_window_follows_the_queue() {
     let (mut old, mut new) = (newest(deduplicating()), newest(deduplicating()));
     publish_with_id(&mut old, 1);
     old.tick(59_000);
+    new.tick(500_000);
     let export = Command::ExportWindow {
         queue: Q,
         after: None,
