@@ -172,13 +172,7 @@ impl Worker {
         let destination = connect(&self.node, "destination", &destination_uri, &title).await?;
         let from = source.create_channel().await?;
         let to = destination.create_channel().await?;
-        // The source comes first: if it is missing and must exist, no destination queue is left behind.
-        let (queue, found) = prepare(&source, &from, definition, self.predeclared).await?;
-        let mut declared = Declared {
-            source: found.is_none(),
-            destination: false,
-        };
-        let ready = found.unwrap_or(0);
+        let mut declared = Declared::default();
         if let Destination::Queue { name, arguments } = &definition.destination {
             let predeclared = definition.destination_predeclared;
             let predeclared = predeclared.unwrap_or(self.predeclared);
@@ -186,6 +180,9 @@ impl Worker {
                 .await?
                 .is_none();
         }
+        let (queue, found) = prepare(&source, &from, definition, self.predeclared).await?;
+        declared.source = found.is_none();
+        let ready = found.unwrap_or(0);
         let progress = Progress {
             remaining: match definition.delete_after {
                 DeleteAfter::Never => None,
