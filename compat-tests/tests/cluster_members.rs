@@ -152,14 +152,17 @@ async fn a_node_that_was_alone_joins_a_running_cluster_by_command() {
     let refused = lone.operate(0, &["join", &own]).unwrap_err();
     assert!(refused.contains("own cluster"), "{refused}");
     let told = lone.operate(0, &["join", &member]).unwrap();
-    assert!(told.contains("starts again as a member"), "{told}");
+    assert!(told.contains("is restarting to join"), "{told}");
     eventually(PATIENCE, || {
         (lone.log(0).matches(READY_LINE).count() == 2).then_some(())
     });
-    let status = cluster.operate(0, &["status"]).unwrap();
     let name = own.split(':').next().unwrap();
-    let row = field(name, &status).unwrap_or_else(|| panic!("{status}"));
-    assert!(row.starts_with("  4 ") && row.contains("up"), "{status}");
+    // A node that is slow to answer is shown as away.
+    eventually(PATIENCE, || {
+        let status = cluster.operate(0, &["status"]).ok()?;
+        let row = field(name, &status)?;
+        (row.starts_with("  4 ") && row.contains("up")).then_some(())
+    });
     let status = cluster.operate(1, &["status", "--json"]).unwrap();
     assert!(
         status.starts_with('{')
@@ -181,7 +184,7 @@ async fn a_node_that_was_alone_joins_a_running_cluster_by_command() {
         .unwrap();
     assert_eq!(got.expect("a message").delivery.data, b"by the new one");
     let refused = cluster.operate(2, &["join", &own]).unwrap_err();
-    assert!(refused.contains("a cluster with others"), "{refused}");
+    assert!(refused.contains("a cluster with other nodes"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -334,8 +337,10 @@ async fn nodes_with_certificates_of_one_authority_talk_and_others_are_not_heard(
     )
     .await;
     assert!(put(&channel, "tls", b"sealed").await.unwrap());
-    let status = cluster.operate(1, &["status"]).unwrap();
-    assert_eq!(status.matches(" up").count(), 3, "{status}");
+    eventually(PATIENCE, || {
+        let status = cluster.operate(1, &["status"]).ok()?;
+        (status.matches(" up").count() == 3).then_some(())
+    });
     // The right secret and no certificate.
     let mut plain = TestCluster::new(&Shape {
         nodes: 1,
@@ -344,10 +349,7 @@ async fn nodes_with_certificates_of_one_authority_talk_and_others_are_not_heard(
     });
     plain.spawn(0);
     eventually(PATIENCE, || {
-        plain
-            .log(0)
-            .contains("a peer gives no answer")
-            .then_some(())
+        plain.log(0).contains("cannot reach a peer").then_some(())
     });
     assert!(!plain.is_ready(0));
 }
@@ -439,7 +441,12 @@ async fn a_cluster_is_made_and_unmade_with_rabbitmqctl() {
     // Replicas have spread: the loss of any one node is survived from here on.
     eventually(PATIENCE, || {
         let status = first.operate(0, &["status"]).ok()?;
-        let spread = |set: &str| set.split_whitespace().nth(1) == Some("1,2,3");
+        let spread = |set: &str| {
+            let members = set.split_whitespace().nth(1).unwrap_or_default();
+            all()
+                .iter()
+                .all(|name| members.split(',').any(|one| one == name))
+        };
         let sets = status
             .split("Broker sets")
             .nth(1)?
@@ -476,7 +483,7 @@ async fn a_cluster_is_made_and_unmade_with_rabbitmqctl() {
     // One that is stopped is missed, and back with what it had.
     ok(&third, "rabbitmqctl stop_app");
     eventually(PATIENCE, || (running(&first).len() == 2).then_some(()));
-    refused(&third, &join, "a cluster with others");
+    refused(&third, &join, "a cluster with other nodes");
     ok(&third, "rabbitmqctl start_app");
     eventually(PATIENCE, || (running(&first) == all()).then_some(()));
 

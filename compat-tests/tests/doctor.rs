@@ -79,12 +79,12 @@ fn nodes_that_stand_still_are_named_and_what_has_no_majority_is_not_ready() {
         found.is_empty().then_some(())
     };
     eventually(SOON, well);
-    let (_, text, _) = leveret(&cluster, 0, &["doctor"]);
-    assert!(
-        text.starts_with("nothing is wrong: 3 nodes answer"),
-        "{text}"
-    );
-    assert_eq!(leveret(&cluster, 0, &["check", "--ready"]).0, Some(0));
+    // On a busy machine an election can come between any two questions.
+    eventually(SOON, || {
+        let (_, text, _) = leveret(&cluster, 0, &["doctor"]);
+        let ready = leveret(&cluster, 0, &["check", "--ready"]).0 == Some(0);
+        (ready && text.starts_with("No problems found. Reachable nodes: 3.")).then_some(())
+    });
 
     cluster.pause(2);
     let (gone, at) = (
@@ -157,14 +157,14 @@ fn a_node_that_is_not_there_or_does_not_serve_is_told_apart() {
     let mut cluster = TestCluster::new(&Shape::default());
     let (code, _, why) = leveret(&cluster, 0, &["doctor"]);
     assert!(
-        code == Some(1) && why.contains("no node runs there"),
+        code == Some(1) && why.contains("no node is running there"),
         "{why}"
     );
     // Alone it waits for the others.
     cluster.spawn(0);
     eventually(SOON, || {
         let (code, said, _) = leveret(&cluster, 0, &["doctor"]);
-        (code == Some(3) && said.starts_with("critical: this node: it starts")).then_some(())
+        (code == Some(3) && said.starts_with("critical: this node: it is starting")).then_some(())
     });
 }
 
@@ -238,7 +238,9 @@ async fn a_consumer_that_acks_nothing_and_a_queue_that_only_grows_are_found() {
 
     let mut told = String::new();
     let (mut grows, mut stuck) = (false, false);
+    let deadline = std::time::Instant::now() + SOON;
     while !(grows && stuck) {
+        assert!(std::time::Instant::now() < deadline, "{told}");
         let confirms = (0..200).map(|_| put(&channel, "grows", b"more"));
         futures_util::future::try_join_all(confirms).await.unwrap();
         told = asked(&broker, "/api/leveret/doctor?patience=10");
@@ -318,7 +320,7 @@ fn certificates_that_end_are_found_those_between_nodes_too() {
         .map(|(severity, ..)| severity.as_str())
         .collect();
     assert_eq!(ends, ["critical", "warning"], "{told}");
-    assert!(told.contains("(between nodes) ended 3 days"), "{told}");
+    assert!(told.contains("(between nodes) expired 3 days"), "{told}");
     let metrics = broker.metrics();
     for protocol in ["clustering", "amqp/ssl"] {
         let series = format!("leveret_certificate_end_time_seconds{{protocol=\"{protocol}\"}} ");

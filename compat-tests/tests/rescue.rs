@@ -116,7 +116,7 @@ fn one_of_three_has_its_damaged_newest_segments_from_the_others() {
     cluster.spawn(2);
     cluster.ready(2);
     eventually(PATIENCE, || {
-        let healed = "the damaged replica was had anew from its peers";
+        let healed = "the damaged replica was rebuilt from its peers";
         (cluster.log(2).matches(healed).count() == sets).then_some(())
     });
     // With another node gone, the healed one is needed for every majority.
@@ -268,7 +268,7 @@ fn an_older_copy_of_a_node_is_recognised_and_has_what_it_lacks_from_the_others()
     assert!(log.contains("is an older copy"), "{log}");
     eventually(PATIENCE, || {
         let log = cluster.log(2);
-        let anew = log.matches("was had anew from its peers").count();
+        let anew = log.matches("was rebuilt from its peers").count();
         (anew == cluster.broker_sets().len() + 1).then_some(())
     });
     // It counts again: with one other it is a majority, and has all that was confirmed.

@@ -16,10 +16,10 @@ use lapin::types::FieldTable;
 const GUEST: Option<&str> = Some("guest:guest");
 /// Said when a machine gives the nodes too little time, which is no work of theirs.
 const STARVED: [&str; 4] = [
-    "the start waits",
-    "this node was silent",
-    "the lead is handed over",
-    "nobody leads",
+    "startup is waiting",
+    "this node lost contact",
+    "transferring leadership",
+    "have no leader",
 ];
 
 /// Waits until a node has logged a line with all of `words`, after the first `from` bytes of its log.
@@ -60,11 +60,11 @@ async fn every_node_tells_which_one_is_lost_or_back_and_normal_work_is_no_warnin
     cluster.terminate(2);
     cluster.wait_end(2);
     for node in [0, 1] {
-        told(&cluster, node, 0, &["a node stops", &name]);
+        told(&cluster, node, 0, &["a node is shutting down", &name]);
     }
     cluster.start_all();
     for node in [0, 1] {
-        told(&cluster, node, 0, &["a node is back", &name]);
+        told(&cluster, node, 0, &["a node is reachable again", &name]);
     }
     cluster.settled();
     for node in 0..3 {
@@ -78,7 +78,7 @@ async fn every_node_tells_which_one_is_lost_or_back_and_normal_work_is_no_warnin
             .collect();
         assert!(lines.is_empty(), "node {node}: {lines:#?}");
         assert!(
-            !log.contains("the cluster is raised"),
+            !log.contains("feature level was increased"),
             "nothing has happened"
         );
     }
@@ -89,14 +89,19 @@ async fn every_node_tells_which_one_is_lost_or_back_and_normal_work_is_no_warnin
             &cluster,
             node,
             from[node],
-            &["[warning]", "a node is lost", &name],
+            &["[warning]", "a node has become unreachable", &name],
         );
-        told(&cluster, node, from[node], &["who leads now"]);
+        told(&cluster, node, from[node], &["new leaders"]);
     }
     let from = lengths(&cluster);
     cluster.start_all();
     for node in [0, 1] {
-        told(&cluster, node, from[node], &["a node is back", &name]);
+        told(
+            &cluster,
+            node,
+            from[node],
+            &["a node is reachable again", &name],
+        );
     }
 }
 
@@ -115,10 +120,10 @@ fn a_node_that_was_forgotten_is_told_so_by_name_and_what_to_do() {
     whole(&cluster, 2);
     let from = lengths(&cluster);
     cluster.spawn(2);
-    let why = "was taken out of the cluster";
-    let own = ["[error]", "this node cannot be a member", why];
+    let why = "was removed from the cluster";
+    let own = ["[error]", "this node cannot rejoin the cluster", why];
     told(&cluster, 2, from[2], &own);
-    let others = ["[error]", "a node cannot be a member", &name, why];
+    let others = ["[error]", "a node cannot rejoin the cluster", &name, why];
     told(&cluster, 0, from[0], &others);
     assert!(!cluster.is_ready(2));
     cluster.collect(2);

@@ -39,51 +39,51 @@ pub fn ask(
 /// Subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Nodes, sets, leaders, how far each replica is, queues that move
+    /// Show the nodes, broker sets, leaders, replication progress and queue moves
     Status {
-        /// As JSON, for programs
+        /// Print the status as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Let a node that is alone leave its own cluster, which must be without queues, and join another's
+    /// Join this node to another cluster. The node must be alone and have no queues
     Join {
-        /// The listener for peers of any member, host:port
+        /// The cluster address of any member, as host:port
         member: String,
     },
-    /// Let a node give its replicas and leaderships to others
+    /// Move a node's leaderships to other nodes, and its replicas too where another node can take them
     Drain {
-        /// Its name, rabbit@host
+        /// The node name, such as rabbit@host
         name: String,
     },
-    /// Let a drained node take its share again
+    /// Let a drained node hold replicas and leaderships again
     Undrain {
-        /// Its name, rabbit@host
+        /// The node name, such as rabbit@host
         name: String,
     },
-    /// Take a node out: what it holds goes to others, then it is no member any more; it need not be running
+    /// Remove a node from the cluster after moving its replicas to other nodes. The node need not be running
     #[command(visible_alias = "leave")]
     Forget {
-        /// Its name, rabbit@host
+        /// The node name, such as rabbit@host
         name: String,
     },
-    /// Move a queue to another set
+    /// Move a queue to another broker set
     Move {
-        /// Its name
+        /// The queue name
         queue: String,
-        /// The set
+        /// The id of the target broker set
         set: u32,
-        /// Its vhost
-        #[arg(long, default_value = "/")]
+        /// The queue's virtual host
+        #[arg(short = 'p', long, default_value = "/")]
         vhost: String,
     },
-    /// Spread a queue over several sets; over one: gather it there
+    /// Spread a queue over several broker sets, or gather it into one
     Spread {
-        /// Its name
+        /// The queue name
         queue: String,
-        /// How many
+        /// The number of broker sets
         sets: u32,
-        /// Its vhost
-        #[arg(long, default_value = "/")]
+        /// The queue's virtual host
+        #[arg(short = 'p', long, default_value = "/")]
         vhost: String,
     },
 }

@@ -15,10 +15,10 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 /// How it is asked, and how it answers.
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
-    /// As JSON, for programs
+    /// Print the findings as JSON
     #[arg(long)]
     json: bool,
-    /// Seconds for which a consumer may ack nothing, and a queue only grow [default: 600]
+    /// Report consumers that acknowledge nothing, and queues that keep growing, after this many seconds [default: 600]
     #[arg(long, value_name = "SECONDS")]
     patience: Option<u64>,
 }
@@ -28,13 +28,13 @@ fn ask(data_dir: &Path, path: &str) -> Result<Reply, String> {
     let socket = client.socket().display().to_string();
     client.ask("GET", path, b"").map_err(|silence| match silence {
         Silence::Nobody(error) => format!(
-            "{socket}: {error}: no node runs there; --data-dir names the folder of one that does"
+            "{socket}: {error}: no node is running there; pass the data directory of a running node with --data-dir"
         ),
         Silence::Forbidden => {
-            format!("{socket}: only the broker's own account and root may ask")
+            format!("{socket}: permission denied; run this command as the broker's user or as root")
         }
-        Silence::Late => format!("{socket}: no answer in time"),
-        Silence::Strange => format!("{socket}: the answer makes no sense"),
+        Silence::Late => format!("{socket}: the request timed out"),
+        Silence::Strange => format!("{socket}: unexpected response"),
     })
 }
 
@@ -62,14 +62,14 @@ pub fn doctor(data_dir: &Path, args: &DoctorArgs) -> Result<(String, bool), Stri
 fn unserved(phase: &str) -> Value {
     let (what, next) = match phase {
         "booting" => (
-            "it starts, and may wait for a majority of its broker sets",
-            "Start the other nodes too. Whom it waits for: rabbitmq-diagnostics log_tail",
+            "it is starting and may be waiting for a quorum",
+            "Start the other nodes too. To see which ones it waits for: rabbitmq-diagnostics log_tail",
         ),
         "stopped" => (
-            "it was told to stop serving",
-            "Let it serve again: rabbitmqctl start_app",
+            "it was stopped with rabbitmqctl stop_app",
+            "To start it: rabbitmqctl start_app",
         ),
-        _ => ("it is about to end", "Start it again when it has ended"),
+        _ => ("it is shutting down", "Start it again after it has exited"),
     };
     let finding = json!({
         "severity": "critical", "kind": "node", "about": "this node", "what": what, "next": next,
@@ -91,7 +91,7 @@ fn shown(report: &Value) -> String {
     let text: String = text.collect();
     match text.is_empty() {
         true => format!(
-            "nothing is wrong: {} nodes answer, {} broker sets are led\n",
+            "No problems found. Reachable nodes: {}. Broker sets with a leader: {}.\n",
             report["nodes"], report["sets"]
         ),
         false => text,
@@ -125,11 +125,11 @@ mod tests {
             "critical: set 1: no majority\n    next: Start b\nwarning: b: no answer\n    next: Look\n"
         );
         report["findings"] = json!([]);
-        let fine = "nothing is wrong: 3 nodes answer, 4 broker sets are led\n";
+        let fine = "No problems found. Reachable nodes: 3. Broker sets with a leader: 4.\n";
         assert_eq!(shown(&report), fine);
         let booting = shown(&unserved("booting"));
         assert!(
-            booting.starts_with("critical: this node: it starts"),
+            booting.starts_with("critical: this node: it is starting"),
             "{booting}"
         );
     }

@@ -24,7 +24,8 @@ pub fn ask(
 ) -> Result<String, String> {
     let own = config.cluster.listener.map(|at| at.to_string());
     let address = node.or_else(|| config.cluster.address.clone()).or(own);
-    let address = address.ok_or("no listener for peers is configured: say --node host:port")?;
+    let address =
+        address.ok_or("no cluster listener is configured; name a node with --node host:port")?;
     let tls = peer_tls(&config.cluster.tls).map_err(|error| error.to_string())?;
     let security = PeerSecurity::new(&config.cluster.secret, tls);
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -36,13 +37,13 @@ pub fn ask(
         let asked = links.control(&address, question.encode());
         match tokio::time::timeout(ANSWER_LIMIT, asked).await {
             Ok(answer) => answer.map_err(|error| format!("{address}: {error}")),
-            Err(_) => Err(format!("{address} gives no answer")),
+            Err(_) => Err(format!("the request to {address} timed out")),
         }
     })?;
     match Told::decode(&answer) {
         Ok(Told::Text(text)) => Ok(shown(&text, question, json)),
         Ok(Told::Refused(why)) => Err(why),
-        _ => Err(format!("{address} says something else")),
+        _ => Err(format!("{address} sent an unexpected response")),
     }
 }
 
@@ -56,7 +57,7 @@ pub fn shown(text: &str, question: &Ask, json: bool) -> String {
     }
 }
 
-/// Kinds of lines, their titles, and the names of their fields.
+/// The kinds of status lines, with their titles and the names of their fields in JSON.
 const SECTIONS: [(&str, &str, &[&str]); 4] = [
     ("node", "Nodes", &["id", "name", "address", "state", "here"]),
     (
@@ -80,7 +81,7 @@ const SECTIONS: [(&str, &str, &[&str]); 4] = [
     ),
     (
         "queue",
-        "Queues that move or are spread",
+        "Queues in more than one broker set",
         &["vhost", "name", "parts"],
     ),
 ];
@@ -121,8 +122,36 @@ fn typed(name: &str, field: &str) -> Value {
     }
 }
 
+/// Returns the heading of a table column, given the field's name in JSON.
+fn heading(name: &str) -> &str {
+    match name {
+        "here" => "status",
+        "leader should be" => "preferred leader",
+        "group" => "voters and learners",
+        _ => name,
+    }
+}
+
+/// Returns a row as the table shows it, with node names in place of node ids.
+fn cells(names: &[&str], row: &[&str], nodes: &[Vec<&str>]) -> Vec<String> {
+    let node_name = |id: &str| match nodes.iter().find(|node| node[0] == id).map(Vec::as_slice) {
+        Some([_, name, ..]) if !name.is_empty() => (*name).to_owned(),
+        _ => format!("#{id}"),
+    };
+    let cell = |(name, field): (&&str, &&str)| match *name {
+        // A follower would only repeat its leader's list.
+        "group" if row.get(2) == Some(&"follower") => String::new(),
+        "members" | "leader should be" | "node" | "group" => {
+            let ids = field.split(',').filter(|id| !id.is_empty());
+            ids.map(node_name).collect::<Vec<_>>().join(",")
+        }
+        _ => (*field).to_owned(),
+    };
+    names.iter().zip(row).map(cell).collect()
+}
+
 fn table(lines: &str) -> String {
-    let mut out = String::new();
+    let (mut out, nodes) = (String::new(), rows(lines, "node"));
     for (kind, title, names) in SECTIONS {
         let mut rows = rows(lines, kind);
         if rows.is_empty() {
@@ -130,7 +159,11 @@ fn table(lines: &str) -> String {
         }
         let number = |row: &Vec<&str>| row[0].parse::<u64>().unwrap_or(u64::MAX);
         rows.sort_by_key(|row| number(row));
-        rows.insert(0, names.to_vec());
+        let mut rows: Vec<_> = rows.iter().map(|row| cells(names, row, &nodes)).collect();
+        rows.insert(
+            0,
+            names.iter().map(|name| heading(name).to_owned()).collect(),
+        );
         out += &format!("{title}\n");
         for row in &rows {
             out += " ";
@@ -158,11 +191,28 @@ mod test {
         let lines = "replica\t1\t2\tleader\t3\t10\t10\t9\nset\t1\t1,2,3\t2\t14\nnode\t1\tn@a\ta:1\tactive\tup\n";
         let shown = table(lines);
         assert!(shown.starts_with(
-            "Nodes\n  id  name  address  state   here\n  1   n@a   a:1      active  up\n"
+            "Nodes\n  id  name  address  state   status\n  1   n@a   a:1      active  up\n"
         ));
         assert!(shown.contains("Broker sets\n") && shown.contains("Replicas"));
-        assert!(!shown.contains("Queues that move"));
+        assert!(!shown.contains("Queues in more"));
     }
+
+    #[test]
+    fn the_tables_name_nodes_and_number_only_those_that_have_left() {
+        let lines = "node\t1\tn@a\ta:1\tactive\tup\nnode\t2\tn@b\tb:1\tactive\tup\nset\t1\t1,2\t2\t14\n\
+                     replica\t1\t2\tleader\t3\t10\t10\t9\t1,2,3\nreplica\t1\t1\tfollower\t3\t10\t10\t9\t1,2,3\n";
+        let shown = table(lines)
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ");
+        assert!(
+            shown.contains("preferred leader queues 1 n@a,n@b n@b 14"),
+            "{shown}"
+        );
+        let replicas = "1 n@b leader 3 10 10 9 n@a,n@b,#3 1 n@a follower 3 10 10 9";
+        assert!(shown.ends_with(replicas), "{shown}");
+    }
+
     #[test]
     fn a_status_as_json_has_typed_fields_under_the_names_of_the_columns() {
         let lines = "replica\t1\t2\tleader\t3\t10\t10\t9\t1,2,3\nset\t1\t1,2,3\t2\t14\n\

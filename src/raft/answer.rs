@@ -30,7 +30,7 @@ impl Group {
         let request = wire::request(&frame).map_err(text)?;
         let says = !matches!(request, RaftRequest::Records(..));
         if says && self.shared().growing.load(Ordering::Acquire) {
-            return Err("this replica is being had anew and has no vote yet".into());
+            return Err("this replica is being rebuilt and cannot vote yet".into());
         }
         match request {
             RaftRequest::Vote(request) => {
@@ -76,7 +76,7 @@ impl Group {
 
 fn readable<T>(request: &Result<T, codec::RaftCodecError>) -> std::future::Ready<bool> {
     if let Err(error) = request {
-        tracing::warn!(%error, "a peer's append cannot be read");
+        tracing::warn!(%error, "cannot decode log entries from a peer");
     }
     std::future::ready(request.is_ok())
 }

@@ -69,7 +69,7 @@ impl Applier {
     /// Makes what came with a snapshot this replica's own: pages, then log and snapshot at once.
     async fn put_in_place(&self, held: &DurableSnapshot, arrived: Arrived) -> io::Result<()> {
         let last = held.meta.last_log_id;
-        let last = last.ok_or_else(|| io::Error::other("a snapshot of nothing"))?;
+        let last = last.ok_or_else(|| io::Error::other("the snapshot covers no log entries"))?;
         let there = holds(&self.shared, last).await?;
         let (shared, name) = (Arc::clone(&self.shared), held.name());
         blocking(move || {

@@ -31,13 +31,13 @@ pub enum RaftCodecError {
     #[error(transparent)]
     Truncated(#[from] Truncated),
     /// Written by a version this build does not know.
-    #[error("version {0} is not known")]
+    #[error("unsupported format version {0}")]
     Version(u8),
     /// A byte that names nothing.
-    #[error("{0} names no kind")]
+    #[error("unknown record type {0}")]
     Kind(u8),
     /// Members that cannot be: an empty or unknown set of voters.
-    #[error("impossible members")]
+    #[error("invalid membership configuration")]
     Members,
 }
 

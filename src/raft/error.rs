@@ -12,19 +12,19 @@ pub enum RaftError {
     #[error("snapshot: {0}")]
     Snapshot(String),
     /// The machine refused the snapshot.
-    #[error("machine: {0}")]
+    #[error("state machine: {0}")]
     Machine(#[from] super::MachineError),
     /// The options contradict each other.
     #[error("configuration: {0}")]
     Configuration(String),
     /// Only the leader can do it.
-    #[error("not the leader, which is {leader:?}")]
+    #[error("this replica is not the leader (known leader: {leader:?})")]
     NotLeader {
         /// Who leads, as far as this replica knows.
         leader: Option<NodeId>,
     },
     /// An earlier change of members, or the first entry of this leader, is not committed yet.
-    #[error("a change of members is in progress")]
+    #[error("a membership change is in progress")]
     ChangeInProgress,
     /// Leadership was lost while the members changed: the change may or may not come to be committed.
     #[error("leadership was lost, the outcome is unknown")]
@@ -47,7 +47,7 @@ pub enum RaftError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This replica does not lead; the payload was not appended.
-    #[error("not the leader, which is {leader:?}")]
+    #[error("this replica is not the leader (known leader: {leader:?})")]
     NotLeader {
         /// Who leads, as far as this replica knows.
         leader: Option<NodeId>,

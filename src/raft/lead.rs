@@ -60,7 +60,7 @@ pub(super) struct Lead {
 struct Led {
     term: u64,
     since: Instant,
-    /// Since when no majority is heard.
+    /// Since when the leader cannot reach a quorum.
     cut_off: Option<Instant>,
     /// The last entry applied, and since when there is nothing to wait for, or that has been the last.
     applied: Option<u64>,
@@ -217,10 +217,10 @@ impl Lead {
             .is_some_and(|at| at.elapsed() > self.stuck_limit);
         let stuck = led.moved.elapsed() > self.stuck_limit;
         let why = match (stalled, lonely, stuck) {
-            (true, _, _) => "the disk stalls",
-            _ if waited.is_some() => "nobody took it over",
-            (_, true, _) => "no majority is heard",
-            (_, _, true) => "nothing is applied any more",
+            (true, _, _) => "a disk write is stalled",
+            _ if waited.is_some() => "the last transfer was not accepted",
+            (_, true, _) => "the leader cannot reach a quorum",
+            (_, _, true) => "proposed entries are not being applied",
             _ => return true,
         };
         // A disk that stalls may recover before anybody is there.
@@ -232,8 +232,8 @@ impl Lead {
         };
         let set = self.shared.set;
         match waited.is_none() && is_news(why) {
-            true => tracing::warn!(%set, %heir, "the lead is handed over: {why}"),
-            false => tracing::debug!(%set, %heir, "the lead is handed over: {why}"),
+            true => tracing::warn!(%set, to_node = %heir, "transferring leadership: {why}"),
+            false => tracing::debug!(%set, to_node = %heir, "transferring leadership: {why}"),
         }
         *self.shared.handing_over.lock() = Some((led.term, Instant::now()));
         self.shared.yielded(led.term);

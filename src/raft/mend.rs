@@ -102,7 +102,7 @@ impl Mender {
                 let frame = wire::put_records_request(from, end);
                 let answer = self.transport.request(peer, Lane::Snapshot, frame);
                 let answer = tokio::time::timeout(ASK_MAX, answer).await;
-                let answer = answer.map_err(|_| "no answer in time".to_owned())?;
+                let answer = answer.map_err(|_| "timed out".to_owned())?;
                 let answer = answer.map_err(|error| error.to_string())?;
                 let given = wire::records_answer(&answer).map_err(|error| error.to_string())?;
                 if given.applied < last || given.next <= from {
@@ -166,17 +166,19 @@ pub(super) async fn open_log(
         let look = move || Repair::of(disk, &dir, segment).map_err(io::Error::other);
         let repair = blocking(look).await.map_err(|_| lost())?;
         let repair = Arc::new(repair.ok_or_else(lost)?);
-        tracing::warn!(set = %options.set, %error, "acknowledged entries are lost here; peers are asked for them");
+        tracing::warn!(set = %options.set, %error, "a log segment is damaged; fetching its entries from peers");
         let until = Instant::now() + START_MAX;
         let had = loop {
             match mender.fetch(&repair, &mender.peers).await {
                 Ok(had) => break had,
                 Err(reason) if Instant::now() > until => {
-                    let reason = RaftError::Log(format!("{error}; no peer helps: {reason}"));
+                    let reason = RaftError::Log(format!(
+                        "{error}; no peer can supply the entries: {reason}"
+                    ));
                     return Err(Unread::Damage(reason));
                 }
                 Err(reason) => {
-                    tracing::info!(set = %options.set, reason, "no peer has given the lost entries yet");
+                    tracing::info!(set = %options.set, reason, "no peer has supplied the damaged entries yet; retrying");
                     tokio::time::sleep(RETRY).await;
                 }
             }
@@ -210,7 +212,7 @@ fn loss_accepted(options: &GroupOptions) -> bool {
 /// What a replica says that lost a part of its log, and how to go on if there is nobody else to have it from.
 fn lost(options: &GroupOptions, what: &impl ToString) -> Unread {
     Unread::Damage(RaftError::Log(format!(
-        "{} (set {}); put the file back if there is a copy; `leveret rescue --damage-is-lost` goes on without what was in it",
+        "{} (set {}); restore the file from a copy, or run `leveret rescue --damage-is-lost` to discard its contents",
         what.to_string(),
         options.set,
     )))
@@ -231,8 +233,9 @@ pub(super) fn reaches_snapshot(
         |end| format!("ends at entry {end}"),
     );
     let snapshot = snapshot.unwrap_or(0);
-    let what =
-        format!("the newest segment is lost or cut: the log {end}, its snapshot at {snapshot}");
+    let what = format!(
+        "the newest segment is missing or truncated: the log {end}, but its snapshot is at entry {snapshot}"
+    );
     Err(lost(options, &what))
 }
 
@@ -241,7 +244,7 @@ pub(super) fn loss_taken(options: &GroupOptions) -> Result<(), RaftError> {
     if !loss_accepted(options) {
         return Ok(());
     }
-    tracing::warn!(set = %options.set, "the log goes on without the end that it lost: what was published last may be missing");
+    tracing::warn!(set = %options.set, "continuing with a truncated log; the most recently published messages may be missing");
     let removed = options.disk.remove(&options.dir.join(ACCEPT));
     removed.map_err(|error| RaftError::Log(format!("{ACCEPT}: {error}")))
 }

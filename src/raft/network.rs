@@ -115,7 +115,7 @@ impl MemberLine {
         match tokio::time::timeout(option.hard_ttl(), answer).await {
             Ok(Ok(bytes)) => Ok(bytes),
             Ok(Err(error)) => Err(unreachable(error)),
-            Err(_) => Err(unreachable("no answer in time")),
+            Err(_) => Err(unreachable("timed out")),
         }
     }
 }
@@ -258,7 +258,7 @@ impl NetStreamAppend<Types> for MemberLine {
         let (limit, set, node) = (self.append_limit, self.shared.set, self.node);
         Box::pin(async move {
             let answers = tokio::time::timeout(limit, answers).await;
-            let answers = answers.map_err(|_| unreachable("no stream in time"))?;
+            let answers = answers.map_err(|_| unreachable("timed out opening a stream"))?;
             let answers = match answers {
                 Ok(answers) => answers,
                 Err(error) => {
@@ -282,8 +282,8 @@ impl NetStreamAppend<Types> for MemberLine {
                     biased;
                     answer = read.next() => Some((answer?, Some((read, overdue)))),
                     () = &mut overdue => {
-                        tracing::warn!(%set, %node, "entries are not answered: they go over a new stream");
-                        Some((Err(unreachable("no answer in time")), None))
+                        tracing::warn!(%set, %node, "a follower does not acknowledge entries; reconnecting to it");
+                        Some((Err(unreachable("timed out")), None))
                     }
                 }
             });

@@ -68,11 +68,11 @@ enum IntakeError {
     Log(#[from] LogError),
     #[error("page: {0}")]
     Page(#[from] std::io::Error),
-    #[error("the machine keeps no pages, but some were sent")]
+    #[error("received index pages for a state machine that has none")]
     NoPages,
     #[error("snapshot: {0}")]
     Snapshot(#[from] super::snapshot::SnapshotFileError),
-    #[error("the snapshot is not the one announced, or one no leader can send")]
+    #[error("the snapshot is invalid or differs from the announced one")]
     Meta,
 }
 
@@ -91,7 +91,7 @@ impl Group {
                         // Staging syncs too; after a failed sync this replica must not go on.
                         shared.fail(&reason);
                     }
-                    tracing::warn!(set = %shared.set, reason, "a snapshot did not arrive");
+                    tracing::warn!(set = %shared.set, reason, "failed to receive a snapshot from the leader");
                     wire::put_failure(&reason)
                 }
             }
@@ -195,7 +195,7 @@ pub(super) fn stage(
 ) -> Result<(Vote, SnapshotMeta, Arrived), String> {
     match Intake::run(log, || pages, || None, frame).map_err(text)? {
         Outcome::Whole(vote, meta, arrived) => Ok((vote, meta, *arrived)),
-        Outcome::Outvoted(_) => Err("there is a later vote".to_owned()),
+        Outcome::Outvoted(_) => Err("the sender is no longer the leader".to_owned()),
     }
 }
 

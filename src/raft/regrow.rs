@@ -160,18 +160,18 @@ pub(super) async fn begin(
     options: &GroupOptions,
     reason: &RaftError,
 ) -> Result<Regrowth, RaftError> {
-    tracing::warn!(set = %options.set, %reason, "this replica is damaged; it will be had anew from its peers");
+    tracing::warn!(set = %options.set, %reason, "a replica is damaged; rebuilding it from its peers");
     let until = Instant::now() + AGREE_MAX;
     let regrowth = loop {
         match agreed(options).await {
             Ok(regrowth) => break regrowth,
             Err(why) if Instant::now() > until => {
                 return Err(RaftError::Log(format!(
-                    "{reason}; the peers cannot replace it: {why}"
+                    "{reason}; it cannot be rebuilt from its peers: {why}"
                 )));
             }
             Err(why) => {
-                tracing::info!(set = %options.set, why, "the peers cannot replace the damaged replica yet");
+                tracing::info!(set = %options.set, why, "cannot rebuild the damaged replica from its peers yet; retrying");
                 sleep(RETRY).await;
             }
         }
@@ -197,7 +197,7 @@ async fn agreed(options: &GroupOptions) -> Result<Regrowth, String> {
             return Err(format!("node {node} follows no other leader yet"));
         }
         let last = answer.last_log_id;
-        let last = last.ok_or_else(|| format!("node {node} holds nothing"))?;
+        let last = last.ok_or_else(|| format!("node {node} has an empty log"))?;
         agreed = Some(match agreed {
             Some(before) if before.vote != vote => {
                 return Err(format!("node {node} follows another leader"));
@@ -208,7 +208,7 @@ async fn agreed(options: &GroupOptions) -> Result<Regrowth, String> {
             },
         });
     }
-    agreed.ok_or_else(|| "there are none".to_owned())
+    agreed.ok_or_else(|| "the set has no other members".to_owned())
 }
 
 /// A peer's vote and last entry. Nothing changes there: no vote is older than the one asked for.
@@ -217,7 +217,7 @@ async fn ask(options: &GroupOptions, peer: &Peer) -> Result<VoteResponse<Types>,
     let frame = wire::put_vote_request(&request, true);
     let answer = options.transport.request(peer, Lane::Urgent, frame);
     let answer = timeout(ASK_MAX, answer).await;
-    let answer = answer.map_err(|_| "no answer in time".to_owned())?;
+    let answer = answer.map_err(|_| "timed out".to_owned())?;
     let answer = answer.map_err(|error| error.to_string())?;
     wire::vote_answer(&answer).map_err(|error| error.to_string())
 }
@@ -242,5 +242,5 @@ pub(super) async fn grow(regrowth: Regrowth, shared: Arc<GroupShared>, raft: Raf
     }
     shared.growing.store(false, Ordering::Release);
     raft.runtime_config().elect(true);
-    tracing::warn!(set = %shared.set, "the damaged replica was had anew from its peers");
+    tracing::warn!(set = %shared.set, "the damaged replica was rebuilt from its peers");
 }

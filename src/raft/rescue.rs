@@ -38,9 +38,9 @@ pub fn rescue(options: &GroupOptions, address: &str) -> Result<u64, RaftError> {
     let snapshot = DurableSnapshot::newest(&log)?;
     let snapshot = snapshot.and_then(|(held, _)| held.meta.last_log_id);
     let last = log.last().or_else(|| log.purged());
-    let (last, meta) = last.ok_or_else(|| RaftError::Log("it is empty".into()))?;
+    let (last, meta) = last.ok_or_else(|| RaftError::Log("the log is empty".into()))?;
     if snapshot.is_some_and(|snapshot| snapshot.index > last) {
-        return Err(RaftError::Log("it ends before its snapshot".into()));
+        return Err(RaftError::Log("the log ends before its snapshot".into()));
     }
     let (_, last_term) = codec::record_term(&meta).map_err(|error| failed(&error))?;
     let vote = log.hard_state().map(|bytes| decode_vote(&bytes));

@@ -205,10 +205,10 @@ async fn latest(options: &GroupOptions, found: OnDisk) -> Result<OnDisk, Unread>
     let closed = blocking(move || found.log.close().map_err(std::io::Error::other)).await;
     closed.map_err(|error| RaftError::Log(error.to_string()))?;
     let had = match known {
-        HAD_MORE => "nobody knows what it had".to_owned(),
-        known => format!("had entry {known}"),
+        HAD_MORE => "its last acknowledged entry is unknown".to_owned(),
+        known => format!("the replica has acknowledged entry {known}"),
     };
-    let reason = format!("an older copy: it ends at entry {end}, and {had}");
+    let reason = format!("the replica is an outdated copy: its log ends at entry {end}, and {had}");
     Err(Unread::Damage(RaftError::Log(reason)))
 }
 
@@ -216,8 +216,9 @@ async fn latest(options: &GroupOptions, found: OnDisk) -> Result<OnDisk, Unread>
 fn reaches_log(ends: Option<u64>, log: &Log) -> Result<(), Unread> {
     match log.purged() {
         Some((purged, _)) if ends.is_none_or(|ends| ends < purged) => {
-            let reason =
-                format!("the log is purged up to {purged}, no sound snapshot reaches there");
+            let reason = format!(
+                "the log is purged up to entry {purged}, and no valid snapshot covers that entry"
+            );
             Err(Unread::Damage(RaftError::Snapshot(reason)))
         }
         _ => Ok(()),
@@ -227,7 +228,7 @@ fn reaches_log(ends: Option<u64>, log: &Log) -> Result<(), Unread> {
 /// Damage among entries that Raft may still read has failed the opening already; what is left is bodies.
 fn tell_damage(recovered: &Recovered) {
     for damage in &recovered.damages {
-        tracing::warn!(?damage, "old entries are damaged");
+        tracing::warn!(?damage, "found damaged entries in an old log segment");
     }
 }
 

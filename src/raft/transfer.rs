@@ -61,10 +61,10 @@ pub(super) enum SnapshotPart {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum TransferError {
     /// The stream ended before its last frame, or nothing came for too long.
-    #[error("the transfer broke off")]
+    #[error("the transfer was interrupted")]
     BrokenOff,
     /// A frame is missing, or came twice.
-    #[error("frame {found} came in the place of {expected}")]
+    #[error("received frame {found} instead of frame {expected}")]
     Order {
         /// Its number.
         found: u32,
@@ -72,7 +72,7 @@ pub(super) enum TransferError {
         expected: u32,
     },
     /// An item is longer than its kind can be.
-    #[error("an item of kind {kind} with {len} bytes")]
+    #[error("invalid item of kind {kind} with {len} bytes")]
     TooLong {
         /// Its kind.
         kind: u8,
@@ -80,7 +80,7 @@ pub(super) enum TransferError {
         len: u64,
     },
     /// An item came where it may not be.
-    #[error("an item out of place")]
+    #[error("received an item out of order")]
     Place,
     /// Not the bytes that were sent.
     #[error("wrong checksum")]

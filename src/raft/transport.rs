@@ -92,7 +92,7 @@ impl Transport for Alone {
         _lane: Lane,
         _frame: PeerFrame,
     ) -> BoxFuture<Result<Bytes, TransportError>> {
-        let error = TransportError(format!("no way to node {}", to.node));
+        let error = TransportError(format!("no route to node {}", to.node));
         Box::pin(async move { Err(error) })
     }
 
@@ -102,7 +102,7 @@ impl Transport for Alone {
         _lane: Lane,
         _frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<BoxStream<Result<Bytes, TransportError>>, TransportError>> {
-        let error = TransportError(format!("no way to node {}", to.node));
+        let error = TransportError(format!("no route to node {}", to.node));
         Box::pin(async move { Err(error) })
     }
 
@@ -111,7 +111,7 @@ impl Transport for Alone {
         to: &Peer,
         _frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<Bytes, TransportError>> {
-        let error = TransportError(format!("no way to node {}", to.node));
+        let error = TransportError(format!("no route to node {}", to.node));
         Box::pin(async move { Err(error) })
     }
 }

@@ -141,7 +141,7 @@ impl Upkeep {
             let result = self.round(thrifty).await;
             last = Instant::now();
             if let Err(error) = &result {
-                tracing::warn!(set = %self.shared.set, %error, "snapshot not taken");
+                tracing::warn!(set = %self.shared.set, %error, "failed to take a snapshot");
             }
             if let Some(wish) = wish {
                 // Whoever asked may have left.
@@ -158,7 +158,7 @@ impl Upkeep {
         match mend(&self.shared, index).await {
             Ok(()) => true,
             Err(error) => {
-                tracing::warn!(set = %self.shared.set, index, %error, "a damaged segment is not repaired yet");
+                tracing::warn!(set = %self.shared.set, index, %error, "cannot repair a damaged segment yet");
                 self.shared.note_damage(index);
                 false
             }
@@ -172,7 +172,7 @@ impl Upkeep {
         }
         let shared = Arc::clone(&self.shared);
         if let Err(error) = blocking(move || tidy(&shared)).await {
-            tracing::warn!(set = %self.shared.set, %error, "old segments stay");
+            tracing::warn!(set = %self.shared.set, %error, "failed to delete or compact old log segments");
         }
     }
 

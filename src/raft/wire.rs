@@ -241,7 +241,7 @@ pub(super) enum AnswerError {
     #[error(transparent)]
     Codec(#[from] RaftCodecError),
     /// The peer could not do it, and says why.
-    #[error("the peer says: {0}")]
+    #[error("the peer reported an error: {0}")]
     Peer(String),
 }
 

@@ -32,14 +32,14 @@ async fn tell_after<T>(
     loop {
         if let Ok(done) = timeout(pause, &mut wait).await {
             if told {
-                tracing::info!(seconds = begin.elapsed().as_secs(), "the start goes on");
+                tracing::info!(seconds = begin.elapsed().as_secs(), "startup continues");
             }
             return done;
         }
         let (seconds, what) = (begin.elapsed().as_secs(), what());
         match told {
-            true => tracing::warn!(seconds, "the start waits: {what}"),
-            false => tracing::info!(seconds, "the start waits: {what}"),
+            true => tracing::warn!(seconds, "startup is waiting: {what}"),
+            false => tracing::info!(seconds, "startup is waiting: {what}"),
         }
         told = true;
         pause = (pause * 2).min(SELDOM);
@@ -49,10 +49,10 @@ async fn tell_after<T>(
 /// Where a set stands whose leader's answer is waited for.
 pub fn set_state<R>(group: Option<&Group>, outbox: &Outbox<R>) -> String {
     let (set, (bytes, flights)) = (outbox.set(), outbox.depth());
-    let pipe = format!("{flights} batches on their way, {bytes} bytes to send");
+    let pipe = format!("{flights} batches in flight, {bytes} bytes to send");
     match group {
         Some(group) => format!("set {set}: {}; {pipe}", group_state(group)),
-        None => format!("set {set}: elsewhere; {pipe}"),
+        None => format!("set {set}: no replica on this node; {pipe}"),
     }
 }
 
@@ -61,11 +61,11 @@ pub fn group_state(group: &Group) -> String {
     let metrics = group.metrics();
     let index = |index: Option<u64>| index.unwrap_or(0);
     let leader = match metrics.leader {
-        Some(node) => format!("node {node} leads"),
-        None => "nobody leads".to_owned(),
+        Some(node) => format!("leader is node {node}"),
+        None => "no leader".to_owned(),
     };
     format!(
-        "{leader} in term {}, applied {}, committed {}, log up to {}",
+        "{leader} in term {}, applied {}, committed {}, last entry {}",
         metrics.term,
         index(metrics.applied),
         index(metrics.committed),

@@ -34,7 +34,7 @@ pub(super) async fn follow(topology: Arc<SharedTopology>, links: Links, supervis
                 let before = links.address(node.id).filter(|_| known);
                 if let Some(before) = before.filter(|before| *before != node.address) {
                     let (node, now) = (&node.name, &node.address);
-                    tracing::info!(node, before, now, "a node has another address");
+                    tracing::info!(node, before, now, "a node's address has changed");
                 }
                 links.set_address(node.id, &node.address);
             }

@@ -33,7 +33,9 @@ impl Cluster {
                 Box::pin(async move {
                     let told = match Ask::decode(&bytes) {
                         Ok(ask) => cluster.told(ask).await,
-                        Err(_) => Told::Refused("the question is not known here".to_owned()),
+                        Err(_) => Told::Refused(
+                            "this node's release does not support the request".to_owned(),
+                        ),
                     };
                     told.encode()
                 })
@@ -98,12 +100,14 @@ impl Cluster {
                 Ok(Ok(answer)) => match Told::decode(&answer) {
                     Ok(Told::Hello { token: theirs, .. }) if theirs == token => return Ok(()),
                     Ok(Told::Hello { name, .. }) => {
-                        return Err(format!("at {address}, where it says it is, is {name}"));
+                        return Err(format!(
+                            "its address {address} belongs to another node, {name}"
+                        ));
                     }
-                    _ => "it says something else".to_owned(),
+                    _ => "unexpected response".to_owned(),
                 },
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => "no answer in time".to_owned(),
+                Err(_) => "timed out".to_owned(),
             };
             if Instant::now() >= end {
                 let own = &self.options.name;
@@ -120,12 +124,12 @@ impl Cluster {
             let theirs = self.level_at(&address).await;
             if theirs.is_none_or(|theirs| theirs < level) {
                 found = Err(format!(
-                    "the cluster is at level {level}, which its release does not know: it needs a newer one"
+                    "the cluster is at feature level {level}, which the joining node does not support; upgrade that node first"
                 ));
             }
         }
         if let Err(why) = found {
-            tracing::warn!(name, why, "a node is not taken in");
+            tracing::warn!(name, why, "refused a node's request to join");
             return Ok(Told::Refused(why));
         }
         let command = MembersCommand::AddNode {
@@ -135,11 +139,11 @@ impl Cluster {
         };
         Ok(match self.change_members(command).await? {
             TopologyReply::Node(node) => {
-                tracing::info!(name, %node, "a node joins");
+                tracing::info!(name, %node, "a node has joined the cluster");
                 Told::Joined(node, self.formation())
             }
             TopologyReply::Failed(error) => Told::Refused(error.text.to_string()),
-            _ => Told::Refused("unexpected".to_owned()),
+            _ => Told::Refused("unexpected reply from the topology".to_owned()),
         })
     }
 
@@ -149,7 +153,9 @@ impl Cluster {
             named.map(|node| node.id).last()
         });
         let Some(node) = node else {
-            return Ok(Told::Refused(format!("no node is called {name}")));
+            return Ok(Told::Refused(format!(
+                "the cluster has no node named {name}; `leveret cluster status` lists the nodes"
+            )));
         };
         Ok(
             match self

@@ -80,7 +80,7 @@ impl Cluster {
                 if since.elapsed() < patience {
                     continue;
                 }
-                tracing::info!(%set, %node, "what a node held that is no member any more goes back");
+                tracing::info!(%set, %node, "requeueing the messages that a removed node held");
                 handle.push(&Command::CloseNode {
                     node,
                     incarnation,

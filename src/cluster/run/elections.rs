@@ -133,9 +133,9 @@ impl Cluster {
         if !news.led.is_empty() {
             let led = news.led.iter();
             let led: Vec<String> = led
-                .map(|(node, sets)| format!("{} leads {}", self.name_of(*node), shown(sets)))
+                .map(|(node, sets)| format!("{} leads sets {}", self.name_of(*node), shown(sets)))
                 .collect();
-            tracing::info!("who leads now: {}", led.join("; "));
+            tracing::info!("new leaders: {}", led.join("; "));
         }
         if !news.headless.is_empty() {
             let members: BTreeSet<NodeId> = self.topology.read(|topology| {
@@ -143,7 +143,7 @@ impl Cluster {
                 sets.flat_map(|set| set.members.clone()).collect()
             });
             tracing::warn!(
-                "nobody leads sets {}: their queues stand still until most of their members reach each other ({}){}",
+                "sets {} have no leader and are unavailable until a majority of their members can reach each other ({}){}",
                 shown(&news.headless),
                 self.names_of(&members),
                 self.neighbours.silent_shown()

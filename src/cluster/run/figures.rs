@@ -44,7 +44,7 @@ impl FiguresDesk {
     pub(super) async fn told(&self, question: Bytes) -> Told {
         match self.answer.get() {
             Some(answer) => Told::Figures(answer(question).await),
-            None => Told::Refused("the node shows no figures".to_owned()),
+            None => Told::Refused("the node does not provide statistics yet".to_owned()),
         }
     }
 

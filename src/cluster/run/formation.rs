@@ -59,12 +59,12 @@ pub struct Membership {
 #[derive(Debug, thiserror::Error)]
 pub enum FormationError {
     /// A member said no.
-    #[error("the cluster does not take this node in: {0}")]
+    #[error("the cluster refused to let this node join: {0}")]
     Refused(String),
     /// The peers were told of others.
     #[error(
-        "{peer} was told to form a cluster with {theirs:?}, this node with {ours:?}: \
-         the lists must be the same"
+        "{peer} is configured to form a cluster with {theirs:?}, but this node with {ours:?}; \
+             configure the same list on every node"
     )]
     OtherPeers {
         /// Whose list differs.
@@ -75,10 +75,10 @@ pub enum FormationError {
         ours: Vec<String>,
     },
     /// Two of the peers have one name.
-    #[error("two nodes are called {0}")]
+    #[error("two nodes have the name {0}; give each node its own RABBITMQ_NODENAME")]
     SameName(String),
     /// The node was stopped first.
-    #[error("the node stops")]
+    #[error("the node is shutting down")]
     Stopping,
 }
 
@@ -163,7 +163,7 @@ pub async fn find(
             tracing::info!(
                 peers = ?candidate.peers,
                 missing = missing.join(", "),
-                "waiting for peers to be in a cluster with"
+                "waiting for peers to form or join a cluster"
             );
         }
         tokio::select! {
@@ -186,7 +186,7 @@ async fn look_up(name: &str, silent: &mut HashMap<String, String>) -> Vec<String
         Err(error) => {
             let reason = error.to_string();
             if silent.get(name) != Some(&reason) {
-                tracing::warn!(name, %error, "peers cannot be looked up");
+                tracing::warn!(name, %error, "cannot resolve the DNS name of the cluster's peers");
                 silent.insert(name.to_owned(), reason);
             }
             Vec::new()
@@ -226,7 +226,7 @@ async fn ask_all(
         let told = match tokio::time::timeout(ANSWER_LIMIT, answer).await {
             Ok(Ok(bytes)) => Told::decode(&bytes),
             Ok(Err(error)) => return Err((address, error.to_string())),
-            Err(_) => return Err((address, "no answer in time".to_owned())),
+            Err(_) => return Err((address, "timed out".to_owned())),
         };
         match told {
             Ok(Told::Hello {
@@ -241,7 +241,7 @@ async fn ask_all(
                 peers,
                 formed,
             }),
-            _ => Err((address, "an answer to another question".to_owned())),
+            _ => Err((address, "unexpected response".to_owned())),
         }
     });
     let mut heard = Vec::new();
@@ -252,9 +252,9 @@ async fn ask_all(
                 if silent.get(address) != Some(&reason) {
                     match advice(&reason) {
                         Some(advice) => {
-                            tracing::warn!(address, reason, "a peer gives no answer: {advice}");
+                            tracing::warn!(address, reason, "cannot reach a peer: {advice}");
                         }
-                        None => tracing::info!(address, reason, "a peer gives no answer"),
+                        None => tracing::info!(address, reason, "cannot reach a peer"),
                     }
                     silent.insert(address.clone(), reason);
                 }

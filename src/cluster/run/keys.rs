@@ -76,14 +76,14 @@ pub(super) async fn reseal(cluster: Arc<Cluster>) {
     if renewed > 0 {
         tracing::info!(
             keys = renewed,
-            "access keys are sealed with the present leveret.cluster.secret"
+            "access keys were encrypted again with the current leveret.cluster.secret"
         );
     }
     if let Some(first) = lost.first() {
         tracing::warn!(
             keys = lost.len(),
             first,
-            "access keys cannot be used: they were sealed with another leveret.cluster.secret. Start a node with that one as \
+            "access keys cannot be used: they were encrypted with another leveret.cluster.secret. Start a node with that one as \
              leveret.cluster.former_secret, or import them again"
         );
     }

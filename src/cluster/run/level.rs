@@ -61,7 +61,7 @@ pub async fn run(cluster: Arc<Cluster>) {
 }
 
 fn told(level: ClusterLevel) {
-    tracing::info!(%level, "the cluster is raised: releases that know less can no longer be members");
+    tracing::info!(%level, "the cluster's feature level was increased; older releases can no longer join");
 }
 
 impl Cluster {
@@ -148,7 +148,7 @@ impl Cluster {
                 true => Some(self.options.upgrades.knows),
                 false => self.level_at(&node.address).await,
             };
-            let silent = || format!("node {} does not answer", node.name);
+            let silent = || format!("node {} is unreachable", node.name);
             known
                 .map(|known| (known, node.name.clone()))
                 .ok_or_else(silent)

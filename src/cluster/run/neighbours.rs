@@ -38,11 +38,11 @@ const ADVICE: &[(&str, &str)] = &[
     ),
     (
         "belongs to cluster",
-        "one of the two has the data folder of another cluster: give it its own back",
+        "one of the two nodes uses another cluster's data directory; restart it with its own",
     ),
     (
         "failed to lookup address",
-        "its host name is unknown here: let the name stand for its host again until it has started, then it may have another",
+        "its host name does not resolve here; restore the name until that node has started and announced its new address",
     ),
 ];
 
@@ -145,15 +145,14 @@ impl Neighbour {
 
 /// Why a node cannot be a member as it is, by what the records say, and what to do.
 fn fault(topology: &Topology, card: &Card) -> Option<String> {
-    let anew = "stop it, empty its data folder and start it again: it joins as a new member and has everything from the others";
+    let remedy =
+        "stop it, empty its data directory and start it again, so that it joins as a new member";
     if topology.has_left(card.node) {
-        return Some(format!("it was taken out of the cluster; {anew}"));
+        return Some(format!("it was removed from the cluster; {remedy}"));
     }
     let (known, own) = (topology.node(card.node)?.incarnation, card.incarnation);
     let old = known > own || (known == own && !card.entered);
-    old.then(|| {
-        format!("its data folder is an old copy, the cluster knows of a later start; {anew}")
-    })
+    old.then(|| format!("its data directory is an outdated copy; {remedy}"))
 }
 
 /// See the module's head.
@@ -222,7 +221,7 @@ impl Neighbours {
     pub(super) fn silent_shown(&self) -> String {
         match self.silent() {
             silent if silent.is_empty() => String::new(),
-            silent => format!("; no answer from {}", silent.join(", ")),
+            silent => format!("; unreachable nodes: {}", silent.join(", ")),
         }
     }
 
@@ -263,7 +262,7 @@ impl Neighbours {
             }
             Ok(Err(error)) if error.0.contains(STARTS) => return (Seen::Here, String::new()),
             Ok(Err(error)) => error.0,
-            Err(_) => "no answer in time".to_owned(),
+            Err(_) => "timed out".to_owned(),
         };
         (Seen::Silent(advice(&reason)), reason)
     }
@@ -279,7 +278,7 @@ impl Neighbours {
             // One that lost its data comes back under its name.
             let named = others.iter().any(|node| node.name == neighbour.name);
             if !stays && !named && !neighbour.name.is_empty() {
-                tracing::info!(node = neighbour.name, "a node is no member any more");
+                tracing::info!(node = neighbour.name, "a node has left the cluster");
             }
             stays
         });
@@ -311,8 +310,8 @@ impl Neighbours {
             self.wrong.lock().remove(&card.node);
             let news = self.known.lock().entry(card.node).or_default().meet(card);
             match news {
-                Some(News::Back) => tracing::info!(node = name, "a node is back"),
-                Some(_) => tracing::info!(node = name, "a node stops: it was told to"),
+                Some(News::Back) => tracing::info!(node = name, "a node is reachable again"),
+                Some(_) => tracing::info!(node = name, "a node is shutting down"),
                 None => {}
             }
             return Told::Noted;
@@ -323,7 +322,7 @@ impl Neighbours {
             *last = (fault.clone(), false);
         } else if !last.1 {
             last.1 = true;
-            tracing::error!(node = name, "a node cannot be a member as it is: {fault}");
+            tracing::error!(node = name, "a node cannot rejoin the cluster: {fault}");
         }
         Told::Text(fault)
     }
@@ -331,17 +330,17 @@ impl Neighbours {
 
 fn tell(node: &str, news: &News, reason: &str, advice: Option<&str>) {
     match (news, advice) {
-        (News::Back, _) => tracing::info!(node, "a node is back"),
-        (News::Missing, None) => tracing::info!(node, reason, "a node is not there yet"),
+        (News::Back, _) => tracing::info!(node, "a node is reachable again"),
+        (News::Missing, None) => tracing::info!(node, reason, "a node is not reachable yet"),
         (News::Missing, Some(advice)) => {
             tracing::warn!(node, reason, "a node cannot be reached: {advice}");
         }
         (News::Lost, _) => {
             let advice = advice.map_or_else(String::new, |advice| format!(": {advice}"));
-            tracing::warn!(node, reason, "a node is lost{advice}");
+            tracing::warn!(node, reason, "a node has become unreachable{advice}");
         }
         (News::Complains(what), _) => {
-            tracing::error!(by = node, "this node cannot be a member as it is: {what}");
+            tracing::error!(by = node, "this node cannot rejoin the cluster: {what}");
         }
     }
 }

@@ -153,7 +153,7 @@ impl Presence {
             if before > millis(self.holds) {
                 tracing::warn!(
                     lapses,
-                    "this node was silent: deliveries wait until its sets have been asked"
+                    "this node lost contact with the topology's leader; it delivers from each set once that has confirmed its leases"
                 );
             }
         }
@@ -186,7 +186,7 @@ pub async fn run(cluster: Arc<Cluster>) {
         }
         if knows && *told.get_or_insert(lapses) != lapses {
             told = Some(lapses);
-            tracing::info!(lapses, "all sets have been asked: deliveries go on");
+            tracing::info!(lapses, "all sets have confirmed this node's leases");
         }
         tokio::time::sleep(every).await;
     }
@@ -251,7 +251,7 @@ impl Cluster {
     /// Answers [`Ask::Here`].
     pub(super) fn note_presence(&self, node: NodeId) -> Told {
         if !self.topology_group.is_leader() {
-            return Told::Refused("the controller is elsewhere".to_owned());
+            return Told::Refused("this node does not lead the topology".to_owned());
         }
         self.presence.note(node);
         Told::Noted

@@ -80,7 +80,7 @@ impl Rejoin {
         match (member, leaves) {
             (Some(member), Some(leaves)) => Ok(Some(Self { member, leaves })),
             _ => Err(io::Error::other(
-                "the wish to join another cluster is damaged",
+                "the file `join` in the data directory is corrupt; delete it and repeat the join command",
             )),
         }
     }
@@ -117,13 +117,13 @@ async fn formation(links: &Links, address: &str) -> Result<Formation, String> {
     let told = match tokio::time::timeout(ANSWER_LIMIT, asked).await {
         Ok(Ok(answer)) => Told::decode(&answer),
         Ok(Err(error)) => return Err(format!("{address}: {error}")),
-        Err(_) => return Err(format!("{address} gives no answer")),
+        Err(_) => return Err(format!("the request to {address} timed out")),
     };
     match told {
         Ok(Told::Hello { formed, .. }) => {
-            formed.ok_or_else(|| format!("{address} belongs to no cluster yet"))
+            formed.ok_or_else(|| format!("{address} is not a member of a cluster yet"))
         }
-        _ => Err(format!("{address} says something else")),
+        _ => Err(format!("{address} sent an unexpected response")),
     }
 }
 
@@ -142,8 +142,8 @@ pub async fn wish(
     member: String,
 ) -> Result<Rejoin, String> {
     if !standing.others.is_empty() {
-        let why = "the node has a cluster with others: let it be taken out there first ('rabbitmqctl stop_app', then \
-                   'reset', does that)";
+        let why = "the node is already in a cluster with other nodes; remove it from that cluster first with \
+                   'rabbitmqctl stop_app' and 'rabbitmqctl reset'";
         return Err(why.to_owned());
     }
     let queues = standing.queues;
@@ -159,7 +159,7 @@ pub async fn wish(
     let leaves = standing.token;
     let wish = Rejoin { member, leaves };
     let kept = wish.write(data_dir);
-    kept.map_err(|error| format!("the wish cannot be kept: {error}"))?;
+    kept.map_err(|error| format!("cannot save the join request in the data directory: {error}"))?;
     Ok(wish)
 }
 
@@ -175,7 +175,7 @@ pub async fn leave(links: &Links, standing: &Standing, limit: Duration) -> Resul
         let asked = standing.others.iter().map(|other| formation(links, other));
         let answers = futures_util::future::join_all(asked).await;
         let (mut without, mut with) = (0, None);
-        let mut why = "they are about it".to_owned();
+        let mut why = "the removal is still in progress".to_owned();
         for (address, answer) in standing.others.iter().zip(answers) {
             match answer {
                 Ok(theirs) if theirs.cluster != standing.cluster => {}
@@ -197,12 +197,12 @@ pub async fn leave(links: &Links, standing: &Standing, limit: Duration) -> Resul
                     _ => taken = true,
                 },
                 Ok(Err(error)) => why = format!("{address}: {error}"),
-                Err(_) => why = format!("{address} gives no answer"),
+                Err(_) => why = format!("the request to {address} timed out"),
             }
         }
         if Instant::now() >= end {
             return Err(format!(
-                "other nodes count on this one, and have not taken it out: {why}"
+                "the other nodes have not removed this node from the cluster yet: {why}"
             ));
         }
         tokio::time::sleep(ASK_EVERY).await;
@@ -234,11 +234,14 @@ impl Cluster {
             Ok(wish) => wish,
             Err(why) => return Told::Refused(why),
         };
-        tracing::info!(member = wish.member, "the node joins another cluster");
+        tracing::info!(
+            member = wish.member,
+            "this node is restarting to join another cluster"
+        );
         self.joins.cancel();
         let (name, member) = (&self.options.name, wish.member);
         Told::Text(format!(
-            "{name} starts again as a member of the cluster of {member}"
+            "{name} is restarting to join the cluster of {member}"
         ))
     }
 

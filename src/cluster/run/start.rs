@@ -225,7 +225,7 @@ impl Cluster {
             topology.sets().filter(own).cloned().collect()
         });
         for set in &sets {
-            let replica = || format!("the replica of set {} is being started", set.id);
+            let replica = || format!("the replica of set {} is being opened", set.id);
             waits::tell(replica, cluster.host(set)).await?;
         }
         let (patience, it) = (cluster.options.patience, || Arc::clone(&cluster));
@@ -411,7 +411,7 @@ impl Cluster {
         let groups = self.sets().filter_map(|(_, handle)| handle.group());
         for group in groups.chain([&self.topology_group]) {
             if let Err(error) = group.make_room().await {
-                tracing::warn!(%error, "a replica frees no disk space");
+                tracing::warn!(%error, "cannot compact a replica's log to free disk space");
             }
         }
     }
@@ -437,7 +437,7 @@ async fn start_topology(
         false => Vec::new(),
     };
     group_options.transport = Arc::new(options.links.clone());
-    let replica = || "the topology's replica is being started".to_owned();
+    let replica = || "the topology's replica is being opened".to_owned();
     let started = Group::start(group_options, Arc::clone(&machine));
     let started = waits::tell(replica, started).await;
     let group = started.map_err(|error| StartError::Replica { set, error })?;
@@ -471,7 +471,7 @@ async fn start_topology(
     supervisor.spawn("topology proposer", run);
     let state = || {
         let (group, silent) = (waits::group_state(&group), neighbours.silent_shown());
-        format!("the topology, {group}{silent}")
+        format!("the topology: {group}{silent}")
     };
     waits::tell(state, group.ready())
         .await

@@ -285,10 +285,10 @@ fn shovel(one: &FailedShovel) -> Finding {
 fn held(facts: &NodeFacts) -> Option<Finding> {
     let what = match facts.held {
         0 => return None,
-        1 => "a connection is held back: what it publishes waits".to_owned(),
-        count => format!("{count} connections are held back: what they publish waits"),
+        1 => "an operator has blocked publishing on 1 connection".to_owned(),
+        count => format!("an operator has blocked publishing on {count} connections"),
     };
-    let next = "Let them go when the reason is over: on the management page, Connections has them by held!=";
+    let next = "Unblock them when the reason has passed. The Connections page of the web UI lists them with the filter held!=";
     Some(
         Finding::new(
             Severity::Warning,
@@ -304,15 +304,16 @@ fn disk(facts: &NodeFacts) -> Option<Finding> {
     let (free, limit) = facts.disk;
     let (severity, then) = match free {
         _ if free < limit => (Severity::Critical, "publishers are blocked on every node"),
-        _ if free < DISK_LITTLE.max(limit.saturating_mul(2)) => {
-            (Severity::Warning, "publishers are blocked below it")
-        }
+        _ if free < DISK_LITTLE.max(limit.saturating_mul(2)) => (
+            Severity::Warning,
+            "publishers will be blocked below the limit",
+        ),
         _ => return None,
     };
     let (free, limit) = (mib(free), mib(limit));
-    let what = format!("{free} of disk space are free, the limit is {limit}: {then}");
+    let what = format!("{free} of disk space is free and the limit is {limit}: {then}");
     let next = format!(
-        "Make room where {} is, or make that disk larger. Messages that nobody takes: rabbitmqctl list_queues name messages message_bytes",
+        "Free space on the disk that holds {}, or enlarge it. To find large queues: rabbitmqctl list_queues name messages message_bytes",
         facts.folder
     );
     Some(Finding::new(severity, FindingKind::Disk, &facts.node, what).next(next))
@@ -322,12 +323,15 @@ fn memory(facts: &NodeFacts) -> Option<Finding> {
     let (used, limit) = facts.memory;
     let (severity, then) = match used {
         _ if used > limit => (Severity::Critical, "publishers are blocked on every node"),
-        _ if used > limit / 10 * 9 => (Severity::Warning, "publishers are blocked above it"),
+        _ if used > limit / 10 * 9 => (
+            Severity::Warning,
+            "publishers will be blocked above the watermark",
+        ),
         _ => return None,
     };
     let (used, limit) = (mib(used), mib(limit));
-    let what = format!("{used} of memory are in use, the watermark is {limit}: {then}");
-    let next = "Give the node more memory, or raise vm_memory_high_watermark; fewer connections and channels need less";
+    let what = format!("{used} of memory is in use and the watermark is {limit}: {then}");
+    let next = "Give the node more memory, raise vm_memory_high_watermark, or use fewer connections and channels";
     Some(Finding::new(severity, FindingKind::Memory, &facts.node, what).next(next))
 }
 
@@ -341,8 +345,8 @@ fn certificate(facts: &NodeFacts, one: &Certificate) -> Option<Finding> {
     };
     let ago = span(Duration::from_secs(left_s.unsigned_abs()));
     let when = match ended {
-        true => format!("ended {ago} ago"),
-        false => format!("ends in {ago}"),
+        true => format!("expired {ago} ago"),
+        false => format!("expires in {ago}"),
     };
     let whose = match one.protocol {
         "clustering" => "between nodes",
@@ -350,7 +354,7 @@ fn certificate(facts: &NodeFacts, one: &Certificate) -> Option<Finding> {
     };
     let what = format!("the certificate {} ({whose}) {when}", one.subject);
     let next = format!(
-        "Put a new one into {}, then send the process a SIGHUP",
+        "Replace the certificate in {}, then send the process a SIGHUP",
         one.file
     );
     Some(Finding::new(severity, FindingKind::Certificate, &facts.node, what).next(next))
@@ -362,7 +366,7 @@ fn stuck(node: &str, one: &Stuck) -> Finding {
         false => format!(" ({})", one.consumers.join(", ")),
     };
     let what = format!(
-        "channel {} of {}, user {}, holds {} messages and has acked none for {}{consumers}",
+        "channel {} of {}, user {}, holds {} messages and has acknowledged none for {}{consumers}",
         one.channel,
         one.connection,
         one.user,
@@ -370,7 +374,7 @@ fn stuck(node: &str, one: &Stuck) -> Finding {
         span(one.quiet)
     );
     let next = format!(
-        "Look what that client is at. To give its messages to others: rabbitmqctl close_connection \"{}\" stuck",
+        "Check why the client does not acknowledge. To requeue its messages: rabbitmqctl close_connection \"{}\" stuck",
         one.connection
     );
     Finding::new(Severity::Warning, FindingKind::Consumer, node, what).next(next)
@@ -378,17 +382,17 @@ fn stuck(node: &str, one: &Stuck) -> Finding {
 
 fn growing(one: &Growing) -> Finding {
     let what = format!(
-        "it has only grown for {}, from {} to {} messages, with {} consumers",
+        "it has grown steadily for {}, from {} to {} messages, with {} consumers",
         span(one.long),
         one.from,
         one.to,
         one.consumers
     );
     let next = match one.consumers {
-        0 => "Start a consumer, or delete the queue if nobody wants its messages",
-        _ => "Start more consumers, or see why these are slow",
+        0 => "Start a consumer, or delete the queue if its messages are not needed",
+        _ => "Start more consumers, or find out why the existing ones are slow",
     };
-    let next = format!("{next}; a policy with max-length or message-ttl bounds it");
+    let next = format!("{next}. A policy with max-length or message-ttl limits its size");
     Finding::new(Severity::Warning, FindingKind::Queue, &one.title, what).next(next)
 }
 

@@ -109,7 +109,11 @@ pub async fn answer(context: &Context) -> Handled {
     let patience = match context.request.parameter("patience").map(str::parse) {
         None => PATIENCE,
         Some(Ok(seconds)) => Duration::from_secs(seconds),
-        Some(Err(_)) => return Err(ApiError::bad_request("patience is a number of seconds")),
+        Some(Err(_)) => {
+            return Err(ApiError::bad_request(
+                "patience must be a whole number of seconds",
+            ));
+        }
     };
     let report = examine(&context.api, patience).await;
     let worst = report.findings.first();

@@ -74,11 +74,11 @@ fn away(member: &Member) -> Option<Finding> {
     };
     let long = long.map_or_else(String::new, |long| format!(" for {}", span(long)));
     let next = format!(
-        "See whether its process runs and its port for peers can be reached, and read its log. If it never comes back: \
+        "Check that the node is running and that its cluster port is reachable, and read its log. If it will not return: \
          rabbitmqctl forget_cluster_node {}",
         member.name
     );
-    let what = format!("it has given no answer{long}");
+    let what = format!("it has been unreachable{long}");
     Some(Finding::new(Severity::Warning, FindingKind::Node, &member.name, what).next(next))
 }
 
@@ -147,12 +147,12 @@ fn majority(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
         ),
         id => (
             format!("set {id}"),
-            format!("its {} queues stand still", set.queues),
+            format!("its {} queues are unavailable", set.queues),
         ),
     };
     if present > all / 2 {
-        let what = format!("{present} of {all} members answer and none leads: {stops}");
-        let next = "A new leader comes within seconds. If this stays so, read the logs of its members: leveret cluster status";
+        let what = format!("no leader, although {present} of {all} members are reachable: {stops}");
+        let next = "An election takes a few seconds. If this persists, read the logs of the members that `leveret cluster status` lists";
         let finding = Finding::new(Severity::Warning, FindingKind::Majority, about, what);
         return Some(finding.next(next));
     }
@@ -161,10 +161,10 @@ fn majority(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
         .iter()
         .filter(|node| set.members.contains(&node.id) && matches!(node.seen, MemberFacts::Away(_)));
     let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
-    let what = format!("no majority, {present} of {all} members answer: {stops}");
+    let what = format!("no quorum, only {present} of {all} members are reachable: {stops}");
     let next = format!(
-        "Get {} of these running and reachable again: {}. Restarting a node that answers does not help. If they are lost for good: \
-         leveret rescue --others-are-lost",
+        "Start or reconnect at least {} of these nodes: {}. Restarting a reachable node does not help. \
+         If they are permanently lost: leveret rescue --others-are-lost",
         all / 2 + 1 - present,
         away.join(", ")
     );
@@ -194,7 +194,7 @@ fn release(facts: &ClusterFacts) -> Option<Finding> {
     for member in &facts.nodes {
         let release: &str = match &member.seen {
             MemberFacts::Away(_) => continue,
-            MemberFacts::Older => "an older one",
+            MemberFacts::Older => "an older release",
             MemberFacts::Here { release, knows, .. } => {
                 known.push(*knows);
                 release
@@ -208,7 +208,7 @@ fn release(facts: &ClusterFacts) -> Option<Finding> {
         let releases =
             releases.map(|(release, nodes)| format!("{release} on {}", nodes.join(", ")));
         let releases = releases.collect::<Vec<_>>().join("; ");
-        let next = "Finish the upgrade: every node is to run the newest of these";
+        let next = "Finish the upgrade: run the newest of these releases on every node";
         return Some(finding(format!("its nodes run different releases: {releases}")).next(next));
     }
     let level = facts.level;
@@ -217,8 +217,8 @@ fn release(facts: &ClusterFacts) -> Option<Finding> {
     if known.len() < facts.nodes.len() {
         return None;
     }
-    let what = format!("it is at level {level}, and all its nodes know {least}");
-    let next =
-        "It is raised by itself within minutes, or at once by: rabbitmqctl enable_feature_flag all";
+    let what =
+        format!("it is at feature level {level}, although all its nodes support level {least}");
+    let next = "The level increases automatically within minutes. To increase it now: rabbitmqctl enable_feature_flag all";
     Some(finding(what).next(next))
 }

@@ -83,16 +83,19 @@ fn a_certificate_is_told_a_month_before_its_end_and_what_to_do_depends_on_whose_
     assert_eq!(ending("amqp/ssl", 30), None);
     let soon = ending("amqp/ssl", 29).unwrap();
     assert_eq!(soon.severity, Severity::Warning);
-    assert_eq!(soon.what, "the certificate CN=a (amqp/ssl) ends in 29 days");
+    assert_eq!(
+        soon.what,
+        "the certificate CN=a (amqp/ssl) expires in 29 days"
+    );
     assert_eq!(
         soon.next,
-        "Put a new one into /tls/a.pem, then send the process a SIGHUP"
+        "Replace the certificate in /tls/a.pem, then send the process a SIGHUP"
     );
     let ended = ending("clustering", -2).unwrap();
     assert_eq!(ended.severity, Severity::Critical);
     assert_eq!(
         ended.what,
-        "the certificate CN=a (between nodes) ended 2 days ago"
+        "the certificate CN=a (between nodes) expired 2 days ago"
     );
     assert!(ended.next.ends_with("SIGHUP"), "{}", ended.next);
 }
@@ -121,12 +124,12 @@ fn who_acks_nothing_and_what_only_grows_is_named_with_figures() {
     });
     assert_eq!(
         findings[0].what,
-        "channel 2 of 1.2.3.4:5 -> 1.2.3.5:5672, user app, holds 7 messages and has acked none for 66 min \
+        "channel 2 of 1.2.3.4:5 -> 1.2.3.5:5672, user app, holds 7 messages and has acknowledged none for 66 min \
          (worker on queue 'q' in vhost '/')"
     );
     assert_eq!(
         findings[1].what,
-        "it has only grown for 10 min, from 10 to 2000 messages, with 0 consumers"
+        "it has grown steadily for 10 min, from 10 to 2000 messages, with 0 consumers"
     );
     assert_eq!(findings[1].about, "queue 'q' in vhost '/'");
 }
@@ -174,7 +177,7 @@ fn a_cluster_with_a_node_away_keeps_its_majorities_and_names_it() {
         found(&findings),
         [(Severity::Warning, FindingKind::Node, "n3")]
     );
-    assert_eq!(findings[0].what, "it has given no answer for 90 s");
+    assert_eq!(findings[0].what, "it has been unreachable for 90 s");
     assert!(findings[0].next.ends_with("forget_cluster_node n3"));
     assert_eq!(facts.unled(), []);
 }
@@ -198,12 +201,12 @@ fn sets_without_a_majority_are_critical_and_say_who_is_wanted() {
         );
         assert_eq!(
             findings[0].what,
-            "no majority, 1 of 3 members answer: its 12 queues stand still"
+            "no quorum, only 1 of 3 members are reachable: its 12 queues are unavailable"
         );
         assert!(
             findings[0]
                 .next
-                .starts_with("Get 1 of these running and reachable again: n2, n3."),
+                .starts_with("Start or reconnect at least 1 of these nodes: n2, n3."),
             "{}",
             findings[0].next
         );
@@ -218,7 +221,7 @@ fn an_election_is_no_lost_majority() {
     assert_eq!(findings[0].severity, Severity::Warning);
     assert_eq!(
         findings[0].what,
-        "2 of 3 members answer and none leads: nothing can be declared or changed"
+        "no leader, although 2 of 3 members are reachable: nothing can be declared or changed"
     );
 }
 
@@ -235,7 +238,7 @@ fn nodes_of_an_older_release_are_members_like_others() {
     );
     assert_eq!(
         findings[0].what,
-        "its nodes run different releases: 2 on n1, n2; an older one on n3"
+        "its nodes run different releases: 2 on n1, n2; an older release on n3"
     );
     // A set that only they have is led, as far as one can tell.
     let facts = cluster(vec![
