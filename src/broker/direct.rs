@@ -221,7 +221,10 @@ impl Direct {
             .await?;
         let cluster = &self.0.node.cluster;
         let sets = match durable {
-            true => cluster.place(QueueRecord::wanted_parts(&arguments)),
+            true => {
+                let parts = QueueRecord::wanted_parts(&arguments);
+                cluster.place_new(&self.0.vhost, &name, parts).await
+            }
             false => vec![cluster.local()],
         };
         let command = TopologyCommand::DeclareQueue(DeclareQueue {
