@@ -32,7 +32,7 @@ pub use run::level::Upgrades;
 pub use run::planner::voters_needed;
 pub use run::rejoin::{Leaving, Rejoin, Standing, leave, wish};
 pub use run::report::{Progress, ReplicaReport};
-pub use run::restore::{Restored, restore};
+pub use run::restore::{Restored, restore, restore_with};
 pub use run::start::{Cluster, ClusterOptions, StartError};
 
 /// A replica's group, as whoever shows its figures has it.
