@@ -137,6 +137,12 @@ impl TestCluster {
         format!("{}:25672", self.net.host(node))
     }
 
+    /// The IP address of a node.
+    #[must_use]
+    pub fn host(&self, node: usize) -> String {
+        self.net.host(node)
+    }
+
     /// The AMQP URL of a node.
     #[must_use]
     pub fn url(&self, node: usize) -> String {

@@ -17,6 +17,7 @@ pub mod cluster;
 pub mod differential;
 mod disk;
 pub mod history;
+pub mod journal;
 mod stage;
 pub mod suite;
 mod wait;

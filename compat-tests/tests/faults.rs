@@ -1,7 +1,10 @@
-//! Random faults under load, then peace, then a judgement of everything the clients were told.
+//! Random faults on real processes under load, followed by a check of everything that the clients were told.
 //!
-//! With nothing set, a short run. Longer: `COMPAT_FAULT_MINUTES=30 cargo test --release -p compat-tests --test suites faults:: -- --nocapture`.
-//! Beside the faults, operators move and spread queues, and nodes join, leave and start anew.
+//! The test in this file puts three nodes under a heavy AMQP load. Beside the faults, operators move and spread queues, and nodes join
+//! and leave. The test in [`features`] has more nodes, every queue feature, SQS clients and a paced load.
+//!
+//! Both have a short form. For a longer run of one of them, with `faults::nothing` or `faults::features` as the filter:
+//! `COMPAT_FAULT_MINUTES=30 cargo test --release -p compat-tests --test suites faults::features -- --nocapture`.
 //! A run's faults are repeated with the seed it printed: `COMPAT_FAULT_SEED=…`; only some kinds:
 //! `COMPAT_FAULTS=KillLeader,CutLeader`. `COMPAT_KEEP=1` keeps the folders of a failed run. `COMPAT_DISCONNECTED_MS=2000`
 //! lets the leases of a silent node end during faults; without it they mostly outlast them. `COMPAT_LOG=debug` lets the
@@ -9,6 +12,8 @@
 //!
 //! Links are cut in network namespaces and disks filled on a small tmpfs, which needs root; clocks are moved by a preloaded
 //! library, which needs a C compiler. What cannot be done is left out, and the run says so. There are no retries.
+
+mod features;
 
 use crate::common::faults;
 use crate::common::load;
@@ -67,25 +72,32 @@ fn settings(disconnected_ms: u64) -> Settings {
 }
 
 /// What the faults need beyond processes.
-fn world(settings: &Settings) -> (TestCluster, bool, bool, Vec<SmallDisk>) {
+fn world(nodes: usize, settings: &Settings) -> (TestCluster, bool, bool, Vec<SmallDisk>) {
     // One more than there are at first.
-    let net = Net::namespaces(4);
+    let net = Net::namespaces(nodes + 1);
     let links = net.is_some();
-    let disks: Vec<SmallDisk> = (0..3).map_while(|_| SmallDisk::mount(DISK_MIB)).collect();
+    let disks: Vec<SmallDisk> = (0..nodes)
+        .map_while(|_| SmallDisk::mount(DISK_MIB))
+        .collect();
     let mut shape = Shape {
+        nodes,
         settings: settings.clone(),
         ..Shape::default()
     };
-    if disks.len() == 3 {
+    if disks.len() == nodes {
         shape.data = disks.iter().map(|disk| disk.folder().keep()).collect();
     }
-    let net = net.unwrap_or_else(|| Net::loopback(4));
+    let net = net.unwrap_or_else(|| Net::loopback(nodes + 1));
     let mut cluster = TestCluster::on(net, &shape);
     let clocks = cluster.skewable();
     if let Err(why) = &clocks {
         println!("skipped: clocks cannot be moved: {why}");
     }
-    let disks = if disks.len() == 3 { disks } else { Vec::new() };
+    let disks = if disks.len() == nodes {
+        disks
+    } else {
+        Vec::new()
+    };
     (cluster, links, clocks.is_ok(), disks)
 }
 
@@ -104,7 +116,7 @@ async fn nothing_confirmed_is_lost_whatever_fails() {
     };
     let disconnected_ms = env_number("COMPAT_DISCONNECTED_MS", OUTLASTS_FAULTS_MS);
     let settings = settings(disconnected_ms);
-    let (mut cluster, links, clocks, disks) = world(&settings);
+    let (mut cluster, links, clocks, disks) = world(3, &settings);
     cluster.start_all();
     cluster.settled();
     let names = declare_kinds(&cluster.url(0), "fault", &KINDS).await;

@@ -22,7 +22,7 @@ pub const DISK_MIB: u64 = 512;
 /// A node whose disk was full says so, or ends, within this time.
 const END_WITHIN: Duration = Duration::from_secs(90);
 
-pub use changes::Field;
+pub use changes::{Field, empty, ids, rows, status, whole};
 
 /// What a new node needs to join, serve and leave, or what a node held that is gone to come back.
 const LONG: Duration = Duration::from_secs(20);
@@ -42,7 +42,7 @@ pub enum Fault {
     Restart,
     /// A leader stands still.
     PauseLeader,
-    /// Two nodes stand still.
+    /// A majority of the nodes stands still.
     PauseMajority,
     /// A leader is cut off from the others.
     CutLeader,
@@ -95,6 +95,18 @@ const LINKS: &[Fault] = &[
     Fault::Bridge,
 ];
 
+/// The faults of `menu` that `COMPAT_FAULTS` names, or all of them if it is not set.
+pub fn selected<T>(mut menu: Vec<T>, name: impl Fn(&T) -> String) -> Vec<T> {
+    if let Ok(only) = std::env::var("COMPAT_FAULTS") {
+        menu.retain(|fault| only.split(',').any(|wanted| wanted == name(fault)));
+        assert!(
+            !menu.is_empty(),
+            "COMPAT_FAULTS names no fault of this test"
+        );
+    }
+    menu
+}
+
 /// Injects faults into a cluster.
 pub struct Nemesis {
     chance: StdRng,
@@ -128,10 +140,6 @@ impl Nemesis {
         if !disks.is_empty() {
             menu.push(Fault::DiskFull);
         }
-        if let Ok(only) = std::env::var("COMPAT_FAULTS") {
-            menu.retain(|fault| only.split(',').any(|name| name == format!("{fault:?}")));
-            assert!(!menu.is_empty(), "COMPAT_FAULTS names no fault");
-        }
         Self {
             chance,
             history,
@@ -148,25 +156,34 @@ impl Nemesis {
     pub async fn strike(&mut self, cluster: &mut TestCluster, left: Duration) -> (Fault, String) {
         self.look_at_parts(cluster);
         if self.turn.is_empty() {
-            self.turn = self.menu.clone();
+            self.turn = selected(self.menu.clone(), |fault| format!("{fault:?}"));
         }
         let is_long = |fault| matches!(fault, Fault::Join | Fault::ReplaceDisk);
         let fits = |at: &usize| left >= LONG || !is_long(self.turn[*at]);
         let fit: Vec<usize> = (0..self.turn.len()).filter(fits).collect();
         let at = fit.choose(&mut self.chance).copied().unwrap_or(0);
         let fault = self.turn.swap_remove(at);
+        (fault, self.inject(fault, cluster).await)
+    }
+
+    /// The faults that this machine allows.
+    pub fn menu(&self) -> &[Fault] {
+        &self.menu
+    }
+
+    /// Injects one fault, waits until it is over, and describes it.
+    pub async fn inject(&mut self, fault: Fault, cluster: &mut TestCluster) -> String {
         let leader = self.a_leader(cluster);
         let others: Vec<usize> = (0..cluster.len()).filter(|node| *node != leader).collect();
         let other = *others.choose(&mut self.chance).expect("another node");
         let begin = Instant::now();
         *self.counts.entry(fault).or_default() += 1;
         let remark = self.inflict(fault, cluster, leader, other).await;
-        let text = format!(
+        format!(
             "{fault:?} of {leader} (other {other}), {} ms{}",
             begin.elapsed().as_millis(),
             remark.unwrap_or_default()
-        );
-        (fault, text)
+        )
     }
 
     /// A node that leads a broker set, drawn among the sets.
@@ -185,13 +202,14 @@ impl Nemesis {
         leader: usize,
         other: usize,
     ) -> Option<String> {
-        let third = (0..cluster.len())
-            .find(|node| *node != leader && *node != other)
-            .expect("three nodes");
+        // All nodes, beginning with these two.
+        let rest = (0..cluster.len()).filter(|node| *node != leader && *node != other);
+        let all: Vec<usize> = [leader, other].into_iter().chain(rest).collect();
+        let third = all[2];
         match fault {
             Fault::KillLeader => self.kill(cluster, &[leader]).await,
             Fault::KillFollower => self.kill(cluster, &[other]).await,
-            Fault::KillAll => self.kill(cluster, &[leader, other, third]).await,
+            Fault::KillAll => self.kill(cluster, &all).await,
             Fault::KillTwice => {
                 self.kill(cluster, &[leader]).await;
                 self.kill(cluster, &[leader]).await;
@@ -209,7 +227,7 @@ impl Nemesis {
                 return Some(format!(", stopped after {} ms", stopped.as_millis()));
             }
             Fault::PauseLeader => self.pause(cluster, &[leader]).await,
-            Fault::PauseMajority => self.pause(cluster, &[leader, other]).await,
+            Fault::PauseMajority => self.pause(cluster, &all[..=all.len() / 2]).await,
             Fault::CutLeader => {
                 self.begin(&[leader]);
                 cluster.net().isolate(leader);
@@ -217,7 +235,7 @@ impl Nemesis {
             }
             Fault::MuteLeader | Fault::DeafLeader => {
                 self.begin(&[leader]);
-                for peer in [other, third] {
+                for &peer in &all[1..] {
                     let (from, to) = match fault {
                         Fault::MuteLeader => (leader, peer),
                         _ => (peer, leader),

@@ -108,6 +108,16 @@ impl Raw {
         self.send(&out);
     }
 
+    /// Sends `queue.purge`, and does not wait for the reply.
+    pub fn purge(&mut self, queue: &str) {
+        self.send(&method(1, (50, 30), &[&[0, 0], &short(queue), &[0]]));
+    }
+
+    /// Sends `basic.get` with `no-ack`, and does not wait for the reply.
+    pub fn get_without_ack(&mut self, queue: &str) {
+        self.send(&method(1, (60, 70), &[&[0, 0], &short(queue), &[1]]));
+    }
+
     /// The next method, if one comes within `wait`.
     pub fn poll(&mut self, wait: Duration) -> Option<Method> {
         self.socket.set_read_timeout(Some(wait)).expect("a timeout");

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::io::{Read, Write as _};
 use std::net::TcpStream;
-use std::process::Command;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use ring::{digest, hmac};
 
@@ -35,11 +35,44 @@ pub fn ask(key: &Key, host: &str, action: &str, more: &[(&str, &str)]) -> Option
 
 /// Whatever it answers, with the head.
 pub fn answer(key: &Key, host: &str, action: &str, more: &[(&str, &str)]) -> String {
-    let now = Command::new("date")
-        .args(["-u", "+%Y%m%dT%H%M%SZ"])
-        .output();
-    let now = String::from_utf8(now.expect("date runs").stdout).expect("text");
-    let (now, day) = (now.trim(), &now[..8]);
+    let mut stream = TcpStream::connect(host).expect("connected");
+    stream.set_read_timeout(Some(PATIENCE)).expect("a limit");
+    let request = request(key, host, action, more);
+    stream.write_all(request.as_bytes()).expect("sent");
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).expect("an answer");
+    answer
+}
+
+/// The current time in UTC, as `20270131T120000Z`.
+fn timestamp() -> String {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    let seconds = now.expect("a time after 1970").as_secs();
+    let (mut year, mut month, mut day) = (1970_u64, 1, seconds / 86_400);
+    loop {
+        let leap =
+            year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
+        let days = match month {
+            2 => 28 + u64::from(leap),
+            4 | 6 | 9 | 11 => 30,
+            _ => 31,
+        };
+        if day < days {
+            break;
+        }
+        (year, month, day) = (year + month / 12, month % 12 + 1, day - days);
+    }
+    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+    format!(
+        "{year}{month:02}{:02}T{hour:02}{minute:02}{second:02}Z",
+        day + 1
+    )
+}
+
+/// The signed HTTP request for an action.
+pub fn request(key: &Key, host: &str, action: &str, more: &[(&str, &str)]) -> String {
+    let now = timestamp();
+    let day = &now[..8];
     let common = [("Action", action), ("Version", "2012-11-05")];
     let all = common.iter().chain(more);
     let mut all: Vec<String> = all
@@ -58,16 +91,10 @@ pub fn answer(key: &Key, host: &str, action: &str, more: &[(&str, &str)]) -> Str
     let secret = secret.fold(first, |key, part| hmac(&key, part));
     let signature = digits(&hmac(&secret, &text));
     let id = &key.id;
-    let head = format!(
+    format!(
         "GET /?{query} HTTP/1.1\r\nHost: {host}\r\nX-Amz-Date: {now}\r\nConnection: close\r\nAuthorization: AWS4-HMAC-SHA256 \
          Credential={id}/{scope}, SignedHeaders=host;x-amz-date, Signature={signature}\r\n\r\n"
-    );
-    let mut stream = TcpStream::connect(host).expect("connected");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a limit");
-    stream.write_all(head.as_bytes()).expect("sent");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("an answer");
-    answer
+    )
 }
 
 /// The text of the first element of this name.

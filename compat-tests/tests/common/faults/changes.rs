@@ -21,6 +21,7 @@ const SERVED: usize = 20;
 const REPLICAS: usize = 3;
 
 /// What changes are made to.
+#[derive(Default)]
 pub struct Field {
     /// Names of queues. The first are those of the history, by number.
     queues: Vec<String>,
@@ -28,7 +29,7 @@ pub struct Field {
     /// What nodes are started with.
     settings: Vec<(&'static str, String)>,
     /// Clients for a node that joins.
-    guests: Plan,
+    guests: Option<Plan>,
     /// Queues that were on their way when last looked at.
     moving: BTreeSet<u16>,
     /// Nodes by the ids that the cluster gave them.
@@ -47,7 +48,7 @@ impl Field {
             queues,
             judged,
             settings,
-            guests,
+            guests: Some(guests),
             moving: BTreeSet::new(),
             ids: (0..3).map(|node| (node as u64 + 1, node)).collect(),
         }
@@ -55,12 +56,13 @@ impl Field {
 }
 
 /// What the cluster says of itself, as `node` knows it.
-fn status(cluster: &TestCluster, node: usize) -> Option<Value> {
+pub fn status(cluster: &TestCluster, node: usize) -> Option<Value> {
     let status = cluster.operate(node, &["status", "--json"]).ok()?;
     serde_json::from_str(&status).ok()
 }
 
-fn rows<'a>(status: &'a Value, kind: &str) -> &'a [Value] {
+/// The rows of one section of a status.
+pub fn rows<'a>(status: &'a Value, kind: &str) -> &'a [Value] {
     status[kind].as_array().map_or(&[], Vec::as_slice)
 }
 
@@ -77,14 +79,15 @@ fn parts(status: &Value, queue: &str) -> Option<u16> {
     whole.then(|| u16::try_from(parts.matches("active").count()).expect("few parts"))
 }
 
-fn ids(row: &Value, field: &str) -> BTreeSet<u64> {
+/// The node ids in one field of a row.
+pub fn ids(row: &Value, field: &str) -> BTreeSet<u64> {
     let list = row[field].as_array().map_or(&[][..], Vec::as_slice);
     list.iter().filter_map(Value::as_u64).collect()
 }
 
 /// Whether every set has all the replicas it can have, and counts on nobody who is gone for good: only then may a disk be
 /// lost.
-fn whole(status: &Value, nodes: usize) -> bool {
+pub fn whole(status: &Value, nodes: usize) -> bool {
     let known = rows(status, "nodes").iter();
     let known: BTreeSet<u64> = known.filter_map(|row| row["id"].as_u64()).collect();
     let sets = rows(status, "sets").iter();
@@ -119,7 +122,8 @@ pub fn gave_up(cluster: &TestCluster, node: usize) -> String {
     late.map(|line| format!("\n  {node}: {line}")).collect()
 }
 
-fn empty(folder: &Path) {
+/// Removes everything in a folder.
+pub fn empty(folder: &Path) {
     for entry in std::fs::read_dir(folder).expect("a folder") {
         let path = entry.expect("an entry").path();
         let gone = match path.is_dir() {
@@ -255,7 +259,8 @@ impl Nemesis {
         let guest = cluster.grow(&shape);
         cluster.spawn(guest);
         cluster.ready(guest);
-        let mut guests = Load::start(self.field.guests.clone(), Arc::clone(&self.history));
+        let plan = self.field.guests.clone().expect("clients for the new node");
+        let mut guests = Load::start(plan, Arc::clone(&self.history));
         let served = |guests: &Load| {
             let enough = guests.confirmed_each(0) >= SERVED;
             async move { enough.then_some(()) }

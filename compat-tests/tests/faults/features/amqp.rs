@@ -1,0 +1,223 @@
+//! AMQP clients that record what they do in the journal.
+
+use std::time::Duration;
+
+use compat_tests::journal::{Journal, MessageId};
+use futures_util::StreamExt;
+use lapin::message::Delivery;
+use lapin::options::{
+    BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, BasicQosOptions, BasicRejectOptions,
+    ConfirmSelectOptions, QueueDeclareOptions,
+};
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
+use lapin::{Consumer, PublisherConfirm};
+use tokio::time::Instant;
+
+use super::Result;
+use super::load::{PUBLISH_INTERVAL, Publisher, Session, in_time};
+use super::queues::{Feature, Queue};
+use crate::common::persistent;
+
+/// A publisher sends this many messages before it waits for their confirms.
+const BURST: usize = 4;
+/// A consumer collects deliveries for this long before it settles them, so it nearly always holds some.
+const HOLD: Duration = Duration::from_millis(150);
+const PREFETCH: u16 = 30;
+
+/// Whether a queue may have other consumers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    Shared,
+    Exclusive,
+}
+
+/// A connection with one channel in confirm mode. The connection is closed when this is dropped.
+pub struct Client {
+    connection: Option<Connection>,
+    pub channel: Channel,
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        if let Some(connection) = self.connection.take() {
+            // The node may be down, so the result does not matter.
+            tokio::spawn(async move { drop(in_time(connection.close(200, "done".into())).await) });
+        }
+    }
+}
+
+impl Client {
+    /// Connects to a node of the cluster.
+    pub async fn connect(host: &str) -> Result<Self> {
+        Self::connect_to(&format!("amqp://guest:guest@{host}:5672/%2f")).await
+    }
+
+    pub async fn connect_to(url: &str) -> Result<Self> {
+        let connection = in_time(Connection::connect(url, ConnectionProperties::default())).await?;
+        let client = Self {
+            channel: in_time(connection.create_channel()).await?,
+            connection: Some(connection),
+        };
+        let confirms = ConfirmSelectOptions::default();
+        in_time(client.channel.confirm_select(confirms)).await?;
+        Ok(client)
+    }
+
+    /// Declares a queue and its dead-letter queue.
+    pub async fn declare(&self, queue: &Queue) -> Result<()> {
+        let dead_letters = queue.dead_letter_queue();
+        let dead_letters = dead_letters.map(|name| (name, FieldTable::default()));
+        let own = (queue.name.clone(), queue.arguments());
+        for (name, arguments) in dead_letters.into_iter().chain([own]) {
+            let (name, durable) = (name.as_str().into(), QueueDeclareOptions::durable());
+            in_time(self.channel.queue_declare(name, durable, arguments)).await?;
+        }
+        Ok(())
+    }
+
+    /// Declares a queue passively. The reply also shows that the broker has processed this channel's earlier settlements.
+    pub async fn inspect(&self, queue: &str) -> Result<lapin::Queue> {
+        let passive = QueueDeclareOptions {
+            passive: true,
+            ..QueueDeclareOptions::durable()
+        };
+        let (name, arguments) = (queue.into(), FieldTable::default());
+        in_time(self.channel.queue_declare(name, passive, arguments)).await
+    }
+
+    pub async fn send(
+        &self,
+        queue: &Queue,
+        id: MessageId,
+        properties: BasicProperties,
+    ) -> Result<PublisherConfirm> {
+        let (key, body) = (queue.name.as_str().into(), id.body());
+        let (options, body) = (BasicPublishOptions::default(), body.as_bytes());
+        let sending = self
+            .channel
+            .basic_publish("".into(), key, options, body, properties);
+        in_time(sending).await
+    }
+
+    pub async fn subscribe(&self, queue: &str, access: Access) -> Result<Consumer> {
+        let options = BasicConsumeOptions {
+            exclusive: access == Access::Exclusive,
+            ..BasicConsumeOptions::default()
+        };
+        let (name, arguments) = (queue.into(), FieldTable::default());
+        let subscribing = self
+            .channel
+            .basic_consume(name, "".into(), options, arguments);
+        in_time(subscribing).await
+    }
+}
+
+/// Waits for a confirm. Returns false for a nack.
+pub async fn is_confirmed(confirm: PublisherConfirm) -> Result<bool> {
+    Ok(matches!(in_time(confirm).await?, Confirmation::Ack(_)))
+}
+
+/// The next delivery, which must come as soon as any reply.
+pub async fn next(consumer: &mut Consumer) -> Result<Delivery> {
+    in_time(async { consumer.next().await.transpose() })
+        .await?
+        .ok_or_else(|| "the consumer was cancelled".into())
+}
+
+/// The next delivery, or `None` if none comes before `deadline`.
+async fn next_before(consumer: &mut Consumer, deadline: Instant) -> Result<Option<Delivery>> {
+    match tokio::time::timeout_at(deadline, consumer.next()).await {
+        Ok(delivery) => Ok(Some(delivery.ok_or("the consumer was cancelled")??)),
+        Err(_) => Ok(None),
+    }
+}
+
+fn properties(journal: &Journal, queue: &Queue, id: MessageId) -> BasicProperties {
+    let wanted = journal.properties(id);
+    let mut headers = FieldTable::default();
+    if queue.has(Feature::MessageGroups) {
+        let group = AMQPValue::LongString(wanted.group.to_string().into());
+        headers.insert("x-group-id".into(), group);
+    }
+    if wanted.delay > 0 {
+        headers.insert("x-delay".into(), AMQPValue::LongInt(wanted.delay.into()));
+    }
+    let message_id = id.0.to_string().into();
+    persistent()
+        .with_message_id(message_id)
+        .with_headers(headers)
+}
+
+/// Publishes until the session ends.
+pub async fn publish(session: &Session<'_>, publisher: &mut Publisher) -> Result<()> {
+    let (journal, queue) = (&session.clients.journal, session.queue);
+    let client = Client::connect(session.host).await?;
+    while session.is_open() {
+        let mut confirms = Vec::new();
+        for id in publisher.next_burst(session, BURST) {
+            let properties = properties(journal, queue, id);
+            confirms.push((id, client.send(queue, id, properties).await?));
+        }
+        for (id, confirm) in confirms {
+            publisher.replied(journal, id, is_confirmed(confirm).await?);
+        }
+        tokio::time::sleep(PUBLISH_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Consumes until the session ends. It rejects the messages that are meant to die, and acknowledges the others.
+pub async fn consume(session: &Session<'_>) -> Result<()> {
+    let (journal, queue) = (&session.clients.journal, session.queue);
+    let client = Client::connect(session.host).await?;
+    // With a prefetch limit, a node may lease messages ahead and return them unsent. A second consumer then gets them late and without
+    // the redelivered flag, which the check would take for a wrong order. That cannot happen with a single active consumer.
+    if queue.has(Feature::SingleActive) {
+        let options = BasicQosOptions::default();
+        in_time(client.channel.basic_qos(PREFETCH, options)).await?;
+    }
+    let id = journal.add_consumer(queue.id);
+    let mut consumer = client.subscribe(&queue.name, Access::Shared).await?;
+    // A consumer has one message of each group at a time, so it must settle sooner to keep up.
+    let hold = match queue.has(Feature::MessageGroups) {
+        true => HOLD / 5,
+        false => HOLD,
+    };
+    while session.may_consume() {
+        let (deadline, mut held) = (Instant::now() + hold, Vec::new());
+        while let Some(delivery) = next_before(&mut consumer, deadline).await? {
+            let recorded = journal.delivered(id, &delivery.data, delivery.redelivered);
+            held.extend(recorded.map(|(message, record)| (message, record, delivery)));
+        }
+        for (message, record, delivery) in &held {
+            journal.settle(*record);
+            match journal.properties(*message).dies {
+                true => in_time(delivery.reject(BasicRejectOptions { requeue: false })).await?,
+                false => in_time(delivery.ack(BasicAckOptions::default())).await?,
+            };
+        }
+        if !held.is_empty() {
+            client.inspect(&queue.name).await?;
+        }
+        for (_, record, _) in held {
+            journal.settlement_committed(record);
+        }
+    }
+    Ok(())
+}
+
+/// Consumes the dead-letter queue until the session ends.
+pub async fn consume_dead_letters(session: &Session<'_>) -> Result<()> {
+    let (journal, queue) = (&session.clients.journal, session.queue);
+    let name = queue.dead_letter_queue().expect("a dead-letter queue");
+    let client = Client::connect(session.host).await?;
+    let mut consumer = client.subscribe(&name, Access::Shared).await?;
+    while session.may_consume() {
+        if let Some(delivery) = next_before(&mut consumer, Instant::now() + HOLD).await? {
+            journal.dead_lettered(queue.id, &delivery.data);
+            in_time(delivery.ack(BasicAckOptions::default())).await?;
+        }
+    }
+    Ok(())
+}
