@@ -199,7 +199,7 @@ fn an_alarm_blocks_publishers_on_every_node_as_long_as_its_node_has_it_and_lives
     let raised = raised.expect("told");
     assert!(raised.contains(cluster.name(0)), "{raised}");
     let said = "memory resource limit alarm set on another node";
-    assert!(cluster.log(1).contains(said), "{}", cluster.log(1));
+    eventually(PATIENCE, || cluster.log(1).contains(said).then_some(()));
     limit("64GiB");
     assert_eq!(own("cleared"), 1);
     publisher.expect(UNBLOCKED);

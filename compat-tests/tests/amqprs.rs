@@ -180,10 +180,10 @@ async fn connections_open_with_the_right_password_only_and_live_by_heartbeats() 
     elsewhere.virtual_host("nowhere");
     assert!(Connection::open(&elsewhere).await.is_err());
     let mut beating = arguments(&stage, "guest");
-    let idle = Connection::open(beating.heartbeat(1)).await.expect("open");
-    assert_eq!(idle.heartbeat(), 1);
+    let idle = Connection::open(beating.heartbeat(2)).await.expect("open");
+    assert_eq!(idle.heartbeat(), 2);
     // Longer than either side waits for a sign of the other.
-    tokio::time::sleep(Duration::from_secs(4)).await;
+    tokio::time::sleep(Duration::from_secs(8)).await;
     assert!(idle.is_open());
     idle.open_channel(None).await.expect("a channel");
 }

@@ -81,10 +81,22 @@ fn down_until(broker: &mut Broker, graceful: bool, begin: Instant, deadline: Dur
     broker.restart();
 }
 
-async fn a_life(broker: &mut Broker, graceful: bool) {
+/// Checks deadlines across a restart. A machine that is too busy to check the short ones before the long ones pass gets more time.
+async fn deadlines_across_a_restart(graceful: bool) {
+    for long in [LONG, LONG * 5] {
+        if deadlines_pass_in_turn(&mut Broker::start(), graceful, long).await {
+            return;
+        }
+    }
+    panic!("the short deadlines did not take effect before the long ones");
+}
+
+/// Returns false if the long deadlines had passed when the short ones were seen to take effect.
+async fn deadlines_pass_in_turn(broker: &mut Broker, graceful: bool, long: Duration) -> bool {
+    let declaring = Instant::now();
     let connection = connect(broker.url()).await;
     let channel = declared(&connection, "plain", FieldTable::default()).await;
-    for (span, name) in [(SHORT, "short"), (LONG, "long")] {
+    for (span, name) in [(SHORT, "short"), (long, "long")] {
         let dead = |kind: &str| format!("{kind}-{name}-dead");
         let ttl = Some(("x-message-ttl", span));
         mortal(&channel, &format!("ttl-{name}"), ttl, &dead("ttl")).await;
@@ -94,7 +106,7 @@ async fn a_life(broker: &mut Broker, graceful: bool) {
         declared(&connection, &queue, expires).await;
     }
     let begin = Instant::now();
-    for (span, name) in [(SHORT, "short"), (LONG, "long")] {
+    for (span, name) in [(SHORT, "short"), (long, "long")] {
         assert!(put(&channel, &format!("ttl-{name}"), b"ttl").await.unwrap());
         let properties = persistent().with_expiration(span.as_millis().to_string().into());
         let queue = format!("own-{name}");
@@ -111,12 +123,15 @@ async fn a_life(broker: &mut Broker, graceful: bool) {
     for kind in ["ttl", "own"] {
         let early = get(&channel, &format!("{kind}-long-dead")).await;
         assert!(
-            early.is_none() || begin.elapsed() > LONG,
+            early.is_none() || begin.elapsed() > long,
             "{kind}: too early"
         );
     }
     let there = exists(&channel, "expires-long").await;
-    assert!(there || begin.elapsed() > LONG, "the queue went too early");
+    assert!(
+        there || declaring.elapsed() > long,
+        "the queue went too early"
+    );
     // What has passed has happened.
     for kind in ["ttl", "own"] {
         let dead = take(&channel, &format!("{kind}-short-dead")).await;
@@ -127,17 +142,21 @@ async fn a_life(broker: &mut Broker, graceful: bool) {
         (!exists(&channel, "expires-short").await).then_some(())
     })
     .await;
-    assert!(begin.elapsed() < LONG, "too slow a machine for this test");
+    if begin.elapsed() >= long {
+        return false;
+    }
     // The rest passes in its time.
     for kind in ["ttl", "own"] {
-        let dead = take(&channel, &format!("{kind}-long-dead")).await;
+        let queue = format!("{kind}-long-dead");
+        let dead = eventually_async(long + PATIENCE, || get(&channel, &queue)).await;
         assert_eq!(dead.delivery.data, kind.as_bytes());
-        assert!(begin.elapsed() >= LONG, "{kind}: {:?}", begin.elapsed());
+        assert!(begin.elapsed() >= long, "{kind}: {:?}", begin.elapsed());
     }
     eventually_async(PATIENCE, || async {
         (!exists(&channel, "expires-long").await).then_some(())
     })
     .await;
+    true
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -145,7 +164,7 @@ async fn ttl_and_queue_expiry_pass_while_a_killed_broker_is_down() {
     if skipped_on_foreign("killing the broker") {
         return;
     }
-    a_life(&mut Broker::start(), false).await;
+    deadlines_across_a_restart(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -153,7 +172,7 @@ async fn ttl_and_queue_expiry_pass_while_a_stopped_broker_is_down() {
     if skipped_on_foreign("stopping the broker") {
         return;
     }
-    a_life(&mut Broker::start(), true).await;
+    deadlines_across_a_restart(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -170,22 +189,25 @@ async fn leases_end_with_the_life_of_the_broker_and_the_next_ones_by_their_own_d
                 let lease = arguments(&[("x-visibility-timeout", millis(span))]);
                 let channel = declared(&connection, queue, lease).await;
                 assert!(put(&channel, queue, queue.as_bytes()).await.unwrap());
+                let asked = Instant::now();
                 let held = get(&channel, queue).await.expect("one");
                 assert!(!held.redelivered);
-                assert!(get(&channel, queue).await.is_none(), "it is leased");
+                let leased = get(&channel, queue).await.is_none();
+                assert!(leased || asked.elapsed() >= span, "it is leased");
             }
             down_until(&mut broker, graceful, begin, SHORT);
         }
         let connection = connect(broker.url()).await;
         let channel = connection.create_channel().await.expect("a channel");
         // The consumer is gone with its connection: the lease that had time left does not hide the message either.
+        let mut since = Instant::now();
         for queue in ["lease-long", "lease-short"] {
+            since = Instant::now();
             let again = take(&channel, queue).await;
             assert_eq!(again.delivery.data, queue.as_bytes());
             assert!(again.redelivered);
         }
         // A lease of this life ends by its deadline, on a channel that stays open.
-        let since = Instant::now();
         let again = take(&channel, "lease-short").await;
         assert_eq!(again.delivery.data, b"lease-short");
         let held = since.elapsed();

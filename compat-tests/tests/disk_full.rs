@@ -1,8 +1,6 @@
 //! A disk that fills up under the broker: what it confirmed stays confirmed.
 //! The small disk needs root to be mounted.
 
-use std::time::Duration;
-
 use crate::common::{PATIENCE, connect, declared, persistent, put};
 use compat_tests::{Broker, SmallDisk, eventually, skipped_on_foreign};
 use futures_util::StreamExt;
@@ -40,7 +38,7 @@ async fn publish_until_full(broker: &Broker) -> (u64, u64) {
             }
         }
         for confirm in window {
-            match tokio::time::timeout(Duration::from_secs(10), confirm).await {
+            match tokio::time::timeout(PATIENCE, confirm).await {
                 Ok(Ok(answer)) if answer.is_ack() => confirmed += 1,
                 _ => return (confirmed, sent),
             }

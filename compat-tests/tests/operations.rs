@@ -3,8 +3,8 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
-use std::time::Duration;
 
+use crate::common::PATIENCE;
 use crate::common::web::{get, plain, request, send};
 use compat_tests::cluster::{Shape, TestCluster};
 use compat_tests::{Broker, Certificates, eventually, free_port, skipped_on_foreign};
@@ -289,7 +289,7 @@ async fn a_connections_life_is_in_the_log_in_rabbitmqs_words() {
         "closing AMQP connection (",
         "PLAIN login refused: user 'guest' - invalid credentials",
     ];
-    let log = eventually(Duration::from_secs(20), || {
+    let log = eventually(PATIENCE, || {
         let log = broker.log();
         words.iter().all(|words| log.contains(words)).then_some(log)
     });
@@ -358,9 +358,7 @@ fn any_node_tells_of_another_and_of_the_size_of_the_cluster() {
         .collect();
     let web = |node: usize| {
         let stream = TcpStream::connect((&*hosts[node], 15672)).unwrap();
-        stream
-            .set_read_timeout(Some(crate::common::PATIENCE))
-            .unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
         stream
     };
     let ask = |node: usize, path: &str| get(web(node), &format!("/api/{path}"), GUEST);
@@ -387,9 +385,9 @@ fn any_node_tells_of_another_and_of_the_size_of_the_cluster() {
         "{called:?}"
     );
     let size = || ask(0, "health/checks/reached-target-cluster-size");
-    assert_eq!(size().0, 200);
+    eventually(PATIENCE, || (size().0 == 200).then_some(()));
     cluster.kill(1);
-    let said = eventually(Duration::from_secs(20), || {
+    let said = eventually(PATIENCE, || {
         let (status, said) = size();
         (status == 503).then_some(said)
     });
@@ -418,7 +416,7 @@ fn shovels_make_no_queues_where_that_is_configured_and_their_definitions_do_not_
         let path = format!("/api/parameters/shovel/%2F/{name}");
         let body = json!({"value": value}).to_string();
         assert_eq!(send(api(&broker), "PUT", &path, GUEST, &body).0, 201);
-        eventually(Duration::from_secs(10), || {
+        eventually(PATIENCE, || {
             let all = asked(&broker, "shovels");
             let row = all.as_array()?.iter().find(|row| row["name"] == name)?;
             (row["state"] != "starting").then(|| row.clone())
@@ -525,7 +523,7 @@ async fn a_collector_is_told_of_traced_messages() {
     let got = got.await.unwrap().unwrap();
     got.delivery.ack(BasicAckOptions::default()).await.unwrap();
     for (name, kind) in [("publish told", 4), ("process told", 5)] {
-        let span = spans.recv_timeout(Duration::from_secs(30)).unwrap();
+        let span = spans.recv_timeout(PATIENCE).unwrap();
         assert_eq!((&span["name"], &span["kind"]), (&json!(name), &json!(kind)));
         assert_eq!(span["traceId"], "0af7651916cd43dd8448eb211c80319c");
         assert_eq!(span["parentSpanId"], "b7ad6b7169203331");

@@ -51,6 +51,11 @@ async fn a_reply_published_at_any_node_finds_its_requester() {
             .queue_declare(queue.as_str().into(), declare, FieldTable::default())
             .await
             .expect("declared");
+        // The asker's node drops a publish to a queue that it has not heard of yet.
+        asker
+            .queue_declare(queue.as_str().into(), declare, FieldTable::default())
+            .await
+            .expect("declared");
         for count in 0..20 {
             let asks = BasicProperties::default().with_reply_to(reply_to.into());
             publish(&asker, &queue, b"ask", asks).await;

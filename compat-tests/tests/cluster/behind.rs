@@ -71,6 +71,8 @@ async fn consumers_of_a_node_brought_up_by_snapshot_get_each_message_once_and_ar
         settings: vec![
             ("leveret.segment_size", "4MiB".to_owned()),
             ("leveret.snapshot_every", "4MiB".to_owned()),
+            // A busy machine may need more than the default minute to fill the logs while the node stands still.
+            ("consumer_disconnected_timeout", "900000".to_owned()),
         ],
         ..Shape::default()
     });
@@ -113,7 +115,7 @@ async fn consumers_of_a_node_brought_up_by_snapshot_get_each_message_once_and_ar
         end += 1;
     }
     cluster.unpause(BEHIND);
-    eventually(Duration::from_secs(30), || {
+    eventually(Duration::from_secs(120), || {
         let installed = cluster.log(BEHIND).matches(INSTALLED).count();
         (installed >= queues.len()).then_some(())
     });

@@ -153,7 +153,11 @@ fn keep(key: &Key, sender: &str, victim: &str) -> Vec<(String, String)> {
             &with([("queueName", &keeps), ("msgBody", "kept")]),
         );
         let wish = with([("queueName", &keeps), ("pollingWaitSeconds", "30")]);
-        let message = key.good(victim, "ReceiveMessage", &wish);
+        // The other node may not have heard of the key or the queue yet.
+        let message = eventually(LIMIT, || {
+            let answer = key.ask(victim, "ReceiveMessage", &wish)?;
+            (answer["code"] == 0).then_some(answer)
+        });
         kept.push((
             keeps,
             message["receiptHandle"]

@@ -73,7 +73,13 @@ async fn a_shovel_goes_on_at_another_node_and_loses_nothing() {
     println!("a shovel of node {first} runs on node {second}");
     // What the dead node held comes back with it.
     cluster.start_all();
-    eventually_async(PATIENCE * 2, || async {
+    // Duplicates count at the destination too, so only an empty source shows that the shovel is done.
+    eventually(PATIENCE * 2, || {
+        let listed = cluster.tool(another, "rabbitmqctl -q list_queues name messages");
+        let empty = |line: &str| line.split_whitespace().eq(["here", "0"]);
+        listed.ok()?.lines().any(empty).then_some(())
+    });
+    eventually_async(PATIENCE, || async {
         (depth(&cluster.url(another), "there").await as usize >= MESSAGES).then_some(())
     })
     .await;

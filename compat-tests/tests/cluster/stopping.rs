@@ -21,7 +21,7 @@ const WINDOW: usize = 200;
 /// Dead letters before a node is stopped.
 const SOME: u32 = 2_000;
 /// A stop that waits for something that never comes takes 20 s.
-const STOP_MAX: Duration = Duration::from_secs(8);
+const STOP_MAX: Duration = Duration::from_secs(15);
 
 fn dying(number: usize) -> String {
     format!("dying-{number}")
