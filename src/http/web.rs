@@ -12,9 +12,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::ConnectInfo;
-use axum::extract::connect_info::Connected;
 use axum::http::Request;
-use axum::serve::{IncomingStream, Listener};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -54,12 +52,6 @@ pub struct WebListener {
 /// A client's address, IPv4 as IPv4.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientAddress(pub SocketAddr);
-
-impl Connected<IncomingStream<'_, WebListener>> for ClientAddress {
-    fn connect_info(stream: IncomingStream<'_, WebListener>) -> Self {
-        *stream.remote_addr()
-    }
-}
 
 /// A client's socket. It reports its reads and writes to the connection's [`Activity`].
 pub struct WebStream {
@@ -196,10 +188,8 @@ async fn secured(
     }
 }
 
-impl Listener for WebListener {
-    type Io = WebStream;
-    type Addr = ClientAddress;
-
+impl WebListener {
+    /// Returns the next connection that is within the descriptor budget and has completed its TLS handshake, if any.
     async fn accept(&mut self) -> (WebStream, ClientAddress) {
         loop {
             let may_accept = self.handshakes.len() < HANDSHAKES_MAX;
@@ -230,10 +220,6 @@ impl Listener for WebListener {
                 Some((WebStream::new(handshake.await?, slot, limits), peer))
             }));
         }
-    }
-
-    fn local_addr(&self) -> io::Result<ClientAddress> {
-        self.socket.local_addr().map(ClientAddress)
     }
 }
 

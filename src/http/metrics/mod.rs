@@ -124,15 +124,7 @@ impl MetricsState {
 
 /// Serves until the node stops.
 pub async fn serve(state: Arc<MetricsState>, listener: WebListener) {
-    let supervisor = state.node.supervisor.clone();
-    let app = router(state).into_make_service_with_connect_info::<ClientAddress>();
-    let stopping = async move { supervisor.stopping().await };
-    if let Err(error) = axum::serve(listener, app)
-        .with_graceful_shutdown(stopping)
-        .await
-    {
-        tracing::error!(%error, "metrics listener stopped");
-    }
+    listener.serve("metrics connection", router(state)).await;
 }
 
 fn router(state: Arc<MetricsState>) -> Router {
