@@ -7,6 +7,7 @@
 //! changed the topology. It finishes in the background, because dropping it would leave a half-made object such as an SQS queue
 //! without its attributes.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::node::Node;
-use crate::base::NodeId;
+use crate::amqp::{ProtocolError, ReplyCode};
+use crate::base::{NodeId, SetId};
 
 /// Time without progress that a request still gets after its client has disconnected. A client that sends a request and does not
 /// wait for the response is served by a healthy cluster.
@@ -125,7 +127,9 @@ impl Node {
             }
             Err(match connected {
                 true => self.request_timed_out(limit),
-                false => RequestTimeout("the client disconnected before it completed".to_owned()),
+                false => RequestTimeout(
+                    "the client disconnected before the request completed".to_owned(),
+                ),
             })
         }
     }
@@ -142,23 +146,33 @@ impl Node {
         ))
     }
 
+    /// Returns an error if too many members of a set are unreachable. A read-only request uses it to fail without waiting.
+    #[must_use]
+    pub fn quorum_error(&self, set: SetId) -> Option<ProtocolError> {
+        let (away, topology) = (self.cluster.away(), &self.cluster.topology);
+        let members = topology.read(|topology| Some(topology.set(set)?.members.clone()))?;
+        lacks_quorum(&members, &away).then(|| {
+            let text = format!(
+                "The queue is unavailable: {}. Retry when the cluster has recovered.",
+                self.stall_cause()
+            );
+            ProtocolError::new(ReplyCode::ResourceError, text)
+        })
+    }
+
     /// Explains why replicated commands get no reply, as far as this node can tell.
     pub(super) fn stall_cause(&self) -> String {
         let away = self.cluster.away();
         let voters = self.cluster.topology_group().members().voters;
         let voters: Vec<NodeId> = voters.into_keys().collect();
-        let lacks_quorum = |members: &[NodeId]| {
-            let missing = members.iter().filter(|node| away.contains_key(*node));
-            !members.is_empty() && missing.count() * 2 >= members.len()
-        };
         self.cluster.topology.read(|topology| {
             let missing = topology.nodes().filter(|node| away.contains_key(&node.id));
             let missing: Vec<&str> = missing.map(|node| node.name.as_str()).collect();
-            let sets = topology.sets().filter(|set| lacks_quorum(&set.members));
+            let sets = topology.sets().filter(|set| lacks_quorum(&set.members, &away));
             let sets: Vec<String> = sets.map(|set| set.id.to_string()).collect();
             let noun = if sets.len() == 1 { "set" } else { "sets" };
             let (missing, named) = (missing.join(", "), sets.join(", "));
-            let affected = match (lacks_quorum(&voters), sets.is_empty()) {
+            let affected = match (lacks_quorum(&voters, &away), sets.is_empty()) {
                 (true, true) => "the metadata store".to_owned(),
                 (true, false) => format!("the metadata store and broker {noun} {named}"),
                 (false, false) => format!("broker {noun} {named}"),
@@ -169,6 +183,11 @@ impl Node {
             format!("there is no quorum for {affected} (unreachable nodes: {missing})")
         })
     }
+}
+
+fn lacks_quorum(members: &[NodeId], away: &BTreeMap<NodeId, Duration>) -> bool {
+    let missing = members.iter().filter(|node| away.contains_key(*node));
+    !members.is_empty() && missing.count() * 2 >= members.len()
 }
 
 #[cfg(test)]

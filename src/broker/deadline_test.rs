@@ -8,7 +8,9 @@ use tokio::time::timeout;
 
 use super::*;
 use crate::amqp::{FieldTable, Properties};
-use crate::broker::{Direct, Receive, Settled};
+use crate::broker::holder::LeaseHolder;
+use crate::broker::{Direct, Receive};
+use crate::model::set::{Command, Reply};
 use crate::node::stage::Stage;
 
 const SHORT: Duration = Duration::from_millis(20);
@@ -59,12 +61,24 @@ async fn a_get_that_is_dropped_returns_its_leases() {
     let published = direct.publish(&exchange, &key, &properties, Bytes::from("x"));
     assert!(published.await.unwrap());
 
-    // The first poll sends the command that leases the message.
-    let mut get = Box::pin(direct.get("q", 5, Settled::Requeued, usize::MAX));
-    drop(futures_util::FutureExt::now_or_never(&mut get));
-    drop(get);
+    // The request leases the message and is dropped before it settles.
+    let (_, record) = direct.queue("q").unwrap();
+    let mut holder = LeaseHolder::new(&direct.0, record.set()).unwrap();
+    let get = Command::Get {
+        queue: record.id,
+        holder: holder.id,
+        session: direct.0.session,
+        channel: 1,
+        no_ack: false,
+    };
+    let Ok(Reply::Got { delivery, .. }) = holder.handle.ask(&get).await else {
+        panic!("the message was not leased");
+    };
+    holder.last_lease = delivery.first_no;
+    let id = holder.id;
+    drop(holder);
 
-    assert!(stage.node().cluster.registry.mailboxes().is_empty());
+    assert!(stage.node().cluster.registry.mailbox(id).is_none());
     let wish = Receive {
         count: 1,
         visibility: None,

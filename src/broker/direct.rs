@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::amqp::{FieldTable, ProtocolError, RawProperties};
-use crate::base::QueueId;
+use crate::base::{ClusterLevel, QueueId};
 use crate::model::set::{Command, Outcome, Reply};
 use crate::model::topology::{
     Bind, DeclareExchange, DeclareQueue, Destination, OPERATOR, Permission, QueueRecord, Removed,
@@ -18,7 +18,7 @@ use crate::model::topology::{
 };
 use crate::session::{self, ChannelAnswer};
 
-use super::deadline::{note_progress, optional_step};
+use super::deadline::{allow_wait, note_progress, optional_step};
 use super::get::Withheld;
 use super::holder::LeaseHolder;
 use super::node::Node;
@@ -216,6 +216,9 @@ impl Direct {
         auto_delete: bool,
         arguments: FieldTable,
     ) -> Result<(), ProtocolError> {
+        if QueueRecord::wants_groups(&arguments) && self.0.node.level() < ClusterLevel::FIFTH {
+            allow_wait(UPGRADED_WITHIN);
+        }
         self.0
             .await_groups(&name, &arguments, UPGRADED_WITHIN)
             .await?;

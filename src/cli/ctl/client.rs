@@ -1,4 +1,7 @@
-//! Talk with a node over its control socket: HTTP/1.0, one request a connection, so nothing needs a runtime.
+//! The client for a node's control socket. It uses HTTP/1.0 with one request per connection, so it needs no async runtime.
+//!
+//! The node fails a request that makes no progress (`leveret.http.request_timeout`). The limits here cover a node that does not
+//! respond at all, and a download that stalls.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -11,6 +14,9 @@ use serde_json::Value;
 
 /// Largest answer taken, bytes: a listing of everything there is.
 const ANSWER_BYTES_MAX: u64 = 1 << 30;
+
+/// Longest silence in a download such as a backup. The node gives up on an unavailable broker set well before this.
+const DOWNLOAD_STALL_LIMIT: Duration = Duration::from_secs(120);
 
 /// A node's control socket.
 #[derive(Clone, Debug)]
@@ -51,7 +57,7 @@ impl Reply {
     pub fn reason(&self) -> String {
         match &self.value["reason"] {
             Value::String(text) => text.clone(),
-            Value::Null => format!("the node answered {}", self.status),
+            Value::Null => format!("the node responded with HTTP status {}", self.status),
             other => other.to_string(),
         }
     }
@@ -127,45 +133,62 @@ impl Client {
 }
 
 impl Client {
-    /// Copies the body of an answer to `out` as it comes, however long that takes.
+    /// Copies the body of a response to `out` as it arrives, for as long as it makes progress.
     ///
     /// # Errors
-    /// [`Silence`]; that `out` takes no more is none.
+    /// [`Silence`]. A write error of `out` ends the copy without an error.
     pub fn copy(&self, path: &str, out: &mut dyn Write) -> Result<(), Silence> {
-        let mut stream = control::connect(&self.socket).map_err(|error| match error.kind() {
+        let stream = control::connect(&self.socket).map_err(|error| match error.kind() {
             io::ErrorKind::PermissionDenied => Silence::Forbidden,
             _ => Silence::Nobody(error),
         })?;
-        let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
-        stream
-            .write_all(request.as_bytes())
-            .map_err(Silence::Nobody)?;
-        let mut answer = BufReader::new(stream);
-        let mut line = String::new();
-        let head = answer.read_line(&mut line).map_err(Silence::Nobody)?;
-        if head == 0 || line.split(' ').nth(1) != Some("200") {
-            return Err(Silence::Strange);
+        download(stream, path, DOWNLOAD_STALL_LIMIT, out)
+    }
+}
+
+fn is_late(error: &io::Error) -> bool {
+    use io::ErrorKind::{TimedOut, WouldBlock};
+    matches!(error.kind(), WouldBlock | TimedOut)
+}
+
+fn download(
+    mut stream: UnixStream,
+    path: &str,
+    stall_limit: Duration,
+    out: &mut dyn Write,
+) -> Result<(), Silence> {
+    let failed = |error: io::Error| match is_late(&error) {
+        true => Silence::Late,
+        false => Silence::Nobody(error),
+    };
+    stream.set_read_timeout(Some(stall_limit)).map_err(failed)?;
+    let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
+    stream.write_all(request.as_bytes()).map_err(failed)?;
+    let mut answer = BufReader::new(stream);
+    let mut line = String::new();
+    let head = answer.read_line(&mut line).map_err(failed)?;
+    if head == 0 || line.split(' ').nth(1) != Some("200") {
+        return Err(Silence::Strange);
+    }
+    while line.trim_end() != "" {
+        line.clear();
+        answer.read_line(&mut line).map_err(failed)?;
+        if line.to_lowercase().starts_with("content-type: text/plain") {
+            // This is the live log, which is silent for as long as nothing happens.
+            answer.get_ref().set_read_timeout(None).map_err(failed)?;
         }
-        while line.trim_end() != "" {
-            line.clear();
-            answer.read_line(&mut line).map_err(Silence::Nobody)?;
+    }
+    loop {
+        let some = answer.fill_buf().map_err(failed)?;
+        let length = some.len();
+        if length == 0 || out.write_all(some).and_then(|()| out.flush()).is_err() {
+            return Ok(());
         }
-        loop {
-            let some = answer.fill_buf().map_err(Silence::Nobody)?;
-            let length = some.len();
-            if length == 0 || out.write_all(some).and_then(|()| out.flush()).is_err() {
-                return Ok(());
-            }
-            answer.consume(length);
-        }
+        answer.consume(length);
     }
 }
 
 fn talk(mut stream: UnixStream, request: &[u8]) -> Result<Reply, Silence> {
-    let is_late = |error: &io::Error| {
-        use io::ErrorKind::{TimedOut, WouldBlock};
-        matches!(error.kind(), WouldBlock | TimedOut)
-    };
     let written = stream.write_all(request);
     if written.as_ref().is_err_and(is_late) {
         return Err(Silence::Late);
@@ -224,6 +247,16 @@ mod tests {
         let (client, node) = UnixStream::pair().unwrap();
         drop(node);
         assert!(matches!(talk(client, b"GET /"), Err(Silence::Nobody(_))));
+    }
+
+    #[test]
+    fn a_download_that_stalls_fails() {
+        let (client, mut node) = UnixStream::pair().unwrap();
+        node.write_all(b"HTTP/1.0 200 OK\r\n\r\npart").unwrap();
+        let mut out = Vec::new();
+        let result = download(client, "/", Duration::from_millis(10), &mut out);
+        assert!(matches!(result, Err(Silence::Late)));
+        assert_eq!(out, b"part");
     }
 
     #[test]

@@ -136,6 +136,9 @@ async fn part(
     set: SetId,
     asked: &LookQuery,
 ) -> Result<Value, ApiError> {
+    if let Some(error) = context.node().quorum_error(set) {
+        return Err(error.into());
+    }
     let cluster = &context.node().cluster;
     let question = json!({"what": "messages", "set": set.0, "queue": record.id.0, "asked": asked});
     let own = cluster.set(set).is_some_and(|handle| handle.is_here());
