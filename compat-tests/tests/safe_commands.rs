@@ -303,7 +303,11 @@ fn log_categories_control_the_lines_about_logins_channels_and_queues() {
 fn a_route_that_names_a_node_refuses_an_unknown_name() {
     let Some(node) = Node::start(&[]) else { return };
     let name = node.get("nodes")[0]["name"].as_str().unwrap().to_owned();
-    for (method, path) in [("DELETE", "reset"), ("DELETE", "auth/attempts")] {
+    for (method, path) in [
+        ("DELETE", "reset"),
+        ("DELETE", "auth/attempts"),
+        ("GET", "healthchecks/node"),
+    ] {
         node.api(method, &format!("{path}/{name}"), &Value::Null);
         assert_eq!(
             node.request(method, &format!("{path}/rabbit@nowhere"), &Value::Null)

@@ -275,7 +275,7 @@ fn first_key(node: &Node) -> Option<String> {
             _ => "USER",
         };
         let none = topology.keys().next().is_none();
-        none.then(|| format!("{program} keys make {user}"))
+        none.then(|| format!("{program} keys create {user}"))
     })
 }
 

@@ -57,6 +57,17 @@ pub async fn port(context: &Context, port: &str) -> Handled {
     }
 }
 
+/// Checks that the named node is a member and responds.
+pub async fn node_alive(context: &Context, name: &str) -> Handled {
+    let node = peers::node_named(context, name)?;
+    // Every release responds to this request, which changes nothing.
+    match peers::one(context, node, &json!({"what": "attempts", "reset": false})).await {
+        Ok(_) => ok(json!({})),
+        Err(_) => context
+            .one(json!({"status": "failed", "reason": format!("node '{name}' is not responding")})),
+    }
+}
+
 pub async fn topology_is_led(context: &Context) -> Handled {
     match context.node().cluster.topology_group().leader() {
         Some(_) => ok(json!({})),
@@ -302,8 +313,7 @@ fn unled(context: &Context, vhost: Option<&str>, pattern: &str) -> Handled {
     let mut sets: Vec<SetId> = here.chain(context.api.doctor.unled()).collect();
     sets.retain(|set| *set != SetId::TOPOLOGY);
     let wanted = |queue: &QueueRecord| {
-        vhost.is_none_or(|vhost| *queue.vhost == *vhost)
-            && pattern.is_match(&queue.name).unwrap_or(false)
+        vhost.is_none_or(|vhost| *queue.vhost == *vhost) && pattern.search(&queue.name)
     };
     let queues = match sets.is_empty() {
         true => Vec::new(),

@@ -7,17 +7,16 @@
 use std::cmp::Ordering;
 
 use axum::http::StatusCode;
-use fancy_regex::{Regex, RegexBuilder};
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::request::ApiRequest;
 use super::sieve::{self, Condition};
+use crate::model::topology::Pattern;
 
 const PAGE_SIZE: usize = 100;
 const PAGE_SIZE_MAX: usize = 500;
 const PATTERN_MAX: usize = 1024;
-const STEPS_MAX: usize = 10_000;
 
 /// A page that was asked for.
 struct Page {
@@ -63,23 +62,24 @@ fn filter(request: &ApiRequest) -> Result<Option<Filter>, ApiError> {
         })));
     }
     let regex = pattern(name, "(?i)")?;
-    Ok(Some(Box::new(move |name| {
-        regex.is_match(name).unwrap_or(false)
-    })))
+    Ok(Some(Box::new(move |name| regex.search(name))))
 }
 
 /// A pattern of a request, with its flags; one that takes too many steps matches nothing.
 ///
 /// # Errors
 /// 400 for one that is too long or none.
-pub fn pattern(source: &str, flags: &str) -> Result<Regex, ApiError> {
+pub fn pattern(source: &str, flags: &str) -> Result<Pattern, ApiError> {
     if source.len() > PATTERN_MAX {
         return Err(ApiError::bad_request("regular expression is too long"));
     }
-    RegexBuilder::new(&format!("{flags}{source}"))
-        .backtrack_limit(STEPS_MAX)
-        .build()
-        .map_err(|error| ApiError::bad_request(format!("invalid regular expression: {error}")))
+    let source = format!("{flags}{source}");
+    match Pattern::check(&source) {
+        Ok(()) => Ok(Pattern::new(source)),
+        Err(error) => Err(ApiError::bad_request(format!(
+            "invalid regular expression: {error}"
+        ))),
+    }
 }
 
 /// A field by dotted name.

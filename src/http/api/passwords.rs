@@ -3,8 +3,7 @@
 //! Limits: a pattern that takes too many steps is not found. Not here: hashes that are given as such, which are taken as they are.
 
 use super::error::ApiError;
-use super::list;
-use crate::model::topology::{Hashing, hash_password};
+use crate::model::topology::{Hashing, Pattern, hash_password};
 
 /// See the module's head.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,11 +39,7 @@ impl Passwords {
             PasswordRule::Longer(min) if password.len() < *min => Err(ApiError::bad_request(
                 format!("minimum required password length: {min}"),
             )),
-            PasswordRule::Like(pattern)
-                if !list::pattern(pattern, "")?
-                    .is_match(password)
-                    .unwrap_or(false) =>
-            {
+            PasswordRule::Like(pattern) if !Pattern::new(pattern.clone()).search(password) => {
                 Err(ApiError::bad_request(
                     "provided password does not match the validator's regular expression",
                 ))

@@ -40,6 +40,11 @@ pub async fn of_user(context: &Context, user: &str) -> Handled {
     }
 }
 
+/// `GET leveret/permissions`: the permissions of the user who sends the request.
+pub async fn own(context: &Context) -> Handled {
+    of_user(context, &context.who.name).await
+}
+
 pub async fn topics_of_user(context: &Context, user: &str) -> Handled {
     match has_user(context, user) {
         true => context.all(topic_list(context, |name, _| name == user)),

@@ -103,7 +103,7 @@ const TABLE: &[ApiRoute] = table! {
 
     "aliveness-test/{v}": GET Any health::alive();
     "healthchecks/node": GET Any health::alive();
-    "healthchecks/node/*": GET Any health::alive();
+    "healthchecks/node/*": GET Any health::node_alive(node);
     "health/checks/reached-target-cluster-size": GET Nobody health::reached_target();
     "health/checks/is-in-service": GET Nobody health::in_service();
     "health/checks/ready-to-serve-clients": GET Nobody health::ready();
@@ -255,6 +255,7 @@ const TABLE: &[ApiRoute] = table! {
     "leveret/queues/{v}/*/settings" "settings of queue {3} in vhost {2}": PUT Any "set" given::answer(vhost, queue);
     "leveret/connections" "connections": POST Any "act on" connections::many();
     "leveret/shovels/{v}": GET Policy shovels::ended(vhost);
+    "leveret/permissions": GET Any permissions::own();
     "leveret/receipts": POST Any "" receipts::answer();
     "leveret/keys" "an access key": GET Any keys::all(), POST Any "make" keys::make();
     "leveret/keys/*" "access key {2}": GET Any keys::one(id), PUT Any "import" keys::import(id), DELETE Any "end" keys::end(id);

@@ -105,6 +105,7 @@ impl Call {
             "src-queue": queue.name,
             "src-delete-after": "queue-length",
             "src-predeclared": true,
+            "dest-predeclared": true,
         });
         match &target {
             Some(target) => shovel["dest-queue"] = json!(target.name),
