@@ -140,7 +140,7 @@ pub async fn accept(node: Arc<Node>, mut listener: TcpListener, entry: Entrance)
                     continue;
                 };
                 if let Err(error) = stream.set_nodelay(entry.socket.nodelay) {
-                    tracing::debug!(%peer, %error, "client left while it was accepted");
+                    tracing::debug!(%peer, %error, "client disconnected while its connection was being accepted");
                     continue;
                 }
                 node.connection_opened();
@@ -204,9 +204,11 @@ async fn serve(
             // Health checks open a socket and leave.
             match error.kind() {
                 UnexpectedEof | ConnectionReset | ConnectionAborted => {
-                    tracing::debug!(%peer, %error, "client left before AMQP began");
+                    tracing::debug!(%peer, %error, "client disconnected before the AMQP handshake");
                 }
-                _ => tracing::warn!(%peer, %error, "connection refused before AMQP began"),
+                _ => {
+                    tracing::warn!(%peer, %error, "closing a connection that failed before the AMQP handshake")
+                }
             }
             node.connection_closed();
         }
@@ -219,7 +221,7 @@ async fn enter(mut stream: TcpStream, entry: &Entrance, ends: &mut Ends) -> io::
         let said = proxy::read(&mut stream);
         let said = timeout(entry.proxy_timeout, said).await;
         if let proxy::Proxied::Ends(from, to) =
-            said.map_err(|_| late("no PROXY header in time"))??
+            said.map_err(|_| late("timed out waiting for the PROXY protocol header"))??
         {
             ends.peer = canonical(from);
             ends.local = canonical(to);

@@ -72,10 +72,10 @@ impl Direct {
         deed: &PickAction,
     ) -> Result<Vec<Picked>, ProtocolError> {
         let record = self.0.find(queue, Permission::Read)?;
-        no_stream(&record, "choosing messages")?;
+        no_stream(&record, "actions on individual messages")?;
         let node = &self.0.node;
         if node.level() < ClusterLevel::FOURTH {
-            let text = "messages are chosen once every node runs a release that knows how";
+            let text = "actions on individual messages are not available until every node has been upgraded";
             return Err(soft(ReplyCode::PreconditionFailed, text.to_owned()));
         }
         if matches!(deed, PickAction::DeadLetter) && !node.cluster.config_of(&record).dead_letters {
@@ -144,7 +144,7 @@ impl Direct {
             Ok(Reply::Picked(picked)) => self.settle_picked(&handle, &picked, deed).await,
             Ok(Reply::Full) => {
                 let text = format!(
-                    "so many messages were taken out of the middle of {} that no more can be until those before them are gone",
+                    "too many messages have been removed from the middle of {}; consume or purge the messages ahead of them first",
                     record.title()
                 );
                 Err(soft(ReplyCode::PreconditionFailed, text))
@@ -232,11 +232,17 @@ impl Direct {
             .await;
         let mut answers = answers.into_iter();
         let became = |read: bool| match read.then(|| answers.next()).flatten() {
-            None => Ok(Picked::Kept("it cannot be read")),
+            None => Ok(Picked::Kept("the message could not be read from disk")),
             Some(Ok(true)) => Ok(Picked::Done),
-            Some(Ok(false)) => Ok(Picked::Kept("no queue takes it there")),
-            Some(Err(Refused::Nack)) => Ok(Picked::Kept("a queue refused it")),
-            Some(Err(Refused::Timeout(_))) => Ok(Picked::Kept("no confirm came in time")),
+            Some(Ok(false)) => Ok(Picked::Kept(
+                "the exchange did not route the message to any queue",
+            )),
+            Some(Err(Refused::Nack)) => {
+                Ok(Picked::Kept("the destination queue rejected the message"))
+            }
+            Some(Err(Refused::Timeout(_))) => Ok(Picked::Kept(
+                "the destination did not confirm the message in time",
+            )),
             Some(Err(Refused::Error(error))) => Err(error),
         };
         read_well.into_iter().map(became).collect()
@@ -260,6 +266,8 @@ async fn read(handle: &SetHandle, position: Position) -> Option<Message> {
             message.map_err(|error| error.to_string())
         });
     message
-        .inspect_err(|error| tracing::error!(?position, %error, "a message cannot be read"))
+        .inspect_err(
+            |error| tracing::error!(?position, %error, "could not read a message from the log"),
+        )
         .ok()
 }

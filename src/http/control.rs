@@ -112,7 +112,7 @@ impl Control {
             let stopping = async move { supervisor.stopping().await };
             let served = axum::serve(listener, app).with_graceful_shutdown(stopping);
             if let Err(error) = served.await {
-                tracing::error!(%error, "the control socket ended");
+                tracing::error!(%error, "the control socket listener failed");
             }
         });
         Ok(())
@@ -214,7 +214,11 @@ async fn handle(State(shared): State<Arc<Shared>>, request: HttpRequest<Body>) -
     );
     answer.await.and_then(|answer| answer).unwrap_or_else(|_| {
         let status = StatusCode::INTERNAL_SERVER_ERROR;
-        failed(status, "internal", "the request was not completed")
+        failed(
+            status,
+            "internal",
+            "the request failed with an internal error; see the node's log",
+        )
     })
 }
 
@@ -264,7 +268,11 @@ async fn answer(
             let body = axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await;
             let question = body.unwrap_or_default();
             let Ok(ask) = Ask::decode(&question) else {
-                return failed(StatusCode::BAD_REQUEST, "bad_request", "no question");
+                return failed(
+                    StatusCode::BAD_REQUEST,
+                    "bad_request",
+                    "malformed cluster request",
+                );
             };
             let answer = api::ask_cluster(&api, ask, disconnected).await;
             peer::control::audit(&question, &answer.encode(), &"control socket");
@@ -290,7 +298,10 @@ async fn answer(
         None => failed(
             StatusCode::SERVICE_UNAVAILABLE,
             phase.name(),
-            "the node does not serve",
+            &format!(
+                "the node is {} and cannot handle this request",
+                phase.name()
+            ),
         ),
     }
 }
@@ -300,7 +311,7 @@ async fn heard(lines: &mut broadcast::Receiver<Arc<str>>) -> Option<String> {
     match lines.recv().await {
         Ok(line) => Some(line.to_string()),
         Err(broadcast::error::RecvError::Lagged(missed)) => {
-            Some(format!("({missed} lines were missed)\n"))
+            Some(format!("({missed} lines were skipped)\n"))
         }
         Err(broadcast::error::RecvError::Closed) => None,
     }
@@ -408,7 +419,7 @@ impl Shared {
             "rotate_logs" => Verb::RotateLogs,
             "memory_high_watermark" => Verb::MemoryHighWatermark(body),
             "disk_free_limit" => Verb::DiskFreeLimit(body),
-            _ => return failed(StatusCode::NOT_FOUND, "not_found", "no such verb"),
+            _ => return failed(StatusCode::NOT_FOUND, "not_found", "unknown control action"),
         };
         match self.host.wish(verb).await {
             Ok(result) => match deed {

@@ -118,11 +118,15 @@ impl Host {
     pub async fn wish(&self, verb: Verb) -> Result<Result<(), String>, Busy> {
         let (told, result) = oneshot::channel();
         if self.wishes.try_send(HostOrder { verb, told }).is_err() {
-            return Err(Busy("the node is busy with what it was told before"));
+            return Err(Busy(
+                "the node is still working on an earlier command; retry later",
+            ));
         }
         match tokio::time::timeout(ANSWER_LIMIT, result).await {
             Ok(Ok(result)) => Ok(result),
-            _ => Err(Busy("no answer in time")),
+            _ => Err(Busy(
+                "the node did not complete the command in time; see its log",
+            )),
         }
     }
 }

@@ -45,7 +45,7 @@ fn between_nodes(config: &Config) -> Option<TlsOptions> {
 /// The same, for who watches over their ends.
 fn watched(options: &TlsOptions) -> Option<Arc<TlsServer>> {
     let read = TlsServer::new(options).inspect_err(|error| {
-        tracing::warn!(%error, "nobody watches over the end of the certificates between nodes");
+        tracing::warn!(%error, "could not read the inter-node TLS certificates, so their expiry is not monitored");
     });
     Some(Arc::new(read.ok()?))
 }
@@ -147,7 +147,7 @@ fn queues(config: &Config) -> Result<[Option<Bound>; 2], NodeError> {
     let [plain, secured] = config.http;
     match web([plain, None]) {
         Err(error) if !config.http_named => {
-            tracing::info!(%error, "queues are not served over HTTP; leveret.http.tcp.port chooses another port");
+            tracing::info!(%error, "the SQS, SNS and CMQ listener is disabled; set leveret.http.tcp.port to a free port to enable it");
             web([None, secured])
         }
         bound => Ok([bound?[0].take(), web([None, secured])?[1].take()]),
@@ -235,7 +235,7 @@ impl Doors {
         }
         let tls = [None, self.tls.http.clone()];
         for ((address, listener), tls) in each(self.http, tls) {
-            tracing::info!("started the listener of queues over HTTP on {address}");
+            tracing::info!("started the SQS, SNS and CMQ listener on {address}");
             let scheme = if tls.is_some() { "https" } else { "http" };
             let listener = listening(listener, tls, ListenerKind::Queues);
             front.spawn(
@@ -259,7 +259,7 @@ impl Doors {
         }
         if let Some(command) = first_key(node) {
             tracing::info!(
-                "for programs that sign their requests, make a first access key: {command}"
+                "SQS, SNS and CMQ clients need an access key; create one with: {command}"
             );
         }
     }

@@ -168,18 +168,19 @@ pub async fn many(context: &Context) -> Handled {
     body.need(&["action", "connections"])?;
     let action = body.text("action")?.unwrap_or_default();
     if !["close", "block", "unblock"].contains(&action.as_str()) {
-        let reason = format!("action is close, block or unblock, not '{action}'");
+        let reason = format!("action must be close, block or unblock, not '{action}'");
         return Err(ApiError::bad_request(reason));
     }
     let named = match body.get("connections") {
         Some(Value::Array(names)) if names.len() <= NAMED_MAX => names.iter().map(Value::as_str),
         _ => {
-            let reason = format!("connections is a list of at most {NAMED_MAX} names");
+            let reason = format!("connections must be a list of at most {NAMED_MAX} names");
             return Err(ApiError::bad_request(reason));
         }
     };
     let named: Option<BTreeSet<&str>> = named.collect();
-    let mut named = named.ok_or_else(|| ApiError::bad_request("connections are named by texts"))?;
+    let mut named =
+        named.ok_or_else(|| ApiError::bad_request("connection names must be strings"))?;
     let mut keys = peers::keys_of(context, "connections", &peers::visible(context, None)).await;
     keys.retain(|key| named.contains(&*key.name));
     for key in &keys {

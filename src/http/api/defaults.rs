@@ -116,7 +116,7 @@ impl VhostDefaults {
             let told = direct.change(command).await;
             told.map_err(|error| framed(error.into()))?;
         }
-        tracing::info!(vhost, "the new vhost has what is configured for it");
+        tracing::info!(vhost, "applied the configured defaults to the new vhost");
         Ok(())
     }
 }

@@ -288,8 +288,9 @@ pub async fn answer(context: &Context) -> Handled {
     let after = request.header("last-event-id").filter(|_| streams);
     let after = after.or(request.parameter("after")).map(str::parse::<Mark>);
     let after = after.transpose();
-    let after =
-        after.map_err(|()| ApiError::bad_request("after is the next of an earlier answer"))?;
+    let after = after.map_err(|()| {
+        ApiError::bad_request("'after' must be the 'next' value of an earlier response")
+    })?;
     let api = &context.api;
     if streams {
         return Ok(ApiResponse::Events(stream_of(Arc::clone(api), after)));

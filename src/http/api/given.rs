@@ -44,12 +44,20 @@ fn of(body: &JsonBody) -> Result<(FieldTable, BTreeMap<String, Option<String>>),
                 let value = match value {
                     Value::Null => None,
                     Value::String(text) => Some(text.clone()),
-                    _ => return Err(ApiError::bad_request(format!("tag '{tag}' is no text"))),
+                    _ => {
+                        return Err(ApiError::bad_request(format!(
+                            "the value of tag '{tag}' must be a string"
+                        )));
+                    }
                 };
                 tags.insert(tag.clone(), value);
             }
         }
-        Some(_) => return Err(ApiError::bad_request("tags are an object of texts")),
+        Some(_) => {
+            return Err(ApiError::bad_request(
+                "tags must be an object with string values",
+            ));
+        }
     }
     Ok((body.table("settings")?, tags))
 }
@@ -109,7 +117,7 @@ pub async fn known(context: &Context) -> bool {
     let known = raised.unwrap_or(false);
     if !known {
         tracing::warn!(
-            "settings and tags of queues and accounts of vhosts are left out: not every node runs a release that knows them"
+            "skipping queue settings, queue tags and vhost account IDs; import them again when every node has been upgraded"
         );
     }
     known
@@ -125,8 +133,11 @@ pub fn account_command(vhost: &str, body: &JsonBody) -> Result<Option<TopologyCo
     let Some(account) = body.text("account")? else {
         return Ok(None);
     };
-    let wrong =
-        || ApiError::bad_request(format!("an account is a text of {ACCOUNT_DIGITS} digits"));
+    let wrong = || {
+        ApiError::bad_request(format!(
+            "an account ID must be a string of {ACCOUNT_DIGITS} digits"
+        ))
+    };
     let account = account_of(&account).ok_or_else(wrong)?;
     let vhost = vhost.to_owned();
     Ok(Some(TopologyCommand::SetAccount { vhost, account }))
@@ -145,7 +156,7 @@ pub fn check_account(context: &Context, command: &TopologyCommand) -> Result<(),
     match other {
         None => Ok(()),
         Some(other) => Err(ApiError::bad_request(format!(
-            "account {account:012} is that of vhost '{other}'"
+            "account {account:012} already belongs to vhost '{other}'"
         ))),
     }
 }

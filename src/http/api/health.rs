@@ -71,7 +71,7 @@ pub async fn node_alive(context: &Context, name: &str) -> Handled {
 pub async fn topology_is_led(context: &Context) -> Handled {
     match context.node().cluster.topology_group().leader() {
         Some(_) => ok(json!({})),
-        None => failed("The topology has no leader", json!({})),
+        None => failed("The metadata store has no leader", json!({})),
     }
 }
 
@@ -95,7 +95,7 @@ pub async fn ready(context: &Context) -> Handled {
     }
     let unled = unled_here(&context.api);
     if !unled.is_empty() {
-        let reason = "no majority: replicas of this node have no leader";
+        let reason = "no majority: some replicas on this node have no leader";
         return failed(reason, json!({"sets": unled}));
     }
     below_limit(context).await

@@ -89,7 +89,7 @@ pub fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
     }
     files.sort();
     match files.is_empty() {
-        true => Err(io::Error::other("the folder holds no .json file")),
+        true => Err(io::Error::other("the directory contains no .json file")),
         false => Ok(files),
     }
 }
@@ -426,7 +426,7 @@ impl Import<'_> {
             tracing::warn!(
                 component,
                 name,
-                "a parameter of what is not served here is left out"
+                "skipping a parameter of an unsupported component"
             );
             return Ok(());
         }
@@ -462,7 +462,7 @@ impl Import<'_> {
             if definition.len() < before {
                 tracing::warn!(
                     policy = name,
-                    "mirroring keys are dropped: every durable queue is replicated"
+                    "ignoring mirroring keys: every durable queue is already replicated"
                 );
             }
             if definition.is_empty() && before > 0 {
@@ -477,7 +477,10 @@ impl Import<'_> {
     /// One that is there stays as it is, also if it differs.
     async fn queue(&self, name: String, row: &Row) -> Result<(), ApiError> {
         if name.starts_with("amq.") {
-            tracing::warn!(name, "a queue of the broker's own names is left out");
+            tracing::warn!(
+                name,
+                "skipping a queue whose name has the reserved prefix 'amq.'"
+            );
             return Ok(());
         }
         if self.exists(row, |topology, vhost| {

@@ -131,6 +131,10 @@ pub(in crate::http) async fn stop_shovel(api: &Arc<Api>, vhost: &str, name: &str
         .change(TopologyCommand::Settings(delete))
         .await;
     if deleted.is_err() {
-        tracing::warn!(vhost, name, "a shovel that was to end is still defined");
+        tracing::warn!(
+            vhost,
+            name,
+            "could not delete a shovel; it is still defined"
+        );
     }
 }

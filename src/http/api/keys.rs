@@ -88,7 +88,7 @@ fn owner(context: &Context, body: &JsonBody) -> Result<(String, String, String),
         return Err(ApiError::not_authorised(reason));
     }
     if note.len() > NOTE_BYTES_MAX || note.contains(char::is_control) {
-        let reason = format!("a note is one line of at most {NOTE_BYTES_MAX} bytes");
+        let reason = format!("the note must be one line of at most {NOTE_BYTES_MAX} bytes");
         return Err(ApiError::bad_request(reason));
     }
     check_protected(context, &user)?;
@@ -110,7 +110,7 @@ async fn write(
         id: id.to_owned(),
         user,
         vhost,
-        sealed: sealed.ok_or_else(|| ApiError::unavailable("the secret cannot be sealed"))?,
+        sealed: sealed.ok_or_else(|| ApiError::unavailable("could not encrypt the secret"))?,
         note,
     };
     context.change(TopologyCommand::Keys(command)).await
@@ -145,7 +145,8 @@ pub async fn import(context: &Context, id: &str) -> Handled {
     let secret = body.text("secret")?;
     let secret = secret.ok_or_else(|| ApiError::keys_missing(&["secret"]))?;
     if !is_id(id) {
-        let reason = format!("an id has 1 to {ID_BYTES_MAX} letters, digits, '-', '_' and '.'");
+        let reason =
+            format!("the key ID must have 1 to {ID_BYTES_MAX} letters, digits, '-', '_' and '.'");
         return Err(ApiError::bad_request(reason));
     }
     let length = 1..=SECRET_BYTES_MAX;

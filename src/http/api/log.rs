@@ -113,7 +113,7 @@ pub async fn answer(context: &Context) -> Handled {
     let node = peers::wanted_node(context)?;
     let level = request.parameter("level").unwrap_or(LEVELS[0]);
     if !LEVELS.contains(&level) {
-        let reason = format!("level is one of {}", LEVELS.join(", "));
+        let reason = format!("level must be one of {}", LEVELS.join(", "));
         return Err(ApiError::bad_request(reason));
     }
     let count = request.number("count", COUNT, COUNT_MAX)?;
@@ -124,7 +124,7 @@ pub async fn answer(context: &Context) -> Handled {
         .is_some_and(|after| after.parse::<Mark>().is_err())
     {
         return Err(ApiError::bad_request(
-            "after is the next of an earlier answer",
+            "'after' must be the 'next' value of an earlier response",
         ));
     }
     let end = Instant::now() + Duration::from_secs(wait);

@@ -45,7 +45,7 @@ pub(in crate::http) async fn maintain(api: &Api, word: &str) -> Result<(), Strin
     match word {
         "drain" => {
             api.node.suspend(true);
-            tracing::info!("the node goes into maintenance: its clients are sent away");
+            tracing::info!("entering maintenance mode: closing all client connections");
             for client in api.node.clients.all() {
                 client.close("Node was put into maintenance mode");
             }
@@ -53,7 +53,11 @@ pub(in crate::http) async fn maintain(api: &Api, word: &str) -> Result<(), Strin
         }
         "suspend" => api.node.suspend(true),
         "revive" => api.node.suspend(false),
-        _ => return Err("no such verb".to_owned()),
+        _ => {
+            return Err(format!(
+                "unknown maintenance action '{word}'; use drain, suspend or revive"
+            ));
+        }
     }
     Ok(())
 }

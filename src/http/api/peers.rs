@@ -246,9 +246,11 @@ pub async fn one(context: &Context, node: NodeId, question: &Value) -> Result<Va
         }
     };
     match answer {
-        Some(Value::Null) => Err(ApiError::bad_request("the node's release does not tell it")),
+        Some(Value::Null) => Err(ApiError::bad_request(
+            "the node runs an older release that does not support this request",
+        )),
         Some(answer) => Ok(answer),
-        None => Err(ApiError::unavailable("the node does not answer")),
+        None => Err(ApiError::unavailable("the node is not responding")),
     }
 }
 

@@ -22,10 +22,10 @@ pub async fn answer(context: &Context, vhost: &str, queue: &str) -> Handled {
     body.need(&["action", "messages"])?;
     let deed = deed(context, vhost, &body)?;
     let Some(Value::Array(messages)) = body.get("messages") else {
-        return Err(ApiError::bad_request("messages is a list"));
+        return Err(ApiError::bad_request("messages must be a list"));
     };
     if messages.len() > COUNT_MAX {
-        let reason = format!("at most {COUNT_MAX} messages are chosen at once");
+        let reason = format!("at most {COUNT_MAX} messages can be selected in one request");
         return Err(ApiError::bad_request(reason));
     }
     let places = messages.iter().map(|message| place(&record, message));
@@ -52,7 +52,7 @@ fn deed(context: &Context, vhost: &str, body: &JsonBody) -> Result<PickAction, A
         "move" => false,
         "copy" => true,
         other => {
-            let reason = format!("action is delete, dead-letter, move or copy, not '{other}'");
+            let reason = format!("action must be delete, dead-letter, move or copy, not '{other}'");
             return Err(ApiError::bad_request(reason));
         }
     };
@@ -88,7 +88,8 @@ fn place(record: &QueueRecord, message: &Value) -> Result<Place, ApiError> {
         valid.then(|| Position::new(index, slot))
     });
     let position = position.ok_or_else(|| {
-        let reason = format!("{message} is no message: it has no position as they are shown");
+        let reason =
+            format!("{message} has no valid position; use the position from the message list");
         ApiError::bad_request(reason)
     })?;
     let mut sets = record.sets();
@@ -96,11 +97,11 @@ fn place(record: &QueueRecord, message: &Value) -> Result<Place, ApiError> {
         (Some(set), ..) => {
             let set = set.as_u64().and_then(|set| u32::try_from(set).ok());
             set.map(SetId)
-                .ok_or_else(|| ApiError::bad_request("set is a number"))?
+                .ok_or_else(|| ApiError::bad_request("set must be a number"))?
         }
         (None, Some(only), None) => only,
         _ => {
-            let reason = "the queue has several parts: each message needs its set, too";
+            let reason = "the queue is spread over several broker sets, so each message needs its 'set' as well as its 'position'";
             return Err(ApiError::bad_request(reason));
         }
     };

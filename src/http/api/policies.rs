@@ -356,7 +356,9 @@ pub async fn global(context: &Context, name: &str) -> Handled {
 /// What identifies the cluster stays.
 fn changes(name: &str) -> Result<(), ApiError> {
     match name == CLUSTER_ID {
-        true => Err(ApiError::bad_request("it identifies the cluster")),
+        true => Err(ApiError::bad_request(
+            "this parameter identifies the cluster and cannot be changed",
+        )),
         false => Ok(()),
     }
 }

@@ -16,7 +16,7 @@ pub async fn status(context: &Context, vhost: &str, queue: &str) -> Handled {
 
 pub async fn refuse(_: &Context) -> Handled {
     Err(ApiError::bad_request(
-        "replicas of a queue are those of its broker set; the cluster keeps their number",
+        "replicas cannot be changed for a single queue: a queue uses the replicas of its broker set, which the cluster manages",
     ))
 }
 

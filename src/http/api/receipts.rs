@@ -15,7 +15,11 @@ pub async fn answer(context: &Context) -> Handled {
     let action = body.text("action")?.unwrap_or_else(|| "ack".to_owned());
     let span = match body.get("visibility_timeout") {
         Some(Value::Number(span)) => span.as_i64(),
-        Some(_) => return Err(ApiError::bad_request("visibility_timeout is a number, ms")),
+        Some(_) => {
+            return Err(ApiError::bad_request(
+                "visibility_timeout must be a number of milliseconds",
+            ));
+        }
         None => None,
     };
     let outcome = outcome(&action, span).map_err(ApiError::bad_request)?;
@@ -23,7 +27,8 @@ pub async fn answer(context: &Context) -> Handled {
     match context.direct("").redeem(&receipt, outcome).await? {
         true => Ok(ApiResponse::Json(json!({"action": action}))),
         false => {
-            let reason = "the lease had ended: the message was settled, or is visible again";
+            let reason =
+                "the receipt has expired: the message was already settled or is visible again";
             Err(ApiError::new(StatusCode::GONE, "gone", reason))
         }
     }

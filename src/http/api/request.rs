@@ -92,7 +92,7 @@ impl ApiRequest {
             return Ok(usual);
         };
         let number = text.trim().parse::<u64>();
-        let wrong = |_| ApiError::bad_request(format!("{name} is a number, not '{text}'"));
+        let wrong = |_| ApiError::bad_request(format!("{name} must be a number, not '{text}'"));
         number.map(|number| number.min(max)).map_err(wrong)
     }
 
@@ -120,7 +120,7 @@ impl ApiRequest {
             false => Err(ApiError::new(
                 StatusCode::UNSUPPORTED_MEDIA_TYPE,
                 "unsupported_media_type",
-                "application/json is expected",
+                "the Content-Type must be application/json",
             )),
         }
     }

@@ -75,13 +75,13 @@ impl Condition {
         let (field, rest) = word.split_at(end);
         let sign = SIGNS.iter().find(|(text, _)| rest.starts_with(text));
         let Some((text, sign)) = sign.filter(|_| !field.is_empty()) else {
-            return Err(refuse("is no condition"));
+            return Err(refuse("is not a condition"));
         };
         let value = &rest[text.len()..];
         let number = amount(value);
         let sizes = [Sign::More, Sign::Less, Sign::AtLeast, Sign::AtMost];
         if number.is_none() && sizes.contains(sign) {
-            return Err(refuse("compares with no number"));
+            return Err(refuse("does not compare with a number"));
         }
         Ok(Self {
             field: field.to_owned(),
@@ -131,7 +131,7 @@ pub fn of(request: &ApiRequest) -> Result<Vec<Condition>, ApiError> {
     let text = request.parameter("filter").unwrap_or_default();
     if text.len() > LENGTH_MAX || text.split_whitespace().count() > COUNT_MAX {
         let reason =
-            format!("a filter has at most {COUNT_MAX} conditions and {LENGTH_MAX} characters");
+            format!("a filter may have at most {COUNT_MAX} conditions and {LENGTH_MAX} characters");
         return Err(ApiError::bad_request(reason));
     }
     text.split_whitespace().map(Condition::read).collect()

@@ -68,7 +68,7 @@ impl Queues {
             stats.http_auth_attempts_succeeded.inc();
         } else {
             stats.http_auth_attempts_failed.inc();
-            tracing::warn!(peer = %asked.peer, "a request to queues over HTTP was refused: it is not signed by a key that is known");
+            tracing::warn!(peer = %asked.peer, "refused an SQS, SNS or CMQ request: unknown access key or invalid signature");
         }
     }
 
@@ -116,7 +116,7 @@ impl Unsigned {
                 "The request signature we calculated does not match the signature you provided. Check your secret access key."
                     .to_owned()
             }
-            Self::Expired => "Signature expired: the request was signed too long ago, or by a clock that is wrong.".to_owned(),
+            Self::Expired => "Signature expired: the request was signed too long ago. Check the client's clock.".to_owned(),
         }
     }
 }

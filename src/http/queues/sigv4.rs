@@ -168,7 +168,7 @@ impl<'a> Signed<'a> {
         }
         let at = moment(self.date).filter(|_| self.date.starts_with(day));
         let at = at.ok_or(Unsigned::Malformed(
-            "the date is not that of the credential's scope",
+            "the date does not match the credential's scope",
         ))?;
         let now = i64::try_from(now.0 / 1000).unwrap_or(i64::MAX);
         let good_for = self.expires.map_or(SKEW_S, |s| s.clamp(0, EXPIRES_MAX_S));
