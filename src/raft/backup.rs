@@ -50,10 +50,11 @@ const SEND: u8 = 4;
 const DONE: u8 = 0;
 const FAILED: u8 = 1;
 
-/// The longest time for which a backup delays proposals. It is shorter than the time after which proposers send them again.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The longest time for which a backup delays proposals. Only an overloaded or failing node makes a pause last that long.
+const PAUSE_MAX: Duration = Duration::from_secs(4);
 /// The longest wait for the answer to a step.
 const STEP_MAX: Duration = Duration::from_secs(10);
+const CONFIRM_AGAIN: Duration = Duration::from_millis(50);
 const DRAIN_POLL: Duration = Duration::from_millis(1);
 
 /// The frames of a set. They end with an error if the set cannot be read completely.
@@ -176,16 +177,19 @@ impl LeaderBackup {
             let now = *self.group.leadership().borrow();
             now.leading && now.term == last.leader_id.term
         };
-        if leads() {
-            let confirmed = self.group.raft().ensure_linearizable(ReadPolicy::ReadIndex);
-            if !matches!(timeout(STEP_MAX / 2, confirmed).await, Ok(Ok(_))) {
-                return Err("the leader cannot reach a quorum".to_owned());
+        // One round of heartbeats may time out on a busy machine. A later round in the same term proves as much.
+        let confirmed = async {
+            while leads() {
+                let round = self.group.raft().ensure_linearizable(ReadPolicy::ReadIndex);
+                if round.await.is_ok() && leads() {
+                    return Ok(last.index);
+                }
+                sleep(CONFIRM_AGAIN).await;
             }
-        }
-        match leads() {
-            true => Ok(last.index),
-            false => Err("the replica is not the leader".to_owned()),
-        }
+            Err("the replica is not the leader".to_owned())
+        };
+        let confirmed = timeout(STEP_MAX / 2, confirmed).await;
+        confirmed.map_err(|_| "the leader cannot reach a quorum")?
     }
 
     async fn prepare(&mut self) -> Result<u64, String> {

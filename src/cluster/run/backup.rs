@@ -59,8 +59,10 @@ pub(super) const HEAD_BYTES: usize = 9;
 pub const BACKUP_END: [u8; HEAD_BYTES] = [END, 0, 0, 0, 0, 0, 0, 0, 0];
 
 const PARTS_AHEAD: usize = 4;
-/// No attempt to capture the sets begins later than this. A set may be without a leader for a while.
-const CAPTURE_MAX: Duration = Duration::from_secs(20);
+/// The longest wait for a set to have a leader with a quorum.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(20);
+/// No attempt to capture the sets begins later than this.
+const CAPTURE_MAX: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// The number of times that a backup starts again because a set could not be sent.
 const RESTARTS_MAX: usize = 3;
@@ -163,17 +165,23 @@ impl Cluster {
     async fn capture_with_retries(&self) -> Result<Vec<Source>, Broken> {
         let deadline = Instant::now() + CAPTURE_MAX;
         loop {
+            let sets = self.sets_to_save();
+            let prepared = try_join_all(sets.iter().map(|set| self.prepare_with_retries(*set)));
+            let sources = prepared.await.map_err(Broken::Set)?;
             let begun = Instant::now();
-            let reason = match self.capture_sets().await {
+            let reason = match self.capture_sets(&sets, sources).await {
                 Ok(sources) => return Ok(sources),
                 Err(reason) => reason,
             };
-            // Attempts that fail slowly must leave most of the time to the publishers.
-            let retry_after = RETRY_AFTER + begun.elapsed() * 2;
+            // Attempts that fail slowly must leave at least half of the time to the publishers.
+            let retry_after = RETRY_AFTER + begun.elapsed();
             if Instant::now() + retry_after > deadline {
                 return Err(Broken::Set(reason));
             }
-            tracing::debug!(reason, "the sets could not be captured for a backup");
+            tracing::info!(
+                reason,
+                "the sets could not be captured for a backup; trying again"
+            );
             sleep(retry_after).await;
         }
     }
@@ -186,9 +194,11 @@ impl Cluster {
     }
 
     /// Captures the topology and all broker sets at one instant.
-    async fn capture_sets(&self) -> Result<Vec<Source>, String> {
-        let sets = self.sets_to_save();
-        let mut sources = try_join_all(sets.iter().map(|set| self.prepare_set(*set))).await?;
+    async fn capture_sets(
+        &self,
+        sets: &[SetId],
+        mut sources: Vec<Source>,
+    ) -> Result<Vec<Source>, String> {
         let indexes = try_join_all(sources.iter_mut().map(capture)).await?;
         try_join_all(sources.iter_mut().map(resume)).await?;
         // The list of sets came from this node's topology, which may have been behind the captured one.
@@ -224,6 +234,16 @@ impl Cluster {
             members.sort_by_key(|node| *node != record.leader);
             members
         })
+    }
+
+    async fn prepare_with_retries(&self, set: SetId) -> Result<Source, String> {
+        let deadline = Instant::now() + LEADER_WAIT_MAX;
+        loop {
+            match self.prepare_set(set).await {
+                Err(_) if Instant::now() < deadline => sleep(RETRY_AFTER).await,
+                result => return result,
+            }
+        }
     }
 
     async fn prepare_set(&self, set: SetId) -> Result<Source, String> {
