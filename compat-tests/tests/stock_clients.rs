@@ -18,15 +18,23 @@ fn words(line: &str) -> Command {
     command
 }
 
-#[test]
-fn go_amqp091_go() {
-    let suite = "amqp091-go";
+/// Downloads and builds a Go suite's modules. Returns false if Go is missing.
+pub fn install_go(suite: &str) -> bool {
     if !have(suite, &["go", "version"]) {
-        return;
+        return false;
     }
     // Compiles the tests as well, so that the stage does not wait for it.
     let build = words("go test -run ^$ ./...");
     once(suite, &["go.sum"], &folder(suite), &mut [build]);
+    true
+}
+
+#[test]
+fn go_amqp091_go() {
+    let suite = "amqp091-go";
+    if !install_go(suite) {
+        return;
+    }
     let stage = Stage::start(SETTINGS);
     play(
         &stage,
@@ -36,7 +44,8 @@ fn go_amqp091_go() {
     );
 }
 
-fn node(suite: &str) {
+/// Installs a Node.js suite's packages. Returns false if Node.js is missing or too old.
+pub fn install_node(suite: &str) -> bool {
     // Its test runner speaks TAP from 20 on.
     if !have(suite, &["npm", "--version"])
         || !have(
@@ -48,11 +57,18 @@ fn node(suite: &str) {
             ],
         )
     {
-        return;
+        return false;
     }
     let install = words("npm ci --ignore-scripts --no-audit --no-fund --silent");
     let made = folder(suite).join("node_modules");
     once(suite, &["package-lock.json"], &made, &mut [install]);
+    true
+}
+
+fn node(suite: &str) {
+    if !install_node(suite) {
+        return;
+    }
     let stage = Stage::start(SETTINGS);
     play(
         &stage,
@@ -77,15 +93,23 @@ fn node_cloudamqp_amqp_client() {
     node("cloudamqp-amqp-client");
 }
 
-fn maven(suite: &str) {
+/// Downloads a Maven suite's dependencies and plugins. Returns false if Java or Maven is missing.
+pub fn install_maven(suite: &str) -> bool {
     if !have(suite, &["java", "-version"]) || !have(suite, &["mvn", "-version"]) {
-        return;
+        return false;
     }
     // Starts the test engine for tests of a group that none is in: only that fetches the engine itself, without which the
     // run without network cannot be.
     let resolve = words("mvn -B -ntp -q test -Dgroups=none");
     let made = folder(suite).join("target/test-classes");
     once(suite, &["pom.xml"], &made, &mut [resolve]);
+    true
+}
+
+fn maven(suite: &str) {
+    if !install_maven(suite) {
+        return;
+    }
     let stage = Stage::start(SETTINGS);
     play(&stage, suite, Format::Surefire, words("mvn -B -o test"));
 }
