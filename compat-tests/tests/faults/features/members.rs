@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use serde_json::Value;
 
-use super::queues::Feature;
+use super::queues::{Feature, Queue};
 use super::{REPLACE_AFTER, Result, Run, ensure, retry};
 use crate::common::faults::{empty, ids, rows, status, whole};
 
@@ -127,20 +128,39 @@ impl Run {
         // The topology has up to five voters.
         let serves = size == 2 && count >= 5 && sets.iter().any(has_quorum);
 
+        let existing = [(); 4].map(|()| self.temporary_queue("existing", &[]));
+        self.declare(&existing).await?;
+
         for node in down {
             self.cluster.kill(*node);
         }
         tokio::time::sleep(length).await;
         let served = match serves {
             true => self.use_new_queues(up[0]).await,
-            false => Ok(()),
+            false => self.use_existing_queues(up[0], &existing).await,
         };
         for node in down {
             self.cluster.spawn(*node);
         }
         served?;
+        self.await_healthy().await?;
+        for queue in &existing {
+            self.delete_temporary(up[0], queue).await?;
+        }
         let down: BTreeSet<&usize> = down.iter().collect();
         Ok(format!("nodes {down:?} were down for {length:?}"))
+    }
+
+    /// Checks that a queue delivers during an outage if it confirms. The topology may have no quorum.
+    async fn use_existing_queues(&self, node: usize, queues: &[Queue]) -> Result<()> {
+        let checks =
+            queues
+                .iter()
+                .map(async |queue| match self.try_publish(node, queue, 1).await {
+                    Ok(_) => self.consume_all(node, queue).await,
+                    Err(_) => Ok(()),
+                });
+        try_join_all(checks).await.map(drop)
     }
 
     /// Checks that new queues work during an outage. They must be placed on sets that have a quorum.

@@ -60,22 +60,31 @@ impl Run {
         queue: &Queue,
         count: usize,
     ) -> Result<MessageId> {
-        retry(async || {
-            let client = Client::connect(&self.cluster.host(node)).await?;
-            let (mut confirms, mut last) = (Vec::new(), None);
-            for _ in 0..count {
-                let id = self.journal().send(queue.id, Properties::default());
-                confirms.push((id, client.send(queue, id, persistent()).await?));
-            }
-            for (id, confirm) in confirms {
-                ensure(is_confirmed(confirm).await?, || "a nack".to_owned())?;
-                self.journal().confirmed(id);
-                last = Some(id);
-            }
-            Ok(last.expect("at least one message"))
+        let published = retry(async || self.try_publish(node, queue, count).await).await;
+        published.map_err(|error| {
+            format!("node {node} confirms nothing for {}: {error}", queue.name).into()
         })
-        .await
-        .map_err(|error| format!("node {node} confirms nothing for {}: {error}", queue.name).into())
+    }
+
+    /// One attempt of [`Self::publish`].
+    pub(super) async fn try_publish(
+        &self,
+        node: usize,
+        queue: &Queue,
+        count: usize,
+    ) -> Result<MessageId> {
+        let client = Client::connect(&self.cluster.host(node)).await?;
+        let (mut confirms, mut last) = (Vec::new(), None);
+        for _ in 0..count {
+            let id = self.journal().send(queue.id, Properties::default());
+            confirms.push((id, client.send(queue, id, persistent()).await?));
+        }
+        for (id, confirm) in confirms {
+            ensure(is_confirmed(confirm).await?, || "a nack".to_owned())?;
+            self.journal().confirmed(id);
+            last = Some(id);
+        }
+        Ok(last.expect("at least one message"))
     }
 
     /// Publishes one more message to a temporary queue through `node`, and consumes the queue there up to that message.

@@ -123,7 +123,8 @@ pub async fn consume(session: &Session<'_>) -> Result<()> {
         let mut held = Vec::new();
         for message in response.split("<Message>").skip(1) {
             let field = |name| text_of(message, name).unwrap_or_default();
-            let redelivered = field("Value") != "1";
+            // The count leaves out deliveries over AMQP. Only a FIFO queue has no AMQP consumer here.
+            let redelivered = field("Value") != "1" || !session.queue.has(Feature::MessageGroups);
             let recorded = journal.delivered(consumer, field("Body").as_bytes(), redelivered);
             held.extend(recorded.map(|(_, record)| (record, field("ReceiptHandle"))));
         }
