@@ -37,6 +37,8 @@ const SHORT: Duration = Duration::from_secs(35);
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(4);
 /// `leveret.cluster.replace_after`.
 const REPLACE_AFTER: Duration = Duration::from_secs(8);
+/// `leveret.cluster.heartbeat`: twice the default, so that many nodes keep their leaders on a small, busy machine.
+const HEARTBEAT_MS: u64 = 200;
 /// A cluster without a fault reaches any expected state within this time, also on a busy machine.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(120);
 /// Messages count as lost when none of the missing ones has arrived for this long.
@@ -245,6 +247,7 @@ async fn queue_features_keep_their_guarantees_whatever_fails() {
     let mut settings = super::settings(DISCONNECTED_TIMEOUT.as_secs() * 1000);
     let replace_after = REPLACE_AFTER.as_secs().to_string();
     settings.push(("leveret.cluster.replace_after", replace_after));
+    settings.push(("leveret.cluster.heartbeat", HEARTBEAT_MS.to_string()));
     let (mut cluster, links, clocks, disks) = super::world(nodes, &settings);
     cluster.start_all();
     let hosts: Vec<String> = (0..nodes).map(|node| cluster.host(node)).collect();

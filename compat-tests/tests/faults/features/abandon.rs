@@ -16,11 +16,11 @@ use super::amqp::Client;
 use super::load::in_time;
 use super::queues::Queue;
 use super::sqs::Request;
-use super::{DISCONNECTED_TIMEOUT, Result, Run, ensure, retry};
+use super::{DISCONNECTED_TIMEOUT, HEARTBEAT_MS, Result, Run, ensure, retry};
 use crate::common::raw::Raw;
 
 /// The time after which a node that is cut off has stopped trying its old leaders.
-const ELECTION_TIME: Duration = Duration::from_millis(1500);
+const ELECTION_TIME: Duration = Duration::from_millis(10 * HEARTBEAT_MS);
 /// The clients wait this long for a reply.
 const CLIENT_WAIT: Duration = Duration::from_secs(1);
 const LATER_MESSAGES: usize = 10;
