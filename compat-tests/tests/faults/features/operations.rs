@@ -18,7 +18,8 @@ use crate::common::persistent;
 
 /// Consumers pause for this long, so that an operation finds a backlog.
 pub const BACKLOG_TIME: Duration = Duration::from_millis(700);
-const QUEUES_PER_PLACEMENT: usize = 6;
+/// A move or spread is tried on this many random queues, beside those that are meant for it.
+const OTHER_QUEUES_PLACED: usize = 3;
 const REWIND_SPAN: Millis = 3000;
 
 impl Run {
@@ -126,11 +127,14 @@ impl Run {
         let spreadable = |queue: &&Queue| {
             queue.has(Feature::Spread) || queue.features.iter().any(|one| one.forbids_spread())
         };
-        let candidates = self.queues.iter();
-        let candidates: Vec<&Queue> = candidates
-            .filter(|queue| command == "move" || spreadable(queue))
-            .collect();
-        let chosen = candidates.choose_multiple(&mut self.random, QUEUES_PER_PLACEMENT);
+        let certain = match command {
+            "move" => Feature::Movable,
+            _ => Feature::Spread,
+        };
+        let (mut chosen, mut others): (Vec<&Queue>, Vec<&Queue>) =
+            self.queues.iter().partition(|queue| queue.has(certain));
+        others.retain(|queue| command == "move" || spreadable(queue));
+        chosen.extend(others.choose_multiple(&mut self.random, OTHER_QUEUES_PLACED));
         let (sets, mut results) = (self.cluster.broker_sets(), Vec::new());
         self.clients.pause_consumers(self.random.random_ratio(2, 3));
         sleep(BACKLOG_TIME).await;

@@ -6,7 +6,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 use Feature::{DeadLetters, Deduplication, Delays, LengthLimit, MessageGroups};
-use Feature::{Removals, Rewind, SingleActive, Spread, Sqs};
+use Feature::{Movable, Removals, Rewind, SingleActive, Spread, Sqs};
 
 /// The deduplication window of an SQS FIFO queue. The AMQP queues have the same.
 const DEDUPLICATION_WINDOW: Millis = 300_000;
@@ -36,16 +36,18 @@ pub enum Feature {
     Removals,
     /// It is spread over several sets, so it has no order.
     Spread,
+    /// It has no feature that would make the broker refuse to move it with a backlog.
+    Movable,
 }
 
 /// One queue for each row. The row's features are certain, so that every run has each of them.
 const CERTAIN: [&[Feature]; 12] = [
     &[Deduplication, LengthLimit],
-    &[Deduplication],
+    &[Deduplication, Movable],
     &[MessageGroups],
-    &[SingleActive],
+    &[SingleActive, Movable],
     &[Rewind],
-    &[DeadLetters],
+    &[DeadLetters, Movable],
     &[Delays],
     &[Removals],
     &[Spread],
@@ -77,6 +79,8 @@ impl Feature {
     fn fits(self, present: &[Feature]) -> bool {
         let conflicts = |other: &Feature| match (self, *other) {
             (MessageGroups, Rewind) | (Rewind, MessageGroups) => true,
+            (_, Movable) => matches!(self, LengthLimit | MessageGroups | Rewind),
+            (Delays, SingleActive) | (SingleActive, Delays) => present.contains(&Movable),
             (_, Spread) => self.forbids_spread(),
             // A FIFO queue has no delays for single messages.
             (Delays, Sqs) => present.contains(&MessageGroups),
@@ -163,7 +167,7 @@ impl Queue {
                 MessageGroups => set("x-message-groups", AMQPValue::Boolean(true)),
                 Rewind => set("x-rewind", number(REWIND_WINDOW)),
                 SingleActive => set("x-single-active-consumer", AMQPValue::Boolean(true)),
-                Sqs | Delays | DeadLetters | Removals | Spread => {}
+                Sqs | Delays | DeadLetters | Removals | Spread | Movable => {}
             }
         }
         if let Some(target) = self.dead_letter_queue() {
