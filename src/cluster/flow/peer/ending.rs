@@ -21,10 +21,24 @@ pub(super) struct Ending<IO> {
 }
 
 impl<IO> Ending<IO> {
-    pub(super) fn new(io: IO, supervisor: &Supervisor) -> Self {
+    /// The connection ends when the node stops, or earlier when `closed` completes.
+    pub(super) fn new(
+        io: IO,
+        supervisor: &Supervisor,
+        closed: Option<impl Future<Output = ()> + Send + 'static>,
+    ) -> Self {
+        let stopped = supervisor.stopped();
         Self {
             io,
-            stopped: Box::pin(supervisor.stopped()),
+            stopped: Box::pin(async move {
+                match closed {
+                    Some(closed) => tokio::select! {
+                        () = stopped => {}
+                        () = closed => {}
+                    },
+                    None => stopped.await,
+                }
+            }),
             over: false,
         }
     }
@@ -105,7 +119,7 @@ mod test {
     async fn a_connection_that_waits_ends_when_the_node_stops() {
         let supervisor = Supervisor::default();
         let (mut far, near) = tokio::io::duplex(64);
-        let mut near = Ending::new(near, &supervisor);
+        let mut near = Ending::new(near, &supervisor, Some(std::future::pending()));
         far.write_all(b"a").await.unwrap();
         assert_eq!(near.read_u8().await.unwrap(), b'a');
         let mut rest = Vec::new();

@@ -24,6 +24,7 @@ mod links;
 mod refusal_test;
 mod replies;
 mod service;
+mod unauthenticated;
 mod watch;
 #[cfg(feature = "sim")]
 pub mod wire;

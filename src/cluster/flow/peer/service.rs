@@ -6,9 +6,11 @@
 //! that one had confirmed could be lost.
 //! Not here: what the replicas do with what arrives.
 
+use std::any::Any;
 use std::convert::Infallible;
 use std::fmt;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,6 +36,7 @@ use super::events::WatchRequest;
 use super::frame::{self, Messages};
 use super::hub::{Hosted, Hub};
 use super::links::{CONNECTION_WINDOW, HTTP_FRAME_BYTES, Own, STREAM_WINDOW};
+use super::unauthenticated::Unauthenticated;
 use super::watch::watch;
 use super::{AUTH, CLUSTER, NODE, PeerSecurity, PeerTls, SET, TO};
 use crate::base::SetId;
@@ -63,14 +66,21 @@ struct Peers {
     security: PeerSecurity,
     strangers: Arc<Seldom>,
     foreigners: Arc<Seldom>,
+    unauthenticated: Arc<Unauthenticated>,
 }
 
 /// Where a request came from, as far as that is known.
 struct Caller(Option<TcpConnectInfo>);
 
+impl Caller {
+    fn address(&self) -> Option<SocketAddr> {
+        self.0.as_ref()?.remote_addr()
+    }
+}
+
 impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0.as_ref().and_then(TcpConnectInfo::remote_addr) {
+        match self.address() {
             Some(address) => write!(f, "{address}"),
             None => f.write_str("a peer"),
         }
@@ -128,10 +138,19 @@ where
         security,
         strangers: Arc::default(),
         foreigners: Arc::default(),
+        unauthenticated: Arc::default(),
     };
     // Streams of peers last as long as they do, so nobody waits for their end; their connections are cut.
     let ends = supervisor.clone();
-    let incoming = incoming.map(move |io| io.map(|io| Ending::new(io, &ends)));
+    let unauthenticated = Arc::clone(&peers.unauthenticated);
+    let incoming = incoming.map(move |io| {
+        let io = io?;
+        let tcp = (&io.connect_info() as &dyn Any).downcast_ref().cloned();
+        let closed = Caller(tcp)
+            .address()
+            .map(|from| unauthenticated.accepted(from));
+        Ok::<_, io::Error>(Ending::new(io, &ends, closed))
+    });
     let mut incoming = std::pin::pin!(incoming);
     loop {
         let now = tls.borrow_and_update().clone();
@@ -219,6 +238,9 @@ impl Peers {
             return Err(Status::unauthenticated(
                 "the shared secret is not this cluster's",
             ));
+        }
+        if let Some(address) = from.address() {
+            self.unauthenticated.authenticated(address);
         }
         let own = self.own.cluster.load(Ordering::Acquire);
         let theirs = number(headers, &CLUSTER).unwrap_or(0);
