@@ -9,11 +9,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::Instant;
 
 use super::log_limit::LogLimit;
 use super::node::Node;
 
+/// The soft limit is not raised beyond this, which is Linux's default ceiling. Some systems report an infinite hard limit.
+const LIMIT_MAX: u64 = 1 << 20;
 /// The reserve is a quarter of the limit, within these bounds.
 const RESERVE_MIN: u64 = 32;
 const RESERVE_MAX: u64 = 4096;
@@ -139,12 +142,24 @@ impl Node {
     }
 }
 
-/// Returns the soft limit on open files.
+/// Raises the soft limit on open files to the hard limit. Returns the old and the new limit if it has changed.
+///
+/// # Errors
+/// The system refused the new limit.
+pub fn raise_descriptor_limit() -> std::io::Result<Option<(u64, u64)>> {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted = maximum.unwrap_or(LIMIT_MAX).min(LIMIT_MAX);
+    let Some(before) = current.filter(|current| *current < wanted) else {
+        return Ok(None);
+    };
+    let current = Some(wanted);
+    setrlimit(Resource::Nofile, Rlimit { current, maximum })?;
+    Ok(Some((before, wanted)))
+}
+
+/// Returns the soft limit on open files, if there is one.
 fn descriptor_limit() -> Option<u64> {
-    let limits = std::fs::read_to_string("/proc/self/limits").ok()?;
-    let mut lines = limits.lines();
-    let line = lines.find_map(|line| line.strip_prefix("Max open files"))?;
-    line.split_whitespace().next()?.parse().ok()
+    getrlimit(Resource::Nofile).current
 }
 
 /// Returns the number of descriptors that the process has open.
@@ -171,6 +186,16 @@ mod test {
     ) -> Vec<ConnectionSlot> {
         let take = || budget.take(listener, now, || Some((1024, open))).ok();
         std::iter::from_fn(take).take(2000).collect()
+    }
+
+    #[test]
+    fn the_soft_limit_is_raised_to_the_hard_limit() {
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        let hard = maximum.unwrap_or(LIMIT_MAX).min(LIMIT_MAX);
+        let current = Some(hard - 1);
+        setrlimit(Resource::Nofile, Rlimit { current, maximum }).unwrap();
+        raise_descriptor_limit().unwrap();
+        assert_eq!(descriptor_limit(), Some(hard));
     }
 
     #[test]

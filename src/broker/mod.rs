@@ -91,7 +91,7 @@ pub use attempts::Attempts;
 pub use clients::{ChannelView, Client, ConsumerView, Described, watch_access};
 pub use dead_letter::run as run_set_effects;
 pub use death::death_reason;
-pub use descriptors::{ConnectionSlot, ListenerKind};
+pub use descriptors::{ConnectionSlot, ListenerKind, raise_descriptor_limit};
 pub use direct::{Direct, Got, Refused, Settled};
 pub use failures::Failures;
 pub use filter::{Filter, Filtered};

@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 
 use crate::broker::listener::{self, Entrance, SocketOptions};
 use crate::broker::tls::{TlsError, TlsOptions, TlsServer};
-use crate::broker::{ListenerKind, Node, listener::accept};
+use crate::broker::{ListenerKind, Node, listener::accept, raise_descriptor_limit};
 use crate::config::Config;
 use crate::http::api::{self, Api, Listener};
 use crate::http::{MetricsState, Queues, WebListener, serve};
@@ -155,11 +155,16 @@ fn queues(config: &Config) -> Result<[Option<Bound>; 2], NodeError> {
 }
 
 impl Doors {
-    /// Reads certificates and binds every address.
+    /// Raises the limit on open files, reads certificates and binds every address.
     ///
     /// # Errors
     /// [`NodeError::Tls`], [`NodeError::Listen`].
     pub fn open(config: &Config) -> Result<Self, NodeError> {
+        match raise_descriptor_limit() {
+            Ok(Some((from, to))) => tracing::info!(from, to, "raised the limit on open files"),
+            Ok(None) => {}
+            Err(error) => tracing::warn!(%error, "could not raise the limit on open files"),
+        }
         let tls = TlsServers::new(config)?;
         Ok(Self {
             plain: all(&config.listeners, &config.socket)?,
