@@ -97,8 +97,12 @@ impl Node {
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("a second handle"))
             .stderr(log);
-        // By default on all addresses, those of other clusters too. The oldest releases have no such listener.
-        if self.binary == build::binary() {
+        // By default this listener binds all addresses, including those of other nodes. Release 0.1.0 does not have it.
+        let has_http_option = || {
+            let help = Command::new(&self.binary).arg("--help").output();
+            String::from_utf8_lossy(&help.expect("the binary starts").stdout).contains("--http")
+        };
+        if self.binary == build::binary() || has_http_option() {
             command.args(["--http", &format!("{}:9324", self.host)]);
         }
         if let Some(library) = &self.preload {
