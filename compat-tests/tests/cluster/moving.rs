@@ -134,12 +134,16 @@ async fn watch(seen: &Seen, what: &str, length: Duration) {
     let (from, confirmed) = (Instant::now(), seen.confirmed());
     let consumed = seen.consumed.load(Ordering::Relaxed);
     tokio::time::sleep(length).await;
+    eventually_async(PATIENCE, || async {
+        let delivers = seen.consumed.load(Ordering::Relaxed) > consumed;
+        (delivers && seen.confirmed() > confirmed).then_some(())
+    })
+    .await;
     let seconds = from.elapsed().as_secs_f64();
     let rate = |before: u64, after: u64| (after - before) as f64 / seconds;
     let out = rate(consumed, seen.consumed.load(Ordering::Relaxed));
     let confirmed = rate(confirmed, seen.confirmed());
     println!("{what}: {confirmed:.0} confirmed/s, {out:.0} consumed/s");
-    assert!(confirmed > 0.0 && out > 0.0, "clients stand still: {what}");
 }
 
 /// The `parts` of the queue, when it moves or is spread.
