@@ -246,8 +246,8 @@ mod tests {
         let silent = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = silent.local_addr().unwrap();
         let error = ask(at, false, Instant::now() + Duration::from_millis(50)).unwrap_err();
-        assert!(error.to_string().contains("in time"), "{error}");
+        assert!(error.to_string().contains("timed out"), "{error}");
         let error = ask(at, false, Instant::now()).unwrap_err();
-        assert!(error.to_string().contains("in time"), "{error}");
+        assert!(error.to_string().contains("timed out"), "{error}");
     }
 }
