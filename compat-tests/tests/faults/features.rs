@@ -234,7 +234,10 @@ async fn queue_features_keep_their_guarantees_whatever_fails() {
     if skipped_on_foreign("faults") {
         return;
     }
-    let seed = env_number("COMPAT_FAULT_SEED", rand::random());
+    let length = Duration::from_secs(60 * env_number("COMPAT_FAULT_MINUTES", 0)).max(SHORT);
+    // The short form always makes the same choices, so that a failure points to the change under test.
+    let default_seed = if length > SHORT { rand::random() } else { 1 };
+    let seed = env_number("COMPAT_FAULT_SEED", default_seed);
     let nodes = usize::try_from(env_number("COMPAT_FAULT_NODES", 5)).expect("a small number");
     assert!(
         (3..=9).contains(&nodes),
@@ -242,7 +245,6 @@ async fn queue_features_keep_their_guarantees_whatever_fails() {
     );
     let repeat = format!("COMPAT_FAULT_SEED={seed} COMPAT_FAULT_NODES={nodes}");
     println!("{repeat}");
-    let length = Duration::from_secs(60 * env_number("COMPAT_FAULT_MINUTES", 0)).max(SHORT);
 
     let mut settings = super::settings(DISCONNECTED_TIMEOUT.as_secs() * 1000);
     let replace_after = REPLACE_AFTER.as_secs().to_string();
