@@ -493,7 +493,7 @@ async fn enter(
         known = cluster::seen(&links, &membership).await;
         if identity.overtake(known.incarnation)? {
             tracing::warn!(
-                "the data folder is an older copy: what it lacks is had from the others"
+                "the data directory is an older copy; fetching the missing data from peers"
             );
             known.of_all(&config.data_dir);
         }
