@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::reconcile::LeadingSince;
 use super::start::Cluster;
 use crate::base::ClusterLevel;
 use crate::cluster::flow::outbox::Refusal;
@@ -79,7 +80,12 @@ impl Cluster {
                     );
                     break;
                 }
-                Err(_) => tokio::time::sleep(RETRY_AFTER).await,
+                Err(_) => {
+                    // A founder that is not one of the topology's voters cannot start before the leader has added it as a learner.
+                    self.align_topology(&self.members(), &mut LeadingSince::default())
+                        .await;
+                    tokio::time::sleep(RETRY_AFTER).await;
+                }
             }
         }
         Ok(())

@@ -41,7 +41,7 @@ const STEP_LIMIT: Duration = Duration::from_secs(3);
 const FOLLOW_EVERY: Duration = Duration::from_secs(2);
 
 /// The time since which this node has led each group.
-type LeadingSince = HashMap<SetId, Instant>;
+pub(super) type LeadingSince = HashMap<SetId, Instant>;
 
 /// The members that a group should have.
 struct Wanted {
@@ -155,7 +155,12 @@ impl Cluster {
             };
             self.align(set.id, group, wanted, leading).await;
         }
-        let wanted = |led| self.wanted_in_topology(&nodes, led);
+        self.align_topology(&nodes, leading).await;
+    }
+
+    /// Takes the next step towards the topology's wanted members, if this node leads it.
+    pub(super) async fn align_topology(&self, nodes: &[NodeRecord], leading: &mut LeadingSince) {
+        let wanted = |led| self.wanted_in_topology(nodes, led);
         self.align(SetId::TOPOLOGY, &self.topology_group, wanted, leading)
             .await;
     }
