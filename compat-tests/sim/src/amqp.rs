@@ -1,17 +1,24 @@
 //! The client's side of AMQP, as far as the clients here need it: one channel, one consumer, methods as bytes.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use leveret::amqp::encode;
+use leveret::amqp::{PERSISTENT, encode};
 use leveret::base::ChannelId;
 use leveret::broker::pipe::PipeEnd;
 use tokio::io::Interest;
 
 const CHANNEL: ChannelId = ChannelId(1);
 const FRAME_MAX: u32 = 131_072;
-/// Durable, and with a message id: the flags, and delivery mode 2.
-const PROPERTIES: &[u8] = &[0x10, 0x80, 2];
+/// The property flags of a message with headers, a delivery mode and a message id.
+const PROPERTY_FLAGS: u16 = 0x3080;
 
 type Ids = (u16, u16);
+
+/// A value in a field table.
+pub enum Field {
+    Text(String),
+    Number(u32),
+    True,
+}
 
 /// What the broker says.
 #[derive(Debug)]
@@ -57,6 +64,25 @@ fn short(out: &mut BytesMut, text: &str) {
 fn long(out: &mut BytesMut, text: &[u8]) {
     out.put_u32(text.len() as u32);
     out.put_slice(text);
+}
+
+fn table(out: &mut BytesMut, fields: &[(&str, Field)]) {
+    let mut table = BytesMut::new();
+    for (name, value) in fields {
+        short(&mut table, name);
+        match value {
+            Field::Text(text) => {
+                table.put_u8(b'S');
+                long(&mut table, text.as_bytes());
+            }
+            Field::Number(number) => {
+                table.put_u8(b'l');
+                table.put_i64(i64::from(*number));
+            }
+            Field::True => table.put_slice(b"t\x01"),
+        }
+    }
+    long(out, &table);
 }
 
 fn take_short(from: &mut Bytes) -> Bytes {
@@ -145,6 +171,25 @@ impl Client {
         self.ask((85, 10), &[0]).await
     }
 
+    /// queue.declare of a durable queue.
+    pub async fn declare(&mut self, queue: &str, arguments: &[(&str, Field)]) -> Option<()> {
+        let mut declare = BytesMut::new();
+        declare.put_u16(0);
+        short(&mut declare, queue);
+        declare.put_u8(0b10);
+        table(&mut declare, arguments);
+        self.ask((50, 10), &declare).await
+    }
+
+    /// queue.purge.
+    pub async fn purge(&mut self, queue: &str) -> Option<()> {
+        let mut purge = BytesMut::new();
+        purge.put_u16(0);
+        short(&mut purge, queue);
+        purge.put_u8(0);
+        self.ask((50, 30), &purge).await
+    }
+
     /// basic.consume, with at most `prefetch` unsettled; without acks if that is `None`.
     pub async fn consume(&mut self, queue: &str, prefetch: Option<u16>) -> Option<()> {
         let mut qos = BytesMut::new();
@@ -162,18 +207,26 @@ impl Client {
     }
 
     /// Publishes to a queue by its name.
-    pub fn publish(&self, queue: &str, id: &[u8], body: &[u8]) {
+    pub fn publish(&self, queue: &str, id: &str, headers: &[(&str, Field)], body: &str) {
         let mut publish = BytesMut::new();
         publish.put_u16(0);
         short(&mut publish, "");
         short(&mut publish, queue);
         publish.put_u8(0);
         self.send(CHANNEL, (60, 40), &publish);
-        let mut properties = BytesMut::from(PROPERTIES);
-        properties.put_u8(id.len() as u8);
-        properties.put_slice(id);
+        let mut properties = BytesMut::new();
+        properties.put_u16(PROPERTY_FLAGS);
+        table(&mut properties, headers);
+        properties.put_u8(PERSISTENT);
+        short(&mut properties, id);
         let mut content = BytesMut::new();
-        encode::content(&mut content, CHANNEL, FRAME_MAX, &properties, body);
+        encode::content(
+            &mut content,
+            CHANNEL,
+            FRAME_MAX,
+            &properties,
+            body.as_bytes(),
+        );
         self.write(&content);
     }
 
@@ -183,9 +236,9 @@ impl Client {
         self.write(&ack);
     }
 
-    pub fn requeue(&self, tag: u64) {
+    pub fn nack(&self, tag: u64, requeue: bool) {
         let mut nack = BytesMut::new();
-        encode::nack(&mut nack, CHANNEL, tag, false, true);
+        encode::nack(&mut nack, CHANNEL, tag, false, requeue);
         self.write(&nack);
     }
 

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use leveret::log::faulty_disk::FaultyDisk;
 use turmoil::Sim;
 
-use crate::world::{MOST, World};
+use crate::plan::{Outage, Scenario};
+use crate::world::World;
 
 /// What ends a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,7 +27,7 @@ pub struct Faults {
     world: World,
     mends: BTreeMap<(Duration, u64), Mend>,
     count: u64,
-    down: [bool; MOST],
+    down: Vec<bool>,
     /// Of 1000 tenths of a second, those with a fault.
     rate: u64,
 }
@@ -36,12 +38,17 @@ fn host(at: usize) -> String {
 
 impl Faults {
     pub fn new(world: &World) -> Self {
-        let rate = [10, 30, 60, 120][world.roll(0..4) as usize];
+        let rate = match world.plan.scenario {
+            Scenario::Single => 600,
+            // Further faults often end a long outage early.
+            _ if world.plan.outage.is_some() => world.pick(&[0, 10, 30]),
+            _ => world.pick(&[10, 30, 60, 120]),
+        };
         Self {
             world: world.clone(),
             mends: BTreeMap::new(),
             count: 0,
-            down: [false; MOST],
+            down: vec![false; world.plan.restore_node() + 1],
             rate,
         }
     }
@@ -57,10 +64,13 @@ impl Faults {
         for at in self.world.present() {
             let ended = self.world.with(|state| {
                 let node = &state.nodes[at];
-                node.fatal.is_some() || node.disk.is_off()
+                node.exited || node.disk.is_off()
             });
             if ended && !self.down[at] {
-                let after = self.world.roll(200..3000);
+                let after = match self.world.plan.scenario {
+                    Scenario::Single => self.world.roll(1..50),
+                    _ => self.world.roll(200..3000),
+                };
                 self.crash(sim, at, after);
             }
         }
@@ -86,6 +96,12 @@ impl Faults {
     }
 
     fn crash(&mut self, sim: &mut Sim<'_>, at: usize, down_ms: u64) {
+        self.stop(sim, at);
+        self.later(down_ms, Mend::Start(at));
+    }
+
+    /// Cuts a node's power.
+    pub fn stop(&mut self, sim: &mut Sim<'_>, at: usize) {
         self.world.note(&format!("n{} is down", at + 1));
         self.world.with(|state| {
             state.counts.crashes += 1;
@@ -98,14 +114,13 @@ impl Faults {
         self.world.with(|state| {
             let node = &mut state.nodes[at];
             node.disk = node.disk.crash();
-            node.fatal = None;
+            (node.exited, node.disk_fault) = (false, false);
             node.stalled_until = Duration::ZERO;
         });
         self.down[at] = true;
-        self.later(down_ms, Mend::Start(at));
     }
 
-    fn mend(&mut self, sim: &mut Sim<'_>, mend: Mend) {
+    pub fn mend(&mut self, sim: &mut Sim<'_>, mend: Mend) {
         self.world.note(&format!("{mend:?}"));
         match mend {
             Mend::Start(at) => {
@@ -130,6 +145,9 @@ impl Faults {
         if self.world.roll(0..1000) >= self.rate {
             return;
         }
+        if self.world.plan.scenario == Scenario::Single {
+            return self.cut_power(0, 0..120);
+        }
         let present = self.world.present();
         let count = present.len() as u64;
         let first = self.world.roll(0..count);
@@ -151,11 +169,7 @@ impl Faults {
                     self.restart(sim, at, span + at as u64 * 100);
                 }
             }
-            3 | 4 if up => {
-                let after = self.world.roll(0..60);
-                self.world
-                    .with(|state| state.nodes[at].disk.power_off_after(after));
-            }
+            3 | 4 => self.cut_power(at, 0..60),
             5 => {
                 for other in present.into_iter().filter(|other| *other != at) {
                     self.cut(sim, at, other, span);
@@ -182,29 +196,70 @@ impl Faults {
             }),
             12 if up => {
                 let after = self.world.roll(0..20);
-                self.world
-                    .with(|state| state.nodes[at].disk.fill_after(after));
+                self.faulty_disk(at).fill_after(after);
                 self.later(span, Mend::Disk(at));
             }
             13 if up => {
                 let after = self.world.roll(0..20);
-                self.world
-                    .with(|state| state.nodes[at].disk.fail_syncs_after(after));
+                self.faulty_disk(at).fail_syncs_after(after);
                 self.later(span, Mend::Disk(at));
             }
-            14 if up => {
+            14 if up && self.world.with(|state| state.nodes[at].started) => {
                 let after = self.world.roll(0..5);
-                self.world.with(|state| {
-                    if state.nodes[at].started {
-                        state.nodes[at].disk.flip_read_after(after);
-                    }
-                });
+                self.faulty_disk(at).flip_read_after(after);
             }
             15 => {
                 let skew = self.world.roll(0..1_200_000) as i64 - 600_000;
-                self.world.with(|state| state.nodes[at].skew = skew);
+                self.world.with(|state| {
+                    state.nodes[at].skew = skew;
+                    state.history.clocks_jumped = true;
+                });
             }
             _ => {}
+        }
+    }
+
+    /// Returns a node's disk for a fault to be injected. From now on the node may exit.
+    fn faulty_disk(&self, at: usize) -> FaultyDisk {
+        self.world.with(|state| {
+            state.nodes[at].disk_fault = true;
+            state.nodes[at].disk.clone()
+        })
+    }
+
+    /// Lets the power fail in the middle of one of the next disk operations.
+    fn cut_power(&self, at: usize, operations: std::ops::Range<u64>) {
+        if !self.down[at] {
+            let after = self.world.roll(operations);
+            let disk = self.world.with(|state| state.nodes[at].disk.clone());
+            match self.world.roll(0..3) {
+                // Renames that precede the sync may be lost.
+                0 => disk.power_off_after_dir_syncs(self.world.roll(0..4)),
+                _ => disk.power_off_after(after),
+            }
+        }
+    }
+
+    /// Takes several nodes down, or separates them from the others.
+    pub fn begin_outage(&mut self, sim: &mut Sim<'_>, outage: Outage) {
+        let mut others = self.world.present();
+        let mut victims = Vec::new();
+        for _ in 0..outage.nodes {
+            victims.push(others.remove(self.world.roll(0..others.len() as u64) as usize));
+        }
+        let names: Vec<String> = victims.iter().copied().map(host).collect();
+        self.world.note(&format!("{outage:?} of {names:?}"));
+        let span = outage.lasts.as_millis() as u64;
+        for &at in &victims {
+            if !outage.partition {
+                self.restart(sim, at, span);
+                continue;
+            }
+            self.world.with(|state| state.cut_off = Some(at));
+            for &other in &others {
+                self.cut(sim, at, other, span);
+                self.cut(sim, other, at, span);
+            }
         }
     }
 
@@ -215,7 +270,6 @@ impl Faults {
 
     /// Ends every fault; the clocks stay wrong.
     pub fn heal(&mut self, sim: &mut Sim<'_>) {
-        self.world.note("healing");
         let mends: Vec<Mend> = std::mem::take(&mut self.mends).into_values().collect();
         for mend in mends {
             self.mend(sim, mend);

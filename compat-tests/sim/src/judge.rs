@@ -1,26 +1,26 @@
-//! What must hold, looked at while a run goes on and at its end.
+//! Checks of the cluster's own state, during a run and at its end. [`crate::history`] checks what clients see.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use leveret::base::{ClusterLevel, PipeId, SetId};
+use leveret::base::{ClusterLevel, NodeId, PipeId, SetId};
+use leveret::cluster::Cluster;
 use leveret::model::set::SetMachine;
 
-use crate::world::{MessageId, World};
+use crate::world::World;
 
-/// What was seen so far of terms and states.
+/// The terms and states that were seen so far.
 #[derive(Default)]
 pub struct Judge {
     leaders: BTreeMap<(SetId, u64), usize>,
     digests: BTreeMap<(SetId, u64), (usize, u64)>,
+    nameless: BTreeSet<NodeId>,
 }
 
 impl Judge {
     /// One leader per term that takes proposals.
     pub fn leaders(&mut self, world: &World) {
-        for at in world.present() {
-            let Some(cluster) = world.with(|state| state.nodes[at].cluster.upgrade()) else {
-                continue;
-            };
+        for (at, cluster) in world.serving() {
             for (set, handle) in cluster.sets() {
                 let Some(group) = handle.group() else {
                     continue;
@@ -49,10 +49,7 @@ impl Judge {
 
     /// Equal states at equal indexes.
     pub fn states(&mut self, world: &World) {
-        for at in world.present() {
-            let Some(cluster) = world.with(|state| state.nodes[at].cluster.upgrade()) else {
-                continue;
-            };
+        for (at, cluster) in world.serving() {
             for (set, handle) in cluster.sets().filter(|(set, _)| !set.is_local()) {
                 let seen = handle.with(|replica| {
                     let machine = replica.machine();
@@ -80,54 +77,127 @@ impl Judge {
         }
     }
 
-    /// Whether nothing is left to do: all run, all was heard of, all confirmed was delivered, nothing is queued.
-    pub fn drained(&self, world: &World) -> Result<(), String> {
-        for at in world.present() {
-            let (cluster, busy) =
-                world.with(|state| (state.nodes[at].cluster.upgrade(), state.busy[at]));
-            let cluster = cluster.ok_or_else(|| format!("n{} does not serve", at + 1))?;
-            if busy {
-                return Err(format!("n{} waits for confirms", at + 1));
-            }
-            let own = cluster.node();
-            let (members, drains) = cluster.topology.read(|topology| {
-                let sets = topology.sets().filter(|set| set.members.contains(&own));
-                let drains = topology.draining().next().map(|queue| queue.name.clone());
-                (sets.map(|set| set.id).collect::<Vec<_>>(), drains)
+    /// Every member has a name and an address.
+    pub fn members(&mut self, world: &World) {
+        for (at, cluster) in world.serving() {
+            let nameless: Vec<NodeId> = cluster.topology.read(|topology| {
+                let nodes = topology.nodes();
+                let nameless = nodes.filter(|node| node.name.is_empty() || node.address.is_empty());
+                nameless.map(|node| node.id).collect()
             });
-            if let Some(queue) = drains {
-                return Err(format!("{queue} has left a set and still drains there"));
-            }
-            for (set, handle) in cluster.sets().filter(|(set, _)| members.contains(set)) {
-                let left = handle.with(|replica| {
-                    let machine = replica.machine();
-                    let totals = machine.totals();
-                    (totals.ready + totals.unsettled > 0).then(|| (totals, holding(machine)))
-                });
-                if let Some((totals, by)) = left.flatten() {
-                    let (ready, unsettled) = (totals.ready, totals.unsettled);
-                    return Err(format!(
-                        "n{} set {set}: {ready} ready, {unsettled} leased: {by}{}",
-                        at + 1,
-                        pipes(world, set)
-                    ));
+            // Below level 6 the replicated rules allow such a member.
+            for node in nameless.into_iter().filter(|_| !world.plan.upgrades()) {
+                if self.nameless.insert(node) {
+                    let text = format!(
+                        "n{} knows member {node} without a name or an address",
+                        at + 1
+                    );
+                    world.violation(text);
                 }
             }
         }
-        match missing(world) {
-            Some(id) => Err(format!("{id:?} was confirmed and is lost")),
-            None => Ok(()),
+    }
+}
+
+/// Checks that every founder serves, and that every set is at the newest feature level.
+pub fn formed(world: &World) -> Result<(), String> {
+    led(world)?;
+    for (at, cluster) in world.serving() {
+        let (level, sets) = cluster
+            .topology
+            .read(|topology| (topology.level(), topology.sets().count()));
+        let replicas = cluster.sets().filter(|(set, _)| !set.is_local());
+        let mut levels =
+            replicas.filter_map(|(_, handle)| handle.with(|replica| replica.machine().level()));
+        if sets < world.plan.founders
+            || level < ClusterLevel::NEWEST
+            || levels.any(|level| level < ClusterLevel::NEWEST)
+        {
+            return Err(format!("n{} lacks a set or the newest level", at + 1));
         }
     }
+    Ok(())
+}
+
+/// Checks that every node serves, and that the topology and every set have a leader.
+fn led(world: &World) -> Result<(), String> {
+    if let Some(at) = world
+        .present()
+        .into_iter()
+        .find(|at| world.cluster(*at).is_none())
+    {
+        return Err(format!("n{} does not serve", at + 1));
+    }
+    let (mut sets, mut led) = (BTreeSet::from([SetId::TOPOLOGY]), BTreeSet::new());
+    for (_, cluster) in world.serving() {
+        cluster
+            .topology
+            .read(|topology| sets.extend(topology.sets().map(|set| set.id)));
+        let groups = cluster
+            .sets()
+            .filter_map(|(set, handle)| Some((set, handle.group()?)));
+        let groups = groups.chain([(SetId::TOPOLOGY, cluster.topology_group())]);
+        led.extend(
+            groups
+                .filter(|(_, group)| group.is_leader())
+                .map(|(set, _)| set),
+        );
+    }
+    match sets.difference(&led).next() {
+        Some(set) => Err(format!("set {set} has no leader{}", pipes(world, *set))),
+        None => Ok(()),
+    }
+}
+
+/// Checks that the cluster has recovered and that its queues are empty.
+pub fn drained(world: &World) -> Result<(), String> {
+    led(world)?;
+    let mut serving = world.serving().into_iter();
+    serving.try_for_each(|(at, cluster)| empty(world, at, &cluster))
+}
+
+/// Checks that every publish was answered and every confirmed message was consumed.
+pub fn consumed(world: &World) -> Result<(), String> {
+    if let Some(at) = world.with(|state| state.busy.first().copied()) {
+        return Err(format!("n{} waits for confirms", at + 1));
+    }
+    let lost = world.with(|state| state.history.owed(Duration::MAX, Duration::MAX));
+    lost.first().map_or(Ok(()), |first| {
+        Err(format!(
+            "{} confirmed messages are lost, the first is {first}",
+            lost.len()
+        ))
+    })
+}
+
+fn empty(world: &World, at: usize, cluster: &Cluster) -> Result<(), String> {
+    let own = cluster.node();
+    let (members, drains) = cluster.topology.read(|topology| {
+        let sets = topology.sets().filter(|set| set.members.contains(&own));
+        let drains = topology.draining().next().map(|queue| queue.name.clone());
+        (sets.map(|set| set.id).collect::<Vec<_>>(), drains)
+    });
+    for (set, handle) in cluster.sets().filter(|(set, _)| members.contains(set)) {
+        let left = handle.with(|replica| {
+            let machine = replica.machine();
+            let mut queues = machine.queues();
+            let (queue, left) = queues
+                .find(|(_, of)| of.ready + of.unsettled + of.delayed + of.dead_letters > 0)?;
+            Some(format!("queue {queue}: {left:?} {}", holding(machine)))
+        });
+        if let Some(left) = left.flatten() {
+            return Err(format!("n{} set {set} {left}{}", at + 1, pipes(world, set)));
+        }
+    }
+    drains.map_or(Ok(()), |queue| {
+        Err(format!("the move of {queue} does not end"))
+    })
 }
 
 /// How far each node is with a set.
 fn pipes(world: &World, set: SetId) -> String {
     let mut out = String::new();
-    for at in world.present() {
-        let Some(cluster) = world.with(|state| state.nodes[at].cluster.upgrade()) else {
-            continue;
-        };
+    for (at, cluster) in world.serving() {
         let handle = cluster.sets().find(|(id, _)| *id == set);
         if let Some((_, handle)) = handle {
             let metrics = handle.any_group().map(|group| group.metrics());
@@ -147,13 +217,4 @@ fn holding(machine: &SetMachine) -> String {
         }
     }
     out
-}
-
-/// A confirmed message that nobody ever got.
-fn missing(world: &World) -> Option<MessageId> {
-    world.with(|state| {
-        let mut all = state.history.iter();
-        let found = all.find(|(_, fate)| fate.confirmed && fate.kept && fate.deliveries == 0);
-        found.map(|(id, _)| *id)
-    })
 }

@@ -1,45 +1,64 @@
-//! One life of one node: the real broker over the simulated disk and network, without its doors.
+//! One life of one node: the real broker over the simulated disk and network, without its listeners.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use leveret::amqp::{AMQPValue, FieldTable, ProtocolError};
-use leveret::base::{Clock, Millis, NodeId, PipeId, SetId, SystemClock};
+use futures_util::future::BoxFuture;
+use leveret::base::{Clock, Millis, NodeId, PipeId, SetId, WallClock};
 use leveret::broker::alarm::Alarms;
 use leveret::broker::tls::NameFrom;
 use leveret::broker::{self, Access, Direct, Node, NodeOptions, ObjectLimits, Stats, pipe};
-use leveret::cluster::peer::control::{Ask, Told};
 use leveret::cluster::peer::{self, Hub, Links, Own, PeerSecurity};
 use leveret::cluster::{self, Candidate, Cluster, ClusterOptions, Membership, Patience, Upgrades};
+use leveret::http::Queues;
 use leveret::log::LogOptions;
 use leveret::log::faulty_disk::FaultyDisk;
-use leveret::model::set::Rewind;
-use leveret::model::topology::{
-    ApplyTo, Formation, NodeRecord, NodeState, Pattern, Policy, PolicyScope, QueueDefaults, Seed,
-    SettingsCommand, TopologyCommand,
-};
+use leveret::model::topology::{Formation, NodeRecord, NodeState, QueueDefaults, Seed};
 use leveret::raft::GroupOptions;
 use leveret::rt::Supervisor;
 use leveret::session::SessionConfig;
 use tokio::sync::mpsc;
 
-use crate::queues::QUEUES;
-use crate::world::{NODES, World};
+use crate::plan::DISCONNECTED_TIMEOUT;
+use crate::world::{Exit, World};
 use crate::{disk, net};
 
-/// How long queues keep their past: a part that a queue has left is there for as long.
-const KEPT_MS: u32 = 3_000;
+pub const DATA_DIR: &str = "/data";
+/// The wall clock at the start of a run: 01:00 UTC on [`EPOCH_DAY`].
+const EPOCH_MS: i64 = 1_700_010_000_000;
+const EPOCH_DAY: &str = "20231115";
 
-/// What is asked of a node from outside.
+/// The parts of a node that answer requests without an AMQP connection.
+#[derive(Clone)]
+pub struct Services {
+    pub node: Arc<Node>,
+    /// The SQS handlers.
+    pub queues: Option<Arc<Queues>>,
+}
+
+impl Services {
+    pub fn direct(&self) -> Direct {
+        Direct::operator(&self.node, "/")
+    }
+}
+
+/// Work for a node from outside.
 pub enum Order {
-    /// A client comes.
+    /// An AMQP client connects.
     Serve(pipe::PipeEnd),
-    /// An operator's wish.
-    Ask(Ask),
-    /// A queue is taken back by so many ms, or its last rewind is.
-    Rewind(&'static str, Option<u64>),
+    /// A request runs as a task of the node.
+    Run(Box<dyn FnOnce(Services) -> BoxFuture<'static, ()> + Send>),
+}
+
+impl Order {
+    pub fn run<F>(handle: impl FnOnce(Services) -> F + Send + 'static) -> Self
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        Self::Run(Box::new(|services| Box::pin(handle(services))))
+    }
 }
 
 /// What a node is called.
@@ -47,13 +66,13 @@ pub fn name(at: usize) -> String {
     format!("n{}", at + 1)
 }
 
-fn address(at: usize) -> String {
+pub fn address(at: usize) -> String {
     format!("{}:{}", name(at), net::PORT)
 }
 
 /// The membership of one of the first nodes.
-pub fn founder(at: usize) -> Membership {
-    let nodes = (0..NODES).map(|at| NodeRecord {
+pub fn founder(at: usize, founders: usize) -> Membership {
+    let nodes = (0..founders).map(|at| NodeRecord {
         id: NodeId(at as u64 + 1),
         name: name(at),
         address: address(at),
@@ -84,7 +103,7 @@ pub async fn live(world: World, at: usize, shape: Shape) -> turmoil::Result {
         let node = &mut state.nodes[at];
         node.incarnation += 1;
         node.dead = Arc::default();
-        node.fatal = None;
+        node.exited = false;
         node.runtime = Some(tokio::runtime::Handle::current().id());
         node.started = false;
         (node.incarnation, Arc::clone(&node.dead))
@@ -100,22 +119,21 @@ pub async fn live(world: World, at: usize, shape: Shape) -> turmoil::Result {
     let (cluster, effects) = match started {
         Ok(started) => started,
         Err(error) => {
-            world.fatal(at, &error.to_string());
+            let exit = match error {
+                cluster::StartError::Removed => Exit::Removed,
+                _ => Exit::Failed,
+            };
+            world.exited(at, exit, &error.to_string());
             return Ok(());
         }
     };
     let node = broker(at, &cluster, &supervisor);
     let letters = broker::run_set_effects(Arc::clone(&node), effects);
     supervisor.spawn_chore("dead letters", letters);
-    let direct = Direct::operator(&node, "/");
-    let kinds = world.with(|state| state.kinds);
-    for (queue, kind) in QUEUES.into_iter().zip(kinds) {
-        let declared = direct.declare_queue(queue.to_owned(), true, false, kind.arguments());
-        if let Err(error) = declared.await {
-            world.fatal(at, &format!("{queue} could not be declared: {error}"));
-            return Ok(());
-        }
-    }
+    let services = Services {
+        queues: Queues::simulated(&node),
+        node: Arc::clone(&node),
+    };
     let (orders, mut ordered) = mpsc::unbounded_channel();
     world.with(|state| {
         let node = &mut state.nodes[at];
@@ -129,7 +147,7 @@ pub async fn live(world: World, at: usize, shape: Shape) -> turmoil::Result {
         let order = tokio::select! {
             biased;
             why = cluster.leaving() => {
-                world.fatal(at, &format!("{why:?}"));
+                world.exited(at, Exit::Removed, &format!("{why:?}"));
                 return Ok(());
             }
             order = ordered.recv() => order,
@@ -139,55 +157,12 @@ pub async fn live(world: World, at: usize, shape: Shape) -> turmoil::Result {
                 clients += 1;
                 pipe::serve(&node, end, clients);
             }
-            Some(Order::Ask(ask)) => {
-                let (world, cluster) = (world.clone(), Arc::clone(&cluster));
-                supervisor.spawn("operator", async move {
-                    let moves = matches!(ask, Ask::Place { .. });
-                    let told = cluster.told(ask).await;
-                    let done = matches!(told, Told::Text(_));
-                    world.note(&format!("an operator is told {told:?}"));
-                    world.with(|state| state.counts.moves += u64::from(moves && done));
-                });
-            }
-            Some(Order::Rewind(queue, back)) => {
-                let (world, direct) = (world.clone(), Direct::operator(&node, "/"));
-                let now = SystemClock.now();
-                let to = back.map_or(Rewind::Undo, |ms| Rewind::Time(now.since(Millis(ms))));
-                supervisor.spawn("rewind", async move {
-                    let brought = match keep(&direct).await {
-                        Ok(()) => direct.rewind(queue, to, false).await,
-                        Err(error) => Err(error),
-                    };
-                    world.note(&format!("{queue} {to:?}: {brought:?}"));
-                    let brought = brought.map_or(0, |brought| brought.messages);
-                    world.with(|state| state.counts.rewound += brought);
-                });
+            Some(Order::Run(handle)) => {
+                supervisor.spawn("simulated request", handle(services.clone()));
             }
             None => std::future::pending().await,
         }
     }
-}
-
-/// Has every queue keep what was consumed, and know what was published; refused until the cluster knows the words.
-async fn keep(direct: &Direct) -> Result<(), ProtocolError> {
-    let mut definition = FieldTable::default();
-    for (key, ms) in [("rewind", KEPT_MS), ("deduplication", KEPT_MS)] {
-        definition.insert(key.into(), AMQPValue::LongUInt(ms));
-    }
-    let policy = Policy {
-        vhost: "/".to_owned(),
-        name: "past".to_owned(),
-        pattern: Pattern::new(String::new()),
-        apply_to: ApplyTo::Queues,
-        priority: 0,
-        definition,
-    };
-    let put = SettingsCommand::PutPolicy {
-        scope: PolicyScope::User,
-        policy,
-    };
-    direct.change(TopologyCommand::Settings(put)).await?;
-    Ok(())
 }
 
 fn broker(at: usize, cluster: &Arc<Cluster>, supervisor: &Supervisor) -> Arc<Node> {
@@ -252,7 +227,7 @@ async fn enter(
                 name: name(at),
                 address: address(at),
                 token,
-                peers: (0..NODES)
+                peers: (0..world.plan.founders)
                     .filter(|other| *other != at)
                     .map(address)
                     .collect(),
@@ -261,7 +236,7 @@ async fn enter(
             match cluster::find(candidate, &links, &hub, supervisor).await {
                 Ok(membership) => membership,
                 Err(error) => {
-                    world.fatal(at, &error.to_string());
+                    world.exited(at, Exit::NotAdmitted, &error.to_string());
                     return Ok(None);
                 }
             }
@@ -278,7 +253,7 @@ async fn enter(
     });
     let node = membership.node;
     Ok(Some(ClusterOptions {
-        data_dir: PathBuf::from("/data"),
+        data_dir: PathBuf::from(DATA_DIR),
         pipe: PipeId { node, incarnation },
         name: name(at),
         address: address(at),
@@ -297,8 +272,8 @@ async fn enter(
         }),
         queue_defaults: QueueDefaults::default(),
         patience: Patience {
-            leases: Duration::from_secs(5),
-            replicas: Duration::from_secs(600),
+            leases: DISCONNECTED_TIMEOUT,
+            replicas: world.plan.replace_after,
         },
         sets_per_node: 1,
         upgrades: Upgrades {
@@ -331,7 +306,8 @@ fn group(
             cache_bytes: 32 << 10,
             read_cache_bytes: 16 << 10,
             direct: shape.direct,
-            spare_segments: 0,
+            // Deleted segments are recycled.
+            spare_segments: 1,
             whole: false,
             host: Some(Arc::new(spindle.clone())),
         };
@@ -341,16 +317,22 @@ fn group(
         let (world, dead) = (world.clone(), Arc::clone(&dead));
         options.on_fatal = Arc::new(move |set, reason| {
             if !dead.swap(true, Ordering::AcqRel) {
-                world.fatal(at, &format!("set {set}: {reason}"));
+                world.exited(at, Exit::Failed, &format!("set {set}: {reason}"));
             }
         });
         options
     })
 }
 
+/// The wall clock of the node that runs now, as the header `X-Amz-Date` has it.
+pub fn amz_date() -> String {
+    let seconds = WallClock.now().0 / 1000;
+    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+    format!("{EPOCH_DAY}T{hour:02}{minute:02}{second:02}Z")
+}
+
 /// The wall clock of whichever node runs now.
 pub fn wall(world: &World) -> Millis {
-    const EPOCH_MS: i64 = 1_700_000_000_000;
     let now = turmoil::sim_elapsed().unwrap_or_default().as_millis() as i64;
     let runtime = tokio::runtime::Handle::try_current()
         .ok()

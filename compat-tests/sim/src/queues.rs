@@ -1,76 +1,182 @@
-//! The queues there are, and what becomes of messages nobody takes in time, by the seed.
+//! The queues of a run. The seed combines their features and decides what clients do with them.
 
-use leveret::amqp::{AMQPValue, FieldTable};
+use rand::Rng;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 
-/// Their names. Nobody publishes to the last one: it takes dead letters.
-pub const QUEUES: [&str; 4] = ["q1", "q2", "q3", DEAD];
-/// Those that are published to.
-pub const LIVE: usize = 3;
-const DEAD: &str = "dead";
+use crate::amqp::Field;
 
-/// What happens in a queue besides publishing and consuming.
+/// Number of queues that clients publish to.
+pub const LIVE: usize = 4;
+/// Index of the queue that receives dead letters.
+pub const DEAD: usize = LIVE;
+const DEAD_NAME: &str = "dead";
+/// Time for which a queue with `x-rewind` keeps consumed messages. A move of such a queue takes at least as long.
+pub const REWIND_MS: u32 = 3_000;
+/// Longer than any run, even if clocks jump.
+const DEDUPLICATION_MS: u32 = 86_400_000;
+
+/// A length limit, and what happens at the limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    Plain,
-    /// Messages die after so many ms.
-    Timed(u32),
-    /// The same, and their queue keeps them until they have arrived.
-    Kept(u32),
-    /// The oldest die when there are more than this.
-    Short(u32),
-    /// Publishes are refused when there are as many as this.
-    Full(u32),
+pub enum Limit {
+    DropHead(u32),
+    RejectPublish(u32),
 }
 
-impl Kind {
-    /// Whether it has dead letters.
-    pub fn buries(self) -> bool {
-        !matches!(self, Self::Plain | Self::Full(_))
+/// The speed of a queue's consumers during the load. Afterwards all consumers are fast.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Pace {
+    #[default]
+    Fast,
+    /// A backlog builds up.
+    Slow,
+    /// The queue has no consumers.
+    Idle,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Queue {
+    pub name: String,
+    pub limit: Option<Limit>,
+    pub ttl_ms: Option<u32>,
+    /// A quorum queue with `x-dead-letter-strategy: at-least-once`.
+    pub at_least_once: bool,
+    pub deduplication: bool,
+    pub groups: bool,
+    pub rewind: bool,
+    pub single_active: bool,
+    /// Publishers delay some messages.
+    pub delays: bool,
+    /// Consumers reject some messages.
+    pub rejects: bool,
+    /// SQS clients use the queue too.
+    pub sqs: bool,
+    /// During the load only SQS clients receive from the queue.
+    pub sqs_only: bool,
+    /// Operators may spread the queue over several broker sets, which gives up its order.
+    pub spread: bool,
+    /// Clients purge the queue and take messages with destructive gets.
+    pub purges: bool,
+    /// Clients delete the queue and declare it again.
+    pub deletes: bool,
+    pub pace: Pace,
+}
+
+impl Queue {
+    pub fn dead_letters(&self) -> bool {
+        self.ttl_ms.is_some() || self.rejects || matches!(self.limit, Some(Limit::DropHead(_)))
     }
 
-    pub fn arguments(self) -> FieldTable {
-        let mut table = FieldTable::default();
-        let mut text = |name: &str, value: &str| {
-            table.insert(name.into(), AMQPValue::LongString(value.into()));
-        };
-        if self.buries() {
-            text("x-dead-letter-exchange", "");
-            text("x-dead-letter-routing-key", DEAD);
+    /// Whether the queue limits which consumers may hold messages at the same time.
+    pub fn exclusive(&self) -> bool {
+        self.single_active || self.groups
+    }
+
+    /// Whether every consumer gets a share of the messages while clients publish.
+    pub fn serves_all(&self) -> bool {
+        self.pace == Pace::Fast
+            && !self.exclusive()
+            && self.ttl_ms.is_none()
+            && self.limit.is_none()
+    }
+
+    /// Whether a spread would break one of the queue's guarantees, so that the broker must refuse it.
+    pub fn refuses_spread(&self) -> bool {
+        self.exclusive() || self.deduplication || self.rewind || self.limit.is_some()
+    }
+
+    pub fn arguments(&self) -> Vec<(&'static str, Field)> {
+        let text = |value: &str| Field::Text(value.to_owned());
+        let mut arguments = Vec::new();
+        if self.dead_letters() {
+            arguments.push(("x-dead-letter-exchange", text("")));
+            arguments.push(("x-dead-letter-routing-key", text(DEAD_NAME)));
         }
-        match self {
-            Self::Kept(_) => {
-                text("x-queue-type", "quorum");
-                text("x-dead-letter-strategy", "at-least-once");
-                text("x-overflow", "reject-publish");
-            }
-            Self::Full(_) => text("x-overflow", "reject-publish"),
-            _ => {}
+        if self.at_least_once {
+            arguments.push(("x-queue-type", text("quorum")));
+            arguments.push(("x-dead-letter-strategy", text("at-least-once")));
         }
-        let (name, number) = match self {
-            Self::Plain => return table,
-            Self::Timed(ms) | Self::Kept(ms) => ("x-message-ttl", ms),
-            Self::Short(count) | Self::Full(count) => ("x-max-length", count),
-        };
-        table.insert(name.into(), AMQPValue::LongUInt(number));
-        table
+        if self.at_least_once || matches!(self.limit, Some(Limit::RejectPublish(_))) {
+            arguments.push(("x-overflow", text("reject-publish")));
+        }
+        if let Some(Limit::DropHead(length) | Limit::RejectPublish(length)) = self.limit {
+            arguments.push(("x-max-length", Field::Number(length)));
+        }
+        if let Some(ms) = self.ttl_ms {
+            arguments.push(("x-message-ttl", Field::Number(ms)));
+        }
+        if self.deduplication {
+            arguments.push(("x-deduplication", Field::Number(DEDUPLICATION_MS)));
+        }
+        if self.rewind {
+            arguments.push(("x-rewind", Field::Number(REWIND_MS)));
+        }
+        if self.groups {
+            arguments.push(("x-message-groups", Field::True));
+        }
+        if self.single_active {
+            arguments.push(("x-single-active-consumer", Field::True));
+        }
+        arguments
     }
 }
 
-/// The kind of each queue; the first is always plain.
-pub fn kinds(seed: u64) -> [Kind; QUEUES.len()] {
-    let mut dice = StdRng::seed_from_u64(seed ^ 0xdead);
-    let mut kinds = [Kind::Plain; QUEUES.len()];
-    for kind in &mut kinds[1..LIVE] {
-        let some = dice.random_range(0..100);
-        *kind = match dice.random_range(0..10) {
-            0 => Kind::Timed(some * 10),
-            1 => Kind::Kept(some * 10),
-            2 => Kind::Short(some),
-            3 => Kind::Full(some + 1),
-            _ => Kind::Plain,
-        };
+/// Chooses the queues of a run. The first has no arguments. With `first_level`, none has a feature of a later level.
+pub fn choose(dice: &mut StdRng, first_level: bool) -> Vec<Queue> {
+    let mut queues = vec![Queue {
+        name: "q1".to_owned(),
+        sqs: !first_level,
+        spread: first_level || dice.random(),
+        ..Queue::default()
+    }];
+    queues.extend((2..=LIVE).map(|number| combine(dice, number, first_level)));
+    queues.push(Queue {
+        name: DEAD_NAME.to_owned(),
+        spread: true,
+        pace: [Pace::Fast, Pace::Idle][dice.random_range(0..2_usize)],
+        ..Queue::default()
+    });
+    queues
+}
+
+fn combine(dice: &mut StdRng, number: usize, first_level: bool) -> Queue {
+    let limit = match dice.random_range(0..6) {
+        0 => Some(Limit::DropHead(dice.random_range(0..50))),
+        1 | 2 => Some(Limit::RejectPublish(dice.random_range(1..30))),
+        _ => None,
+    };
+    let ttl_ms = dice.random_range(0..100) * 10;
+    let mut queue = Queue {
+        limit,
+        ttl_ms: dice.random_bool(0.25).then_some(ttl_ms),
+        rejects: dice.random_bool(0.25),
+        spread: true,
+        pace: [Pace::Fast, Pace::Fast, Pace::Slow, Pace::Slow, Pace::Idle]
+            [dice.random_range(0..5_usize)],
+        ..Queue::default()
+    };
+    queue.at_least_once =
+        queue.dead_letters() && !matches!(limit, Some(Limit::DropHead(_))) && dice.random();
+    if !first_level {
+        queue.deduplication = dice.random_bool(0.5);
+        queue.groups = dice.random_bool(0.25);
+        // The broker does not allow these two together.
+        queue.rewind = !queue.groups && dice.random_bool(0.3);
+        queue.single_active = dice.random_bool(0.3);
+        queue.delays = dice.random_bool(0.3);
+        queue.sqs = dice.random_bool(0.5);
+        queue.sqs_only =
+            queue.sqs && !queue.single_active && !queue.rewind && dice.random_bool(0.4);
+        queue.spread = !queue.refuses_spread() && dice.random();
+        // A purge excuses the loss of earlier messages, so only one queue is purged.
+        queue.purges = number == LIVE && dice.random_bool(0.7);
+        queue.deletes = queue.purges && dice.random_bool(0.3);
     }
-    kinds
+    if queue.purges && queue.pace == Pace::Fast {
+        queue.pace = Pace::Idle;
+    }
+    queue.name = match queue.groups && queue.deduplication {
+        true => format!("q{number}.fifo"),
+        false => format!("q{number}"),
+    };
+    queue
 }

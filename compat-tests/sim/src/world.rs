@@ -1,15 +1,14 @@
-//! What outlives a node's crash: its disk, its clock's error, and the history of what its clients saw.
+//! The state that outlives a node's crash: its disk, its clock's error, and the history of its clients.
 //!
-//! Shape: one lock around everything, as there is one thread. Every event goes into a running hash, the trace: two runs
-//! of a seed must end with the same.
-//! Not here: what the history must satisfy ([`crate::judge`]), when faults come ([`crate::faults`]).
+//! One lock protects everything, because there is one thread. Every event goes into a running hash, the trace. Two runs of a
+//! seed must end with the same trace.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use leveret::base::{ClusterLevel, Digest, SetId};
+use leveret::base::{ClusterLevel, Digest, QueueId, SetId};
 use leveret::cluster::{Cluster, Membership};
 use leveret::log::faulty_disk::FaultyDisk;
 use leveret::model::topology::Topology;
@@ -18,59 +17,10 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::sync::mpsc;
 
+use crate::backup::Backup;
+use crate::history::{Attempt, Delivery, History, Message, MessageId, Place};
 use crate::node::{self, Order};
-use crate::queues::{self, Kind, QUEUES};
-
-/// Nodes that form the cluster.
-pub const NODES: usize = 3;
-/// Nodes there may be.
-pub const MOST: usize = 5;
-
-/// Names a message: at which node it was published, by which of the publishers there, to which queue, and its number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct MessageId {
-    pub node: u64,
-    pub life: u64,
-    pub queue: u64,
-    pub number: u64,
-}
-
-impl MessageId {
-    pub fn encode(self) -> Vec<u8> {
-        let words = [self.node, self.life, self.queue, self.number];
-        words.iter().flat_map(|word| word.to_le_bytes()).collect()
-    }
-
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let word = |at: usize| {
-            let part = bytes.get(at * 8..at * 8 + 8)?;
-            Some(u64::from_le_bytes(part.try_into().ok()?))
-        };
-        (bytes.len() >= 32).then_some(())?;
-        Some(Self {
-            node: word(0)?,
-            life: word(1)?,
-            queue: word(2)?,
-            number: word(3)?,
-        })
-    }
-}
-
-/// A moment at which it was known where a queue lives: the node's life, and the version of what it knew.
-type Place = (u64, u64);
-
-/// What became of a message.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Fate {
-    pub confirmed: bool,
-    /// Whether it was published when all sets kept what was not sent to consumers without acks.
-    pub kept: bool,
-    /// Where its queue lived when it was published, if that was in one set.
-    place: Option<Place>,
-    /// Deliveries marked as the first.
-    pub fresh: u32,
-    pub deliveries: u32,
-}
+use crate::plan::Plan;
 
 /// One node, whether it runs or not.
 pub struct Node {
@@ -79,25 +29,54 @@ pub struct Node {
     pub present: bool,
     /// It is no member any more and waits for an empty disk.
     pub renews: bool,
-    /// The highest level of the cluster it can follow.
+    /// An operator has asked the cluster to forget it, so it may exit.
+    pub forgotten: bool,
+    /// Its disk was made to return errors since it started, so it may exit.
+    pub disk_fault: bool,
+    /// The highest feature level that it supports.
     pub knows: ClusterLevel,
     pub incarnation: u64,
-    /// Names its disk.
+    /// Identifies its disk.
     pub token: u64,
-    /// What it is in the cluster, once it is a member.
+    /// Its identity in the cluster, once it is a member.
     pub membership: Option<Membership>,
-    /// Where it takes orders while it serves.
+    /// Takes clients and requests while the node serves.
     pub orders: Option<mpsc::UnboundedSender<Order>>,
     /// Set at the moment at which the node's present life ends: nothing it does later counts.
     pub dead: Arc<AtomicBool>,
-    pub fatal: Option<String>,
+    pub exited: bool,
     pub cluster: Weak<Cluster>,
     /// Error of its wall clock, ms.
     pub skew: i64,
     pub stalled_until: Duration,
     pub runtime: Option<tokio::runtime::Id>,
-    /// Whether its life began at all.
+    /// Whether its present life got as far as serving.
     pub started: bool,
+}
+
+/// The reason why a node exits by itself.
+#[derive(Clone, Copy, Debug)]
+pub enum Exit {
+    /// The cluster did not admit the new node.
+    NotAdmitted,
+    /// The node believes that it is no longer a member.
+    Removed,
+    /// A replica failed or did not start.
+    Failed,
+}
+
+/// The phases of a run, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Phase {
+    /// The cluster reaches the newest feature level. An upgrade skips this phase and the next.
+    Forming,
+    Declaring,
+    /// Clients work, and faults occur.
+    Load,
+    /// All faults have ended, and consumers empty the queues.
+    Draining,
+    /// Consumers empty a node that was restored from a backup.
+    Restoring,
 }
 
 /// Counts of a run, for its last line.
@@ -105,97 +84,114 @@ pub struct Node {
 pub struct Counts {
     pub confirmed: u64,
     pub refused: u64,
+    /// Publishes of a message that was published before.
+    pub retries: u64,
     pub deliveries: u64,
-    /// Deliveries whose order was looked at.
+    /// Deliveries whose order was checked.
     pub ordered: u64,
-    /// Deliveries of dead letters.
-    pub buried: u64,
+    pub dead_letters: u64,
+    /// Successful SQS requests.
+    pub sqs: u64,
+    /// Successful purges, destructive gets and deletes.
+    pub removals: u64,
+    /// Sends, purges, gets and deletes that failed, or that their client gave up on.
+    pub abandoned: u64,
+    /// Messages that a backup had to contain.
+    pub restored: u64,
     pub moves: u64,
     /// Messages that rewinds brought again.
     pub rewound: u64,
     pub joins: u64,
     pub faults: u64,
     pub crashes: u64,
-    pub fatals: u64,
+    pub exits: u64,
     pub leaders: u64,
     pub compared: u64,
 }
 
 pub struct State {
     pub nodes: Vec<Node>,
-    pub history: BTreeMap<MessageId, Fate>,
-    /// Last first delivery, by consumer, publisher, queue, and where that lived.
-    order: BTreeMap<(u64, u64, u64, u64, Place), u64>,
+    pub phase: Phase,
+    pub history: History,
     /// Sets that keep what was not sent to consumers without acks.
     pub keeping: BTreeSet<SetId>,
-    pub kinds: [Kind; QUEUES.len()],
+    /// A node that the long outage has just cut off from the majority.
+    pub cut_off: Option<usize>,
+    pub backups: Vec<Backup>,
+    /// Messages that the restored node has delivered.
+    pub restored: BTreeSet<MessageId>,
     /// Disks so far.
     disks: u64,
-    /// Consumers so far.
-    consumers: u64,
+    /// Publishers and consumers so far.
+    clients: u64,
     pub violations: Vec<String>,
     pub counts: Counts,
-    pub publishing: bool,
-    /// Publishers that still wait for something.
-    pub busy: [bool; MOST],
-    pub dice: StdRng,
+    /// Nodes whose AMQP publisher still waits for confirms.
+    pub busy: BTreeSet<usize>,
+    dice: StdRng,
     digest: u64,
     pub now: Duration,
 }
 
-/// See the module's head.
 #[derive(Clone)]
 pub struct World {
     pub seed: u64,
+    pub plan: Arc<Plan>,
     tell: bool,
     state: Arc<Mutex<State>>,
 }
 
 impl World {
-    pub fn new(seed: u64) -> Self {
+    pub fn new(seed: u64, load: Duration) -> Self {
+        let plan = Arc::new(Plan::new(seed, load));
         let mut dice = StdRng::seed_from_u64(seed ^ 0x5eed);
-        // In some runs nodes of the first release are upgraded one by one.
-        let old = dice.random_range(0..4) == 0;
+        // The levels of the two releases.
+        let old = [ClusterLevel::FIRST, ClusterLevel::FIFTH][dice.random_range(0..2_usize)];
         let slot = |at: usize| Node {
             disk: FaultyDisk::new(seed ^ ((at as u64 + 1) << 56)),
-            present: at < NODES,
+            present: at < plan.founders,
             renews: false,
-            knows: match old && at < NODES && dice.random_range(0..3) > 0 {
-                true => ClusterLevel::FIRST,
+            forgotten: false,
+            disk_fault: false,
+            knows: match plan.upgrades() && at < plan.founders && dice.random_range(0..3) > 0 {
+                true => old,
                 false => ClusterLevel::NEWEST,
             },
             incarnation: 0,
             token: at as u64 + 1,
-            membership: (at < NODES).then(|| node::founder(at)),
+            membership: (at < plan.founders).then(|| node::founder(at, plan.founders)),
             orders: None,
             dead: Arc::default(),
-            fatal: None,
+            exited: false,
             cluster: Weak::new(),
             skew: 0,
             stalled_until: Duration::ZERO,
             runtime: None,
             started: false,
         };
-        let nodes = (0..MOST).map(slot).collect();
+        let nodes: Vec<Node> = (0..=plan.restore_node()).map(slot).collect();
+        let state = State {
+            disks: nodes.len() as u64,
+            nodes,
+            phase: Phase::Forming,
+            history: History::new(Arc::clone(&plan)),
+            keeping: BTreeSet::new(),
+            cut_off: None,
+            backups: Vec::new(),
+            restored: BTreeSet::new(),
+            clients: 0,
+            violations: Vec::new(),
+            counts: Counts::default(),
+            busy: BTreeSet::new(),
+            dice,
+            digest: 0,
+            now: Duration::ZERO,
+        };
         Self {
             seed,
+            plan,
             tell: std::env::var_os("SIM_TRACE").is_some(),
-            state: Arc::new(Mutex::new(State {
-                nodes,
-                history: BTreeMap::new(),
-                order: BTreeMap::new(),
-                consumers: 0,
-                keeping: BTreeSet::new(),
-                kinds: queues::kinds(seed),
-                disks: MOST as u64,
-                violations: Vec::new(),
-                counts: Counts::default(),
-                publishing: true,
-                busy: [false; MOST],
-                dice,
-                digest: 0,
-                now: Duration::ZERO,
-            })),
+            state: Arc::new(Mutex::new(state)),
         }
     }
 
@@ -203,16 +199,32 @@ impl World {
         look(&mut self.state.lock())
     }
 
+    pub fn now(&self) -> Duration {
+        self.state.lock().now
+    }
+
+    pub fn phase(&self) -> Phase {
+        self.state.lock().phase
+    }
+
+    pub fn enter(&self, phase: Phase) {
+        self.note(&format!("{phase:?}"));
+        self.state.lock().phase = phase;
+    }
+
     /// Adds an event to the trace.
     pub fn note(&self, what: &str) {
         let now = turmoil::sim_elapsed();
         let mut state = self.state.lock();
         let now = now.unwrap_or(state.now);
-        let mut digest = Digest::default();
-        digest.word(state.digest);
-        digest.word(now.as_micros() as u64);
-        digest.bytes(what.as_bytes());
-        state.digest = digest.value();
+        // A restore uses real threads, so the trace ends before it.
+        if state.phase < Phase::Restoring {
+            let mut digest = Digest::default();
+            digest.word(state.digest);
+            digest.word(now.as_micros() as u64);
+            digest.bytes(what.as_bytes());
+            state.digest = digest.value();
+        }
         if self.tell {
             eprintln!("{:>10.3} {what}", now.as_secs_f64());
         }
@@ -227,14 +239,25 @@ impl World {
         self.state.lock().violations.push(what);
     }
 
-    /// A node's life has ended by its own decision.
-    pub fn fatal(&self, at: usize, reason: &str) {
-        self.note(&format!("n{} must stop: {reason}", at + 1));
-        let mut state = self.state.lock();
-        let node = &mut state.nodes[at];
-        node.dead.store(true, Ordering::Release);
-        node.fatal.get_or_insert_with(|| reason.to_owned());
-        state.counts.fatals += 1;
+    /// Records that a node exits by itself. That is a violation unless a fault or an operator gave it a reason.
+    pub fn exited(&self, at: usize, exit: Exit, reason: &str) {
+        let what = format!("n{} exited ({exit:?}): {reason}", at + 1);
+        let expected = self.with(|state| {
+            state.counts.exits += 1;
+            let node = &mut state.nodes[at];
+            node.dead.store(true, Ordering::Release);
+            let again = std::mem::replace(&mut node.exited, true);
+            again
+                || match exit {
+                    Exit::NotAdmitted => true,
+                    Exit::Removed => node.forgotten,
+                    Exit::Failed => node.disk_fault || node.disk.is_off(),
+                }
+        });
+        match expected {
+            true => self.note(&what),
+            false => self.violation(what),
+        }
     }
 
     /// The next number of the seed.
@@ -242,14 +265,36 @@ impl World {
         self.state.lock().dice.random_range(range)
     }
 
+    /// One of the items, by the seed.
+    pub fn pick<T: Copy>(&self, items: &[T]) -> T {
+        items[self.roll(0..items.len() as u64) as usize]
+    }
+
     /// The nodes there are.
     pub fn present(&self) -> Vec<usize> {
         let state = self.state.lock();
-        let present = (0..MOST).filter(|at| state.nodes[*at].present);
+        let present = (0..state.nodes.len()).filter(|at| state.nodes[*at].present);
         present.collect()
     }
 
-    /// A node that is down gets an empty disk: it is another one to the cluster.
+    pub fn any_node(&self) -> usize {
+        self.pick(&self.present())
+    }
+
+    /// The cluster as a node sees it, if the node serves.
+    pub fn cluster(&self, at: usize) -> Option<Arc<Cluster>> {
+        self.with(|state| state.nodes[at].cluster.upgrade())
+    }
+
+    /// [`Self::cluster`] of every node that serves.
+    pub fn serving(&self) -> Vec<(usize, Arc<Cluster>)> {
+        let state = self.state.lock();
+        let nodes = state.nodes.iter().enumerate();
+        let serving = nodes.filter_map(|(at, node)| Some((at, node.cluster.upgrade()?)));
+        serving.collect()
+    }
+
+    /// Gives a node that is down an empty disk. The cluster sees a new node.
     pub fn renew(&self, at: usize) {
         self.note(&format!("n{} has an empty disk", at + 1));
         let mut state = self.state.lock();
@@ -261,94 +306,92 @@ impl World {
         (node.membership, node.incarnation, node.renews) = (None, 0, false);
     }
 
-    /// Where a queue lives, as a node knows it.
-    fn place(&self, node: u64, queue: u64) -> Option<Place> {
-        let at = node as usize - 1;
-        let (cluster, token) = self.with(|state| {
-            let node = &state.nodes[at];
-            (node.cluster.upgrade(), node.token << 32 | node.incarnation)
-        });
-        cluster?.topology.read(|topology| {
-            let record = topology.queue("/", QUEUES[queue as usize])?;
-            let alone = record.active_sets().count() == 1;
-            alone.then(|| (token, topology.parts_version()))
+    /// The id of a queue, as a node knows it.
+    pub fn queue_id(&self, at: usize, queue: usize) -> Option<QueueId> {
+        let name = &self.plan.queues[queue].name;
+        let id = |topology: &Topology| topology.queue("/", name).map(|record| record.id);
+        self.cluster(at)?.topology.read(id)
+    }
+
+    fn place(&self, node: usize, queue: usize) -> Option<Place> {
+        let life = self.with(|state| (state.nodes[node].token, state.nodes[node].incarnation));
+        self.cluster(node)?.topology.read(|topology| {
+            let record = topology.queue("/", &self.plan.queues[queue].name)?;
+            (record.active_sets().count() == 1).then(|| Place {
+                node,
+                life,
+                version: topology.parts_version(),
+            })
         })
     }
 
-    pub fn published(&self, id: MessageId) {
-        self.note(&format!("publish {id:?}"));
-        let place = self.place(id.node, id.queue);
-        let cluster = self.with(|state| state.nodes[id.node as usize - 1].cluster.upgrade());
-        let sets = cluster.map(|cluster| {
+    /// Numbers a new publisher or consumer.
+    pub fn client(&self) -> u64 {
+        let mut state = self.state.lock();
+        state.clients += 1;
+        state.clients
+    }
+
+    /// Records an attempt to publish a message through a node.
+    pub fn published(&self, at: usize, message: Message) {
+        let id = message.id;
+        self.note(&format!("publish {id} at n{}", at + 1));
+        let keeping = |cluster: Arc<Cluster>| {
             let all = |topology: &Topology| topology.sets().map(|set| set.id).collect::<Vec<_>>();
-            cluster.topology.read(all)
-        });
-        let mut state = self.state.lock();
-        let kept = sets.is_some_and(|sets| sets.iter().all(|set| state.keeping.contains(set)));
-        let fate = Fate {
-            kept,
-            place,
-            ..Fate::default()
+            let sets = cluster.topology.read(all);
+            self.with(|state| sets.iter().all(|set| state.keeping.contains(set)))
         };
-        state.history.insert(id, fate);
+        let attempt = Attempt {
+            queue: self.queue_id(at, id.queue),
+            place: self.place(at, id.queue),
+            protected: !self.plan.upgrades() || self.cluster(at).is_some_and(keeping),
+        };
+        self.with(|state| state.history.published(message, &attempt, state.now));
     }
 
-    /// Of a publish: confirmed, or refused.
-    pub fn verdict(&self, id: MessageId, taken: bool) {
-        let word = if taken { "confirm" } else { "refuse" };
-        self.note(&format!("{word} {id:?}"));
-        let mut state = self.state.lock();
-        state.counts.confirmed += u64::from(taken);
-        state.counts.refused += u64::from(!taken);
-        state.history.entry(id).or_default().confirmed = taken;
+    pub fn confirmed(&self, at: usize, id: MessageId) {
+        self.note(&format!("confirm {id}"));
+        let checked = self.with(|state| {
+            state.counts.confirmed += 1;
+            state.history.confirmed(at, id, state.now)
+        });
+        if let Err(violation) = checked {
+            self.violation(violation);
+        }
     }
 
-    /// Names a new consumer.
-    pub fn consumer(&self) -> u64 {
-        let mut state = self.state.lock();
-        state.consumers += 1;
-        state.consumers
+    /// Reads the id of a message that a client has received.
+    pub fn identify(&self, body: &[u8]) -> Option<MessageId> {
+        let id = MessageId::from_body(body);
+        if id.is_none() {
+            self.violation("a client received a body that nobody published".to_owned());
+        }
+        id
     }
 
-    /// A client has a message from a queue; `again`: it was told that this may not be the first time.
-    pub fn delivered(&self, consumer: u64, queue: usize, id: MessageId, again: bool) {
-        self.note(&format!("deliver {id:?} to {consumer} again={again}"));
-        let place = self.place(id.node, id.queue);
-        let mut state = self.state.lock();
-        state.counts.deliveries += 1;
-        let buried = id.queue != queue as u64;
-        let wrong = buried && !(queue == queues::LIVE && state.kinds[id.queue as usize].buries());
-        let Some(fate) = state.history.get_mut(&id) else {
-            drop(state);
-            self.violation(format!("{id:?} was delivered and never published"));
+    pub fn delivered(&self, got: &Delivery) {
+        let (id, consumer, again) = (got.id, got.consumer, got.redelivered);
+        self.note(&format!("deliver {id} to {consumer} redelivered={again}"));
+        if self.phase() == Phase::Restoring {
+            self.with(|state| state.restored.insert(id));
             return;
-        };
-        fate.deliveries += 1;
-        // A dead letter may come more than once, and in any order.
-        // What goes on behind a snapshot of the first level no longer knows what was given before.
-        let known = fate.kept || fate.deliveries == 1;
-        let fresh = !again && !buried && known;
-        fate.fresh += u32::from(fresh);
-        let twice = fresh && fate.fresh > 1;
-        // It went to one set for certain if nothing has moved from before it was sent until now.
-        let place = fate.place.filter(|before| fresh && place == Some(*before));
-        let before = place.and_then(|place| {
-            let key = (consumer, id.node, id.life, id.queue, place);
-            state.order.insert(key, id.number)
+        }
+        let before = self.with(|state| state.history.place(id));
+        let moved = before.is_none_or(|before| self.place(before.node, id.queue) != Some(before));
+        let checked = self.with(|state| {
+            state.counts.deliveries += 1;
+            state.counts.dead_letters += u64::from(got.queue != id.queue);
+            let checked = state.history.delivered(got, moved, state.now);
+            state.counts.ordered = state.history.ordered;
+            checked
         });
-        state.counts.buried += u64::from(buried);
-        state.counts.ordered += u64::from(place.is_some());
-        drop(state);
-        if wrong {
-            self.violation(format!("{id:?} came from {}", QUEUES[queue]));
+        if let Err(violation) = checked {
+            self.violation(violation);
         }
-        if twice {
-            self.violation(format!(
-                "{id:?} was delivered twice as if for the first time"
-            ));
-        }
-        if let Some(before) = before.filter(|before| *before >= id.number) {
-            self.violation(format!("{id:?} was delivered after number {before}"));
-        }
+    }
+
+    /// Records that a client consumed a message at the given time.
+    pub fn consumed(&self, id: MessageId, at: Duration) {
+        self.with(|state| state.history.consumed(id, at));
     }
 }

@@ -3,11 +3,25 @@
 use std::io::Read;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc;
+use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
-const SEEDS: u64 = 20;
+/// Any six consecutive seeds cover all kinds of run.
+const SEEDS: u64 = 9;
+/// The least that all seeds together must have done. A lower count means that a client or a check has stopped working.
+const LEAST: [(&str, u64); 10] = [
+    ("confirmed", 5_000),
+    ("ordered", 2_000),
+    ("retries", 500),
+    ("dead_letters", 500),
+    ("sqs", 300),
+    ("removals", 2),
+    ("abandoned", 20),
+    ("restored", 300),
+    ("moves", 5),
+    ("crashes", 20),
+];
 /// A seed takes seconds; one that takes this long is stuck.
 const SEED_LIMIT: Duration = Duration::from_secs(300);
 
@@ -15,7 +29,7 @@ const SEED_LIMIT: Duration = Duration::from_secs(300);
 fn run(seed: u64) -> (bool, String) {
     let mut ran = Command::new(env!("CARGO_BIN_EXE_leveret-sim"))
         .env("SIM_SEED", seed.to_string())
-        .env("SIM_SECONDS", "10")
+        .env("SIM_SECONDS", "8")
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -36,16 +50,15 @@ fn run(seed: u64) -> (bool, String) {
     (sound, reader.join().unwrap())
 }
 
-/// The hash of all that happened, and how many messages were confirmed.
-fn trace(line: &str) -> (String, u64) {
-    let word_after = |key: &str| line.split(key).nth(1)?.split([' ', ',']).next();
-    let confirmed = word_after("confirmed: ").and_then(|word| word.parse().ok());
-    (word_after("trace ").unwrap().to_owned(), confirmed.unwrap())
+/// The word that follows `key` in the last line of a run.
+fn word_after<'a>(line: &'a str, key: &str) -> &'a str {
+    let rest = line.split(key).nth(1).unwrap();
+    rest.split([' ', ',']).next().unwrap()
 }
 
 #[test]
 fn nothing_confirmed_is_lost_whatever_the_seed_breaks() {
-    let (next, all) = (AtomicU64::new(1), AtomicU64::new(0));
+    let (next, lines) = (AtomicU64::new(1), Mutex::new(Vec::new()));
     let work = || {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -55,7 +68,7 @@ fn nothing_confirmed_is_lost_whatever_the_seed_breaks() {
             let (sound, line) = run(seed);
             assert!(sound, "seed {seed}: {line}");
             print!("{line}");
-            all.fetch_add(trace(&line).1, Ordering::Relaxed);
+            lines.lock().unwrap().push(line);
         }
     };
     let cores = thread::available_parallelism().map_or(1, usize::from);
@@ -65,16 +78,22 @@ fn nothing_confirmed_is_lost_whatever_the_seed_breaks() {
             scope.spawn(work);
         }
     });
-    let all = all.into_inner();
-    assert!(
-        all > 20_000,
-        "the seeds hardly did anything: {all} confirmed"
-    );
+    let lines = lines.into_inner().unwrap();
+    for (name, least) in LEAST {
+        let count = |line: &String| word_after(line, &format!(" {name}: ")).parse::<u64>();
+        let total: u64 = lines.iter().map(|line| count(line).unwrap()).sum();
+        assert!(
+            total >= least,
+            "the seeds did too little: {name} is {total}"
+        );
+    }
 }
 
 #[test]
 fn one_seed_run_twice_gives_the_same_trace_and_another_seed_another() {
-    let (one, again, other) = (trace(&run(7).1), trace(&run(7).1), trace(&run(8).1));
+    // Seed 8 has three nodes, SQS clients and backups.
+    let trace = |seed| word_after(&run(seed).1, "trace ").to_owned();
+    let (one, again, other) = (trace(8), trace(8), trace(7));
     assert_eq!(one, again);
     assert_ne!(one, other);
 }

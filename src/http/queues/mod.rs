@@ -18,6 +18,8 @@ mod purges;
 mod seen;
 mod signers;
 mod sigv4;
+#[cfg(feature = "sim")]
+mod simulated;
 mod sns;
 mod sqs;
 mod wire;

@@ -1,0 +1,106 @@
+//! Takes backups during the load, and restores them on an extra node after the run.
+//!
+//! A backup must contain every message that was confirmed before it began and not consumed before it ended.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use leveret::base::NodeId;
+use leveret::cluster::{self, BACKUP_END, Candidate};
+use leveret::raft::GroupOptions;
+use tokio::time::sleep;
+
+use crate::clients::{pause, request};
+use crate::node::{self, Services};
+use crate::world::{Phase, World};
+
+/// Most backups of a run.
+const BACKUPS: usize = 2;
+const PATIENCE: Duration = Duration::from_secs(5);
+/// The id of a restored cluster.
+const CLUSTER: u64 = 77;
+
+pub struct Backup {
+    began: Duration,
+    ended: Duration,
+    bytes: Vec<u8>,
+}
+
+pub async fn take(world: World) {
+    let half = world.plan.load.as_millis() as u64 / 2;
+    loop {
+        pause(&world, 500..half.max(1000)).await;
+        if world.phase() > Phase::Load || world.with(|state| state.backups.len()) == BACKUPS {
+            return;
+        }
+        let (at, began) = (world.any_node(), world.now());
+        // A slow reader gives messages more time to move between broker sets.
+        let per_part = Duration::from_millis(world.pick(&[0, 2, 10]));
+        world.note(&format!("a backup begins at n{}", at + 1));
+        let read = move |services: Services| async move {
+            let (mut parts, mut bytes) = (services.node.cluster.backup(), Vec::new());
+            while let Some(part) = parts.next().await {
+                bytes.extend_from_slice(&part.ok()?);
+                sleep(per_part).await;
+            }
+            bytes.ends_with(&BACKUP_END).then_some(bytes)
+        };
+        let bytes = request(&world, at, PATIENCE, read).await.flatten();
+        world.note(&format!("the backup is complete: {}", bytes.is_some()));
+        let ended = world.now();
+        let backup = bytes.map(|bytes| Backup {
+            began,
+            ended,
+            bytes,
+        });
+        world.with(|state| state.backups.extend(backup));
+    }
+}
+
+impl Backup {
+    /// Restores the backup onto a new disk of the extra node, which must be down.
+    pub fn restore(&self, world: &World) -> Result<(), String> {
+        let at = world.plan.restore_node();
+        world.renew(at);
+        let (disk, token) = world.with(|state| {
+            state.restored.clear();
+            (state.nodes[at].disk.clone(), state.nodes[at].token)
+        });
+        let founder = Candidate {
+            name: node::name(at),
+            address: node::address(at),
+            token,
+            peers: Vec::new(),
+            dns: None,
+        };
+        let options = |set, dir| {
+            let mut options = GroupOptions::new(set, NodeId(0), dir, Arc::new(disk.clone()));
+            (options.log.segment_size_bytes, options.log.spare_segments) = (64 << 10, 0);
+            options
+        };
+        let sets = Path::new(node::DATA_DIR).join("sets");
+        let membership =
+            cluster::restore_with(&self.bytes[..], &sets, &founder, CLUSTER, &options)?.membership;
+        world.with(|state| state.nodes[at].membership = Some(membership));
+        Ok(())
+    }
+
+    /// Checks what the restored node has delivered.
+    pub fn check(&self, world: &World) -> Result<(), String> {
+        world.with(|state| {
+            let mut owed = state.history.owed(self.began, self.ended);
+            state.counts.restored += owed.len() as u64;
+            owed.retain(|id| !state.restored.contains(id));
+            owed.first().map_or(Ok(()), |first| {
+                Err(format!(
+                    "the backup from {:?} to {:?} lacks {} confirmed messages, the first is {first}",
+                    self.began,
+                    self.ended,
+                    owed.len()
+                ))
+            })
+        })
+    }
+}

@@ -1,0 +1,130 @@
+//! Starts all clients, connects them to nodes, and keeps their queues declared.
+//!
+//! The clients live on a host of their own, so they outlive the nodes. A client still reads what a node wrote before it died.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use leveret::broker::pipe;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use crate::amqp::Client;
+use crate::node::{Order, Services};
+use crate::world::{Phase, World};
+use crate::{backup, consumer, publisher, removals, sqs};
+
+/// The pause before a client looks again whether it can go on.
+pub const RETRY_EVERY: Duration = Duration::from_millis(100);
+const CONSUMERS_PER_QUEUE: usize = 3;
+const DECLARE_PATIENCE: Duration = Duration::from_secs(2);
+
+/// Runs for as long as the simulation.
+pub async fn live(world: World) -> turmoil::Result {
+    reach(&world, Phase::Declaring).await;
+    tokio::spawn(declare(world.clone()));
+    if !world.plan.upgrades() {
+        sqs::create_key(&world).await;
+        let queues = world.plan.queues.len();
+        while world.with(|state| state.history.declared.len()) < queues {
+            sleep(RETRY_EVERY).await;
+        }
+        world.enter(Phase::Load);
+        tokio::spawn(backup::take(world.clone()));
+    }
+    for at in 0..world.plan.most {
+        tokio::spawn(publisher::run(world.clone(), at));
+    }
+    for (index, queue) in world.plan.queues.iter().enumerate() {
+        for _ in 0..CONSUMERS_PER_QUEUE {
+            tokio::spawn(consumer::run(world.clone(), index));
+        }
+        if queue.sqs {
+            tokio::spawn(sqs::send(world.clone(), index));
+        }
+        if queue.sqs && !queue.single_active {
+            tokio::spawn(sqs::receive(world.clone(), index));
+        }
+        if queue.purges {
+            tokio::spawn(removals::run(world.clone(), index));
+        }
+    }
+    std::future::pending().await
+}
+
+/// Waits until the run has reached a phase.
+pub async fn reach(world: &World, phase: Phase) {
+    while world.phase() < phase {
+        sleep(RETRY_EVERY).await;
+    }
+}
+
+/// Sleeps for a number of milliseconds that the seed chooses.
+pub async fn pause(world: &World, ms: std::ops::Range<u64>) {
+    sleep(Duration::from_millis(world.roll(ms))).await;
+}
+
+/// Opens an AMQP connection, on which the node may write `room` bytes ahead. Returns `None` if the node does not serve.
+pub async fn connect(world: &World, at: usize, room: usize) -> Option<Client> {
+    let (orders, dead) = world.with(|state| {
+        let node = &state.nodes[at];
+        (node.orders.clone(), Arc::clone(&node.dead))
+    });
+    let (client, server) = pipe::pair(room, dead);
+    orders?.send(Order::Serve(server)).ok()?;
+    Client::open(client).await
+}
+
+/// Runs a request on a node, as its HTTP server would. Returns `None` if the node is down or does not answer within `patience`.
+/// When the client gives up, the request's future is dropped.
+pub async fn request<T, F>(
+    world: &World,
+    at: usize,
+    patience: Duration,
+    handle: impl FnOnce(Services) -> F + Send + 'static,
+) -> Option<T>
+where
+    T: Send + 'static,
+    F: Future<Output = T> + Send + 'static,
+{
+    let (orders, dead) = world.with(|state| {
+        let node = &state.nodes[at];
+        (node.orders.clone(), Arc::clone(&node.dead))
+    });
+    let (mut reply, answer) = oneshot::channel();
+    let run = Order::run(move |services| async move {
+        tokio::select! {
+            biased;
+            () = reply.closed() => {}
+            result = handle(services) => if !dead.load(Ordering::Acquire) {
+                drop(reply.send(result));
+            }
+        }
+    });
+    orders?.send(run).ok()?;
+    timeout(patience, answer).await.ok()?.ok()
+}
+
+/// Declares every queue, and declares it again after it was deleted.
+async fn declare(world: World) {
+    while world.phase() <= Phase::Load {
+        for (index, queue) in world.plan.queues.iter().enumerate() {
+            let at = world.any_node();
+            let known = world.queue_id(at, index);
+            if known.is_some_and(|id| world.with(|state| state.history.declared.contains(&id))) {
+                continue;
+            }
+            let declared = timeout(DECLARE_PATIENCE, async {
+                let mut client = connect(&world, at, usize::MAX).await?;
+                client.declare(&queue.name, &queue.arguments()).await?;
+                world.queue_id(at, index)
+            });
+            if let Ok(Some(id)) = declared.await {
+                world.note(&format!("{} is declared as queue {id}", queue.name));
+                world.with(|state| state.history.declared.insert(id));
+            }
+        }
+        sleep(RETRY_EVERY).await;
+    }
+}

@@ -1,0 +1,148 @@
+//! An AMQP consumer of one queue. Each time it connects, the seed chooses its node, its prefetch and whether it uses acks.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::amqp::{Client, Heard};
+use crate::clients::{RETRY_EVERY, connect, pause, reach};
+use crate::history::{Delivery, MessageId};
+use crate::queues::Pace;
+use crate::world::{Phase, World};
+
+/// Bytes that may wait unread for a consumer with acks.
+const ROOM: usize = 16 << 10;
+
+struct Consumer {
+    world: World,
+    client: Client,
+    number: u64,
+    queue: usize,
+    acks: bool,
+    /// Deliveries in progress: the time at which each is done, its tag, and its message.
+    working: VecDeque<(Instant, u64, MessageId)>,
+}
+
+pub async fn run(world: World, queue: usize) {
+    let (name, pace) = (
+        &world.plan.queues[queue].name,
+        world.plan.queues[queue].pace,
+    );
+    if pace == Pace::Idle || world.plan.queues[queue].sqs_only {
+        reach(&world, Phase::Draining).await;
+    }
+    loop {
+        let prefetch = match pace == Pace::Slow && world.phase() == Phase::Load {
+            true => Some(world.pick(&[1, 4])),
+            false => world.pick(&[
+                None,
+                None,
+                None,
+                Some(0),
+                Some(1),
+                Some(1),
+                Some(16),
+                Some(16),
+            ]),
+        };
+        // A message that is written to a consumer without acks is consumed, so it must not wait in the node.
+        let room = prefetch.map_or(usize::MAX, |_| ROOM);
+        let at = world.any_node();
+        if let Some(mut client) = connect(&world, at, room).await
+            && client.consume(name, prefetch).await.is_some()
+        {
+            let number = world.client();
+            world.note(&format!(
+                "n{} consumer {number} of {name} with prefetch {prefetch:?}",
+                at + 1
+            ));
+            let mut consumer = Consumer {
+                world: world.clone(),
+                client,
+                number,
+                queue,
+                acks: prefetch.is_some(),
+                working: VecDeque::new(),
+            };
+            world.with(|state| state.history.consumer_starts(number, at, queue));
+            let end = consumer.consume().await;
+            world.with(|state| state.history.consumer_ends(number));
+            world.note(&format!("consumer {number} ended: {end}"));
+        }
+        sleep(RETRY_EVERY).await;
+    }
+}
+
+impl Consumer {
+    /// Takes deliveries until the consumer ends, and returns the reason.
+    async fn consume(&mut self) -> String {
+        loop {
+            let done = self.working.front().map(|work| work.0);
+            tokio::select! {
+                biased;
+                heard = self.client.hear() => match heard {
+                    Some(Heard::Delivered { tag, again, body }) => self.take(tag, again, &body),
+                    Some(Heard::Cancelled) => return "cancelled".to_owned(),
+                    Some(Heard::Closed(why)) => return why,
+                    Some(_) => {}
+                    None => return "its connection is lost".to_owned(),
+                },
+                () = sleep_until(done.unwrap_or_else(Instant::now)), if done.is_some() => {
+                    self.settle();
+                    // The check for overlapping deliveries needs consumers that read at once.
+                    let may_stall = !self.world.plan.queues[self.queue].exclusive();
+                    match self.world.roll(0..400) {
+                        _ if self.world.phase() != Phase::Load => {}
+                        0 if may_stall => pause(&self.world, 1..1500).await,
+                        1 => return "it left".to_owned(),
+                        _ => {}
+                    }
+                }
+            }
+        }
+    }
+
+    fn take(&mut self, tag: u64, redelivered: bool, body: &[u8]) {
+        let world = &self.world;
+        let Some(id) = world.identify(body) else {
+            return;
+        };
+        world.delivered(&Delivery {
+            consumer: self.number,
+            queue: self.queue,
+            id,
+            redelivered,
+            held: self.acks,
+        });
+        if !self.acks {
+            return world.consumed(id, world.now());
+        }
+        let queue = &world.plan.queues[self.queue];
+        let work_ms = match queue.pace {
+            Pace::Slow if world.phase() == Phase::Load => world.roll(20..120),
+            _ if queue.exclusive() => world.roll(0..4),
+            _ => 0,
+        };
+        let start = self.working.back().map_or_else(Instant::now, |work| work.0);
+        let done = start + Duration::from_millis(work_ms);
+        self.working.push_back((done, tag, id));
+    }
+
+    /// Acknowledges, requeues or rejects the oldest delivery.
+    fn settle(&mut self) {
+        let Some((_, tag, id)) = self.working.pop_front() else {
+            return;
+        };
+        let world = &self.world;
+        world.with(|state| state.history.released(self.number, id));
+        match world.roll(0..20) {
+            0 => self.client.nack(tag, true),
+            1..4 if world.plan.queues[self.queue].rejects => self.client.nack(tag, false),
+            _ => {
+                self.client.ack(tag);
+                world.consumed(id, world.now());
+            }
+        }
+    }
+}

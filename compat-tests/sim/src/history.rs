@@ -1,0 +1,378 @@
+//! The record of what clients did and saw, and the guarantees that it must satisfy.
+//!
+//! Rules about a delivery are checked when it arrives. Rules about loss are checked at the end of the run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use leveret::base::QueueId;
+
+use crate::plan::{DISCONNECTED_TIMEOUT, Plan};
+use crate::queues::DEAD;
+
+/// The broker's clock counts whole milliseconds, and simulated hosts differ by a tick.
+const CLOCK_TOLERANCE: Duration = Duration::from_millis(5);
+
+/// Most confirms that a node may send for a queue while its own consumer of that queue receives nothing.
+const CONFIRMS_WITHOUT_DELIVERY: u32 = 50;
+
+/// Identifies a message. Its text form is the message id and the start of the body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MessageId {
+    pub publisher: u64,
+    pub queue: usize,
+    /// Rises with each new message of the publisher.
+    pub number: u64,
+}
+
+impl fmt::Display for MessageId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "p{}-q{}-{}", self.publisher, self.queue + 1, self.number)
+    }
+}
+
+impl MessageId {
+    pub fn from_body(body: &[u8]) -> Option<Self> {
+        let text = std::str::from_utf8(body.split(|byte| *byte == b' ').next()?).ok()?;
+        let mut words = text.split('-');
+        let publisher = words.next()?.strip_prefix('p')?.parse().ok()?;
+        let queue: usize = words.next()?.strip_prefix('q')?.parse().ok()?;
+        Some(Self {
+            publisher,
+            queue: queue.checked_sub(1)?,
+            number: words.next()?.parse().ok()?,
+        })
+    }
+}
+
+/// A message as its publisher made it. A retry sends the same message.
+#[derive(Clone, Copy, Debug)]
+pub struct Message {
+    pub id: MessageId,
+    /// 0 in a queue without message groups.
+    pub group: u32,
+    pub delay: Duration,
+    pub size: usize,
+}
+
+impl Message {
+    pub fn body(&self) -> String {
+        let id = self.id.to_string();
+        let padding = " ".repeat(self.size.saturating_sub(id.len()));
+        id + &padding
+    }
+}
+
+/// A node's view of where an unspread queue lives. Equal values mean that the queue did not move in between.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Place {
+    pub node: usize,
+    /// The node's disk and incarnation.
+    pub life: (u64, u64),
+    pub version: u64,
+}
+
+/// The circumstances of one attempt to publish a message.
+pub struct Attempt {
+    /// The queue that the publisher's node knew by that name. A queue that is declared again gets a higher id.
+    pub queue: Option<QueueId>,
+    pub place: Option<Place>,
+    /// False at the first feature level, where a consumer without acks loses what was on its way to it.
+    pub protected: bool,
+}
+
+struct Fate {
+    message: Message,
+    /// Time of the first attempt.
+    published: Duration,
+    attempts: u32,
+    /// The lowest queue id of any attempt. `None` if an attempt preceded the `declare-ok`.
+    queue: Option<QueueId>,
+    place: Option<Place>,
+    protected: bool,
+    confirmed: Option<Duration>,
+    /// Time at which an SQS sender got an error or stopped waiting.
+    abandoned: Option<Duration>,
+    /// Time at which a client first acknowledged the message, or received it without acks.
+    consumed: Option<Duration>,
+    /// Deliveries that were not marked as redelivered.
+    fresh: u32,
+    deliveries: u32,
+}
+
+/// A purge or a destructive get. It may remove messages that were published before `until`.
+struct Removal {
+    queue: usize,
+    until: Duration,
+}
+
+pub struct Delivery {
+    pub consumer: u64,
+    pub queue: usize,
+    pub id: MessageId,
+    pub redelivered: bool,
+    /// Whether the consumer holds the message until it calls [`History::released`].
+    pub held: bool,
+}
+
+/// The first deliveries that a consumer has seen of one queue and message group.
+#[derive(Default)]
+struct Sequence {
+    /// The last message number of each publisher.
+    numbers: BTreeMap<(u64, Option<Place>), u64>,
+    /// The latest time of publishing.
+    newest: Duration,
+}
+
+pub struct History {
+    plan: Arc<Plan>,
+    fates: BTreeMap<MessageId, Fate>,
+    sequences: BTreeMap<(u64, usize, u32), Sequence>,
+    /// Unacknowledged deliveries of exclusive queues: consumer, message and group.
+    held: Vec<(u64, MessageId, u32)>,
+    /// Overlapping deliveries, by the consumer that was first. An overlap is legal if the broker had ended that consumer, so it
+    /// becomes a violation when that consumer receives another message.
+    overlaps: BTreeMap<u64, String>,
+    /// Consumers that must keep receiving: their node and queue, and the node's confirms for it since their last delivery.
+    watched: BTreeMap<u64, ((usize, usize), u32)>,
+    removals: Vec<Removal>,
+    /// Queues for which a client has received `declare-ok`.
+    pub declared: BTreeSet<QueueId>,
+    /// Queues that a client has tried to delete, by index.
+    pub deleted: BTreeMap<usize, QueueId>,
+    /// Whether a node's clock has jumped, which can shorten a delay.
+    pub clocks_jumped: bool,
+    /// Number of deliveries whose order was checked.
+    pub ordered: u64,
+}
+
+impl History {
+    pub fn new(plan: Arc<Plan>) -> Self {
+        Self {
+            plan,
+            fates: BTreeMap::new(),
+            sequences: BTreeMap::new(),
+            held: Vec::new(),
+            overlaps: BTreeMap::new(),
+            watched: BTreeMap::new(),
+            removals: Vec::new(),
+            declared: BTreeSet::new(),
+            deleted: BTreeMap::new(),
+            clocks_jumped: false,
+            ordered: 0,
+        }
+    }
+
+    pub fn published(&mut self, message: Message, attempt: &Attempt, now: Duration) {
+        let queue = attempt.queue.filter(|id| self.declared.contains(id));
+        let fate = self.fates.entry(message.id).or_insert(Fate {
+            message,
+            published: now,
+            attempts: 0,
+            queue,
+            place: attempt.place,
+            protected: attempt.protected,
+            confirmed: None,
+            abandoned: None,
+            consumed: None,
+            fresh: 0,
+            deliveries: 0,
+        });
+        fate.attempts += 1;
+        fate.queue = fate.queue.min(queue);
+    }
+
+    /// Records a confirm, and checks that the node which sent it also delivers.
+    pub fn confirmed(&mut self, at: usize, id: MessageId, now: Duration) -> Result<(), String> {
+        if let Some(fate) = self.fates.get_mut(&id) {
+            fate.confirmed.get_or_insert(now);
+        }
+        let watched = self.watched.iter_mut();
+        for (consumer, (_, confirms)) in watched.filter(|(_, one)| one.0 == (at, id.queue)) {
+            *confirms += 1;
+            if *confirms == CONFIRMS_WITHOUT_DELIVERY {
+                return Err(format!(
+                    "stall: n{} confirms {id} but delivers nothing to consumer {consumer}",
+                    at + 1
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn consumer_starts(&mut self, consumer: u64, at: usize, queue: usize) {
+        if self.plan.only_outage && self.plan.queues[queue].serves_all() {
+            self.watched.insert(consumer, ((at, queue), 0));
+        }
+    }
+
+    pub fn consumer_ends(&mut self, consumer: u64) {
+        self.watched.remove(&consumer);
+        self.held.retain(|held| held.0 != consumer);
+    }
+
+    pub fn abandoned(&mut self, id: MessageId, now: Duration) {
+        if let Some(fate) = self.fates.get_mut(&id) {
+            fate.abandoned = Some(now);
+        }
+    }
+
+    pub fn consumed(&mut self, id: MessageId, at: Duration) {
+        if let Some(fate) = self.fates.get_mut(&id) {
+            fate.consumed = Some(fate.consumed.map_or(at, |before| before.min(at)));
+        }
+    }
+
+    /// Records that a consumer has settled a message.
+    pub fn released(&mut self, consumer: u64, id: MessageId) {
+        self.held.retain(|held| (held.0, held.1) != (consumer, id));
+    }
+
+    /// Records the start of a purge or a destructive get, and returns its number for [`Self::removal_ends`].
+    pub fn removal_begins(&mut self, queue: usize) -> usize {
+        let until = Duration::MAX;
+        self.removals.push(Removal { queue, until });
+        self.removals.len() - 1
+    }
+
+    pub fn removal_ends(&mut self, removal: usize, until: Duration) {
+        self.removals[removal].until = until;
+    }
+
+    /// The place of a message's queue when it was first published.
+    pub fn place(&self, id: MessageId) -> Option<Place> {
+        self.fates.get(&id)?.place
+    }
+
+    /// Records and checks a delivery. `moved` says whether the queue may have moved since the message was published.
+    pub fn delivered(&mut self, got: &Delivery, moved: bool, now: Duration) -> Result<(), String> {
+        let (id, plan) = (got.id, Arc::clone(&self.plan));
+        let Some(fate) = self.fates.get_mut(&id) else {
+            return Err(format!("{id} was delivered but never published"));
+        };
+        fate.deliveries += 1;
+        if let Some((_, confirms)) = self.watched.get_mut(&got.consumer) {
+            *confirms = 0;
+        }
+        let queue = &plan.queues[id.queue];
+        if got.queue != id.queue {
+            // A dead letter may arrive more than once and in any order.
+            return match got.queue == DEAD && queue.dead_letters() {
+                true => Ok(()),
+                false => Err(format!("{id} came from {}", plan.queues[got.queue].name)),
+            };
+        }
+        // A replica that starts from a snapshot of the first level does not know what was delivered before.
+        let fresh = !got.redelivered && (fate.protected || fate.deliveries == 1);
+        fate.fresh += u32::from(fresh);
+        if fresh {
+            self.check_copies(id)?;
+            self.check_delay(id, now)?;
+            self.check_order(got, moved)?;
+        }
+        self.check_exclusive(got)
+    }
+
+    fn check_copies(&self, id: MessageId) -> Result<(), String> {
+        let fate = &self.fates[&id];
+        let once = self.plan.queues[id.queue].deduplication && !self.queue_was_missing(fate);
+        match fate.fresh > if once { 1 } else { fate.attempts } {
+            true => Err(format!(
+                "duplicate: {id} was published {} times and delivered {} times as a new message",
+                fate.attempts, fate.fresh
+            )),
+            false => Ok(()),
+        }
+    }
+
+    fn check_delay(&self, id: MessageId, now: Duration) -> Result<(), String> {
+        let fate = &self.fates[&id];
+        let due = fate.published + fate.message.delay;
+        match !self.clocks_jumped && now + CLOCK_TOLERANCE < due {
+            true => Err(format!("delay: {id} arrived {:?} early", due - now)),
+            false => Ok(()),
+        }
+    }
+
+    /// Checks that a consumer sees each publisher's messages in order, and no abandoned message behind much later ones.
+    fn check_order(&mut self, got: &Delivery, moved: bool) -> Result<(), String> {
+        let (id, fate) = (got.id, &self.fates[&got.id]);
+        let queue = &self.plan.queues[id.queue];
+        // A queue that may be spread keeps its order only while it stays in one set.
+        let unordered = queue.spread && moved;
+        if unordered || fate.attempts > 1 || !fate.message.delay.is_zero() {
+            return Ok(());
+        }
+        self.ordered += 1;
+        let key = (got.consumer, id.queue, fate.message.group);
+        let sequence = self.sequences.entry(key).or_default();
+        sequence.newest = sequence.newest.max(fate.published);
+        if let Some(abandoned) = fate.abandoned {
+            let later = sequence.newest.saturating_sub(abandoned);
+            return match !queue.spread && later > DISCONNECTED_TIMEOUT {
+                true => Err(format!(
+                    "abandoned send: {id} arrived behind a message published {later:?} after its sender gave up"
+                )),
+                false => Ok(()),
+            };
+        }
+        let publisher = (id.publisher, fate.place.filter(|_| queue.spread));
+        match sequence.numbers.insert(publisher, id.number) {
+            Some(before) if before >= id.number => Err(format!(
+                "order: consumer {} received {id} after number {before}",
+                got.consumer
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that only one consumer is active, and that only one message of a group is out.
+    fn check_exclusive(&mut self, got: &Delivery) -> Result<(), String> {
+        let (id, consumer) = (got.id, got.consumer);
+        let queue = &self.plan.queues[id.queue];
+        // Consumers of a deleted queue and of its successor may overlap.
+        if !queue.exclusive() || queue.deletes || !got.held {
+            return Ok(());
+        }
+        let group = self.fates[&id].message.group;
+        for (holder, held, held_group) in self.held.iter().filter(|held| held.1.queue == id.queue) {
+            let rule = if queue.single_active && *holder != consumer {
+                "single active consumer"
+            } else if queue.groups && *held_group == group {
+                "message group"
+            } else {
+                continue;
+            };
+            self.overlaps.entry(*holder).or_insert_with(|| {
+                format!(
+                    "{rule}: consumer {consumer} received {id} while consumer {holder} held {held}"
+                )
+            });
+        }
+        self.held.push((consumer, id, group));
+        self.overlaps.remove(&consumer).map_or(Ok(()), Err)
+    }
+
+    /// Whether the message may have gone to a queue that was not declared yet, or that a client then deleted.
+    fn queue_was_missing(&self, fate: &Fate) -> bool {
+        fate.queue <= self.deleted.get(&fate.message.id.queue).copied()
+    }
+
+    /// Messages that were confirmed before `confirmed_by`, not consumed until `consumed_by`, and not subject to a purge or a delete.
+    pub fn owed(&self, confirmed_by: Duration, consumed_by: Duration) -> Vec<MessageId> {
+        let removable = |fate: &Fate| {
+            let mut removals = self.removals.iter();
+            removals.any(|one| one.queue == fate.message.id.queue && fate.published <= one.until)
+        };
+        let owed = self.fates.values().filter(|fate| {
+            fate.protected
+                && fate.confirmed.is_some_and(|at| at < confirmed_by)
+                && fate.consumed.is_none_or(|at| at > consumed_by)
+                && !self.queue_was_missing(fate)
+                && !removable(fate)
+        });
+        owed.map(|fate| fate.message.id).collect()
+    }
+}

@@ -1,0 +1,189 @@
+//! The AMQP publisher of a node. It publishes to all queues with confirms.
+//!
+//! After a nack or a lost connection it sends the same message again. To a queue with deduplication it also repeats messages that
+//! were confirmed long before.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::amqp::{Client, Field, Heard};
+use crate::clients::{RETRY_EVERY, connect};
+use crate::history::{Message, MessageId};
+use crate::queues::LIVE;
+use crate::world::{Phase, World};
+
+/// Most unconfirmed messages of a publisher.
+const WINDOW: usize = 100;
+/// Most attempts to publish one message.
+const ATTEMPTS: u32 = 5;
+const RETRY_AFTER: Duration = Duration::from_millis(300);
+/// A queue gets no new messages while this many wait for a retry.
+const RETRIES_PER_QUEUE: usize = 5;
+const GROUPS: u64 = 4;
+
+/// Makes a message with the features of its queue.
+pub fn compose(world: &World, id: MessageId) -> Message {
+    let queue = &world.plan.queues[id.queue];
+    let delayed = queue.delays && world.roll(0..4) == 0;
+    Message {
+        id,
+        group: match queue.groups {
+            true => world.roll(1..GROUPS + 1) as u32,
+            false => 0,
+        },
+        delay: Duration::from_millis(if delayed { world.roll(1..1500) } else { 0 }),
+        size: world.roll(32..2000) as usize,
+    }
+}
+
+struct Publisher {
+    world: World,
+    at: usize,
+    /// Unconfirmed messages and their attempts so far, by delivery tag.
+    pending: BTreeMap<u64, (Message, u32)>,
+    /// Messages to send again, with their attempts so far and the time of the next.
+    retries: VecDeque<(Message, u32, Instant)>,
+    /// Confirmed messages of queues with deduplication.
+    confirmed: Vec<Message>,
+    /// The last delivery tag of the connection.
+    tag: u64,
+}
+
+pub async fn run(world: World, at: usize) {
+    let mut publisher = Publisher {
+        world: world.clone(),
+        at,
+        pending: BTreeMap::new(),
+        retries: VecDeque::new(),
+        confirmed: Vec::new(),
+        tag: 0,
+    };
+    while world.phase() < Phase::Restoring {
+        if let Some(mut client) = connect(&world, at, usize::MAX).await
+            && client.confirms().await.is_some()
+        {
+            publisher.publish_on(&mut client).await;
+        }
+        for (message, attempts) in std::mem::take(&mut publisher.pending).into_values() {
+            publisher.retry_later(message, attempts);
+        }
+        world.with(|state| state.busy.remove(&at));
+        sleep(RETRY_EVERY).await;
+    }
+}
+
+impl Publisher {
+    /// Publishes until the connection ends.
+    async fn publish_on(&mut self, client: &mut Client) {
+        let world = self.world.clone();
+        let (publisher, mut number) = (world.client(), 0);
+        let mut next = Instant::now();
+        self.tag = 0;
+        loop {
+            tokio::select! {
+                biased;
+                heard = client.hear() => match heard {
+                    Some(Heard::Verdict { tag, multiple, taken }) => self.settle(tag, multiple, taken),
+                    Some(Heard::Closed(why)) => {
+                        return world.note(&format!("n{} closes a publisher: {why}", self.at + 1));
+                    }
+                    Some(_) => {}
+                    None => return,
+                },
+                () = sleep_until(next) => {
+                    // The load of the whole cluster does not depend on its size.
+                    let wait = world.roll(1..25 * world.plan.founders as u64);
+                    next = Instant::now() + Duration::from_millis(wait);
+                    self.retry(client);
+                    if world.phase() == Phase::Load && self.pending.len() < WINDOW {
+                        self.burst(client, publisher, &mut number);
+                    }
+                }
+            }
+            let busy = !self.pending.is_empty() || !self.retries.is_empty();
+            world.with(|state| match busy {
+                true => state.busy.insert(self.at),
+                false => state.busy.remove(&self.at),
+            });
+        }
+    }
+
+    /// Publishes a few new messages to one queue, and sometimes repeats a confirmed one.
+    fn burst(&mut self, client: &Client, publisher: u64, number: &mut u64) {
+        let queue = self.world.roll(0..LIVE as u64) as usize;
+        let waiting = self
+            .retries
+            .iter()
+            .filter(|retry| retry.0.id.queue == queue);
+        if waiting.count() < RETRIES_PER_QUEUE {
+            for _ in 0..self.world.roll(1..6) {
+                *number += 1;
+                let id = MessageId {
+                    publisher,
+                    queue,
+                    number: *number,
+                };
+                self.send(client, compose(&self.world, id), 0);
+            }
+        }
+        if !self.confirmed.is_empty() && self.world.roll(0..8) == 0 {
+            self.send(client, self.world.pick(&self.confirmed), ATTEMPTS);
+        }
+    }
+
+    fn retry(&mut self, client: &Client) {
+        while let Some(&(message, attempts, due)) = self.retries.front()
+            && due <= Instant::now()
+        {
+            self.retries.pop_front();
+            self.send(client, message, attempts);
+        }
+    }
+
+    fn retry_later(&mut self, message: Message, attempts: u32) {
+        // Below level 6 a queue may remember a refused message as a duplicate.
+        if attempts < ATTEMPTS && !self.world.plan.upgrades() {
+            let due = Instant::now() + RETRY_AFTER;
+            self.retries.push_back((message, attempts, due));
+        }
+    }
+
+    fn send(&mut self, client: &Client, message: Message, attempts: u32) {
+        let mut headers = Vec::new();
+        if message.group > 0 {
+            headers.push(("x-group-id", Field::Text(message.group.to_string())));
+        }
+        if !message.delay.is_zero() {
+            headers.push(("x-delay", Field::Number(message.delay.as_millis() as u32)));
+        }
+        self.world.published(self.at, message);
+        self.world
+            .with(|state| state.counts.retries += u64::from(attempts > 0));
+        let queue = &self.world.plan.queues[message.id.queue].name;
+        client.publish(queue, &message.id.to_string(), &headers, &message.body());
+        self.tag += 1;
+        self.pending.insert(self.tag, (message, attempts + 1));
+    }
+
+    fn settle(&mut self, last: u64, multiple: bool, taken: bool) {
+        let first = if multiple { 0 } else { last };
+        let tags: Vec<u64> = self.pending.range(first..=last).map(|one| *one.0).collect();
+        for tag in tags {
+            let Some((message, attempts)) = self.pending.remove(&tag) else {
+                continue;
+            };
+            if !taken {
+                self.world.note(&format!("nack {}", message.id));
+                self.world.with(|state| state.counts.refused += 1);
+                self.retry_later(message, attempts);
+                continue;
+            }
+            self.world.confirmed(self.at, message.id);
+            if self.world.plan.queues[message.id.queue].deduplication {
+                self.confirmed.push(message);
+            }
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! A client that purges a queue, takes messages with destructive gets, and deletes the queue.
+//!
+//! It gives up if the node does not answer soon. An abandoned purge or get may still remove messages that are published within
+//! [`DISCONNECTED_TIMEOUT`], but no later ones. Every request excuses the loss of earlier messages, so the client makes few.
+
+use std::time::Duration;
+
+use leveret::broker::Settled;
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use crate::clients::{RETRY_EVERY, connect, request};
+use crate::history::Delivery;
+use crate::node::Services;
+use crate::plan::DISCONNECTED_TIMEOUT;
+use crate::sqs;
+use crate::world::{Phase, World};
+
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// Makes requests at random nodes in the first half of the load, and a last one at a node that the long outage has cut off.
+pub async fn run(world: World, queue: usize) {
+    let half = world.now() + world.plan.load / 2;
+    while world.phase() == Phase::Load {
+        if let Some(at) = world.with(|state| state.cut_off) {
+            return remove(&world, at, queue).await;
+        }
+        if world.now() < half && world.roll(0..15) == 0 {
+            remove(&world, world.any_node(), queue).await;
+        }
+        sleep(RETRY_EVERY).await;
+    }
+}
+
+async fn remove(world: &World, at: usize, queue: usize) {
+    let done = match world.roll(0..3) {
+        0 if world.plan.queues[queue].deletes => delete(world, at, queue).await,
+        1 => get(world, at, queue).await,
+        _ => purge(world, at, queue).await,
+    };
+    world.note(&format!("the request at n{} succeeded: {done}", at + 1));
+    world.with(|state| match done {
+        true => state.counts.removals += 1,
+        false => state.counts.abandoned += 1,
+    });
+}
+
+async fn purge(world: &World, at: usize, queue: usize) -> bool {
+    let name = world.plan.queues[queue].name.clone();
+    let way = world.pick(&["AMQP", "SQS", "the management API"]);
+    world.note(&format!("purge {name} at n{} through {way}", at + 1));
+    let removal = world.with(|state| state.history.removal_begins(queue));
+    let done = match way {
+        "AMQP" => {
+            let purge = async { connect(world, at, usize::MAX).await?.purge(&name).await };
+            timeout(PATIENCE, purge).await.ok().flatten()
+        }
+        "SQS" => {
+            let purged = sqs::call(world, (at, queue), "PurgeQueue", json!({})).await;
+            purged.map(drop)
+        }
+        _ => {
+            let purge =
+                |services: Services| async move { services.direct().purge(&name).await.ok() };
+            request(world, at, PATIENCE, purge).await.flatten()
+        }
+    };
+    let until = world.now() + done.map_or(DISCONNECTED_TIMEOUT, |()| Duration::ZERO);
+    world.with(|state| state.history.removal_ends(removal, until));
+    done.is_some()
+}
+
+async fn get(world: &World, at: usize, queue: usize) -> bool {
+    let (name, began) = (world.plan.queues[queue].name.clone(), world.now());
+    world.note(&format!("get from {name} at n{}", at + 1));
+    let removal = world.with(|state| state.history.removal_begins(queue));
+    let get = |services: Services| async move {
+        let direct = services.direct();
+        direct
+            .get(&name, 5, Settled::Consumed, usize::MAX)
+            .await
+            .ok()
+    };
+    let got = request(world, at, PATIENCE, get).await.flatten();
+    // A successful get removes only the messages that it returns.
+    let until = match got {
+        Some(_) => Duration::ZERO,
+        None => world.now() + DISCONNECTED_TIMEOUT,
+    };
+    world.with(|state| state.history.removal_ends(removal, until));
+    let consumer = world.client();
+    for message in got.iter().flatten() {
+        if let Some(id) = world.identify(&message.body) {
+            world.delivered(&Delivery {
+                consumer,
+                queue,
+                id,
+                redelivered: message.redelivered,
+                held: false,
+            });
+            world.consumed(id, began);
+        }
+    }
+    got.is_some()
+}
+
+async fn delete(world: &World, at: usize, queue: usize) -> bool {
+    let name = world.plan.queues[queue].name.clone();
+    world.note(&format!("delete {name} at n{}", at + 1));
+    let on_node = world.clone();
+    // The management API finishes a delete even if its client leaves.
+    let delete = move |services: Services| {
+        tokio::spawn(async move {
+            let direct = services.direct();
+            let (id, _) = direct.queue(&name)?;
+            on_node.with(|state| {
+                let highest = state.history.deleted.entry(queue).or_insert(id);
+                *highest = id.max(*highest);
+            });
+            direct.delete_queue(&name, false, false).await.ok()
+        })
+    };
+    matches!(
+        request(world, at, PATIENCE, delete).await,
+        Some(Ok(Some(())))
+    )
+}

@@ -1,0 +1,190 @@
+//! Takes one run through its phases: forming, load with faults, draining, and restoring the backups.
+
+use std::time::Duration;
+
+use turmoil::Sim;
+
+use crate::faults::{Faults, Mend};
+use crate::judge::{self, Judge};
+use crate::node::{self, Shape};
+use crate::operator::Operator;
+use crate::plan::Scenario;
+use crate::world::{Phase, World};
+use crate::{clients, number};
+
+const TICK: Duration = Duration::from_millis(1);
+/// Ticks between two decisions of the faults and the operator.
+const ROUND: u64 = 100;
+/// Longest time for the cluster to form, or to recover and deliver everything.
+const DEADLINE: Duration = Duration::from_secs(90);
+/// Longest time for a confirmed message to turn up after the queues are empty.
+const LOSS_DEADLINE: Duration = Duration::from_secs(20);
+
+struct Run<'a> {
+    world: World,
+    sim: Sim<'a>,
+    faults: Faults,
+    operator: Operator,
+    judge: Judge,
+}
+
+/// Returns the violation that ended the run. Other violations are recorded in the world.
+pub fn run(world: &World) -> Result<(), String> {
+    world.note(&format!("{:#?}", world.plan));
+    let mut run = Run {
+        world: world.clone(),
+        sim: hosts(world),
+        faults: Faults::new(world),
+        operator: Operator::new(world),
+        judge: Judge::default(),
+    };
+    run.form()?;
+    run.load()?;
+    run.drain()?;
+    run.restore()
+}
+
+fn hosts<'a>(world: &World) -> Sim<'a> {
+    // A single node fills and recycles many segments between its power cuts.
+    let single = world.plan.scenario == Scenario::Single;
+    let shape = Shape {
+        direct: world.pick(&[false, true]),
+        segment_bytes: match single {
+            true => 16 << 10,
+            false => world.pick(&[32 << 10, 64 << 10]),
+        },
+        snapshot_every_bytes: match single {
+            true => 32 << 10,
+            false => world.pick(&[64 << 10, 256 << 10]),
+        },
+        keep_log_bytes: number("SIM_KEEP", world.pick(&[0, 0, 64 << 10, 1 << 20])),
+    };
+    let mut sim = turmoil::Builder::new()
+        .rng_seed(world.seed)
+        .tick_duration(TICK)
+        .simulation_duration(Duration::from_secs(1 << 20))
+        .min_message_latency(Duration::from_micros(100))
+        .max_message_latency(Duration::from_millis(5))
+        .tcp_capacity(1 << 16)
+        .ephemeral_ports(1024..=25_000)
+        .enable_random_order()
+        .build();
+    for at in 0..=world.plan.restore_node() {
+        let host = world.clone();
+        sim.host(node::name(at), move || node::live(host.clone(), at, shape));
+        if at >= world.plan.founders {
+            // A crashed host costs no time until it is started.
+            sim.crash(node::name(at));
+        }
+    }
+    let world = world.clone();
+    sim.host("clients", move || clients::live(world.clone()));
+    sim
+}
+
+impl Run<'_> {
+    fn round(&mut self) -> Result<(), String> {
+        let world = &self.world;
+        // The restored node is another cluster, with terms and indexes of its own.
+        let judged = world.phase() < Phase::Restoring;
+        for tick in 0..ROUND {
+            let stepped = self.sim.step();
+            stepped.map_err(|error| format!("a node ended with {error}"))?;
+            world.with(|state| state.now = self.sim.elapsed());
+            self.faults.step(&mut self.sim);
+            if judged && tick.is_multiple_of(5) {
+                self.judge.leaders(world);
+            }
+        }
+        if judged {
+            if (world.now().as_millis() as u64).is_multiple_of(2 * ROUND) {
+                self.judge.states(world);
+            }
+            self.judge.members(world);
+            self.operator.see_to_strangers(&mut self.faults);
+        }
+        Ok(())
+    }
+
+    /// Runs until a check passes. After `limit` it returns the check's complaint.
+    fn until(
+        &mut self,
+        limit: Duration,
+        check: impl Fn(&World) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let end = self.world.now() + limit;
+        loop {
+            self.round()?;
+            let checked = check(&self.world);
+            if checked.is_ok() || self.world.now() > end {
+                return checked;
+            }
+        }
+    }
+
+    fn form(&mut self) -> Result<(), String> {
+        if self.world.plan.upgrades() {
+            // Faults also hit the cluster while it forms.
+            self.world.enter(Phase::Load);
+            return Ok(());
+        }
+        let formed = self.until(DEADLINE, judge::formed);
+        formed.map_err(|why| format!("the cluster does not form: {why}"))?;
+        self.world.enter(Phase::Declaring);
+        self.until(DEADLINE, |world| match world.phase() {
+            Phase::Load => Ok(()),
+            _ => Err("the queues were not declared".to_owned()),
+        })
+    }
+
+    fn load(&mut self) -> Result<(), String> {
+        let (began, mut outage) = (self.world.now(), self.world.plan.outage);
+        while self.world.now() < began + self.world.plan.load {
+            self.round()?;
+            if let Some(outage) = outage.take_if(|one| self.world.now() >= began + one.after) {
+                self.faults.begin_outage(&mut self.sim, outage);
+            }
+            if !self.world.plan.only_outage {
+                self.faults.perhaps(&mut self.sim);
+                self.operator.perhaps(&mut self.sim, &mut self.faults);
+            }
+        }
+        Ok(())
+    }
+
+    fn drain(&mut self) -> Result<(), String> {
+        self.world.enter(Phase::Draining);
+        self.faults.heal(&mut self.sim);
+        let recovered = self.until(DEADLINE, judge::drained);
+        recovered.map_err(|left| format!("not recovered: {left}"))?;
+        self.until(LOSS_DEADLINE, |world| {
+            judge::drained(world).and_then(|()| judge::consumed(world))
+        })?;
+        self.judge.states(&self.world);
+        Ok(())
+    }
+
+    fn restore(&mut self) -> Result<(), String> {
+        let world = self.world.clone();
+        let at = world.plan.restore_node();
+        world.enter(Phase::Restoring);
+        // Nothing that was scheduled for the old nodes applies any more.
+        self.faults = Faults::new(&world);
+        for backup in world.with(|state| std::mem::take(&mut state.backups)) {
+            for old in world.present() {
+                self.faults.stop(&mut self.sim, old);
+                world.with(|state| state.nodes[old].present = false);
+            }
+            world.with(|state| state.nodes[at].present = true);
+            // Consumers read what the stopped nodes had written.
+            self.round()?;
+            let restored = backup.restore(&world);
+            restored.map_err(|why| format!("a backup cannot be restored: {why}"))?;
+            self.faults.mend(&mut self.sim, Mend::Start(at));
+            let drained = self.until(DEADLINE, judge::drained);
+            drained.map_err(|left| format!("the restored node does not drain: {left}"))?;
+            backup.check(&world)?;
+        }
+        Ok(())
+    }
+}
