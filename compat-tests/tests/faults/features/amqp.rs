@@ -1,5 +1,6 @@
 //! AMQP clients that record what they do in the journal.
 
+use std::sync::Mutex;
 use std::time::Duration;
 
 use compat_tests::journal::{Journal, MessageId};
@@ -35,14 +36,21 @@ pub enum Access {
 /// A connection with one channel in confirm mode. The connection is closed when this is dropped.
 pub struct Client {
     connection: Option<Connection>,
+    /// Kept until the connection is closed, because lapin cancels a consumer that is dropped. The next single active consumer would
+    /// then rightly start while the cancelled one still holds its prefetched messages.
+    consumers: Mutex<Vec<Consumer>>,
     pub channel: Channel,
 }
 
 impl Drop for Client {
     fn drop(&mut self) {
         if let Some(connection) = self.connection.take() {
-            // The node may be down, so the result does not matter.
-            tokio::spawn(async move { drop(in_time(connection.close(200, "done".into())).await) });
+            let consumers = std::mem::take(&mut self.consumers);
+            tokio::spawn(async move {
+                // The node may be down, so the result does not matter.
+                drop(in_time(connection.close(200, "done".into())).await);
+                drop(consumers);
+            });
         }
     }
 }
@@ -58,6 +66,7 @@ impl Client {
         let client = Self {
             channel: in_time(connection.create_channel()).await?,
             connection: Some(connection),
+            consumers: Mutex::default(),
         };
         let confirms = ConfirmSelectOptions::default();
         in_time(client.channel.confirm_select(confirms)).await?;
@@ -109,7 +118,9 @@ impl Client {
         let subscribing = self
             .channel
             .basic_consume(name, "".into(), options, arguments);
-        in_time(subscribing).await
+        let consumer = in_time(subscribing).await?;
+        self.consumers.lock().unwrap().push(consumer.clone());
+        Ok(consumer)
     }
 }
 
