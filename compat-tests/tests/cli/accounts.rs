@@ -62,7 +62,7 @@ async fn a_lease_is_settled_by_its_receipt_once() {
     };
     let settle = format!("leveret settle {receipt}");
     tools.says(&settle, "settled\n");
-    tools.fails(&settle, 1, "ended");
+    tools.fails(&settle, 1, "has expired");
     tools.fails(
         "leveret settle nonsense",
         1,
