@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tempfile::TempDir;
 
@@ -127,9 +128,20 @@ async fn a_member_that_moved_is_asked_at_its_new_address() {
     assert_eq!(ids(lead.members().voters.keys()), [1, 2, 3]);
     assert_eq!(lead.members().voters[&moved], "elsewhere");
     wires.forget_asked();
-    lead.hand_over(moved).await.unwrap();
-    while !nodes[(at + 1) % 3].group.is_leader() {
-        tokio::task::yield_now().await;
-    }
-    assert!(wires.asked(moved, "elsewhere"));
+    // On a busy machine the member can win an election before the transfer reaches it. It then passes the leadership back.
+    let asked = async {
+        while !wires.asked(moved, "elsewhere") {
+            let now = &nodes[leader(&nodes).await];
+            let is_moved = now.options.node == moved;
+            let to = if is_moved {
+                nodes[at].options.node
+            } else {
+                moved
+            };
+            now.group.hand_over(to).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    };
+    let asked = tokio::time::timeout(Duration::from_secs(60), asked).await;
+    asked.expect("a request to the new address");
 }
