@@ -47,7 +47,7 @@ def test_what_is_moved_leaves_and_what_is_copied_stays(channel, queue, other):
 def test_what_nobody_takes_stays(channel, queue):
     put(channel, queue, b"a")
     answer = act(queue, "move", shown(queue), routing_key="no-such-queue")
-    assert answer["done"] == 0 and "no queue" in answer["kept"][0]["reason"], answer
+    assert answer["done"] == 0 and "did not route" in answer["kept"][0]["reason"], answer
     assert drained(channel, queue) == [b"a"]
 
 

@@ -75,9 +75,9 @@ def test_a_key_is_imported_and_goes_with_its_user_and_its_vhost(user):
 
 @pytest.mark.parametrize("id,body,words", [
     ("k", {}, "secret"), ("k", {"secret": ""}, "1 to 256"), ("k", {"secret": "a\nb"}, "one line"), ("k", {"secret": 7}, "string"),
-    ("k", {"secret": "x" * 257}, "1 to 256"), ("a%2Fb", {"secret": "x"}, "an id"), ("k" * 129, {"secret": "x"}, "an id"),
+    ("k", {"secret": "x" * 257}, "1 to 256"), ("a%2Fb", {"secret": "x"}, "key ID"), ("k" * 129, {"secret": "x"}, "key ID"),
     ("k", {"secret": "x", "user": "nobody-of-this-name"}, "no such user"), ("k", {"secret": "x", "vhost": "nowhere"}, "nowhere"),
-    ("k", {"secret": "x", "note": "n" * 257}, "a note")])
+    ("k", {"secret": "x", "note": "n" * 257}, "the note")])
 def test_a_key_that_cannot_be_is_refused(id, body, words):
     refused = call("PUT", f"leveret/keys/{id}", body=body)
     assert refused.status == 400 and words in refused.json["reason"], refused.body
