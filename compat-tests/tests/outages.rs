@@ -106,6 +106,9 @@ async fn after_a_long_outage_of_two_of_six_nodes_every_set_serves_and_no_node_ha
     // Sets 1 and 2 lose their quorum. Sets 3 and 6 lose one member each.
     cluster.kill(1);
     cluster.pause(2);
+    // A node trusts its last probe of a set for 250 ms, so the declarations start after that.
+    // This is a minimum: a longer wait on a busy machine does no harm.
+    tokio::time::sleep(Duration::from_millis(500)).await;
     let new = fill(&cluster.url(0), "new", 6).await;
     let replaced = eventually(DEADLINE, || {
         let status = status(&cluster, 0)?;
