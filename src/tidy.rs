@@ -1,91 +1,37 @@
-//! The house rules a compiler does not check: who may import whom, who may name what, how long a file may be.
+//! Source conventions that the compiler does not check. Cargo enforces the dependencies between crates.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Floors from the ground; each may import itself, those listed, and nothing else of ours.
-const FLOORS: &[(&str, &[&str])] = &[
-    ("base", &[]),
-    ("amqp", &["base"]),
-    ("session", &["base", "amqp"]),
-    ("model", &["base", "amqp"]),
-    ("log", &["base"]),
-    ("trace", &["base", "amqp", "log", "rt"]),
-    ("raft", &["base", "model", "log", "rt"]),
-    ("cluster", &["base", "model", "log", "raft", "rt"]),
-    (
-        "broker",
-        &["base", "amqp", "session", "model", "trace", "cluster", "rt"],
-    ),
-    (
-        "shovel",
-        &["base", "amqp", "model", "cluster", "broker", "rt"],
-    ),
-    ("topics", &["base", "amqp", "model", "cluster", "broker"]),
-    (
-        "push",
-        &["base", "amqp", "model", "cluster", "broker", "topics", "rt"],
-    ),
-    (
-        "http",
-        &[
-            "base", "amqp", "model", "trace", "cluster", "broker", "shovel", "topics", "push", "rt",
-        ],
-    ),
-];
-
-/// Words that may stand only in the folders named.
-const WORDS: &[(&str, &[&str])] = &[
-    ("openraft::", &["raft"]),
-    (
-        "tokio::",
-        &[
-            "trace",
-            "raft",
-            "cluster",
-            "broker",
-            "shovel",
-            "topics",
-            "push",
-            "http",
-            "rt.rs",
-            "node/",
-            "cli/operator.rs",
-            "main.rs",
-            "cli/process.rs",
-        ],
-    ),
+/// Calls that may appear only in the listed files.
+const RESTRICTED_CALLS: &[(&str, &[&str])] = &[
     ("SystemTime::", &["base/clock.rs", "node/telemetry.rs"]),
-    (
-        "async fn",
-        &[
-            "trace",
-            "raft",
-            "cluster",
-            "broker",
-            "shovel",
-            "topics",
-            "push",
-            "http",
-            "rt.rs",
-            "node/",
-            "cli/operator.rs",
-            "main.rs",
-            "cli/process.rs",
-        ],
-    ),
     // A replica owns its two tasks and joins them at shutdown.
-    ("tokio::spawn(", &["rt.rs", "raft/group.rs"]),
+    ("tokio::spawn(", &["runtime/lib.rs", "raft/group.rs"]),
 ];
 
-/// The floors that a publish, a delivery or a call over HTTP passes.
+/// The crates that a publish, a delivery or an HTTP request passes through.
 const MESSAGE_PATH: &[&str] = &[
-    "base/", "amqp/", "session/", "model/", "log/", "raft/", "cluster/", "broker/", "http/",
+    "base/",
+    "amqp/",
+    "client/",
+    "session/",
+    "queue/",
+    "topology/",
+    "log/",
+    "raft/",
+    "cluster/",
+    "net/",
+    "core/",
+    "amqp-server/",
+    "http/",
+    "management/",
+    "sqs/",
 ];
 
-/// They never meet SQS, and use its names for what they have like it.
-const DIALECTS: &[&str] = &["http/queues/cmq/", "http/queues/sns/"];
+/// CMQ and SNS never import SQS, and reuse its type names for their own equivalents.
+const DIALECTS: &[&str] = &["sqs/cmq/", "sqs/sns/"];
 
 const LINES_MAX: usize = 600;
 const LINE_WIDTH_MAX: usize = 140;
@@ -117,7 +63,7 @@ fn sources() -> Vec<(String, String)> {
     files.into_iter().map(read).collect()
 }
 
-/// The code of a file without comments and without the items that only tests have. Goes by how rustfmt indents.
+/// Returns the lines of a file without comments and test-only items. Relies on rustfmt's indentation.
 fn code(text: &str) -> impl Iterator<Item = &str> {
     let mut test_item = None;
     text.lines().filter(move |line| {
@@ -137,15 +83,15 @@ fn code(text: &str) -> impl Iterator<Item = &str> {
 }
 
 #[test]
-fn what_follows_an_item_of_tests_is_read_too() {
+fn code_after_a_test_item_is_checked() {
     let text = "#[cfg(test)]\nmod test;\nuse a;\nimpl B {\n    #[cfg(test)]\n    fn c() {\n        d;\n    }\n    // e\n    fn f() {}\n}";
     let read: Vec<_> = code(text).collect();
     assert_eq!(read, ["use a;", "impl B {", "    fn f() {}", "}"]);
 }
 
 #[test]
-fn a_type_that_other_files_see_has_its_name_to_itself_on_the_path_of_a_message() {
-    let mut homes = BTreeMap::<&str, Vec<&str>>::new();
+fn public_types_on_the_message_path_have_unique_names() {
+    let mut definitions = BTreeMap::<&str, Vec<&str>>::new();
     let sources = sources();
     for (name, text) in &sources {
         let among = |places: &[&str]| places.iter().any(|place| name.starts_with(place));
@@ -157,13 +103,16 @@ fn a_type_that_other_files_see_has_its_name_to_itself_on_the_path_of_a_message()
             let mut words =
                 words.skip_while(|word| !["struct", "enum", "trait", "type"].contains(word));
             if let Some(word) = words.nth(1) {
-                homes.entry(word).or_default().push(name);
+                definitions.entry(word).or_default().push(name);
             }
         }
     }
-    assert!(homes.contains_key("Outbox"));
-    homes.retain(|_, files| files.len() > 1);
-    assert!(homes.is_empty(), "one name for several things: {homes:?}");
+    assert!(definitions.contains_key("Outbox"));
+    definitions.retain(|_, files| files.len() > 1);
+    assert!(
+        definitions.is_empty(),
+        "duplicate type names: {definitions:?}"
+    );
 }
 
 fn is_test(name: &str) -> bool {
@@ -171,78 +120,50 @@ fn is_test(name: &str) -> bool {
 }
 
 #[test]
-fn a_floor_imports_only_floors_below_it() {
-    let mut faults = Vec::new();
-    for (name, text) in sources().iter().filter(|(name, _)| !is_test(name)) {
-        let floor = name.split('/').next().unwrap_or_default();
-        let Some((_, below)) = FLOORS.iter().find(|(known, _)| *known == floor) else {
-            continue;
-        };
-        for line in code(text) {
-            for part in line.split("crate::").skip(1) {
-                let end = part
-                    .find(|c: char| !c.is_alphanumeric() && c != '_')
-                    .unwrap_or(part.len());
-                let target = &part[..end];
-                let known = FLOORS.iter().any(|(known, _)| *known == target) || target == "rt";
-                if known && target != floor && !below.contains(&target) {
-                    faults.push(format!("{name}: {}", line.trim()));
-                }
-            }
-        }
-    }
-    assert!(
-        faults.is_empty(),
-        "imports that look up or sideways:\n{}",
-        faults.join("\n")
-    );
-}
-
-#[test]
-fn a_word_stands_only_where_it_belongs() {
-    let mut faults = Vec::new();
+fn restricted_calls_appear_only_in_their_files() {
+    let mut violations = Vec::new();
     for (name, text) in sources().iter().filter(|(name, _)| !is_test(name)) {
         for line in code(text) {
-            for (word, places) in WORDS {
+            for (word, places) in RESTRICTED_CALLS {
                 if line.contains(word) && !places.iter().any(|place| name.starts_with(place)) {
-                    faults.push(format!("{name}: {}", line.trim()));
+                    violations.push(format!("{name}: {}", line.trim()));
                 }
             }
         }
     }
     assert!(
-        faults.is_empty(),
-        "words out of place:\n{}",
-        faults.join("\n")
+        violations.is_empty(),
+        "restricted calls:\n{}",
+        violations.join("\n")
     );
 }
 
 #[test]
-fn no_file_grows_into_a_hall() {
-    let mut faults = Vec::new();
+fn files_are_short_and_documented() {
+    let mut violations = Vec::new();
     for (name, text) in sources() {
         let lines = text.lines().count();
         if lines > LINES_MAX && !is_test(&name) {
-            faults.push(format!("{name}: {lines} lines"));
+            violations.push(format!("{name}: {lines} lines"));
         }
         if let Some(line) = text
             .lines()
             .find(|line| line.chars().count() > LINE_WIDTH_MAX && !is_test(&name))
         {
-            faults.push(format!(
+            violations.push(format!(
                 "{name}: line too wide: {}",
                 &line.trim()[..40.min(line.trim().len())]
             ));
         }
         if !text.starts_with("//!") && !is_test(&name) {
-            faults.push(format!("{name}: no module head"));
+            violations.push(format!("{name}: no module documentation"));
         }
     }
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]
-fn every_format_on_disk_has_its_row_in_the_docs() {
+fn files_named_in_the_format_documentation_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let docs = fs::read_to_string(root.join("docs/formats.md")).unwrap();
     for named in docs
@@ -257,11 +178,11 @@ fn every_format_on_disk_has_its_row_in_the_docs() {
 }
 
 #[test]
-fn the_image_is_built_of_what_its_context_has() {
+fn the_dockerfile_copies_only_files_in_its_build_context() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let context = fs::read_to_string(root.join(".dockerignore")).unwrap();
-    let recipe = fs::read_to_string(root.join("docker/Dockerfile")).unwrap();
-    let copied: Vec<&str> = recipe
+    let dockerfile = fs::read_to_string(root.join("docker/Dockerfile")).unwrap();
+    let copied: Vec<&str> = dockerfile
         .lines()
         .filter_map(|line| line.strip_prefix("COPY "))
         .flat_map(str::split_whitespace)
@@ -269,9 +190,9 @@ fn the_image_is_built_of_what_its_context_has() {
         .collect();
     assert!(!copied.is_empty());
     for file in copied {
-        let let_in = format!("!docker/{file}");
+        let included = format!("!docker/{file}");
         assert!(
-            context.lines().any(|line| line == let_in),
+            context.lines().any(|line| line == included),
             ".dockerignore keeps out docker/{file}"
         );
         assert!(

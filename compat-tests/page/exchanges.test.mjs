@@ -1,7 +1,7 @@
 // pages/exchanges.js and lib/routing.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { follow } from '../../src/http/page/lib/routing.js';
+import { follow } from '../../src/management/page/lib/routing.js';
 import { accessible, api, later, path, queue, said, unique, until, user, visit } from './stage.mjs';
 
 const at = (name) => path`exchanges/${'/'}/${name}`;

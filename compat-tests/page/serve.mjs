@@ -17,7 +17,7 @@ const { values } = parseArgs({
     prefix: { type: 'string', default: '' },
   },
 });
-const FOLDER = fileURLToPath(new URL('../../src/http/page/', import.meta.url));
+const FOLDER = fileURLToPath(new URL('../../src/management/page/', import.meta.url));
 const TYPES = {
   '.html': 'text/html; charset=utf-8',
   '.js': 'text/javascript; charset=utf-8',

@@ -18,8 +18,8 @@ use super::layout::{self, LayoutFault};
 use super::method::{Method, Publish};
 use super::properties::{self, RawProperties};
 use super::{ProtocolError, ReplyCode, table};
-use crate::base::ChannelId;
-use crate::base::limits::BODY_SIZE_CEILING_BYTES;
+use leveret_base::ChannelId;
+use leveret_base::limits::BODY_SIZE_CEILING_BYTES;
 
 /// Last octet of every frame.
 pub(super) const FRAME_END: u8 = 0xCE;

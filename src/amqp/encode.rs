@@ -8,7 +8,7 @@ use bytes::BytesMut;
 
 use super::AMQPClass;
 use super::decode::FRAME_END;
-use crate::base::ChannelId;
+use leveret_base::ChannelId;
 
 /// Starts a frame; returns where its size stands.
 #[inline]

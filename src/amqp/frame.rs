@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::base::ChannelId;
+use leveret_base::ChannelId;
 
 use super::{method::Method, properties::RawProperties};
 

@@ -9,7 +9,7 @@
 use amq_protocol::types::DecimalValue;
 
 use super::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
-use crate::base::limits::TABLE_DEPTH_MAX;
+use leveret_base::limits::TABLE_DEPTH_MAX;
 
 /// Splits `n` bytes off the front.
 pub(super) fn take(input: &[u8], n: usize) -> Option<(&[u8], &[u8])> {

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 
 use super::*;
-use crate::base::ChannelId;
+use leveret_base::ChannelId;
 
 const CHANNEL: ChannelId = ChannelId(1);
 

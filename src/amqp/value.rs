@@ -63,7 +63,7 @@ pub fn reads(value: &AMQPValue, text: &str) -> bool {
 /// The table as on the wire, its 4 length octets included.
 ///
 /// # Errors
-/// 502 if it nests deeper than [`crate::base::limits::TABLE_DEPTH_MAX`].
+/// 502 if it nests deeper than [`leveret_base::limits::TABLE_DEPTH_MAX`].
 pub fn table_to_bytes(table: &FieldTable) -> Result<Vec<u8>, ProtocolError> {
     let mut out = Vec::new();
     match put_table(&mut out, table, 1) {
@@ -113,10 +113,10 @@ mod test {
             }
             table
         };
-        let deepest = nest(crate::base::limits::TABLE_DEPTH_MAX);
+        let deepest = nest(leveret_base::limits::TABLE_DEPTH_MAX);
         let bytes = table_to_bytes(&deepest).unwrap();
         assert_eq!(table_from_bytes(&bytes).unwrap(), deepest);
-        assert!(table_to_bytes(&nest(crate::base::limits::TABLE_DEPTH_MAX + 1)).is_err());
+        assert!(table_to_bytes(&nest(leveret_base::limits::TABLE_DEPTH_MAX + 1)).is_err());
         let mut deeper = b"\x01tF".to_vec();
         deeper.extend_from_slice(&bytes);
         assert!(table_from_body(&deeper).is_err());

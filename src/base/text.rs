@@ -137,6 +137,32 @@ fn utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Result<Cow<'_, str>, Foreign
     }
 }
 
+/// Parses a duration such as `90s`, `1h30m` or `500ms`. A number without a unit is milliseconds.
+#[must_use]
+pub fn parse_duration_ms(value: &str) -> Option<u64> {
+    let (mut rest, mut sum) = (value, 0_u64);
+    while !rest.is_empty() {
+        let end = rest.find(|c: char| !c.is_ascii_digit());
+        let (count, tail) = rest.split_at(end.unwrap_or(rest.len()));
+        let count: u64 = count.parse().ok()?;
+        let end = tail.find(|c: char| c.is_ascii_digit());
+        let (unit, tail) = tail.split_at(end.unwrap_or(tail.len()));
+        let unit = match unit {
+            "" | "ms" => 1,
+            "s" => 1_000,
+            "m" => 60_000,
+            "h" => 3_600_000,
+            "d" => 86_400_000,
+            "w" => 604_800_000,
+            _ => return None,
+        };
+        let part = count.checked_mul(unit);
+        let all = part.and_then(|part| sum.checked_add(part));
+        (sum, rest) = (all?, tail);
+    }
+    (!value.is_empty()).then_some(sum)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,8 +13,8 @@ use super::{
     ANY, Config, HTTP_PORT, HTTP_TLS_PORT, MANAGEMENT_PORT, MANAGEMENT_TLS_PORT, PROMETHEUS_PORT,
     PROMETHEUS_TLS_PORT, cluster,
 };
-use crate::broker::tls::{AlternativeName, TlsOptions, TlsVersion};
-use crate::http::PasswordRule;
+use leveret_management::PasswordRule;
+use leveret_net::tls::{AlternativeName, TlsOptions, TlsVersion};
 
 /// See the module's head.
 #[derive(Debug)]

@@ -12,7 +12,7 @@ use super::file::{Assignment, ConfigError, Place, Statement, statements};
 use super::references;
 use super::source::{Note, Sources};
 use super::terms::Wrong;
-use crate::base::text;
+use leveret_base::text;
 
 /// Without its ending.
 const FILE: &str = "/etc/rabbitmq/rabbitmq";

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::environment::Env;
 use super::file::{Assignment, ConfigError, Place};
-use crate::base::text;
+use leveret_base::text;
 
 const OPENS: &str = "$(";
 

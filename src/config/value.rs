@@ -134,31 +134,8 @@ pub fn within(read: Result<u64, Expected>, min: u64, max: u64) -> Result<u64, Ex
 /// Another form, fewer than `min`, or more than 32 bits.
 pub fn duration_ms(value: &str, min: u64) -> Result<u64, Expected> {
     let most = u64::from(u32::MAX);
-    let expected = || format!("a duration such as 90s, 1h30m or 500ms, of {min} to {most} ms");
-    let (mut rest, mut sum) = (value, 0_u64);
-    while !rest.is_empty() {
-        let end = rest.find(|c: char| !c.is_ascii_digit());
-        let (count, tail) = rest.split_at(end.unwrap_or(rest.len()));
-        let count: u64 = count.parse().map_err(|_| expected())?;
-        let end = tail.find(|c: char| c.is_ascii_digit());
-        let (unit, tail) = tail.split_at(end.unwrap_or(tail.len()));
-        let unit = match unit {
-            "" | "ms" => 1,
-            "s" => 1_000,
-            "m" => 60_000,
-            "h" => 3_600_000,
-            "d" => 86_400_000,
-            "w" => 604_800_000,
-            _ => return Err(expected()),
-        };
-        let part = count.checked_mul(unit);
-        let all = part.and_then(|part| sum.checked_add(part));
-        (sum, rest) = (all.ok_or_else(expected)?, tail);
-    }
-    match !value.is_empty() && (min..=most).contains(&sum) {
-        true => Ok(sum),
-        false => Err(expected()),
-    }
+    let ms = leveret_base::text::parse_duration_ms(value).filter(|ms| (min..=most).contains(ms));
+    ms.ok_or_else(|| format!("a duration such as 90s, 1h30m or 500ms, of {min} to {most} ms"))
 }
 
 /// A part of memory, more than 0 and at most `max`.

@@ -28,10 +28,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tower_service::Service;
 
 use super::time_limits::{Activity, TimeLimits};
-use crate::broker::listener::canonical;
-use crate::broker::tls::TlsServer;
-use crate::broker::{ConnectionSlot, ListenerKind, Node};
-use crate::rt::Supervisor;
+use leveret_core::{ConnectionSlot, ListenerKind, Node};
+use leveret_net::socket::canonical;
+use leveret_net::tls::TlsServer;
+use leveret_runtime::Supervisor;
 
 const HANDSHAKES_MAX: usize = 256;
 /// After an accept that failed for want of file descriptors or memory.
@@ -74,14 +74,14 @@ impl WebStream {
         }
     }
 
-    pub(super) fn activity(&self) -> Arc<Activity> {
+    pub fn activity(&self) -> Arc<Activity> {
         Arc::clone(&self.activity)
     }
 }
 
 /// Returns a guard for the future that waits for a response, and a future that completes when the guard is dropped. Hyper drops
 /// the first when the client disconnects, so a handler in another task can learn of that.
-pub(super) fn client_presence() -> (DropGuard, impl Future<Output = ()> + Send) {
+pub fn client_presence() -> (DropGuard, impl Future<Output = ()> + Send) {
     let token = CancellationToken::new();
     (token.clone().drop_guard(), token.cancelled_owned())
 }
@@ -107,11 +107,8 @@ impl WebListener {
     }
 
     /// Accepts connections until the node stops. Each runs `serve` in a task called `name`, until it exceeds a time limit.
-    pub(super) async fn run<F>(
-        mut self,
-        name: &'static str,
-        serve: impl Fn(WebStream, ClientAddress) -> F,
-    ) where
+    pub async fn run<F>(mut self, name: &'static str, serve: impl Fn(WebStream, ClientAddress) -> F)
+    where
         F: Future<Output = ()> + Send + 'static,
     {
         let supervisor = self.node.supervisor.clone();
@@ -134,7 +131,7 @@ impl WebListener {
     }
 
     /// Serves a router until the node stops. Handlers get the [`ClientAddress`] as `ConnectInfo`.
-    pub(super) async fn serve(self, name: &'static str, router: Router) {
+    pub async fn serve(self, name: &'static str, router: Router) {
         let supervisor = self.node.supervisor.clone();
         let serve =
             |stream, client| serve_router(router.clone(), stream, client, supervisor.clone());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::HashMap;
+use leveret_base::HashMap;
 
 use super::record::Record;
 

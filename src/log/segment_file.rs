@@ -21,7 +21,7 @@
 //! (8), cut (8, `u64::MAX` if none), crc of all before (4), `count` offsets (4 each: 0 gone, 1 damaged), crc of these
 //! (4). It can be lost: a scan of the segment makes it again. A wrong salt means it is of an earlier life.
 
-use crate::base::coding::{Reader, Truncated};
+use leveret_base::coding::{Reader, Truncated};
 
 /// Where records begin: after the first block.
 pub(super) const START: u64 = 4096;

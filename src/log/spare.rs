@@ -349,8 +349,8 @@ impl Drop for Filler {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::log::OsDisk;
-    use crate::log::faulty_disk::FaultyDisk;
+    use crate::OsDisk;
+    use crate::faulty_disk::FaultyDisk;
 
     fn give(spares: &Spares, path: &Path) {
         spares.recycle(spares.put_aside(path).unwrap()).unwrap();

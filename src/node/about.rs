@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use serde_json::{Value, json};
 
 use crate::config::{Config, Loaded, Threshold, in_force};
-use crate::http::control::About;
+use leveret_management::control::About;
 
 /// What the node says of itself before it serves. No secret is in it.
 #[must_use]

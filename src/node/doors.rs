@@ -8,13 +8,16 @@ use std::time::Duration;
 
 use tokio::net::TcpListener;
 
-use crate::broker::listener::{self, Entrance, SocketOptions};
-use crate::broker::tls::{TlsError, TlsOptions, TlsServer};
-use crate::broker::{ListenerKind, Node, listener::accept, raise_descriptor_limit};
 use crate::config::Config;
-use crate::http::api::{self, Api, Listener};
-use crate::http::{MetricsState, Queues, WebListener, serve};
-use crate::rt::Supervisor;
+use leveret_core::listener::Entrance;
+use leveret_core::{ListenerKind, Node, listener::accept, raise_descriptor_limit};
+use leveret_http::WebListener;
+use leveret_management::api::{self, Api, Listener};
+use leveret_management::{MetricsState, serve};
+use leveret_net::socket::{self, SocketOptions};
+use leveret_net::tls::{TlsError, TlsOptions, TlsServer};
+use leveret_runtime::Supervisor;
+use leveret_sqs::Queues;
 
 use super::NodeError;
 
@@ -121,7 +124,7 @@ pub struct Web {
 /// # Errors
 /// [`NodeError::Listen`].
 pub fn bind(address: SocketAddr, options: &SocketOptions) -> Result<TcpListener, NodeError> {
-    listener::bind(address, options).map_err(|error| NodeError::Listen { address, error })
+    socket::bind(address, options).map_err(|error| NodeError::Listen { address, error })
 }
 
 /// Port 0 is any that is free: where the listener really is.

@@ -23,12 +23,12 @@ use std::time::Duration;
 
 use bytes::BufMut;
 
-use crate::base::coding::{Reader, Truncated};
-use crate::base::{ClusterLevel, NodeId, PipeId};
-use crate::cluster::Membership;
-use crate::http::control::SOCKET;
-use crate::log::{Disk, OsDisk, directory};
-use crate::model::topology::Formation;
+use leveret_base::coding::{Reader, Truncated};
+use leveret_base::{ClusterLevel, NodeId, PipeId};
+use leveret_cluster::Membership;
+use leveret_log::{Disk, OsDisk, directory};
+use leveret_management::control::SOCKET;
+use leveret_topology::Formation;
 
 const MAGIC: &[u8; 8] = b"LVRTNODE";
 const VERSION: u32 = 3;
@@ -429,7 +429,7 @@ fn decode(bytes: &[u8]) -> Option<Meta> {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::model::topology::{NodeRecord, NodeState};
+    use leveret_topology::{NodeRecord, NodeState};
 
     fn membership() -> Membership {
         let node = NodeRecord {

@@ -4,8 +4,14 @@
 //! of it), `telemetry` (its log), `systemd`. It is told all by a [`Config`]. Not here: the process, its signals and its command line.
 
 mod about;
+#[cfg(test)]
+mod deadline_test;
 mod doors;
 pub mod identity;
+#[cfg(test)]
+mod limits_test;
+#[cfg(test)]
+mod receive_test;
 #[cfg(test)]
 pub(crate) mod stage;
 mod store;
@@ -18,24 +24,25 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::Millis;
-use crate::broker::listener::SocketOptions;
-use crate::broker::tls::TlsError;
-use crate::broker::{self, Node, NodeOptions, Stats, alarm};
-use crate::cluster::peer::{self, Hub, Links, Own, PeerSecurity, PeerTls};
-use crate::cluster::{
-    self, Candidate, Cluster, ClusterOptions, FormationError, KnownToPeers, Leaving, Rejoin,
-    Standing, StartError, Upgrades, alone, find,
-};
 use crate::config::{self, Config};
-use crate::http::api::{self, Api};
-use crate::http::control::{Control, SOCKET};
-use crate::http::{MetricsState, Names, Queues};
-use crate::log::OsDisk;
-use crate::push::{self, PushOptions, Trust};
-use crate::rt::Supervisor;
-use crate::shovel::{self, Shovels};
-use crate::trace::{self, TraceOptions};
+use leveret_base::Millis;
+use leveret_cluster::peer::{self, Hub, Links, Own, PeerSecurity, PeerTls};
+use leveret_cluster::{
+    self as cluster, Candidate, Cluster, ClusterOptions, FormationError, KnownToPeers, Leaving,
+    Rejoin, Standing, StartError, Upgrades, alone, find,
+};
+use leveret_core::{self as broker, Node, NodeOptions, Stats, alarm};
+use leveret_log::OsDisk;
+use leveret_management::api::{self, Api};
+use leveret_management::control::{Control, SOCKET};
+use leveret_management::{MetricsState, Names};
+use leveret_net::socket::SocketOptions;
+use leveret_net::tls::TlsError;
+use leveret_pubsub::push::{self, PushOptions, Trust};
+use leveret_runtime::Supervisor;
+use leveret_shovel::{self as shovel, Shovels};
+use leveret_sqs::Queues;
+use leveret_trace::{self as trace, TraceOptions};
 
 pub use about::about;
 use doors::{Doors, TlsServers, Web, bind};

@@ -14,10 +14,10 @@ use tokio::net::TcpStream;
 
 use super::Running;
 use super::identity::Folder;
-use crate::base::ClusterLevel;
-use crate::broker::Node;
 use crate::config::{Sources, load};
-use crate::http::control::{About, Control};
+use leveret_base::ClusterLevel;
+use leveret_core::Node;
+use leveret_management::control::{About, Control};
 
 /// See the module's head.
 pub struct Stage {

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::base::{NodeId, SetId};
-use crate::cluster::KnownToPeers;
 use crate::config::Config;
-use crate::log::OsDisk;
-use crate::model::topology::{Hashing, Seed, hash_password};
-use crate::raft::GroupOptions;
+use leveret_base::{NodeId, SetId};
+use leveret_cluster::KnownToPeers;
+use leveret_log::OsDisk;
+use leveret_raft::GroupOptions;
+use leveret_topology::{Hashing, Seed, hash_password};
 
 /// The topology's log is small: its segments are too.
 const TOPOLOGY_SEGMENT_BYTES: u64 = 4 * 1024 * 1024;

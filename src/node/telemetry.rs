@@ -18,9 +18,9 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-use crate::base::civil;
 use crate::config::{Config, LogFormat, LogLevel};
-use crate::http::Tail;
+use leveret_base::civil;
+use leveret_management::Tail;
 use outlets::Outlets;
 
 /// Why lines cannot be logged.
@@ -136,17 +136,43 @@ fn word(level: LogLevel) -> &'static str {
 const CATEGORIES: [(&str, &str); 5] = [
     (
         "connection",
-        "leveret::broker::connection leveret::broker::login leveret::broker::listener leveret::broker::clients leveret::broker::tls",
+        "leveret_core::connection leveret_core::login leveret_core::listener leveret_core::clients leveret_net::tls",
     ),
-    ("channel", "leveret::session leveret::broker::consumer"),
+    ("channel", "leveret_session leveret_core::consumer"),
     (
         "queue",
-        "leveret::broker::queues leveret::broker::dead_letter leveret::broker::deliver leveret::broker::get \
-         leveret::broker::receive leveret::broker::pick leveret::cluster::run::moves",
+        "leveret_core::queues leveret_core::dead_letter leveret_core::deliver leveret_core::get \
+         leveret_core::receive leveret_core::pick leveret_cluster::run::moves",
     ),
     ("ra", "openraft"),
-    ("prometheus", "leveret::http"),
+    ("prometheus", "leveret_http leveret_management leveret_sqs"),
 ];
+
+/// The `domain` of each crate in JSON logs, where it is not `leveret.CRATE`. Log pipelines match on these prefixes.
+const DOMAINS: [(&str, &str); 8] = [
+    ("amqp_server", "broker"),
+    ("core", "broker"),
+    ("net", "broker"),
+    ("management", "http"),
+    ("sqs", "http.queues"),
+    ("pubsub::topics", "topics"),
+    ("pubsub::push", "push"),
+    ("runtime", "rt"),
+];
+
+/// Converts a log target, which is a module path, to the `domain` field of a JSON log line.
+fn domain(target: &str) -> String {
+    let Some(path) = target.strip_prefix("leveret_") else {
+        return target.replace("::", ".");
+    };
+    let renamed =
+        |(krate, domain): &(&str, &str)| Some([domain, path.strip_prefix(krate)?].concat());
+    let path = DOMAINS
+        .iter()
+        .find_map(renamed)
+        .unwrap_or_else(|| path.to_owned());
+    format!("leveret.{}", path.replace("::", "."))
+}
 
 /// Builds the log filter. Libraries log at debug level only if they are named as a category.
 fn filter(config: &Config) -> Result<EnvFilter, TelemetryError> {
@@ -249,7 +275,7 @@ impl Parts {
         out.write_str(",\"msg\":")?;
         quoted(&self.message, out)?;
         out.write_str(",\"domain\":")?;
-        quoted(&event.1.replace("::", "."), out)?;
+        quoted(&domain(event.1), out)?;
         for (name, value) in &self.fields {
             out.write_char(',')?;
             quoted(name, out)?;
@@ -372,6 +398,24 @@ mod tests {
             "\"msg\":\"one\\ntwo\\u001b[31m\",\"domain\":\"leveret.broker\",\"port\":\"5\"}\n"
         );
         assert_eq!(out, want);
+    }
+
+    #[test]
+    fn json_domains_keep_the_prefixes_of_earlier_releases() {
+        for (target, expected) in [
+            (
+                "leveret_amqp_server::connection",
+                "leveret.broker.connection",
+            ),
+            ("leveret_core::dead_letter", "leveret.broker.dead_letter"),
+            ("leveret_cluster::run::moves", "leveret.cluster.run.moves"),
+            ("leveret_sqs::access", "leveret.http.queues.access"),
+            ("leveret_pubsub::push::drain", "leveret.push.drain"),
+            ("leveret::node", "leveret.node"),
+            ("audit", "audit"),
+        ] {
+            assert_eq!(domain(target), expected);
+        }
     }
 
     #[test]

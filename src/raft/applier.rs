@@ -24,7 +24,7 @@ use super::types::{
     EntryContent, LogId, ProposedPayload, Snapshot, SnapshotMeta, StoredMembers, Types,
 };
 use super::upkeep::Liveness;
-use crate::log::LogError;
+use leveret_log::LogError;
 
 /// Feeds the machine.
 pub struct Applier {

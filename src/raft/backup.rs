@@ -39,8 +39,8 @@ use super::store::encode_vote;
 use super::types::{LogId, SnapshotMeta, StoredMembers, Vote};
 use super::upkeep::Liveness;
 use super::{BoxStream, Group, GroupOptions, MachineError, PageStore, PeerFrame, RaftError};
-use crate::base::NodeId;
-use crate::log::Log;
+use leveret_base::NodeId;
+use leveret_log::Log;
 
 const PREPARE: u8 = 1;
 const CAPTURE: u8 = 2;

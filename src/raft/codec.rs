@@ -13,7 +13,7 @@ use openraft::BasicNode;
 use openraft::vote::leader_id_std::CommittedLeaderId;
 
 use super::types::{Entry, EntryContent, LogId, ProposedPayload, RaftMembers, StoredMembers, Vote};
-use crate::base::coding::{Reader, Truncated, Writer};
+use leveret_base::coding::{Reader, Truncated, Writer};
 
 const VERSION: u8 = 1;
 

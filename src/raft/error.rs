@@ -1,6 +1,6 @@
 //! The one error enum of the floor, and the two things a proposal can be refused for.
 
-use crate::base::NodeId;
+use leveret_base::NodeId;
 
 /// The replica cannot start, or has stopped.
 #[derive(Debug, thiserror::Error)]

@@ -30,8 +30,8 @@ use super::snapshot::blocking;
 use super::types::{LeaderTerm, ProposedPayload, Types};
 use super::upkeep::{SnapshotWish, Upkeep, UpkeepRule};
 use super::{GroupOptions, Machine, ProposeError, RaftError, start};
-use crate::base::NodeId;
-use crate::log::{Log, LogStats};
+use leveret_base::NodeId;
+use leveret_log::{Log, LogStats};
 
 /// Wishes for a snapshot that may wait.
 const WISHES_MAX: usize = 16;
@@ -302,8 +302,8 @@ impl Group {
     }
 
     /// As if the core had refused a proposal.
-    #[cfg(test)]
-    pub(crate) fn refuse(&self) {
+    #[cfg(feature = "testing")]
+    pub fn refuse(&self) {
         let term = self.leadership().borrow().term;
         self.inner.shared.refused(term);
     }

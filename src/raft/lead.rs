@@ -34,7 +34,7 @@ use super::GroupOptions;
 use super::applier::Applier;
 use super::shared::GroupShared;
 use super::types::Types;
-use crate::base::NodeId;
+use leveret_base::NodeId;
 
 /// Shortest and longest time between looks.
 const LOOK: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));

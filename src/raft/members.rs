@@ -15,7 +15,7 @@ use openraft::{BasicNode, ChangeMembers, Instant};
 
 use super::types::{StoredMembers, Types};
 use super::{Group, RaftError};
-use crate::base::NodeId;
+use leveret_base::NodeId;
 
 /// The members of a set, and where their nodes are.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

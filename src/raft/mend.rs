@@ -22,8 +22,8 @@ use super::start::Unread;
 use super::transport::{Lane, Peer, Transport};
 use super::wire;
 use super::{Group, GroupOptions, RaftError};
-use crate::base::{NodeId, SetId};
-use crate::log::{self, Log, LogError, Record, Recovered, Repair};
+use leveret_base::{NodeId, SetId};
+use leveret_log::{self as log, Log, LogError, Record, Recovered, Repair};
 
 /// Payload bytes of one answer, unless one record is longer.
 const ANSWER_BYTES: usize = 1024 * 1024;

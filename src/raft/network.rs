@@ -30,7 +30,7 @@ use super::snapshot::{SnapshotHandle, SnapshotSource};
 use super::types::{Snapshot, Types, Vote};
 use super::wire::{self, AnswerError};
 use super::{Lane, Peer, PeerFrame, Transport, TransportError};
-use crate::base::NodeId;
+use leveret_base::NodeId;
 
 /// Longest time without a frame moving, or from the last frame to the answer: the far side syncs and restores then.
 const SNAPSHOT_STUCK_MAX: Duration = Duration::from_secs(60);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::transport::{Alone, Transport};
-use crate::base::{NodeId, SetId};
-use crate::log::{Disk, LogOptions};
+use leveret_base::{NodeId, SetId};
+use leveret_log::{Disk, LogOptions};
 
 /// Told once, from any thread, why the replica can no longer be trusted. The process must end.
 pub type OnFatal = Arc<dyn Fn(SetId, &str) + Send + Sync>;

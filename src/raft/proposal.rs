@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 use super::ProposeError;
 use super::shared::GroupShared;
 use super::types::Types;
-use crate::base::NodeId;
+use leveret_base::NodeId;
 
 /// Where a proposal's entry came to be: it is committed, and applied here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@
 //! Invariants: nothing of this replica's state changes before the last frame has arrived and checked out; one transfer
 //! at a time.
 //! Limits: one frame, one item and the state are in memory.
-//! Not here: the change of the log itself ([`crate::log::Install`]).
+//! Not here: the change of the log itself ([`leveret_log::Install`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use super::transfer::{SnapshotPart, TransferError, Unpacker};
 use super::types::{LogId, Snapshot, SnapshotMeta, Vote};
 use super::wire;
 use super::{BoxFuture, BoxStream, Group};
-use crate::log::{Install, Log, LogError};
+use leveret_log::{Install, Log, LogError};
 
 /// Longest wait for the next frame.
 const FRAME_WAIT_MAX: Duration = Duration::from_secs(15);

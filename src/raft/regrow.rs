@@ -39,8 +39,8 @@ use super::transport::{Lane, Peer};
 use super::types::{LogId, Types, Vote};
 use super::wire;
 use super::{GroupOptions, RaftError};
-use crate::base::coding::{Reader, Writer};
-use crate::log::{self, Disk, Log};
+use leveret_base::coding::{Reader, Writer};
+use leveret_log::{self as log, Disk, Log};
 
 const NOTE: &str = "regrow";
 /// How long a start waits for the others to agree who leads.

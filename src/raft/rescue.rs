@@ -20,8 +20,8 @@ use super::snapshot::DurableSnapshot;
 use super::store::{decode_vote, encode_vote};
 use super::types::{Entry, EntryContent, RaftMembers, Vote};
 use super::{GroupOptions, RaftError, mend};
-use crate::base::NodeId;
-use crate::log::{self, Log, LogError, Record};
+use leveret_base::NodeId;
+use leveret_log::{self as log, Log, LogError, Record};
 
 /// Makes the node of `options`, which is reached at `address`, the only member of its set; the last entry it holds. Blocks.
 ///

@@ -20,8 +20,8 @@ use super::options::OnFatal;
 use super::snapshot::DurableSnapshot;
 use super::types::{LogId, Vote};
 use super::upkeep::Liveness;
-use crate::base::{NodeId, SetId};
-use crate::log::Log;
+use leveret_base::{NodeId, SetId};
+use leveret_log::Log;
 
 /// Damaged entries that are remembered; more are found again when they are read.
 const DAMAGES_MAX: usize = 64;

@@ -25,7 +25,7 @@ use super::snapshot::DurableSnapshot;
 use super::transfer::{PART_BYTES, Packer, SnapshotPart};
 use super::types::Vote;
 use super::{BoxStream, PeerFrame};
-use crate::log::{LogError, Record};
+use leveret_log::{LogError, Record};
 
 /// Frames that wait for the transport.
 const FRAMES_AHEAD: usize = if cfg!(feature = "sim") { 1 << 16 } else { 2 };

@@ -16,8 +16,8 @@ use super::receiving::Arrived;
 use super::shipping::Scarcity;
 use super::start::Unread;
 use super::types::{Snapshot, SnapshotMeta};
-use crate::base::coding::{Reader, Truncated};
-use crate::log::{Log, LogError};
+use leveret_base::coding::{Reader, Truncated};
+use leveret_log::{Log, LogError};
 
 /// Why a snapshot's bytes cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -26,7 +26,7 @@ use super::store::{LogStore, decode_vote};
 use super::types::{Types, Vote};
 use super::upkeep::UpkeepRule;
 use super::{Group, GroupOptions, HAD_MORE, RaftError};
-use crate::log::{Log, Recovered};
+use leveret_log::{Log, Recovered};
 
 /// Entries one append to a follower carries at most; their bytes are bounded by the store's reads.
 const APPEND_ENTRIES_MAX: u64 = 1024;

@@ -23,8 +23,8 @@ use super::mend::mend;
 use super::shared::GroupShared;
 use super::snapshot::blocking;
 use super::types::{Entry, LogId, Types, Vote};
-use crate::base::coding::Reader;
-use crate::log::{LogError, Record};
+use leveret_base::coding::Reader;
+use leveret_log::{LogError, Record};
 
 /// Payload bytes one read returns at most, but always at least one entry.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;

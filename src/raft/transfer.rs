@@ -17,8 +17,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::PeerFrame;
 use super::codec::{self, RaftCodecError};
 use super::types::{SnapshotMeta, Vote};
-use crate::base::coding::{Reader, Truncated, Writer};
-use crate::log::Record;
+use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_log::Record;
 
 /// Bytes of items in one frame.
 pub(super) const PART_BYTES: usize = 1024 * 1024;

@@ -13,7 +13,7 @@ use std::pin::Pin;
 use bytes::Bytes;
 use futures_util::Stream;
 
-use crate::base::{NodeId, SetId};
+use leveret_base::{NodeId, SetId};
 
 /// One message between members: parts that are written one after the other. Entry payloads are parts of their own,
 /// so they are never copied to be sent.

@@ -30,7 +30,7 @@ use super::shared::GroupShared;
 use super::shipping::Scarcity;
 use super::snapshot::blocking;
 use super::types::Types;
-use crate::log::{CompactOutcome, Fate, LogError, SegmentInfo};
+use leveret_log::{CompactOutcome, Fate, LogError, SegmentInfo};
 
 /// Segments compacted per snapshot at most.
 const COMPACTIONS_PER_ROUND: usize = 4;

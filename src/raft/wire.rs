@@ -15,8 +15,8 @@ use super::PeerFrame;
 use super::codec::{self, RaftCodecError};
 use super::mend::PeerRecords;
 use super::types::{Types, Vote};
-use crate::base::coding::{Reader, Writer};
-use crate::log::Record;
+use leveret_base::coding::{Reader, Writer};
+use leveret_log::Record;
 
 const VOTE: u8 = 1;
 const PRE_VOTE: u8 = 2;
@@ -174,12 +174,12 @@ pub(super) fn append(frame: &Bytes) -> Result<AppendEntriesRequest<Types>, RaftC
     let count = reader.varint()?;
     let first = reader.u64()?;
     if count > (reader.rest().len() / ENTRY_FIELDS_MIN) as u64 {
-        return Err(crate::base::coding::Truncated.into());
+        return Err(leveret_base::coding::Truncated.into());
     }
     let mut heads = Vec::new();
     for _ in 0..count {
         let head = reader.bytes(codec::HEAD_LEN)?;
-        let len = usize::try_from(reader.varint()?).map_err(|_| crate::base::coding::Truncated)?;
+        let len = usize::try_from(reader.varint()?).map_err(|_| leveret_base::coding::Truncated)?;
         heads.push((head, len));
     }
     let mut entries = Vec::with_capacity(heads.len());
@@ -245,8 +245,8 @@ pub(super) enum AnswerError {
     Peer(String),
 }
 
-impl From<crate::base::coding::Truncated> for AnswerError {
-    fn from(error: crate::base::coding::Truncated) -> Self {
+impl From<leveret_base::coding::Truncated> for AnswerError {
+    fn from(error: leveret_base::coding::Truncated) -> Self {
         Self::Codec(error.into())
     }
 }

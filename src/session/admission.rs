@@ -4,9 +4,9 @@
 
 use bytes::Bytes;
 
-use crate::amqp::value::type_name;
-use crate::amqp::{AMQPValue, ProtocolError, RawProperties, ReplyCode};
-use crate::base::limits::{BODY_SIZE_CEILING_BYTES, TTL_MS_MAX};
+use leveret_amqp::value::type_name;
+use leveret_amqp::{AMQPValue, ProtocolError, RawProperties, ReplyCode};
+use leveret_base::limits::{BODY_SIZE_CEILING_BYTES, TTL_MS_MAX};
 
 /// The user tag that allows any `user_id` property.
 pub const IMPERSONATOR_TAG: &str = "impersonator";

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::ChannelAnswer;
 use super::channel::{Channel, ChannelConsumer, Mode, ReplyConsumer, Stage, Then};
 use super::core::{Core, Failure, IntoClass, error, short};
-use crate::amqp::{ProtocolError, ReplyCode, encode};
+use leveret_amqp::{ProtocolError, ReplyCode, encode};
 
 /// Whether the channel goes on after an answer.
 #[derive(Debug, PartialEq, Eq)]

@@ -15,8 +15,8 @@ use super::publish::{self, PublishFault};
 use super::tx::Transaction;
 use super::unacked::Unacked;
 use super::{ChannelRequest, PublishRequest};
-use crate::amqp::{AMQPClass, Method, ProtocolError, ReplyCode, encode};
-use crate::base::{ChannelId, ConsumerId, HashMap};
+use leveret_amqp::{AMQPClass, Method, ProtocolError, ReplyCode, encode};
+use leveret_base::{ChannelId, ConsumerId, HashMap};
 
 /// What a waiting command is charged beyond its bytes on the wire: decoded tables are larger than sent ones.
 const COMMAND_BYTES: usize = 256;

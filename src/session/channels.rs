@@ -2,7 +2,7 @@
 //! remembered, since frames of one channel come in runs.
 
 use super::channel::{Channel, Stage};
-use crate::base::{ChannelId, HashMap, Millis};
+use leveret_base::{ChannelId, HashMap, Millis};
 
 /// After a client's `channel.close-ok`, its frames on that channel are ignored for this long. Clients that write from several
 /// threads, such as the Java client with Netty, can send a method just after their close-ok.

@@ -6,8 +6,8 @@ use super::Request;
 use super::connection::{AwaitedByConnection, Session, SessionState};
 use super::core::{Failure, IntoClass, error, short};
 use super::timers::Due;
-use crate::amqp::{ProtocolError, ReplyCode, encode};
-use crate::base::{ChannelId, Millis};
+use leveret_amqp::{ProtocolError, ReplyCode, encode};
+use leveret_base::{ChannelId, Millis};
 
 const ZERO: ChannelId = ChannelId(0);
 

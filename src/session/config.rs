@@ -1,8 +1,8 @@
 //! What the server offers and allows on every connection.
 
 use super::Stamps;
-use crate::amqp::{AMQPValue, FieldTable, LongString};
-use crate::base::{Millis, limits};
+use leveret_amqp::{AMQPValue, FieldTable, LongString};
+use leveret_base::{Millis, limits};
 
 /// Settings shared by all connections of a listener.
 #[derive(Clone, Debug, PartialEq)]

@@ -13,8 +13,8 @@ use super::content::{Assembled, ChannelFrame, Content, Incoming};
 use super::core::{Core, Failure, IntoClass, error, ids, short};
 use super::timers::Timers;
 use super::{Body, ChannelRequest, PublishRun, Request, SessionConfig};
-use crate::amqp::{AMQPClass, FieldTable, Frame, FrameDecoder, Method, ReplyCode};
-use crate::base::{ChannelId, Millis};
+use leveret_amqp::{AMQPClass, FieldTable, Frame, FrameDecoder, Method, ReplyCode};
+use leveret_base::{ChannelId, Millis};
 
 const ZERO: ChannelId = ChannelId(0);
 
@@ -474,6 +474,6 @@ impl Session {
     }
 }
 
-fn expected_open() -> crate::amqp::ProtocolError {
+fn expected_open() -> leveret_amqp::ProtocolError {
     error(ReplyCode::ChannelError, "expected 'channel.open'")
 }

@@ -12,7 +12,7 @@ use super::confirms::Confirms;
 use super::core::{Core, IntoClass, error};
 use super::publish::REPLY_TO;
 use super::{ChannelRequest, ConsumeRequest};
-use crate::amqp::{AMQPClass, ProtocolError, ReplyCode};
+use leveret_amqp::{AMQPClass, ProtocolError, ReplyCode};
 
 impl Channel {
     pub(super) fn basic(

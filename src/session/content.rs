@@ -7,8 +7,8 @@
 use bytes::{Bytes, BytesMut};
 
 use super::Body;
-use crate::amqp::{ContentHeader, Method, ProtocolError, Publish, RawProperties, ReplyCode};
-use crate::base::limits::BODY_SIZE_CEILING_BYTES;
+use leveret_amqp::{ContentHeader, Method, ProtocolError, Publish, RawProperties, ReplyCode};
+use leveret_base::limits::BODY_SIZE_CEILING_BYTES;
 
 /// Body frames below this many bytes are copied together; larger ones stay slices of the input.
 const SLICE_BYTES_MIN: usize = 1024;

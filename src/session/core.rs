@@ -7,8 +7,8 @@ use amq_protocol::protocol::{basic, channel, confirm, connection, exchange, queu
 use bytes::BytesMut;
 
 use super::{ChannelRequest, Request, SessionConfig, Settlement};
-use crate::amqp::{AMQPClass, Method, ProtocolError, ReplyCode, ShortString, encode};
-use crate::base::{ChannelId, Millis};
+use leveret_amqp::{AMQPClass, Method, ProtocolError, ReplyCode, ShortString, encode};
+use leveret_base::{ChannelId, Millis};
 
 /// Requests that may wait to be polled before the session wants no more input.
 const REQUESTS_MAX: usize = 1024;
@@ -226,8 +226,8 @@ wrap!(basic => Basic, connection => Connection, channel => Channel, exchange => 
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::base::ConsumerId;
-    use crate::session::SettleOutcome::{Ack, Reject};
+    use crate::SettleOutcome::{Ack, Reject};
+    use leveret_base::ConsumerId;
 
     #[test]
     fn neighbours_of_one_consumer_join_even_when_consumers_take_turns() {

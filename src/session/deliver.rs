@@ -10,8 +10,8 @@ use super::confirms::Confirms;
 use super::connection::Session;
 use super::core::{Failure, IntoClass};
 use super::{ChannelAnswer, Lease};
-use crate::amqp::{ProtocolError, ShortString, encode};
-use crate::base::{ChannelId, ConsumerId};
+use leveret_amqp::{ProtocolError, ShortString, encode};
+use leveret_base::{ChannelId, ConsumerId};
 
 impl Session {
     /// Answers a channel's request; requests of one channel are answered in their order. An answer for a channel

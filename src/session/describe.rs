@@ -2,7 +2,7 @@
 
 use super::channel::Mode;
 use super::connection::Session;
-use crate::base::{ChannelId, ConsumerId, Millis};
+use leveret_base::{ChannelId, ConsumerId, Millis};
 
 /// One channel as it is.
 #[derive(Clone, Debug)]

@@ -8,8 +8,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use super::connection::{AwaitedByConnection, ClientInfo, Session, SessionState};
 use super::core::{Failure, IntoClass, error, ids};
 use super::{ConnectionAnswer, Request, sasl};
-use crate::amqp::{AMQPClass, AMQPValue, FieldTable, Method, ReplyCode};
-use crate::base::{ChannelId, Millis};
+use leveret_amqp::{AMQPClass, AMQPValue, FieldTable, Method, ReplyCode};
+use leveret_base::{ChannelId, Millis};
 
 const ZERO: ChannelId = ChannelId(0);
 

@@ -6,7 +6,7 @@
 use super::admission::{self, check_size, precondition};
 use super::content::Incoming;
 use super::{PublishRequest, core::Core};
-use crate::amqp::{ProtocolError, ReplyCode};
+use leveret_amqp::{ProtocolError, ReplyCode};
 
 /// The pseudo-queue of direct reply-to.
 pub(super) const REPLY_TO: &str = "amq.rabbitmq.reply-to";

@@ -7,8 +7,8 @@
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::amqp::{FieldTable, PlainPublishes, ProtocolError, RawProperties};
-use crate::base::{ChannelId, ConsumerId};
+use leveret_amqp::{FieldTable, PlainPublishes, ProtocolError, RawProperties};
+use leveret_base::{ChannelId, ConsumerId};
 
 /// What the connection, or one of its channels, wants done.
 #[derive(Clone, Debug)]

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::Credentials;
-use crate::amqp::AMQPValue;
-use crate::amqp::value::table_from_body;
+use leveret_amqp::AMQPValue;
+use leveret_amqp::value::table_from_body;
 
 /// The credentials in a response; `None` if it is malformed or the mechanism is none of ours (§3.3).
 pub(super) fn credentials(mechanism: &str, response: &[u8]) -> Option<Credentials> {

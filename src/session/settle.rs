@@ -5,8 +5,8 @@ use super::core::{Core, error};
 use super::tx::Transaction;
 use super::unacked::Taken;
 use super::{SettleOutcome, Settlement};
-use crate::amqp::{ProtocolError, ReplyCode};
-use crate::base::ChannelId;
+use leveret_amqp::{ProtocolError, ReplyCode};
+use leveret_base::ChannelId;
 
 fn unknown(tag: u64) -> ProtocolError {
     error(

@@ -7,8 +7,8 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
-use crate::amqp::{AMQPValue, LongString, RawProperties};
-use crate::base::Millis;
+use leveret_amqp::{AMQPValue, LongString, RawProperties};
+use leveret_base::Millis;
 
 const RECEIVED: &str = "timestamp_in_ms";
 const ROUTED_BY: &str = "x-routed-by";
@@ -80,7 +80,7 @@ impl Stamps {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::amqp::{FieldTable, Properties};
+    use leveret_amqp::{FieldTable, Properties};
 
     const NOW: Millis = Millis(1_700_000_000_123);
 

@@ -1,7 +1,7 @@
 //! What happens by itself: the handshake's end, heartbeats both ways (§3.7), the wait for close-ok, and the end of patience
 //! with a client that does not read.
 
-use crate::base::Millis;
+use leveret_base::Millis;
 
 /// Samples in a row without a byte received after which the client is dead.
 const MISSED_MAX: u8 = 2;

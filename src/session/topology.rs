@@ -6,7 +6,7 @@ use amq_protocol::protocol::queue::{self, AMQPMethod as Queue};
 use super::channel::{Channel, Then, unimplemented};
 use super::core::{Core, IntoClass, error};
 use super::{BindingRequest, ChannelRequest, ExchangeDeclaration, QueueDeclaration};
-use crate::amqp::{AMQPClass, ProtocolError, ReplyCode, ShortString};
+use leveret_amqp::{AMQPClass, ProtocolError, ReplyCode, ShortString};
 
 /// CR and LF vanish from names without a word (§7).
 fn clean(name: ShortString) -> String {
@@ -152,7 +152,7 @@ impl Channel {
         queue: ShortString,
         exchange: ShortString,
         routing_key: ShortString,
-        arguments: crate::amqp::FieldTable,
+        arguments: leveret_amqp::FieldTable,
     ) -> Result<BindingRequest, ProtocolError> {
         let queue = clean(queue);
         let shortcut = queue.is_empty();

@@ -10,7 +10,7 @@ use super::channel::{Channel, Mode, Then, unimplemented};
 use super::core::{Core, IntoClass, error, join};
 use super::unacked::Taken;
 use super::{ChannelRequest, PublishRequest, SettleOutcome, Settlement};
-use crate::amqp::{ProtocolError, ReplyCode};
+use leveret_amqp::{ProtocolError, ReplyCode};
 
 /// Bytes one transaction may hold; past it the channel fails with 406.
 const TRANSACTION_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -126,8 +126,8 @@ mod test {
     use bytes::Bytes;
 
     use super::*;
-    use crate::amqp::RawProperties;
-    use crate::session::Body;
+    use crate::Body;
+    use leveret_amqp::RawProperties;
 
     #[test]
     fn a_transaction_that_only_grows_is_refused() {

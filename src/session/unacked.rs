@@ -155,7 +155,7 @@ mod test {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::ConsumerId;
+    use leveret_base::ConsumerId;
 
     fn lease(no: u64) -> Lease {
         Lease {

@@ -30,9 +30,9 @@ use super::client::Fault;
 use super::definition::{AckMode, Definition, DeleteAfter, Destination};
 use super::header;
 use super::status::{Progress, Status};
-use crate::amqp::value::as_int;
-use crate::base::{Clock, Millis, WallClock};
-use crate::broker::Filtered;
+use leveret_amqp::value::as_int;
+use leveret_base::{Clock, Millis, WallClock};
+use leveret_core::Filtered;
 
 /// Messages published together.
 const BATCH: usize = 128;
@@ -119,26 +119,29 @@ impl Default for Held {
     }
 }
 
-impl Filtered for Delivery {
+/// A delivery as a message filter sees it.
+struct Candidate<'a>(&'a Delivery);
+
+impl Filtered for Candidate<'_> {
     fn routing_key(&self) -> &[u8] {
-        self.routing_key.as_str().as_bytes()
+        self.0.routing_key.as_str().as_bytes()
     }
 
     fn message_id(&self) -> Option<Bytes> {
-        bytes(self.properties.message_id())
+        bytes(self.0.properties.message_id())
     }
 
     fn correlation_id(&self) -> Option<Bytes> {
-        bytes(self.properties.correlation_id())
+        bytes(self.0.properties.correlation_id())
     }
 
     fn header(&self, name: &str) -> Option<AMQPValue> {
-        let headers = self.properties.headers().as_ref()?;
+        let headers = self.0.properties.headers().as_ref()?;
         headers.inner().get(name).cloned()
     }
 
     fn body(&self) -> &[u8] {
-        &self.data
+        &self.0.data
     }
 }
 
@@ -336,7 +339,8 @@ impl Ends<'_> {
         let idle = idle && batch.len() == came;
         self.progress.look_at(batch.len() as u64);
         let filter = self.definition.filter.as_deref();
-        let fits = |delivery: &Delivery| filter.is_none_or(|filter| filter.takes(delivery));
+        let fits =
+            |delivery: &Delivery| filter.is_none_or(|filter| filter.takes(&Candidate(delivery)));
         let (mut batch, others): (Vec<_>, Vec<_>) = batch.into_iter().partition(fits);
         let others: Vec<u64> = others.iter().map(|other| other.delivery_tag).collect();
         self.leave(&others, idle && batch.is_empty()).await?;
@@ -375,7 +379,7 @@ impl Ends<'_> {
         }
         let end = i64::try_from(self.held.began.plus(SKEW).0).unwrap_or(i64::MAX);
         let (late, batch): (Vec<_>, Vec<_>) = batch.into_iter().partition(|delivery| {
-            let published = delivery.header(header::PUBLISHED);
+            let published = Candidate(delivery).header(header::PUBLISHED);
             published
                 .and_then(|at| as_int(&at))
                 .is_some_and(|at| at > end)

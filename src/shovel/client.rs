@@ -20,9 +20,9 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::uri::Uri;
-use crate::broker::tls::{TlsClientOptions, TlsError, build_client};
-use crate::broker::{Node, connect_inner};
-use crate::rt::socket_pair;
+use leveret_core::{Node, connect_inner};
+use leveret_net::tls::{TlsClientOptions, TlsError, build_client};
+use leveret_runtime::socket_pair;
 
 /// Bytes.
 const FRAME_MAX: u32 = 32 * 1024;

@@ -9,9 +9,9 @@ use lapin::BasicProperties as AMQPProperties;
 
 use super::terms;
 use super::uri::Uri;
-use crate::amqp::value::as_int;
-use crate::amqp::{AMQPValue, FieldTable, ShortString};
-use crate::broker::Filter;
+use leveret_amqp::value::as_int;
+use leveret_amqp::{AMQPValue, FieldTable, ShortString};
+use leveret_core::Filter;
 
 /// When the message is taken from the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,5 +1,5 @@
 use super::definition::*;
-use crate::amqp::{AMQPValue, FieldArray, FieldTable};
+use leveret_amqp::{AMQPValue, FieldArray, FieldTable};
 
 fn text(value: &str) -> AMQPValue {
     AMQPValue::LongString(value.into())

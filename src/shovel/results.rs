@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 
-use crate::base::Millis;
+use leveret_base::Millis;
 
 const KEPT_MAX: usize = 200;
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use lapin::ConnectionStatus;
 use parking_lot::Mutex;
 
-use crate::base::{Clock, Millis, WallClock};
+use leveret_base::{Clock, Millis, WallClock};
 
 use super::definition::{Definition, Source};
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use super::definition::{AckMode, Definition, DeleteAfter, Destination, Source};
 use super::uri::Uri;
-use crate::amqp::value::as_int;
-use crate::amqp::{AMQPValue, FieldTable};
-use crate::base::limits::VISIBILITY_TIMEOUT_MS_MAX;
-use crate::broker::Filter;
-use crate::model::route::KeyPattern;
+use leveret_amqp::value::as_int;
+use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_base::limits::VISIBILITY_TIMEOUT_MS_MAX;
+use leveret_core::Filter;
+use leveret_topology::route::KeyPattern;
 
 /// Messages under way between the two ends, where the definition does not say.
 const PREFETCH: u16 = 1000;

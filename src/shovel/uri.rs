@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use percent_encoding::percent_decode_str;
 
-use crate::broker::tls::TlsClientOptions;
+use leveret_net::tls::TlsClientOptions;
 
 /// The port without TLS, and with it.
 const PORTS: [u16; 2] = [5672, 5671];

@@ -20,9 +20,9 @@ use super::definition::{AckMode, Definition, DeleteAfter, Destination, Source};
 use super::results::{Ended, Results};
 use super::status::{Declared, Progress, State, Status};
 use super::uri::Uri;
-use crate::base::{Clock, WallClock};
-use crate::broker::{Direct, Node};
-use crate::model::topology::{SettingsCommand, TopologyCommand};
+use leveret_base::{Clock, WallClock};
+use leveret_core::{Direct, Node};
+use leveret_topology::{SettingsCommand, TopologyCommand};
 
 /// What is on its way when a shovel is stopped is waited for so long.
 const STOP_LIMIT: Duration = Duration::from_secs(5);

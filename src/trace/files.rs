@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::base::Millis;
-use crate::log::{Disk, DiskFile, OpenMode};
+use leveret_base::Millis;
+use leveret_log::{Disk, DiskFile, OpenMode};
 
 use super::record;
 

@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::base::{Clock, Millis, SystemClock};
-use crate::log::Disk;
-use crate::rt::Supervisor;
+use leveret_base::{Clock, Millis, SystemClock};
+use leveret_log::Disk;
+use leveret_runtime::Supervisor;
 
 use super::Uid;
 use super::files::{Content, Files};

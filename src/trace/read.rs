@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::amqp::RawProperties;
-use crate::amqp::value::reads;
-use crate::base::Millis;
+use leveret_amqp::RawProperties;
+use leveret_amqp::value::reads;
+use leveret_base::Millis;
 
 use super::record::{Event, Field, Value};
 use super::{Trace, Uid};

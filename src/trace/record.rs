@@ -19,9 +19,9 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::amqp::RawProperties;
-use crate::base::Millis;
-use crate::base::coding::{Reader, Writer as _};
+use leveret_amqp::RawProperties;
+use leveret_base::Millis;
+use leveret_base::coding::{Reader, Writer as _};
 
 use super::Uid;
 

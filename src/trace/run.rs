@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
-use crate::base::Millis;
-use crate::base::coding::Writer as _;
+use leveret_base::Millis;
+use leveret_base::coding::Writer as _;
 
 use super::record::{Field, Kind, Recorder, TIMES_MAX};
 use super::{Trace, Uid};

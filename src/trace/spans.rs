@@ -18,8 +18,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-use crate::base::Millis;
-use crate::rt::Supervisor;
+use leveret_base::Millis;
+use leveret_runtime::Supervisor;
 
 use super::Uid;
 

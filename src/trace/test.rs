@@ -8,10 +8,10 @@ use bytes::Bytes;
 use super::files::Files;
 use super::record::put;
 use super::*;
-use crate::amqp::{AMQPValue, FieldTable, Properties};
-use crate::base::Millis;
-use crate::log::faulty_disk::FaultyDisk;
-use crate::log::{Disk, OsDisk};
+use leveret_amqp::{AMQPValue, FieldTable, Properties};
+use leveret_base::Millis;
+use leveret_log::faulty_disk::FaultyDisk;
+use leveret_log::{Disk, OsDisk};
 
 const HOUR: Millis = Millis(3_600_000);
 

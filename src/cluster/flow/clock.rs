@@ -7,7 +7,7 @@
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::base::{Clock, Millis, SystemClock};
+use leveret_base::{Clock, Millis, SystemClock};
 
 /// One leader's clock.
 #[derive(Debug)]

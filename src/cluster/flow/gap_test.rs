@@ -12,10 +12,10 @@ use super::registry::Registry;
 use super::replica::{SetEffect, SetEffects, SetReplica};
 use super::ring::{PipeEvent, Ring};
 use super::topology_replica::{SharedTopology, TopologyReplica};
-use crate::base::{Millis, NodeId, PipeId, QueueId, SetId};
-use crate::model::set::{Command, MemoryPages, Reply, SetMachine};
-use crate::model::topology::TopologyCommand;
-use crate::raft::Machine;
+use leveret_base::{Millis, NodeId, PipeId, QueueId, SetId};
+use leveret_queue::set::{Command, MemoryPages, Reply, SetMachine};
+use leveret_raft::Machine;
+use leveret_topology::TopologyCommand;
 
 const PIPE: PipeId = PipeId {
     node: NodeId(1),

@@ -12,10 +12,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::base::{Clock, Millis, SystemClock};
-use crate::model::batch::{apart, restamp};
-use crate::model::set::{Command, Reply};
-use crate::rt::Supervisor;
+use leveret_base::{Clock, Millis, SystemClock};
+use leveret_queue::batch::{apart, restamp};
+use leveret_queue::set::{Command, Reply};
+use leveret_runtime::Supervisor;
 
 use super::outbox::Outbox;
 use super::replica::{Deadline, SetReplica};

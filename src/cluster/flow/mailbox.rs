@@ -12,8 +12,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::base::{ConsumerId, QueueId, SessionId, SetId};
-use crate::model::set::{Delivery, First, Held, TimedOut};
+use leveret_base::{ConsumerId, QueueId, SessionId, SetId};
+use leveret_queue::set::{Delivery, First, Held, TimedOut};
 
 /// What stands after entries were skipped that nobody here was told of.
 #[derive(Debug)]

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::base::{NodeId, Position, SetId};
-use crate::model::batch;
+use leveret_base::{NodeId, Position, SetId};
+use leveret_queue::batch;
 
 use super::peer::Links;
 use super::topology_replica::SharedTopology;

@@ -19,10 +19,10 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use crate::base::limits;
-use crate::base::{Millis, PipeId, QueueId, SetId};
-use crate::model::batch::{BatchBuilder, MessageParts, PublishOptions, restamped};
-use crate::model::set::{Command, First};
+use leveret_base::limits;
+use leveret_base::{Millis, PipeId, QueueId, SetId};
+use leveret_queue::batch::{BatchBuilder, MessageParts, PublishOptions, restamped};
+use leveret_queue::set::{Command, First};
 
 use self::batches::{Batches, SentBatch};
 pub use self::withdraw::AbandonOnDrop;
@@ -57,7 +57,7 @@ pub struct Outbox<R> {
     begun: AtomicU64,
     in_flight: AtomicUsize,
     resend: AtomicBool,
-    /// See [`crate::cluster::run::presence`]: lapses the set has been asked about, and those a question is under way about.
+    /// See [`crate::run::presence`]: lapses the set has been asked about, and those a question is under way about.
     lapses: AtomicU64,
     lapses_asked: AtomicU64,
     /// Something waits, or a batch was applied, or leadership changed.
@@ -102,12 +102,12 @@ impl<R> Outbox<R> {
     }
 
     /// Whether a question after this many lapses is not under way yet; it is from now on.
-    pub(in crate::cluster) fn ask_begins(&self, lapses: u64) -> bool {
+    pub(crate) fn ask_begins(&self, lapses: u64) -> bool {
         self.lapses_asked.swap(lapses, Ordering::AcqRel) != lapses
     }
 
     /// The question under way got no answer.
-    pub(in crate::cluster) fn ask_failed(&self) {
+    pub(crate) fn ask_failed(&self) {
         let known = self.lapses.load(Ordering::Acquire);
         self.lapses_asked.store(known, Ordering::Release);
     }

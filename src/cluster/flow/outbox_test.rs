@@ -1,6 +1,6 @@
 use super::*;
-use crate::base::NodeId;
-use crate::model::batch::{Batch, MessageFlags, stamp};
+use leveret_base::NodeId;
+use leveret_queue::batch::{Batch, MessageFlags, stamp};
 
 const PIPE: PipeId = PipeId {
     node: NodeId(1),

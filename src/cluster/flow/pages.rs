@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::log::{Log, PageFiles};
-use crate::model::set::{PageError, Pages};
-use crate::raft::{self, PageStore, SnapshotPages};
+use leveret_log::{Log, PageFiles};
+use leveret_queue::set::{PageError, Pages};
+use leveret_raft::{self as raft, PageStore, SnapshotPages};
 
 /// See the module's head. Clones share the files.
 #[derive(Clone)]

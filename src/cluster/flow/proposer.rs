@@ -16,11 +16,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use crate::base::limits::ENTRIES_IN_FLIGHT_MAX;
-use crate::base::{Millis, NodeId};
-use crate::model::set::{Command, Reply};
-use crate::raft::{Group, Leadership};
-use crate::rt::Supervisor;
+use leveret_base::limits::ENTRIES_IN_FLIGHT_MAX;
+use leveret_base::{Millis, NodeId};
+use leveret_queue::set::{Command, Reply};
+use leveret_raft::{Group, Leadership};
+use leveret_runtime::Supervisor;
 
 use super::clock::Stamp;
 use super::outbox::Outbox;
@@ -306,7 +306,7 @@ async fn sleep(wait: Option<u64>) {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::base::{PipeId, SetId};
+    use leveret_base::{PipeId, SetId};
 
     #[test]
     fn what_is_not_applied_goes_again_in_doubling_times_until_something_is() {

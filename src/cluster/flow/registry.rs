@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::RwLock;
 
-use crate::base::{ConsumerId, HashMap, NodeId, PipeId, SessionId};
+use leveret_base::{ConsumerId, HashMap, NodeId, PipeId, SessionId};
 
 use super::mailbox::Mailbox;
 

@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::base::{HashMap, NodeId, PipeId, Position, SetId};
-use crate::model::set::{Reply, receiver_of};
-use crate::rt::Supervisor;
+use leveret_base::{HashMap, NodeId, PipeId, Position, SetId};
+use leveret_queue::set::{Reply, receiver_of};
+use leveret_runtime::Supervisor;
 
 use super::mailbox::Event;
 use super::outbox::Outbox;

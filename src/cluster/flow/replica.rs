@@ -14,14 +14,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc};
 
-use crate::base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SetId};
-use crate::model::Meta;
-use crate::model::batch::{self, Batch, BatchError, Item, PublishItem};
-use crate::model::set::{
+use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SetId};
+use leveret_queue::Meta;
+use leveret_queue::batch::{self, Batch, BatchError, Item, PublishItem};
+use leveret_queue::set::{
     Applied, Command, DeadLetter, Delivery, Effect, Effects, Enqueue, MemoryPages, Pages, Reply,
     SetMachine, Source, receiver_of,
 };
-use crate::raft::{LiveEntry, Machine, MachineError, PageStore, SnapshotPages};
+use leveret_raft::{LiveEntry, Machine, MachineError, PageStore, SnapshotPages};
 
 use super::local_set::Entries;
 use super::mailbox::{Event, Mailbox, Skipped};

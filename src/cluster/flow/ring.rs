@@ -13,8 +13,8 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::base::{ConsumerId, HashSet, NodeId, PipeId, QueueId};
-use crate::model::set::{Delivery, First, Reply, TimedOut};
+use leveret_base::{ConsumerId, HashSet, NodeId, PipeId, QueueId};
+use leveret_queue::set::{Delivery, First, Reply, TimedOut};
 
 /// Events kept for one node.
 const EVENTS_MAX: usize = 64 * 1024;

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::base::limits::READ_AHEAD_BYTES;
-use crate::base::{Position, QueueId};
-use crate::log::{Log, LogError};
-use crate::model::batch::{MessageParts, PublishOptions};
-use crate::model::set::{Command, Flow, QueueStats, Reply};
-use crate::raft::Group;
+use leveret_base::limits::READ_AHEAD_BYTES;
+use leveret_base::{Position, QueueId};
+use leveret_log::{Log, LogError};
+use leveret_queue::batch::{MessageParts, PublishOptions};
+use leveret_queue::set::{Command, Flow, QueueStats, Reply};
+use leveret_raft::Group;
 
 use super::local_set::LocalSet;
 use super::mailbox::Mailbox;

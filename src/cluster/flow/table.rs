@@ -8,15 +8,15 @@ use std::sync::{Arc, OnceLock};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
-use crate::base::{NodeId, SetId};
-use crate::model::set::Reply;
-use crate::model::topology::SetRecord;
+use leveret_base::{NodeId, SetId};
+use leveret_queue::set::Reply;
+use leveret_topology::SetRecord;
 
 use super::mailbox::Mailbox;
 use super::outbox::Outbox;
 use super::remote::Remote;
 use super::set_handle::SetHandle;
-use crate::cluster::run::start::Cluster;
+use crate::run::start::Cluster;
 
 /// See the module's head.
 pub struct SetTable {

@@ -10,12 +10,12 @@ use bytes::{BufMut, Bytes};
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
-use crate::base::coding::{Reader, Truncated, Writer};
-use crate::base::{ClusterLevel, Millis, NodeId, PipeId, SetId};
-use crate::model::Meta;
-use crate::model::batch::{Batch, BatchError, Item};
-use crate::model::topology::{MembersCommand, Topology, TopologyCommand, TopologyReply};
-use crate::raft::{Machine, MachineError};
+use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::{ClusterLevel, Millis, NodeId, PipeId, SetId};
+use leveret_queue::Meta;
+use leveret_queue::batch::{Batch, BatchError, Item};
+use leveret_raft::{Machine, MachineError};
+use leveret_topology::{MembersCommand, Topology, TopologyCommand, TopologyReply};
 
 use super::outbox::Outbox;
 
@@ -296,7 +296,7 @@ impl TopologyReplica {
 }
 
 /// The state of a backup as that of another cluster, which one new node founds with all there is; the node.
-pub(in crate::cluster) fn found_anew(
+pub(crate) fn found_anew(
     state: &[u8],
     cluster: u64,
     (name, address, token): (&str, &str, u64),

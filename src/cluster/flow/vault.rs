@@ -13,13 +13,13 @@ const PURPOSE: &[&[u8]] = &[b"seal"];
 
 /// See the module's head.
 #[derive(Clone, Debug)]
-pub(in crate::cluster) struct Vault {
+pub(crate) struct Vault {
     /// The first seals.
     keys: Vec<LessSafeKey>,
 }
 
 /// A secret that was opened.
-pub(in crate::cluster) struct Opened {
+pub(crate) struct Opened {
     pub secret: String,
     /// It is sealed as it would be now.
     pub current: bool,

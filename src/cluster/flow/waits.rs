@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use super::outbox::Outbox;
-use crate::raft::Group;
+use leveret_raft::Group;
 
 /// Silence before the first line, and the longest between two.
 const FIRST: Duration = Duration::from_secs(5);

@@ -11,11 +11,11 @@ use super::registry::Registry;
 use super::replica::{SetEffects, SetReplica};
 use super::ring::{PipeEvent, Ring};
 use super::topology_replica::{SharedTopology, TopologyReplica};
-use crate::base::{ClusterLevel, Millis, NodeId, PipeId, QueueId, SetId};
-use crate::model::batch::{self, MessageFlags, MessageParts, PublishOptions};
-use crate::model::set::{Command, MemoryPages, Reply, SetMachine};
-use crate::model::topology::{MembersCommand, TopologyCommand};
-use crate::raft::Machine;
+use leveret_base::{ClusterLevel, Millis, NodeId, PipeId, QueueId, SetId};
+use leveret_queue::batch::{self, MessageFlags, MessageParts, PublishOptions};
+use leveret_queue::set::{Command, MemoryPages, Reply, SetMachine};
+use leveret_raft::Machine;
+use leveret_topology::{MembersCommand, TopologyCommand};
 
 const QUEUE: QueueId = QueueId(1);
 const OWN: PipeId = PipeId {

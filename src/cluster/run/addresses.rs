@@ -7,10 +7,10 @@
 
 use std::sync::Arc;
 
-use crate::cluster::flow::peer::Links;
-use crate::cluster::flow::topology_replica::SharedTopology;
-use crate::raft::Group;
-use crate::rt::Supervisor;
+use crate::flow::peer::Links;
+use crate::flow::topology_replica::SharedTopology;
+use leveret_raft::Group;
+use leveret_runtime::Supervisor;
 
 /// Adds what a group's membership says of nodes that nobody has named yet.
 pub(super) fn from_group(group: &Group, links: &Links) {

@@ -42,9 +42,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::start::Cluster;
-use crate::base::{NodeId, SetId};
-use crate::cluster::flow::peer::{Messages, NO_SUCH_METHOD};
-use crate::raft::{BackupFrames, BoxStream, Group, SetBackup};
+use crate::flow::peer::{Messages, NO_SUCH_METHOD};
+use leveret_base::{NodeId, SetId};
+use leveret_raft::{BackupFrames, BoxStream, Group, SetBackup};
 
 pub(super) const MAGIC: &[u8; 8] = b"LVRTSAVE";
 pub(super) const VERSION: u32 = 1;

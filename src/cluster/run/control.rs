@@ -6,15 +6,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::base::{ClusterLevel, NodeId, SetId};
-use crate::model::topology::{
+use leveret_base::{ClusterLevel, NodeId, SetId};
+use leveret_topology::{
     Formation, MembersCommand, NodeState, PartState, TopologyCommand, TopologyReply,
 };
 
 use super::planner::voters_needed;
 use super::start::Cluster;
-use crate::cluster::flow::outbox::Refusal;
-use crate::cluster::flow::peer::control::{Ask, Told};
+use crate::flow::outbox::Refusal;
+use crate::flow::peer::control::{Ask, Told};
 
 /// Time limit of one attempt to reach a node that wants to join.
 const HELLO_LIMIT: Duration = Duration::from_secs(2);

@@ -11,9 +11,9 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::base::{NodeId, SetId};
-use crate::model::set::{Command, Reply};
-use crate::model::topology::{MembersCommand, NodeRecord, SetRecord, TopologyCommand};
+use leveret_base::{NodeId, SetId};
+use leveret_queue::set::{Command, Reply};
+use leveret_topology::{MembersCommand, NodeRecord, SetRecord, TopologyCommand};
 
 use super::elections;
 use super::planner::{self, NodeHealth};

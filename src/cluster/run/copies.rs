@@ -2,7 +2,7 @@
 //!
 //! Need: such a node has forgotten entries that it acknowledged, and votes; it must not count as who it was. Shape: before
 //! anything of it starts, the others are asked in which incarnation they know it, and which entries the sets they lead know it
-//! to have. What it lacks of these makes its replicas damaged ones, which are had anew ([`crate::raft::regrow`]).
+//! to have. What it lacks of these makes its replicas damaged ones, which are had anew ([`leveret_raft::regrow`]).
 //! Limits: one question to each, answered within [`ANSWER_LIMIT`] or not at all: when all start at once nobody knows.
 //! Not here: a whole cluster from a backup ([`super::restore`]).
 
@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use super::formation::Membership;
 use super::start::Cluster;
-use crate::base::{HashMap, NodeId, SetId};
-use crate::cluster::flow::peer::Links;
-use crate::cluster::flow::peer::control::{Ask, Told};
-use crate::raft::HAD_MORE;
+use crate::flow::peer::Links;
+use crate::flow::peer::control::{Ask, Told};
+use leveret_base::{HashMap, NodeId, SetId};
+use leveret_raft::HAD_MORE;
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 

@@ -12,9 +12,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::start::Cluster;
-use crate::base::{ClusterLevel, HashMap, NodeId, SetId};
-use crate::model::set::Command;
-use crate::model::topology::Topology;
+use leveret_base::{ClusterLevel, HashMap, NodeId, SetId};
+use leveret_queue::set::Command;
+use leveret_topology::Topology;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const FORGET_EVERY: Duration = Duration::from_secs(60);

@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::start::Cluster;
-use crate::base::{NodeId, SetId};
-use crate::raft::Group;
+use leveret_base::{NodeId, SetId};
+use leveret_raft::Group;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Longest time that changes are gathered while more of them come.

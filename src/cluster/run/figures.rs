@@ -12,11 +12,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::base::NodeId;
-use crate::raft::BoxFuture;
+use leveret_base::NodeId;
+use leveret_raft::BoxFuture;
 
 use super::start::Cluster;
-use crate::cluster::flow::peer::control::{Ask, Told};
+use crate::flow::peer::control::{Ask, Told};
 
 /// Longest a question waits for its answers.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);

@@ -21,11 +21,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::neighbours::advice;
-use crate::base::{ClusterLevel, Digest, HashMap, HashSet, NodeId};
-use crate::cluster::flow::peer::control::{Ask, Told};
-use crate::cluster::flow::peer::{Hub, Links};
-use crate::model::topology::{Formation, NodeRecord, NodeState};
-use crate::rt::Supervisor;
+use crate::flow::peer::control::{Ask, Told};
+use crate::flow::peer::{Hub, Links};
+use leveret_base::{ClusterLevel, Digest, HashMap, HashSet, NodeId};
+use leveret_runtime::Supervisor;
+use leveret_topology::{Formation, NodeRecord, NodeState};
 
 const ASK_EVERY: Duration = Duration::from_millis(200);
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);

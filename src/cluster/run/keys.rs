@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::start::Cluster;
-use crate::model::topology::{AccessKey, KeyCommand, TopologyCommand};
+use leveret_topology::{AccessKey, KeyCommand, TopologyCommand};
 
 /// An access key whose secret is known: not to be shown or logged.
 #[derive(Clone, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::report::GroupStatus;
 use super::start::Cluster;
-use crate::base::{NodeId, SetId};
+use leveret_base::{NodeId, SetId};
 
 const CHECK_EVERY: Duration = Duration::from_secs(3);
 
@@ -103,7 +103,7 @@ impl Cluster {
 }
 
 async fn remove(directory: PathBuf) -> std::io::Result<()> {
-    let removing = tokio::task::spawn_blocking(move || crate::log::directory::remove(&directory));
+    let removing = tokio::task::spawn_blocking(move || leveret_log::directory::remove(&directory));
     removing.await.map_err(std::io::Error::other)?
 }
 

@@ -12,12 +12,12 @@ use tokio::time::Instant;
 
 use super::reconcile::LeadingSince;
 use super::start::Cluster;
-use crate::base::ClusterLevel;
-use crate::cluster::flow::outbox::Refusal;
-use crate::cluster::flow::peer::control::{Ask, Told};
-use crate::cluster::flow::set_handle::SetHandle;
-use crate::model::set::Command;
-use crate::model::topology::{MembersCommand, NodeRecord, TopologyCommand};
+use crate::flow::outbox::Refusal;
+use crate::flow::peer::control::{Ask, Told};
+use crate::flow::set_handle::SetHandle;
+use leveret_base::ClusterLevel;
+use leveret_queue::set::Command;
+use leveret_topology::{MembersCommand, NodeRecord, TopologyCommand};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);

@@ -10,7 +10,7 @@
 //! 4. [`retire`] removes the old part once it is empty.
 //!
 //! Spreading and gathering skip steps 2 and 3, because a spread queue has no order across its parts.
-//! The connections' side of a move is in [`crate::broker`], and a broker set's side in [`crate::model::set`].
+//! The connections' side of a move is in [`leveret_core`], and a broker set's side in [`leveret_queue::set`].
 
 mod error;
 mod place;
@@ -26,9 +26,9 @@ use tokio::sync::OwnedMutexGuard;
 
 use self::error::MoveError;
 use super::start::Cluster;
-use crate::base::{ClusterLevel, HashMap, QueueId, SetId};
-use crate::model::set::{Command, PartChange, PartStatus, Reply};
-use crate::model::topology::{MembersCommand, Part, QueueRecord, TopologyCommand, TopologyReply};
+use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
+use leveret_queue::set::{Command, PartChange, PartStatus, Reply};
+use leveret_topology::{MembersCommand, Part, QueueRecord, TopologyCommand, TopologyReply};
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// Time limit for one command to a broker set or the topology.

@@ -16,12 +16,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::start::ClusterOptions;
-use crate::base::{NodeId, PipeId};
-use crate::cluster::flow::peer::control::{Ask, Told};
-use crate::cluster::flow::peer::{Links, STARTS};
-use crate::cluster::flow::topology_replica::SharedTopology;
-use crate::model::topology::{NodeRecord, Topology};
-use crate::rt::Supervisor;
+use crate::flow::peer::control::{Ask, Told};
+use crate::flow::peer::{Links, STARTS};
+use crate::flow::topology_replica::SharedTopology;
+use leveret_base::{NodeId, PipeId};
+use leveret_runtime::Supervisor;
+use leveret_topology::{NodeRecord, Topology};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Until a second look at somebody who gave no answer.

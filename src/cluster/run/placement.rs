@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::start::Cluster;
-use crate::base::{NodeId, SetId};
-use crate::model::topology::SetRecord;
+use leveret_base::{NodeId, SetId};
+use leveret_topology::SetRecord;
 
 /// A declaration that waits this long for a set is placed in another one.
 const PROBE_LIMIT: Duration = Duration::from_secs(5);

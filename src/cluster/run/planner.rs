@@ -14,8 +14,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::report::GroupStatus;
-use crate::base::{NodeId, SetId};
-use crate::model::topology::{MembersCommand, NodeRecord, NodeState, SetRecord};
+use leveret_base::{NodeId, SetId};
+use leveret_topology::{MembersCommand, NodeRecord, NodeState, SetRecord};
 
 /// The largest number of voters in the topology. Further nodes are learners.
 pub const TOPOLOGY_VOTERS_MAX: usize = 5;

@@ -5,17 +5,17 @@
 //! where they differ; so it needs no memory of its own and repeats are harmless. Of a few queues that were given settings it
 //! looks at these only. Limits: a queue of which the machine knows nothing yet is looked for again [`LOOKS_MAX`] times, then
 //! left to whoever makes it.
-//! Not here: which policy applies ([`crate::model::topology`]).
+//! Not here: which policy applies ([`leveret_topology`]).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::{ClusterLevel, HashMap, QueueId, SetId};
-use crate::model::set::{Command, QueueConfig};
-use crate::model::topology::QueueRecord;
+use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
+use leveret_queue::set::{Command, QueueConfig};
+use leveret_topology::QueueRecord;
 
 use super::start::Cluster;
-use crate::cluster::flow::set_handle::SetHandle;
+use crate::flow::set_handle::SetHandle;
 
 /// How often leaderships are looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(1_000);

@@ -23,11 +23,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::start::Cluster;
-use crate::base::{ClusterLevel, NodeId, SetId};
-use crate::cluster::flow::outbox::Outbox;
-use crate::cluster::flow::peer::control::{Ask, Told};
-use crate::model::set::{Command, Reply};
-use crate::model::topology::SetRecord;
+use crate::flow::outbox::Outbox;
+use crate::flow::peer::control::{Ask, Told};
+use leveret_base::{ClusterLevel, NodeId, SetId};
+use leveret_queue::set::{Command, Reply};
+use leveret_topology::SetRecord;
 
 /// Times the controller is asked while one answer holds.
 const ASKS: u32 = 4;
@@ -284,7 +284,7 @@ impl Cluster {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::base::PipeId;
+    use leveret_base::PipeId;
 
     fn outbox(set: SetId) -> Outbox<()> {
         let pipe = PipeId {

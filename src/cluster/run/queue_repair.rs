@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::start::Cluster;
-use crate::base::{HashMap, QueueId, SetId};
-use crate::cluster::flow::set_handle::SetHandle;
-use crate::model::set::{Command, PartChange};
-use crate::model::topology::Topology;
-use crate::raft::Group;
+use crate::flow::set_handle::SetHandle;
+use leveret_base::{HashMap, QueueId, SetId};
+use leveret_queue::set::{Command, PartChange};
+use leveret_raft::Group;
+use leveret_topology::Topology;
 
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 

@@ -14,17 +14,17 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::base::{HashMap, NodeId, SetId};
-use crate::model::topology::{NodeRecord, NodeState, SetRecord, Topology};
-use crate::raft::{Group, RaftError};
-use crate::rt::Supervisor;
+use leveret_base::{HashMap, NodeId, SetId};
+use leveret_raft::{Group, RaftError};
+use leveret_runtime::Supervisor;
+use leveret_topology::{NodeRecord, NodeState, SetRecord, Topology};
 
 use super::controller::SILENT_AFTER;
 use super::leftovers::Leftovers;
 use super::planner;
 use super::start::{Cluster, StartError};
-use crate::cluster::flow::peer::control::{Ask, Told};
-use crate::cluster::flow::set_handle::SetHandle;
+use crate::flow::peer::control::{Ask, Told};
+use crate::flow::set_handle::SetHandle;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// A learner that is at most this many entries behind the leader may become a voter.

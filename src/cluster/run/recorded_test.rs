@@ -10,18 +10,19 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use crate::base::{NodeId, PipeId, SetId};
-use crate::cluster::flow::outbox::Outbox;
-use crate::cluster::flow::registry::Registry;
-use crate::cluster::flow::replica::{SetEffects, SetReplica};
-use crate::cluster::flow::ring::Ring;
-use crate::cluster::flow::topology_replica::{SharedTopology, TopologyReplica};
-use crate::model::set::{MemoryPages, SetMachine};
-use crate::raft::Machine;
-use crate::raft::test::recorded;
+use crate::flow::outbox::Outbox;
+use crate::flow::registry::Registry;
+use crate::flow::replica::{SetEffects, SetReplica};
+use crate::flow::ring::Ring;
+use crate::flow::topology_replica::{SharedTopology, TopologyReplica};
+use leveret_base::{NodeId, PipeId, SetId};
+use leveret_queue::set::{MemoryPages, SetMachine};
+use leveret_raft::Machine;
+use leveret_raft::testing::recorded;
 
 const FOLDERS: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
+    "/../..",
     "/compat-tests/fixtures/released"
 );
 /// Somebody who never sends anything.
@@ -37,7 +38,7 @@ fn topology(dir: &Path, out: &mut String) {
     let outbox = Outbox::new(SetId::TOPOLOGY, NOBODY);
     let mut replica = TopologyReplica::new(Arc::clone(&shared), Arc::new(outbox));
     replay(dir, "topology", &mut replica, out, |_| {
-        shared.read(crate::model::topology::Topology::digest)
+        shared.read(leveret_topology::Topology::digest)
     });
 }
 

@@ -13,10 +13,10 @@ use tokio::time::timeout;
 use super::elections;
 use super::queue_repair::queues_of;
 use super::start::Cluster;
-use crate::base::{QueueId, SetId};
-use crate::cluster::flow::outbox::Refusal;
-use crate::cluster::flow::waits;
-use crate::model::set::Command;
+use crate::flow::outbox::Refusal;
+use crate::flow::waits;
+use leveret_base::{QueueId, SetId};
+use leveret_queue::set::Command;
 
 /// A start stops waiting for a set that has had no leader for this long.
 const LEADERLESS_MAX: Duration = Duration::from_secs(10);

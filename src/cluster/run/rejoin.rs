@@ -15,10 +15,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::start::Cluster;
-use crate::cluster::flow::peer::Links;
-use crate::cluster::flow::peer::control::{Ask, Told};
-use crate::log::directory;
-use crate::model::topology::Formation;
+use crate::flow::peer::Links;
+use crate::flow::peer::control::{Ask, Told};
+use leveret_log::directory;
+use leveret_topology::Formation;
 
 /// A member gets this long to answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);

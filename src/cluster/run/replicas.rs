@@ -4,21 +4,21 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::base::{Millis, NodeId};
-use crate::log::PageFiles;
-use crate::model::set::{Reply, SetMachine};
-use crate::model::topology::SetRecord;
-use crate::raft::Group;
+use leveret_base::{Millis, NodeId};
+use leveret_log::PageFiles;
+use leveret_queue::set::{Reply, SetMachine};
+use leveret_raft::Group;
+use leveret_topology::SetRecord;
 
 use super::start::{Cluster, StartError};
-use crate::cluster::flow::others::Others;
-use crate::cluster::flow::outbox::Outbox;
-use crate::cluster::flow::pages::SetPages;
-use crate::cluster::flow::peer::Hosted;
-use crate::cluster::flow::proposer::{self, Proposer};
-use crate::cluster::flow::replica::SetReplica;
-use crate::cluster::flow::ring::Ring;
-use crate::cluster::flow::set_handle::SetHandle;
+use crate::flow::others::Others;
+use crate::flow::outbox::Outbox;
+use crate::flow::pages::SetPages;
+use crate::flow::peer::Hosted;
+use crate::flow::proposer::{self, Proposer};
+use crate::flow::replica::SetReplica;
+use crate::flow::ring::Ring;
+use crate::flow::set_handle::SetHandle;
 
 /// Starts the replica; entries after its snapshot are applied as soon as they are known to be committed. `muted`: what it
 /// does is not told to this node's clients yet.

@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::base::{NodeId, SetId};
-use crate::cluster::flow::peer::control::{Ask, Told};
-use crate::model::topology::SetRecord;
-use crate::raft::Group;
+use crate::flow::peer::control::{Ask, Told};
+use leveret_base::{NodeId, SetId};
+use leveret_raft::Group;
+use leveret_topology::SetRecord;
 
 use super::start::Cluster;
 

@@ -14,11 +14,11 @@ use bytes::Bytes;
 
 use super::backup::{BEGIN, END, FRAME, HEAD_BYTES, MAGIC, RESTART, VERSION};
 use super::formation::{Candidate, Membership, alone};
-use crate::base::{ClusterLevel, NodeId, SetId};
-use crate::cluster::flow::pages::SetPages;
-use crate::cluster::flow::topology_replica::found_anew;
-use crate::log::{self, OsDisk, PageFiles};
-use crate::raft::{self, GroupOptions, MachineError, PageStore};
+use crate::flow::pages::SetPages;
+use crate::flow::topology_replica::found_anew;
+use leveret_base::{ClusterLevel, NodeId, SetId};
+use leveret_log::{self as log, OsDisk, PageFiles};
+use leveret_raft::{self as raft, GroupOptions, MachineError, PageStore};
 
 /// No backup contains a longer frame.
 const FRAME_BYTES_MAX: u32 = 4 << 20;

@@ -13,16 +13,16 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::base::limits::SET_EFFECTS_MAX;
-use crate::base::{ClusterLevel, NodeId, PipeId, SetId};
-use crate::log::LogError;
-use crate::model::set::{Command, MemoryPages, Reply, SetMachine};
-use crate::model::topology::{
+use leveret_base::limits::SET_EFFECTS_MAX;
+use leveret_base::{ClusterLevel, NodeId, PipeId, SetId};
+use leveret_log::LogError;
+use leveret_queue::set::{Command, MemoryPages, Reply, SetMachine};
+use leveret_raft::{Group, GroupOptions, RaftError};
+use leveret_runtime::Supervisor;
+use leveret_topology::{
     Formation, MembersCommand, NodeRecord, QueueDefaults, Seed, SetRecord, TopologyCommand,
     TopologyReply,
 };
-use crate::raft::{Group, GroupOptions, RaftError};
-use crate::rt::Supervisor;
 
 use super::addresses;
 use super::controller::{self, Patience};
@@ -40,17 +40,17 @@ use super::policies;
 use super::presence::{self, Presence};
 use super::reconcile::{self, FollowRequests};
 use super::replicas;
-use crate::cluster::flow::local_set::LocalSet;
-use crate::cluster::flow::outbox::{Outbox, Refusal};
-use crate::cluster::flow::peer::{Hosted, Hub, Links};
-use crate::cluster::flow::proposer::Proposer;
-use crate::cluster::flow::registry::Registry;
-use crate::cluster::flow::replica::{SetEffect, SetEffects, SetReplica};
-use crate::cluster::flow::ring::Ring;
-use crate::cluster::flow::set_handle::SetHandle;
-use crate::cluster::flow::table::SetTable;
-use crate::cluster::flow::topology_replica::{SharedTopology, TopologyReplica};
-use crate::cluster::flow::waits;
+use crate::flow::local_set::LocalSet;
+use crate::flow::outbox::{Outbox, Refusal};
+use crate::flow::peer::{Hosted, Hub, Links};
+use crate::flow::proposer::Proposer;
+use crate::flow::registry::Registry;
+use crate::flow::replica::{SetEffect, SetEffects, SetReplica};
+use crate::flow::ring::Ring;
+use crate::flow::set_handle::SetHandle;
+use crate::flow::table::SetTable;
+use crate::flow::topology_replica::{SharedTopology, TopologyReplica};
+use crate::flow::waits;
 
 /// Why a node's sets do not start.
 #[derive(Debug, thiserror::Error)]
@@ -129,15 +129,15 @@ pub struct Cluster {
     pub neighbours: Arc<Neighbours>,
     pub(super) presence: Presence,
     pub(super) moves: Moves,
-    pub(in crate::cluster) options: ClusterOptions,
+    pub(crate) options: ClusterOptions,
     pub(super) topology_outbox: Arc<Outbox<TopologyReply>>,
     pub(super) topology_group: Group,
-    pub(in crate::cluster) table: SetTable,
-    pub(in crate::cluster) supervisor: Supervisor,
+    pub(crate) table: SetTable,
+    pub(crate) supervisor: Supervisor,
     pub(super) removed: CancellationToken,
     seeded: AtomicBool,
     /// The replicas that were here at the start run.
-    pub(in crate::cluster) serves: AtomicBool,
+    pub(crate) serves: AtomicBool,
     pub(super) placement: Placement,
     /// The nodes that the controller may replace. Empty unless this node leads the topology.
     pub(super) lost_nodes: Mutex<BTreeSet<NodeId>>,
@@ -332,7 +332,7 @@ impl Cluster {
 
     /// Creates this node's pipe to a set. Its first commands open it and raise the set to the topology's feature level,
     /// so that no client's command meets the rules of an earlier level in a new set.
-    pub(in crate::cluster) fn pipe_to(&self, set: SetId) -> Arc<Outbox<Reply>> {
+    pub(crate) fn pipe_to(&self, set: SetId) -> Arc<Outbox<Reply>> {
         let outbox = Outbox::new(set, self.pipe);
         outbox.knows_lapses(self.presence.lapses());
         outbox.push(&Command::OpenPipe);

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use super::placement::has_quorum;
 use super::start::Cluster;
-use crate::base::{NodeId, SetId};
-use crate::raft::Group;
+use leveret_base::{NodeId, SetId};
+use leveret_raft::Group;
 
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 

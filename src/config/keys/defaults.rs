@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use super::super::draft::Draft;
 use super::super::value::{self, Expected};
 use super::{Key, Remark, ignored, set, text};
-use crate::http::{DefaultLimits, DefaultPolicy, DefaultUser, VhostDefaults};
-use crate::model::topology::{ApplyTo, Pattern};
+use leveret_management::{DefaultLimits, DefaultPolicy, DefaultUser, VhostDefaults};
+use leveret_topology::{ApplyTo, Pattern};
 
 /// Rules while their lines are read, by id: numbers in their order, then words in theirs.
 #[derive(Debug, Default)]

@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use axum::http::{HeaderName, HeaderValue};
+use ::http::{HeaderName, HeaderValue};
 
 use super::super::value::{self, Expected};
 use super::network::{MANAGEMENT as M, PROMETHEUS as P};

@@ -4,8 +4,8 @@ use super::super::draft::Draft;
 use super::super::value::{self, Expected};
 use super::super::{Threshold, keys};
 use super::{Key, ignored, set};
-use crate::base::Millis;
 use keys::Remark;
+use leveret_base::Millis;
 use std::time::Duration;
 
 const CENTURY_MS: u64 = 100 * 366 * 24 * 3_600_000;
@@ -101,7 +101,7 @@ pub(super) static KEYS: &[Key] = &[
         "16777216",
         "maximum size of a message body, at most 536870912",
         |d, _, v| {
-            let most = crate::base::limits::BODY_SIZE_CEILING_BYTES;
+            let most = leveret_base::limits::BODY_SIZE_CEILING_BYTES;
             d.config.session.max_message_size = value::within(value::own_bytes(v), 1, most)?;
             Ok(None)
         },

@@ -2,8 +2,8 @@
 
 use super::super::value;
 use super::{HTTP_SERVER, Key, TLS_REST, ignored, set};
-use crate::base::Millis;
-use crate::broker::tls::{TlsVersion, is_cipher};
+use leveret_base::Millis;
+use leveret_net::tls::{TlsVersion, is_cipher};
 
 const NO_IPC: &str = "Leveret chooses this value itself";
 const NO_RENEGOTIATION: &str = "rustls neither renegotiates nor falls back";

@@ -3,8 +3,8 @@
 use super::super::draft::Draft;
 use super::super::value::{self, Expected};
 use super::{Key, Remark, TLS_LISTED, TLS_REST, ignored, refused, set, text};
-use crate::amqp::{AMQPValue, LongString};
-use crate::trace::Endpoint;
+use leveret_amqp::{AMQPValue, LongString};
+use leveret_trace::Endpoint;
 
 const FILES_ONLY: &str = "definitions are read from files only";
 const UNCHANGED: &str =

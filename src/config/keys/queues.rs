@@ -4,7 +4,7 @@ use super::http::{at, ip};
 use super::network::HTTP as H;
 use super::{Key, set, text};
 use crate::config::value;
-use crate::push::{is_sender, is_server};
+use leveret_pubsub::push::{is_sender, is_server};
 
 pub(super) static KEYS: &[Key] = &[
     set(

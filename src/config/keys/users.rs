@@ -4,8 +4,8 @@ use super::super::draft::Draft;
 use super::super::value::{self, Expected};
 use super::defaults::regex;
 use super::{Key, Remark, ignored, refused, set, text};
-use crate::broker::tls::{AlternativeName, NameFrom};
-use crate::model::topology::Hashing;
+use leveret_net::tls::{AlternativeName, NameFrom};
+use leveret_topology::Hashing;
 
 const OWN_USERS: &str = "only the internal authentication backend is supported";
 

@@ -141,7 +141,7 @@ fn all_problems_are_reported_and_no_password_among_them() {
 
 #[test]
 fn what_is_said_of_tls_and_logins_is_kept() {
-    use crate::broker::tls::{AlternativeName, NameFrom, TlsVersion};
+    use leveret_net::tls::{AlternativeName, NameFrom, TlsVersion};
     let text = "
         listeners.ssl.default = 5671
         ssl_options.cacertfile = /ca

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tracing_subscriber::fmt::MakeWriter;
 
 use crate::config::LogFile;
-use crate::http::Tail;
+use leveret_management::Tail;
 
 /// The account that reads logs is in the broker's group.
 const MODE: u32 = 0o640;

@@ -9,7 +9,7 @@ use openraft::raft::responder::Responder;
 use super::super::ProposeError;
 use super::super::proposal::{InFlight, Proposal};
 use super::{kill, options, payload, start};
-use crate::base::NodeId;
+use leveret_base::NodeId;
 
 #[tokio::test]
 async fn a_fresh_replica_leads_at_once_and_knows_it() {

@@ -17,7 +17,7 @@ use super::super::store::LogStore;
 use super::super::types::{Entry, EntryContent, ProposedPayload};
 use super::super::{Machine, start};
 use super::{Toy, options, payload};
-use crate::log::Record;
+use leveret_log::Record;
 
 fn entry(index: u64) -> Entry {
     Entry {

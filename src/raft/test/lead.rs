@@ -11,8 +11,8 @@ use parking_lot::{Condvar, Mutex};
 use super::super::{Group, GroupOptions, ProposeError};
 use super::three::{Node, Wires, leader, rule, three, three_with};
 use super::{ToyHandle, payload};
-use crate::base::{NodeId, SetId};
-use crate::log::{Disk, DiskFile, OpenMode, OsDisk};
+use leveret_base::{NodeId, SetId};
+use leveret_log::{Disk, DiskFile, OpenMode, OsDisk};
 
 /// Holds writes and syncs of the log up while it is closed.
 #[derive(Debug, Default)]

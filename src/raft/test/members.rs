@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use super::super::{Group, RaftError};
 use super::three::{Node, Wires, leader, rule, three};
 use super::{ToyHandle, payload};
-use crate::base::NodeId;
+use leveret_base::NodeId;
 
 /// A node that is no member yet.
 async fn newcomer(wires: &Wires, id: u64) -> Node {

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use super::super::{Group, GroupOptions, RaftError};
 use super::ToyHandle;
 use super::three::{Node, Wires, leader, rule};
-use crate::base::NodeId;
-use crate::log::LogError;
+use leveret_base::NodeId;
+use leveret_log::LogError;
 
 const COUNT: u64 = 160;
 

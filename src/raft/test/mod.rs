@@ -20,11 +20,10 @@ use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 
-use super::types::EntryContent;
-use super::{Group, GroupOptions, Machine, MachineError, codec};
-use crate::base::coding::{Reader, Writer};
-use crate::base::{Digest, NodeId, SetId};
-use crate::log::{Log, LogOptions, OsDisk};
+use super::{Group, GroupOptions, Machine, MachineError};
+use leveret_base::coding::{Reader, Writer};
+use leveret_base::{Digest, NodeId, SetId};
+use leveret_log::OsDisk;
 
 /// Remembers the order and the content of all it was given.
 #[derive(Default)]
@@ -124,20 +123,4 @@ pub(super) async fn kill(group: Group) {
 
 pub(super) fn payload(number: u64) -> Bytes {
     Bytes::from(format!("payload {number}").into_bytes())
-}
-
-/// Index, term and bytes of every proposal in the log of a replica that does not run.
-pub(crate) fn recorded(dir: &Path) -> Vec<(u64, u64, Bytes)> {
-    let (log, found) = Log::open(Arc::new(OsDisk), dir, LogOptions::default()).unwrap();
-    let (first, last) = (found.first.unwrap(), found.last.unwrap());
-    assert_eq!(log.purged(), None, "all of it is there");
-    let entry = |index| {
-        let record = log.get(index).unwrap();
-        let entry = codec::record_entry(index, &record.meta, record.payload).unwrap();
-        match entry.payload {
-            EntryContent::Normal(payload) => Some((index, entry.log_id.leader_id.term, payload.0)),
-            EntryContent::Blank | EntryContent::Members(_) => None,
-        }
-    };
-    (first..=last).filter_map(entry).collect()
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::super::{Alone, rescue};
 use super::three::{Wires, leader, three};
 use super::{payload, start};
-use crate::base::NodeId;
+use leveret_base::NodeId;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_survivor_goes_on_alone_with_all_that_it_had() {

@@ -14,10 +14,10 @@ use tempfile::TempDir;
 
 use super::super::{Group, GroupOptions, LiveEntry, Machine, MachineError, PageStore};
 use super::three::{Wires, rule};
-use crate::base::NodeId;
-use crate::base::coding::{Reader, Truncated, Writer};
-use crate::log::faulty_disk::FaultyDisk;
-use crate::log::{Disk, LogError, OsDisk, PageFiles};
+use leveret_base::NodeId;
+use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_log::faulty_disk::FaultyDisk;
+use leveret_log::{Disk, LogError, OsDisk, PageFiles};
 
 /// Bytes of most bodies.
 const BODY: usize = 3000;

@@ -14,7 +14,7 @@ use super::super::{
     BoxFuture, BoxStream, Group, GroupOptions, Lane, Peer, PeerFrame, Transport, TransportError,
 };
 use super::{ToyHandle, options, payload};
-use crate::base::NodeId;
+use leveret_base::NodeId;
 
 /// Replicas by node; a node that is not here cannot be reached.
 #[derive(Clone, Default)]

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use super::super::{Group, GroupOptions, LiveEntry, Machine, MachineError, SnapshotPages};
 use super::{kill, options};
-use crate::log::{LogError, SegmentInfo};
+use leveret_log::{LogError, SegmentInfo};
 
 /// Bytes of one slot.
 const SLOT: usize = 1024;

@@ -125,7 +125,7 @@ fn a_publish_that_comes_at_once_is_taken_as_byte_by_byte_whichever_bit_is_wrong(
         );
     }
     assert!(
-        crate::amqp::FrameDecoder::new(0)
+        leveret_amqp::FrameDecoder::new(0)
             .whole_publish(&good)
             .is_some()
     );

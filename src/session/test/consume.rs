@@ -145,7 +145,7 @@ fn no_ack_deliveries_and_gets_take_tags_too() {
         redelivered: true,
         exchange: Bytes::new(),
         routing_key: Bytes::from_static(b"q"),
-        properties: crate::amqp::RawProperties(Bytes::from_static(&[0, 0])),
+        properties: leveret_amqp::RawProperties(Bytes::from_static(&[0, 0])),
         body: Bytes::new(),
         messages: 4,
         traced: false,

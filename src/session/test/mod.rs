@@ -15,8 +15,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::core::IntoClass;
 use super::*;
-use crate::amqp::{AMQPClass, AMQPValue, FieldTable, LongString, ProtocolError, ReplyCode};
-use crate::base::{ChannelId, ConsumerId, Millis};
+use leveret_amqp::{AMQPClass, AMQPValue, FieldTable, LongString, ProtocolError, ReplyCode};
+use leveret_base::{ChannelId, ConsumerId, Millis};
 
 const HEADER: &[u8] = b"AMQP\0\0\x09\x01";
 
@@ -281,7 +281,7 @@ impl Peer {
         self.session.deliver(
             ChannelId(channel),
             ConsumerId(consumer),
-            crate::session::Lease {
+            crate::Lease {
                 consumer: ConsumerId(consumer),
                 no,
             },

@@ -2,7 +2,7 @@ use amq_protocol::protocol::basic::AMQPProperties;
 use amq_protocol::protocol::confirm;
 
 use super::*;
-use crate::amqp::FieldArray;
+use leveret_amqp::FieldArray;
 
 fn select(nowait: bool) -> confirm::AMQPMethod {
     confirm::AMQPMethod::Select(confirm::Select { nowait })

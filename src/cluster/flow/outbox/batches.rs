@@ -9,10 +9,10 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::withdraw::Withdrawals;
-use crate::base::{Millis, PipeId, SetId};
-use crate::cluster::flow::latency::Latency;
-use crate::cluster::flow::mailbox::Mailbox;
-use crate::model::batch::{BatchBuilder, restamp};
+use crate::flow::latency::Latency;
+use crate::flow::mailbox::Mailbox;
+use leveret_base::{Millis, PipeId, SetId};
+use leveret_queue::batch::{BatchBuilder, restamp};
 
 #[derive(Debug)]
 pub(super) struct Batches<R> {

@@ -16,10 +16,10 @@ use std::sync::Arc;
 use bytes::BytesMut;
 
 use super::Outbox;
-use crate::base::{QueueId, SetId};
-use crate::model::batch::{self, BatchBuilder};
-use crate::model::set::Command;
-use crate::model::topology::TopologyCommand;
+use leveret_base::{QueueId, SetId};
+use leveret_queue::batch::{self, BatchBuilder};
+use leveret_queue::set::Command;
+use leveret_topology::TopologyCommand;
 
 /// The epoch of a pipe and its abandoned commands, by sequence number. Both sets hold only commands that are not yet applied.
 #[derive(Debug, Default)]

@@ -2,11 +2,11 @@
 
 use bytes::{BufMut, Bytes};
 
-use crate::audit::{self, Name};
-use crate::base::coding::{Reader, Truncated, Writer};
-use crate::base::{ClusterLevel, NodeId, SetId};
-use crate::cluster::run::neighbours::Card;
-use crate::model::topology::Formation;
+use crate::run::neighbours::Card;
+use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::{ClusterLevel, NodeId, SetId};
+use leveret_runtime::audit::{self, Name};
+use leveret_topology::Formation;
 
 const VERSION: u8 = 1;
 
@@ -421,7 +421,7 @@ pub fn audit(question: &[u8], answer: &[u8], from: &dyn std::fmt::Display) {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::model::topology::{NodeRecord, NodeState};
+    use leveret_topology::{NodeRecord, NodeState};
 
     #[test]
     fn every_question_and_answer_comes_back_from_its_bytes_and_no_cut_of_them_does() {

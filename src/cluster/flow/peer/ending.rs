@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
-use crate::rt::Supervisor;
+use leveret_runtime::Supervisor;
 
 /// See the module's head.
 pub(super) struct Ending<IO> {

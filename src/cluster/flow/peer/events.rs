@@ -10,11 +10,11 @@
 
 use bytes::{BufMut, Bytes};
 
-use crate::base::coding::{Reader, Truncated, Writer};
-use crate::base::{ConsumerId, Millis, NodeId, PipeId, QueueId};
-use crate::cluster::flow::ring::PipeEvent;
-use crate::model::set::{First, TimedOut};
-use crate::raft::PeerFrame;
+use crate::flow::ring::PipeEvent;
+use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::{ConsumerId, Millis, NodeId, PipeId, QueueId};
+use leveret_queue::set::{First, TimedOut};
+use leveret_raft::PeerFrame;
 
 use super::replies::{get_delivery, get_reply, put_delivery, put_reply};
 
@@ -297,8 +297,8 @@ fn get_event(reader: &mut Reader<'_>) -> Result<PipeEvent, Truncated> {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::base::Position;
-    use crate::model::set::{Delivery, Ended, ReceivedRun, Reply, Rewound};
+    use leveret_base::Position;
+    use leveret_queue::set::{Delivery, Ended, ReceivedRun, Reply, Rewound};
 
     #[test]
     fn every_event_comes_back_from_its_bytes_with_its_body() {
@@ -361,7 +361,7 @@ mod test {
             Reply::Ended(Ended::Taken),
             Reply::Ended(Ended::Gone),
             Reply::Returned(5),
-            Reply::Part(crate::model::set::PartStatus {
+            Reply::Part(leveret_queue::set::PartStatus {
                 sealed: true,
                 held: false,
                 undelivered: 1,
@@ -369,7 +369,7 @@ mod test {
                 delayed: 3,
                 dead_letters: 4,
                 retained: 5,
-                active: Some((crate::base::SessionId(6), 7)),
+                active: Some((leveret_base::SessionId(6), 7)),
             }),
             Reply::Window(Vec::new()),
         ];

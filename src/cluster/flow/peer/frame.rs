@@ -12,7 +12,7 @@ use http_body_util::{BodyExt, StreamBody};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::raft::PeerFrame;
+use leveret_raft::PeerFrame;
 
 /// Longest message: an entry of one publish of the largest body to which a batch was added, and a snapshot's chunk.
 pub const MESSAGE_BYTES_MAX: usize = 640 * 1024 * 1024;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use crate::base::{HashMap, NodeId, SetId};
-use crate::cluster::flow::clock::Stamp;
-use crate::cluster::flow::ring::Ring;
-use crate::cluster::flow::set_handle::SetHandle;
-use crate::raft::{BoxFuture, Group};
+use crate::flow::clock::Stamp;
+use crate::flow::ring::Ring;
+use crate::flow::set_handle::SetHandle;
+use leveret_base::{HashMap, NodeId, SetId};
+use leveret_raft::{BoxFuture, Group};
 
 /// One set as peers reach it.
 #[derive(Clone)]

@@ -21,10 +21,10 @@ use tower_service::Service;
 
 use super::frame::{self, Messages};
 use super::{AUTH, CLUSTER, NODE, PeerSecurity, PeerTls, SET, TO};
-use crate::base::{HashMap, NodeId, PipeId, SetId};
-use crate::cluster::flow::vault::Vault;
-use crate::cluster::run::formation::Membership;
-use crate::raft::{BoxFuture, BoxStream, Lane, Peer, PeerFrame, Transport, TransportError};
+use crate::flow::vault::Vault;
+use crate::run::formation::Membership;
+use leveret_base::{HashMap, NodeId, PipeId, SetId};
+use leveret_raft::{BoxFuture, BoxStream, Lane, Peer, PeerFrame, Transport, TransportError};
 
 /// Flow-control windows: a stream's, and a connection's. Several batches of the largest size fit.
 pub(super) const STREAM_WINDOW: u32 = 16 << 20;
@@ -149,7 +149,7 @@ impl Links {
     }
 
     /// What seals the secrets of access keys.
-    pub(in crate::cluster) fn vault(&self) -> &Vault {
+    pub(crate) fn vault(&self) -> &Vault {
         &self.0.security.vault
     }
 

@@ -33,7 +33,7 @@ pub use events::{Bodies, Head, PipeEvents, WatchRequest};
 pub use frame::Messages;
 pub use hub::{Hosted, Hub};
 pub use links::{Links, Own};
-pub(in crate::cluster) use service::STARTS;
+pub(crate) use service::STARTS;
 pub use service::{serve, serve_incoming};
 
 use std::sync::{Arc, OnceLock};
@@ -43,7 +43,7 @@ use http::{HeaderName, HeaderValue};
 use ring::{digest, hmac};
 use tokio::sync::watch::Sender;
 
-use crate::cluster::flow::vault::Vault;
+use crate::flow::vault::Vault;
 
 const REQUEST: &str = "/leveret.Peer/Request";
 const APPENDS: &str = "/leveret.Peer/Appends";
@@ -56,7 +56,7 @@ const BACKUP_STEPS: &str = "/leveret.Peer/BackupSteps";
 const CONTROL: &str = "/leveret.Peer/Control";
 
 /// The answer of every release to a method that it does not have.
-pub(in crate::cluster) const NO_SUCH_METHOD: &str = "no such method";
+pub(crate) const NO_SUCH_METHOD: &str = "no such method";
 
 const CLUSTER: HeaderName = HeaderName::from_static("x-leveret-cluster");
 const NODE: HeaderName = HeaderName::from_static("x-leveret-node");

@@ -15,16 +15,16 @@ use tonic::{Code, Status};
 use super::frame;
 use super::service::propose_batches;
 use super::{Hosted, Hub, Links, Messages, Own, PeerSecurity, serve};
-use crate::base::{Millis, NodeId, PipeId, SetId};
-use crate::cluster::flow::clock::Stamp;
-use crate::cluster::flow::outbox::Outbox;
-use crate::cluster::flow::proposer::Proposer;
-use crate::cluster::flow::ring::Ring;
-use crate::log::OsDisk;
-use crate::model::batch::{restamped, stamp};
-use crate::model::set::Command;
-use crate::raft::{Group, GroupOptions, Lane, Machine, MachineError, Peer, PeerFrame, Transport};
-use crate::rt::Supervisor;
+use crate::flow::clock::Stamp;
+use crate::flow::outbox::Outbox;
+use crate::flow::proposer::Proposer;
+use crate::flow::ring::Ring;
+use leveret_base::{Millis, NodeId, PipeId, SetId};
+use leveret_log::OsDisk;
+use leveret_queue::batch::{restamped, stamp};
+use leveret_queue::set::Command;
+use leveret_raft::{Group, GroupOptions, Lane, Machine, MachineError, Peer, PeerFrame, Transport};
+use leveret_runtime::Supervisor;
 
 /// Longest wait for what must happen.
 const LIMIT: Duration = Duration::from_secs(30);

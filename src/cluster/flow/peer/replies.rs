@@ -2,10 +2,10 @@
 
 use bytes::BufMut;
 
-use crate::base::coding::{Reader, Truncated, Writer};
-use crate::base::{ConsumerId, Millis, Position, QueueId};
-use crate::model::batch::{get_part_status, get_window, put_part_status, put_window};
-use crate::model::set::{Delivery, Ended, ReceivedRun, Reply, Rewound};
+use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::{ConsumerId, Millis, Position, QueueId};
+use leveret_queue::batch::{get_part_status, get_window, put_part_status, put_window};
+use leveret_queue::set::{Delivery, Ended, ReceivedRun, Reply, Rewound};
 
 pub(super) fn put_delivery(out: &mut Vec<u8>, delivery: &Delivery) {
     out.put_varint(delivery.consumer.0);

@@ -7,12 +7,12 @@ use tonic::Status;
 
 use super::events::{Bodies, Head, PipeEvents, WatchRequest};
 use super::hub::Hosted;
-use crate::base::{NodeId, Position};
-use crate::cluster::flow::ring::PipeEvent;
-use crate::cluster::flow::set_handle::SetHandle;
-use crate::model::batch;
-use crate::model::set::{Delivery, Reply};
-use crate::raft::{Leadership, PeerFrame};
+use crate::flow::ring::PipeEvent;
+use crate::flow::set_handle::SetHandle;
+use leveret_base::{NodeId, Position};
+use leveret_queue::batch;
+use leveret_queue::set::{Delivery, Reply};
+use leveret_raft::{Leadership, PeerFrame};
 
 /// Events one message carries at most, except those of one entry.
 const EVENTS_PER_MESSAGE: usize = 256;

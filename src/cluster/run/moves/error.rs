@@ -1,6 +1,6 @@
 //! The reasons for which a queue is not moved. Each text follows "cannot move QUEUE: ".
 
-use crate::base::SetId;
+use leveret_base::SetId;
 
 /// The reason for which a move, spread or gather was refused or failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

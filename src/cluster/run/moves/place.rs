@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Cluster, MoveError};
-use crate::base::SetId;
-use crate::cluster::flow::peer::control::{Ask, Told};
-use crate::cluster::run::placement::has_quorum;
-use crate::model::set::{Command, PartChange, PartStatus, QueueConfig};
-use crate::model::topology::{Part, PartState, QueueKind, QueueRecord, SetRecord};
+use crate::flow::peer::control::{Ask, Told};
+use crate::run::placement::has_quorum;
+use leveret_base::SetId;
+use leveret_queue::set::{Command, PartChange, PartStatus, QueueConfig};
+use leveret_topology::{Part, PartState, QueueKind, QueueRecord, SetRecord};
 
 /// Time limit for a whole request. A move that has begun by then is completed in the background.
 const PLACE_LIMIT: Duration = Duration::from_secs(25);
@@ -58,7 +58,7 @@ pub(super) fn with_active(record: &QueueRecord, targets: &[SetId]) -> Vec<Part> 
 
 impl Cluster {
     /// Handles [`Ask::Place`]: on the topology's leader if that is reachable, otherwise here.
-    pub(in crate::cluster::run) async fn place_queue(&self, ask: Ask) -> Told {
+    pub(in crate::run) async fn place_queue(&self, ask: Ask) -> Told {
         let Ask::Place {
             vhost,
             queue,

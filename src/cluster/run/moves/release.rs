@@ -12,8 +12,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::{CHECK_EVERY, Cluster, MoveError};
-use crate::base::{HashMap, QueueId, SetId};
-use crate::model::set::{PartChange, PartStatus};
+use leveret_base::{HashMap, QueueId, SetId};
+use leveret_queue::set::{PartChange, PartStatus};
 
 const LEASES_WAIT: Duration = Duration::from_secs(5);
 const POLL_MIN: Duration = Duration::from_millis(10);

@@ -8,12 +8,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Cluster, MoveError};
-use crate::base::{HashMap, NodeId, QueueId, SetId};
-use crate::cluster::flow::peer::control::{Ask, Told};
-use crate::cluster::flow::set_handle::SetHandle;
-use crate::model::set::{Command, PartChange, Reply};
-use crate::model::topology::{PartState, QueueRecord};
-use crate::raft::Group;
+use crate::flow::peer::control::{Ask, Told};
+use crate::flow::set_handle::SetHandle;
+use leveret_base::{HashMap, NodeId, QueueId, SetId};
+use leveret_queue::set::{Command, PartChange, Reply};
+use leveret_raft::Group;
+use leveret_topology::{PartState, QueueRecord};
 
 /// A part drains for at least this long, so that publishes that were routed to it can arrive.
 const DRAIN_MIN: Duration = Duration::from_secs(2);

@@ -11,11 +11,11 @@ use tokio::time::Instant;
 
 use super::place::with_active;
 use super::{Cluster, MoveError, STEP_LIMIT, Snapshot};
-use crate::base::{NodeId, QueueId, SetId};
-use crate::cluster::flow::outbox::Refusal;
-use crate::cluster::flow::peer::control::{Ask, Told};
-use crate::model::set::{Command, PartChange, Reply};
-use crate::model::topology::NodeRecord;
+use crate::flow::outbox::Refusal;
+use crate::flow::peer::control::{Ask, Told};
+use leveret_base::{NodeId, QueueId, SetId};
+use leveret_queue::set::{Command, PartChange, Reply};
+use leveret_topology::NodeRecord;
 
 const FLUSH_RETRY: Duration = Duration::from_millis(100);
 
@@ -133,7 +133,7 @@ impl Cluster {
 
     /// Completes when this node has the current topology, `set` has applied all that the node routed by an older one, and the
     /// node's consumers have been handed all that `set` leased to them so far.
-    pub(in crate::cluster::run) async fn flush(&self, set: SetId) -> Result<(), Refusal> {
+    pub(in crate::run) async fn flush(&self, set: SetId) -> Result<(), Refusal> {
         if !self.serves.load(Ordering::Acquire) {
             // It has no clients yet, and catches up with the topology before it accepts any.
             return Ok(());

@@ -1,0 +1,173 @@
+//! Decides whether the broker accepts a message from a publisher that has no AMQP connection.
+//!
+//! The management API, `leveret publish`, SQS, SNS, CMQ and topic subscriptions all publish through [`Direct::send`], which applies
+//! the checks below. The rules for a message are those of [`leveret_session::admission`], which AMQP sessions call as well. An AMQP
+//! connection stops reading its socket during an alarm or while an outbox is full. A request cannot be paused like that, so it is
+//! refused during an alarm and waits for outbox space until its deadline.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+use leveret_amqp::{ProtocolError, RawProperties, ReplyCode};
+use leveret_base::limits::OUTBOX_BYTES_MAX;
+use leveret_base::{HashMap, SetId};
+use leveret_session::SessionConfig;
+use leveret_session::admission::{self, Admitted};
+use leveret_topology::OPERATOR;
+
+use super::direct::Direct;
+
+/// Bytes of messages that may wait for stalled broker sets on one node. Further publishers are refused.
+const STALLED_BYTES_MAX: usize = OUTBOX_BYTES_MAX;
+/// A set with a full outbox counts as stalled when it has applied none of this node's commands for this long.
+const STALLED_AFTER: Duration = Duration::from_secs(2);
+
+/// The source of a message, which decides the checks that apply. All sources wait for outbox space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MessageOrigin {
+    /// A new message from a client. Every check applies.
+    Client,
+    /// A stored message that a user moves or copies. Its size and properties passed when it was first published, and its `user_id`
+    /// names that publisher. Alarms apply, as they do to a shovel.
+    Moved,
+    /// A message that the broker forwards itself, such as a topic's delivery to a queue. Like dead-lettering it continues during an
+    /// alarm: a refusal would use up its retries and lose a confirmed message.
+    Broker,
+}
+
+/// Tracks the publishers that wait for outbox space.
+#[derive(Debug, Default)]
+pub(super) struct BackPressure {
+    /// For each set whose outbox was full: the last command that it had applied, and when that was first seen.
+    applied: Mutex<HashMap<SetId, (u64, Instant)>>,
+    stalled_bytes: AtomicUsize,
+}
+
+/// A waiting publisher's share of [`STALLED_BYTES_MAX`].
+struct StalledBytes<'a>(&'a AtomicUsize, usize);
+
+impl Drop for StalledBytes<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
+
+impl BackPressure {
+    /// Returns the time from which `set` counts as stalled unless it gets beyond the command `applied`.
+    fn stalls_at(&self, set: SetId, applied: u64, now: Instant) -> Instant {
+        let mut sets = self.applied.lock();
+        let seen = sets.entry(set).or_insert((applied, now));
+        if seen.0 != applied {
+            *seen = (applied, now);
+        }
+        seen.1 + STALLED_AFTER
+    }
+
+    fn reserve(&self, bytes: usize) -> Option<StalledBytes<'_>> {
+        let before = self.stalled_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let share = StalledBytes(&self.stalled_bytes, bytes);
+        (before + bytes <= STALLED_BYTES_MAX).then_some(share)
+    }
+}
+
+impl Direct {
+    /// Refuses publishers while any node has a memory or disk alarm.
+    pub(super) fn check_alarms(&self, origin: MessageOrigin) -> Result<(), ProtocolError> {
+        let alarm = self.0.node.alarm.borrow().reason();
+        let Some(reason) = alarm.filter(|_| origin != MessageOrigin::Broker) else {
+            return Ok(());
+        };
+        let text = format!(
+            "The message was not published: a resource alarm blocks publishers ({reason}). Retry when the alarm has cleared."
+        );
+        Err(ProtocolError::new(ReplyCode::ResourceError, text))
+    }
+
+    /// Checks a message's size and properties.
+    pub(super) fn check_message(
+        &self,
+        origin: MessageOrigin,
+        config: &SessionConfig,
+        properties: &RawProperties,
+        body_bytes: usize,
+    ) -> Result<Admitted, ProtocolError> {
+        if origin != MessageOrigin::Client {
+            return admission::read_stored(properties);
+        }
+        admission::check_size(body_bytes as u64, config.max_message_size)?;
+        admission::check_properties(properties, &self.0.user, || self.is_impersonator())
+    }
+
+    fn is_impersonator(&self) -> bool {
+        let (name, topology) = (&*self.0.user, &self.0.node.cluster.topology);
+        name == OPERATOR
+            || topology.read(|topology| {
+                let mut tags = topology.user(name).into_iter().flat_map(|user| &user.tags);
+                tags.any(|tag| tag == admission::IMPERSONATOR_TAG)
+            })
+    }
+
+    /// Waits until the outbox of `set` has space for a request that holds `bytes` in memory.
+    ///
+    /// Any number of publishers may wait for a set that is only busy. Those that wait for a stalled set share
+    /// [`STALLED_BYTES_MAX`], so that a node without a quorum does not grow with what its clients send.
+    pub(super) async fn wait_for_space(
+        &self,
+        origin: MessageOrigin,
+        set: SetId,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<(), ProtocolError> {
+        let (node, outbox) = (&self.0.node, self.0.set(set)?.outbox());
+        let pressure = &node.back_pressure;
+        while Instant::now() < deadline {
+            let now = Instant::now();
+            let stalls_at = pressure.stalls_at(set, outbox.applied_seq(), now);
+            // The broker's own workers are few, and hold their messages in memory anyway.
+            let (until, _share) = match origin {
+                MessageOrigin::Broker => (deadline, None),
+                _ if now < stalls_at => (stalls_at.min(deadline), None),
+                _ => match pressure.reserve(bytes) {
+                    Some(share) => (deadline, Some(share)),
+                    None => break,
+                },
+            };
+            if timeout_at(until, outbox.room()).await.is_ok() {
+                return Ok(());
+            }
+        }
+        let text = format!(
+            "The message was not published: broker set {set} has too many unconfirmed messages because {}. Retry later.",
+            node.stall_cause()
+        );
+        Err(ProtocolError::new(ReplyCode::ResourceError, text))
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_set_stalls_only_while_it_applies_nothing() {
+        let (pressure, start) = (BackPressure::default(), Instant::now());
+        let later = start + Duration::from_secs(60);
+        let stalls_at = |applied, now| pressure.stalls_at(SetId(1), applied, now);
+        assert_eq!(stalls_at(7, start), start + STALLED_AFTER);
+        assert_eq!(stalls_at(7, later), start + STALLED_AFTER);
+        assert_eq!(stalls_at(8, later), later + STALLED_AFTER);
+    }
+
+    #[test]
+    fn publishers_that_wait_for_stalled_sets_share_a_bound() {
+        let pressure = BackPressure::default();
+        let first = pressure.reserve(STALLED_BYTES_MAX - 1).unwrap();
+        assert!(pressure.reserve(2).is_none());
+        assert!(pressure.reserve(1).is_some());
+        drop(first);
+        assert!(pressure.reserve(STALLED_BYTES_MAX).is_some());
+    }
+}

@@ -1,0 +1,74 @@
+//! Holds leases for the duration of one request, and returns them even if the request is dropped half-way.
+
+use std::sync::Arc;
+
+use leveret_amqp::ProtocolError;
+use leveret_base::{ConsumerId, SessionId, SetId};
+use leveret_cluster::SetHandle;
+use leveret_queue::set::{Command, Outcome};
+
+use super::node::Node;
+use super::queues::Asker;
+
+/// A temporary consumer in one broker set. Dropping it closes its session there, which requeues every message that it still holds,
+/// including one that a command in flight is about to lease.
+pub(super) struct LeaseHolder {
+    pub id: ConsumerId,
+    pub handle: SetHandle,
+    /// The number of the last lease that [`Self::settle`] has to end, or 0.
+    pub last_lease: u64,
+    node: Arc<Node>,
+    session: SessionId,
+    closed: bool,
+}
+
+impl LeaseHolder {
+    pub fn new(asker: &Asker, set: SetId) -> Result<Self, ProtocolError> {
+        let handle = asker.set(set)?.clone();
+        Ok(Self {
+            id: asker.node.cluster.registry.consumer(&Arc::default()),
+            handle,
+            last_lease: 0,
+            node: Arc::clone(&asker.node),
+            session: asker.session,
+            closed: false,
+        })
+    }
+
+    /// Ends all leases up to [`Self::last_lease`] with one outcome.
+    pub fn settle(&mut self, outcome: Outcome) {
+        let last = std::mem::take(&mut self.last_lease);
+        if last > 0 {
+            self.handle.push(&Command::Settle {
+                consumer: self.id,
+                first: 1,
+                last,
+                outcome,
+            });
+        }
+    }
+
+    /// Closes the session and waits until the set has applied that and every settlement before it.
+    pub async fn close(mut self) {
+        self.closed = self.handle.ask(&self.close_session()).await.is_ok();
+    }
+
+    fn close_session(&self) -> Command {
+        Command::CloseSession {
+            session: self.session,
+            channel: None,
+        }
+    }
+}
+
+impl Drop for LeaseHolder {
+    fn drop(&mut self) {
+        if !self.closed {
+            // No client has seen these messages, so this does not count as a failed delivery.
+            self.settle(Outcome::Requeue { failed: false });
+            self.handle.push(&self.close_session());
+            self.handle.kick();
+        }
+        self.node.cluster.registry.forget(self.id);
+    }
+}

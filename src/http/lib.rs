@@ -1,0 +1,9 @@
+//! The HTTP server that the management API, the metrics and the SQS, SNS and CMQ front ends share: listeners, time limits, and a runtime
+//! for slow requests.
+
+pub mod aside;
+pub mod time_limits;
+pub mod web;
+
+pub use time_limits::TimeLimits;
+pub use web::{ClientAddress, WebListener};

@@ -1,0 +1,454 @@
+//! The cluster at a glance, who asks, and the small endpoints that tools probe.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use prometheus::IntCounter;
+use serde_json::{Value, json};
+
+use super::auth::Who;
+use super::error::ApiError;
+use super::history::{self, Ranges};
+use super::{Api, ApiResponse, Context, Handled, Listener, peers};
+use leveret_amqp::{AMQPValue, LongString};
+use leveret_base::ClusterLevel;
+use leveret_topology::{SettingsCommand, Topology, TopologyCommand, hash_password};
+
+/// Stable features, all there and required, under the names tools look for.
+const FEATURES: [&str; 17] = [
+    "classic_mirrored_queue_version",
+    "classic_queue_type_delivery_support",
+    "detailed_queues_endpoint",
+    "direct_exchange_routing_v2",
+    "empty_basic_get_metric",
+    "feature_flags_v2",
+    "implicit_default_bindings",
+    "khepri_db",
+    "listener_records_in_ets",
+    "maintenance_mode_status",
+    "message_containers",
+    "quorum_queue",
+    "rabbitmq_4.0.0",
+    "rabbitmq_4.2.0",
+    "restart_streams",
+    "tracking_records_in_ets",
+    "user_limits",
+];
+
+/// What RabbitMQ 4.2 calls deprecated, since when it does, and whether it can be used here.
+const DEPRECATED: [(&str, &str, bool); 7] = [
+    ("amqp_address_v1", "permitted_by_default", false),
+    ("classic_queue_mirroring", "removed", false),
+    ("global_qos", "permitted_by_default", true),
+    (
+        "management_metrics_collection",
+        "permitted_by_default",
+        true,
+    ),
+    ("queue_master_locator", "permitted_by_default", false),
+    ("ram_node_type", "removed", false),
+    ("transient_nonexcl_queues", "permitted_by_default", true),
+];
+
+pub async fn whoami(context: &Context) -> Handled {
+    context.one(shown(context, &context.who))
+}
+
+pub async fn auth(_: &Context) -> Handled {
+    Ok(ApiResponse::Json(json!({"oauth_enabled": false})))
+}
+
+pub async fn version(context: &Context) -> Handled {
+    Ok(ApiResponse::Json(json!(context.api.names.version)))
+}
+
+pub async fn name(context: &Context) -> Handled {
+    context.one(json!({"name": context.node().cluster_name()}))
+}
+
+pub async fn extensions(context: &Context) -> Handled {
+    context.all(vec![json!({"javascript": "dispatcher.js"})])
+}
+
+pub async fn feature_flags(context: &Context) -> Handled {
+    context.all(features(context))
+}
+
+pub async fn deprecated_features(context: &Context) -> Handled {
+    context.all(deprecated())
+}
+
+pub async fn deprecated_in_use(context: &Context) -> Handled {
+    context.all(used(context))
+}
+
+/// What there is nothing to do for.
+pub async fn nothing(_: &Context) -> Handled {
+    Ok(ApiResponse::Done)
+}
+
+/// What there is none of.
+pub async fn none(context: &Context) -> Handled {
+    context.all(Vec::new())
+}
+
+/// Everything, as one file.
+pub async fn backup(context: &Context) -> Handled {
+    let backup = context.node().cluster.backup();
+    Ok(ApiResponse::Stream(backup, "leveret.backup"))
+}
+
+/// Forgets the samples of all nodes.
+pub async fn reset(context: &Context) -> Handled {
+    peers::all(context, &json!({"what": "reset"})).await;
+    Ok(ApiResponse::Done)
+}
+
+pub async fn reset_node(context: &Context, name: &str) -> Handled {
+    let node = peers::node_named(context, name)?;
+    peers::one(context, node, &json!({"what": "reset"})).await?;
+    Ok(ApiResponse::Done)
+}
+
+pub async fn hash(context: &Context, password: &str) -> Handled {
+    let hashing = context.api.options.passwords.hashing;
+    let hash = hash_password(hashing, rand::random(), password);
+    context.one(json!({"ok": hash}))
+}
+
+pub async fn rename(context: &Context) -> Handled {
+    let body = context.request.object()?;
+    body.need(&["name"])?;
+    let name = body.text("name")?.unwrap_or_default();
+    let set = SettingsCommand::PutGlobal {
+        name: Topology::CLUSTER_NAME.to_owned(),
+        value: AMQPValue::LongString(LongString::from(name)),
+    };
+    context.change(TopologyCommand::Settings(set)).await?;
+    Ok(ApiResponse::Done)
+}
+
+/// Logins at a node of the cluster, by protocol.
+pub async fn attempts(context: &Context, node: &str) -> Handled {
+    let node = peers::node_named(context, node)?;
+    let question = json!({"what": "attempts", "reset": false});
+    match peers::one(context, node, &question).await? {
+        Value::Array(rows) => context.all(rows),
+        _ => context.all(Vec::new()),
+    }
+}
+
+pub async fn forget_attempts(context: &Context, node: &str) -> Handled {
+    let node = peers::node_named(context, node)?;
+    let question = json!({"what": "attempts", "reset": true});
+    peers::one(context, node, &question).await?;
+    Ok(ApiResponse::Done)
+}
+
+/// Logins by where they came from, which is not told apart.
+pub async fn sources(context: &Context, node: &str) -> Handled {
+    peers::node_named(context, node)?;
+    match context.is("DELETE") {
+        true => Ok(ApiResponse::Done),
+        false => context.all(Vec::new()),
+    }
+}
+
+/// Forgets this node's samples.
+pub fn own_reset(api: &Api) -> Value {
+    api.samples.clear();
+    true.into()
+}
+
+/// Logins at this node; counted from 0 again if that is wanted.
+pub fn own_attempts(api: &Api, reset: bool) -> Value {
+    let counters = counters(api).into_iter();
+    let rows = counters.map(|(protocol, [all, succeeded, failed])| {
+        let row = json!({
+            "protocol": protocol,
+            "auth_attempts": all.get(),
+            "auth_attempts_failed": failed.get(),
+            "auth_attempts_succeeded": succeeded.get(),
+        });
+        if reset {
+            for counter in [all, succeeded, failed] {
+                counter.reset();
+            }
+        }
+        row
+    });
+    rows.collect()
+}
+
+fn counters(api: &Api) -> [(&'static str, [&IntCounter; 3]); 2] {
+    let stats = &api.node.stats;
+    [
+        (
+            "amqp091",
+            [
+                &stats.auth_attempts,
+                &stats.auth_attempts_succeeded,
+                &stats.auth_attempts_failed,
+            ],
+        ),
+        (
+            "http",
+            [
+                &stats.http_auth_attempts,
+                &stats.http_auth_attempts_succeeded,
+                &stats.http_auth_attempts_failed,
+            ],
+        ),
+    ]
+}
+
+/// The user interface's login: the credentials it sends again with every request.
+pub async fn login(context: &Context) -> Handled {
+    let form = super::request::parameters(&String::from_utf8_lossy(&context.request.body));
+    let text = |key: &str| form.get(key).cloned().unwrap_or_default();
+    let (user, password) = (text("username"), text("password"));
+    let who = context.login(&user, &password)?;
+    let value = STANDARD.encode(format!("{user}:{password}"));
+    Ok(ApiResponse::Json(json!({
+        "token": {"type": "basic", "value": value},
+        "user": shown(context, &who),
+    })))
+}
+
+fn shown(context: &Context, who: &Who) -> Value {
+    let mut row = json!({"name": who.name, "tags": who.tags, "is_internal_user": true});
+    if let Some(minutes) = context.api.options.front.session_minutes {
+        row["login_session_timeout"] = json!(minutes);
+    }
+    row
+}
+
+/// Enables a feature, or `all`: those that wait for an upgrade to end.
+pub async fn enable(context: &Context, name: &str) -> Handled {
+    let levels = ClusterLevel::ALL.map(|(level, _)| level);
+    let level = levels.into_iter().find(|level| level_name(*level) == name);
+    let level = match name {
+        "all" => ClusterLevel::NEWEST,
+        _ => level.unwrap_or_default(),
+    };
+    if level == ClusterLevel::FIRST && !features(context).iter().any(|row| row["name"] == *name) {
+        return Err(ApiError::bad_request("unsupported"));
+    }
+    let raised = context.node().cluster.raise_now(level).await;
+    raised.map_err(ApiError::bad_request)?;
+    Ok(ApiResponse::Done)
+}
+
+fn level_name(level: ClusterLevel) -> String {
+    format!("leveret_level_{level}")
+}
+
+fn features(context: &Context) -> Vec<Value> {
+    let topology = &context.node().cluster.topology;
+    let reached = topology.read(Topology::level);
+    let flag = |name: &str, stability: &str| {
+        json!({
+            "name": name,
+            "desc": "",
+            "doc_url": "",
+            "state": "enabled",
+            "stability": stability,
+            "require_level": "hard",
+            "experiment_level": "unsupported",
+            "callbacks": [],
+            "provided_by": "rabbit",
+        })
+    };
+    let mut rows: Vec<Value> = FEATURES.iter().map(|name| flag(name, "required")).collect();
+    rows.push(flag("stream_queue", "required"));
+    rows.extend(ClusterLevel::ALL.map(|(level, brings)| {
+        let mut row = flag(&level_name(level), "stable");
+        row["desc"] = json!(brings);
+        if level > reached {
+            row["state"] = json!("disabled");
+        }
+        row
+    }));
+    rows
+}
+
+fn deprecated() -> Vec<Value> {
+    let feature = |(name, phase, permitted): &(&str, &str, bool)| {
+        json!({
+            "name": name,
+            "desc": "",
+            "deprecation_phase": phase,
+            "doc_url": "",
+            "provided_by": "rabbit",
+            "state": if *permitted { "permitted" } else { "denied" },
+        })
+    };
+    DEPRECATED.iter().map(feature).collect()
+}
+
+/// Those of them that something makes use of, as far as that can be seen: queues that are neither durable nor exclusive.
+fn used(context: &Context) -> Vec<Value> {
+    let topology = &context.node().cluster.topology;
+    let transient = topology.read(|topology| {
+        let mut queues = topology.queues();
+        queues.any(|queue| !queue.durable && queue.exclusive.is_none())
+    });
+    let mut rows = deprecated();
+    rows.retain(|row| transient && row["name"] == "transient_nonexcl_queues");
+    rows
+}
+
+fn tags(tags: &[(String, String)]) -> Value {
+    tags.iter()
+        .map(|(name, value)| (name.clone(), json!(value)))
+        .collect()
+}
+
+/// Exchange types, as overview and nodes show them.
+pub fn exchange_types() -> Value {
+    let kinds = [
+        (
+            "direct",
+            "AMQP direct exchange, as per the AMQP specification",
+        ),
+        (
+            "fanout",
+            "AMQP fanout exchange, as per the AMQP specification",
+        ),
+        (
+            "headers",
+            "AMQP headers exchange, as per the AMQP specification",
+        ),
+        (
+            "topic",
+            "AMQP topic exchange, as per the AMQP specification",
+        ),
+        ("x-consistent-hash", "Consistent Hashing Exchange"),
+        ("x-delayed-message", "Delayed Message Exchange."),
+        (
+            "x-local-random",
+            "Picks one random local binding (queue) to route via (to).",
+        ),
+        ("x-modulus-hash", "Modulus Hashing Exchange"),
+        (
+            "x-random",
+            "Picks one random binding (queue) to route via (to).",
+        ),
+        ("x-recent-history", "Recent History Exchange."),
+    ];
+    kinds
+        .iter()
+        .map(|(name, description)| json!({"name": name, "description": description, "enabled": true}))
+        .collect()
+}
+
+fn listener_row(api: &Api, listener: &Listener) -> Value {
+    json!({
+        "node": api.names.node,
+        "protocol": listener.protocol,
+        "ip_address": listener.address.ip().to_string(),
+        "port": listener.address.port(),
+        "socket_opts": {"backlog": 1024, "nodelay": true},
+        "tls": listener.protocol.ends_with("ssl") || listener.protocol.starts_with("https"),
+    })
+}
+
+/// The API's own places.
+pub fn contexts(api: &Api) -> Value {
+    let prefix = &api.options.front.prefix;
+    let path = if prefix.is_empty() { "/" } else { prefix };
+    let http = api.listeners.iter();
+    let http = http.filter(|listener| matches!(listener.protocol, "http" | "https"));
+    http.map(|listener| {
+        json!({
+            "node": api.names.node,
+            "description": "RabbitMQ Management",
+            "path": path,
+            "ip": listener.address.ip().to_string(),
+            "port": listener.address.port().to_string(),
+            "ssl_opts": [],
+            "cowboy_opts": "[]",
+        })
+    })
+    .collect()
+}
+
+/// This node's share of the overview.
+pub fn own(api: &Api, ranges: Ranges) -> Value {
+    let stats = &api.node.stats;
+    let listeners = api.listeners.iter();
+    json!({
+        "sums": {
+            "message_stats": api.samples.messages(api, ranges),
+            "churn_rates": api.samples.churn(api, ranges),
+            "queue_totals": api.samples.lengths(api, ranges),
+            "objects": {
+                "connections": api.node.clients.count(),
+                "channels": stats.channels.get(),
+                "consumers": stats.consumers.get(),
+            },
+        },
+        "listeners": listeners.map(|one| listener_row(api, one)).collect::<Vec<_>>(),
+        "contexts": contexts(api),
+    })
+}
+
+pub async fn answer(context: &Context) -> Handled {
+    let names = &context.api.names;
+    let node = context.node();
+    let bare = context.request.is_set("disable_stats");
+    let (queues, exchanges) = node.cluster.topology.read(|topology| {
+        let exchanges = topology.exchanges().count();
+        (topology.queue_count(), exchanges)
+    });
+    let question = json!({"what": "overview", "ranges": context.ranges.to_json()});
+    let (mut sums, mut listeners, mut contexts) = (json!({}), Vec::new(), Vec::new());
+    for (_, _, answer) in peers::all(context, &question).await {
+        history::add(&mut sums, &answer["sums"]);
+        listeners.extend(answer["listeners"].as_array().cloned().unwrap_or_default());
+        contexts.extend(answer["contexts"].as_array().cloned().unwrap_or_default());
+    }
+    let mut totals = json!({
+        "connections": sums["objects"]["connections"],
+        "queues": queues,
+        "exchanges": exchanges,
+    });
+    let mut row = json!({
+        "management_version": names.version,
+        "rabbitmq_version": names.version,
+        "product_name": names.product,
+        "product_version": env!("CARGO_PKG_VERSION"),
+        "erlang_version": "27.0",
+        "erlang_full_version": "none: Leveret is written in Rust",
+        "crypto_lib_version": "",
+        "cluster_name": context.node().cluster_name(),
+        "cluster_tags": tags(&names.cluster_tags),
+        "node_tags": tags(&names.node_tags),
+        "rates_mode": "basic",
+        "sample_retention_policies": {
+            "global": [600, 3_600, 28_800, 86_400, 604_800],
+            "basic": [600, 3_600, 28_800, 86_400],
+            "detailed": [600],
+        },
+        "exchange_types": exchange_types(),
+        "disable_stats": bare,
+        "enable_queue_totals": context.request.is_set("enable_queue_totals"),
+        "is_op_policy_updating_enabled": !context.api.options.front.operator_policies_fixed,
+        "require_definition_json_extension": false,
+        "default_queue_type": names.default_queue_type,
+        "release_series_support_status": "supported",
+    });
+    row["node"] = json!(names.node);
+    if !bare {
+        totals["channels"] = sums["objects"]["channels"].clone();
+        totals["consumers"] = sums["objects"]["consumers"].clone();
+        for key in ["message_stats", "churn_rates", "queue_totals"] {
+            row[key] = sums[key].clone();
+        }
+        row["statistics_db_event_queue"] = json!(0);
+    }
+    row["object_totals"] = totals;
+    let seen = context.who.is_monitor();
+    row["listeners"] = if seen { listeners.into() } else { json!([]) };
+    row["contexts"] = if seen { contexts.into() } else { json!([]) };
+    context.one(row)
+}

@@ -1,0 +1,69 @@
+//! Quorum queues as RabbitMQ's tools see their replicas. Here a queue's replicas are those of its broker set, which the
+//! controller keeps; they can be looked at, not set.
+
+use serde_json::{Value, json};
+
+use super::error::ApiError;
+use super::{Context, Handled, queues};
+use leveret_topology::QueueRecord;
+
+pub async fn status(context: &Context, vhost: &str, queue: &str) -> Handled {
+    let topology = &context.node().cluster.topology;
+    let record = topology.read(|topology| topology.queue(vhost, queue).cloned());
+    let record = record.ok_or_else(ApiError::not_found)?;
+    context.all(rows(context, &record))
+}
+
+pub async fn refuse(_: &Context) -> Handled {
+    Err(ApiError::bad_request(
+        "replicas cannot be changed for a single queue: a queue uses the replicas of its broker set, which the cluster manages",
+    ))
+}
+
+/// A row per member. Indexes are known of this node's replica, and from a leader how far the others are.
+fn rows(context: &Context, record: &QueueRecord) -> Vec<Value> {
+    let cluster = &context.node().cluster;
+    let names = queues::node_names(&context.api);
+    let name = |id| {
+        let known = names.iter().find(|(known, _)| *known == id);
+        known.map(|(_, name)| name.clone())
+    };
+    let set = cluster
+        .topology
+        .read(|topology| topology.set(record.set()).cloned());
+    let Some(set) = set else {
+        return Vec::new();
+    };
+    let group = cluster.set(set.id).and_then(|handle| handle.group());
+    let metrics = group.map(|group| group.metrics()).unwrap_or_default();
+    let matched = group.map(|group| group.replication()).unwrap_or_default();
+    let away = cluster.away();
+    let members = set.members.iter().map(|id| {
+        let own = *id == cluster.node();
+        let state = match metrics.leader == Some(*id) {
+            _ if away.contains_key(id) => "noproc",
+            true => "leader",
+            false => "follower",
+        };
+        let last = match own {
+            true => metrics.last_log,
+            false => matched
+                .iter()
+                .find(|(node, _)| *node == id)
+                .and_then(|(_, last)| *last),
+        };
+        json!({
+            "Node Name": name(*id),
+            "Raft State": state,
+            "Membership": "voter",
+            "Last Log Index": last,
+            "Last Written": last,
+            "Last Applied": metrics.applied.filter(|_| own),
+            "Commit Index": metrics.committed.filter(|_| own),
+            "Snapshot Index": metrics.snapshot.filter(|_| own),
+            "Term": metrics.term,
+            "Machine Version": 1,
+        })
+    });
+    members.collect()
+}

@@ -1,0 +1,35 @@
+//! `POST leveret/receipts`: whoever has the receipt of a lease ends or extends it. Not here: what a receipt is
+//! ([`leveret_core`]).
+
+use axum::http::StatusCode;
+use serde_json::{Value, json};
+
+use super::error::ApiError;
+use super::{ApiResponse, Context, Handled};
+use leveret_core::outcome;
+
+pub async fn answer(context: &Context) -> Handled {
+    let body = context.request.object()?;
+    let receipt = body.text("receipt_handle")?;
+    let receipt = receipt.ok_or_else(|| ApiError::keys_missing(&["receipt_handle"]))?;
+    let action = body.text("action")?.unwrap_or_else(|| "ack".to_owned());
+    let span = match body.get("visibility_timeout") {
+        Some(Value::Number(span)) => span.as_i64(),
+        Some(_) => {
+            return Err(ApiError::bad_request(
+                "visibility_timeout must be a number of milliseconds",
+            ));
+        }
+        None => None,
+    };
+    let outcome = outcome(&action, span).map_err(ApiError::bad_request)?;
+    // Of which vhost it is, the receipt says.
+    match context.direct("").redeem(&receipt, outcome).await? {
+        true => Ok(ApiResponse::Json(json!({"action": action}))),
+        false => {
+            let reason =
+                "the receipt has expired: the message was already settled or is visible again";
+            Err(ApiError::new(StatusCode::GONE, "gone", reason))
+        }
+    }
+}

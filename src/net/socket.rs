@@ -1,0 +1,85 @@
+//! Listening sockets and their options.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
+use tokio::net::TcpListener;
+
+/// A connection's first silence before the system asks whether its peer lives.
+const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
+
+/// How sockets are made (`tcp_listen_options`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SocketOptions {
+    /// Connections the system holds until they are accepted.
+    pub backlog: u16,
+    /// Send small segments at once.
+    pub nodelay: bool,
+    /// Let the system find dead peers.
+    pub keepalive: bool,
+    /// The system's send buffer, bytes; `None`: its own choice.
+    pub send_buffer: Option<u32>,
+    /// The system's receive buffer, bytes.
+    pub receive_buffer: Option<u32>,
+}
+
+impl Default for SocketOptions {
+    fn default() -> Self {
+        Self {
+            backlog: 1024,
+            nodelay: true,
+            keepalive: false,
+            send_buffer: None,
+            receive_buffer: None,
+        }
+    }
+}
+
+/// Binds an address. The unspecified IPv6 address takes IPv4 as well, and stands for IPv4 alone where there is no IPv6.
+///
+/// # Errors
+/// What the system says: in use, not ours, not allowed.
+pub fn bind(address: SocketAddr, options: &SocketOptions) -> io::Result<TcpListener> {
+    match bound(address, options) {
+        Err(error) if address.is_ipv6() && address.ip().is_unspecified() && no_ipv6(&error) => {
+            bound((Ipv4Addr::UNSPECIFIED, address.port()).into(), options)
+        }
+        other => other,
+    }
+}
+
+fn no_ipv6(error: &io::Error) -> bool {
+    let code = error.raw_os_error();
+    code == Some(libc::EAFNOSUPPORT) || code == Some(libc::EADDRNOTAVAIL)
+}
+
+fn bound(address: SocketAddr, options: &SocketOptions) -> io::Result<TcpListener> {
+    let domain = Domain::for_address(address);
+    let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
+    socket.set_reuse_address(true)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    // Accepted sockets inherit these.
+    if let Some(bytes) = options.send_buffer {
+        socket.set_send_buffer_size(bytes as usize)?;
+    }
+    if let Some(bytes) = options.receive_buffer {
+        socket.set_recv_buffer_size(bytes as usize)?;
+    }
+    if options.keepalive {
+        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER))?;
+    }
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(i32::from(options.backlog))?;
+    TcpListener::from_std(socket.into())
+}
+
+/// An address as people write it: IPv4 that came over an IPv6 socket is IPv4.
+#[must_use]
+pub fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}

@@ -1,0 +1,445 @@
+//! The bytes of one command: an opcode, then its fields. Varints for ids and counts.
+
+use bytes::{BufMut, BytesMut};
+
+use crate::set::{Claim, Command, Outcome, Rewind, Wish};
+use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::{ClusterLevel, ConsumerId, Millis, NodeId, Position, QueueId, SessionId};
+
+use super::config::{decode_config, decode_consumer, encode_config, encode_consumer};
+use super::part::{get_change, put_change};
+use super::reader::wide;
+
+pub(super) const PUBLISH: u8 = 1;
+pub(super) const OPAQUE: u8 = 2;
+const CREATE: u8 = 3;
+const CONFIGURE: u8 = 4;
+const DELETE: u8 = 5;
+const PURGE: u8 = 6;
+const INSPECT: u8 = 7;
+const SUBSCRIBE: u8 = 8;
+const UNSUBSCRIBE: u8 = 9;
+const GRANT: u8 = 10;
+const LIMIT_CHANNEL: u8 = 11;
+const GET: u8 = 12;
+const SETTLE: u8 = 13;
+const CLOSE_SESSION: u8 = 14;
+const OPEN_PIPE: u8 = 15;
+const DEAD_LETTERED: u8 = 16;
+const TICK: u8 = 17;
+const RETIRE: u8 = 19;
+/// 18 was one without a condition.
+const CLOSE_NODE: u8 = 20;
+const RETURN: u8 = 21;
+const RAISE: u8 = 22;
+const REWIND: u8 = 23;
+const REDEEM: u8 = 24;
+const RECEIVE: u8 = 25;
+/// With a claim.
+const REDEEM_CLAIMED: u8 = 26;
+const PICK: u8 = 27;
+const AHEAD: u8 = 28;
+const RECALL: u8 = 29;
+const CHANGE_PART: u8 = 30;
+const INSPECT_PART: u8 = 31;
+const EXPORT_WINDOW: u8 = 32;
+
+/// Writes any command but a publish, which the builder writes with its message.
+pub(super) fn encode(out: &mut BytesMut, command: &Command) {
+    match command {
+        Command::Enqueue(_) | Command::EnqueueOnce(_) => {
+            unreachable!("publishes are written with their message")
+        }
+        Command::Create { queue, config } => {
+            out.put_u8(CREATE);
+            out.put_varint(queue.0);
+            encode_config(out, config);
+        }
+        Command::Configure { queue, config } => {
+            out.put_u8(CONFIGURE);
+            out.put_varint(queue.0);
+            encode_config(out, config);
+        }
+        Command::Delete {
+            queue,
+            if_unused,
+            if_empty,
+        } => {
+            out.put_u8(DELETE);
+            out.put_varint(queue.0);
+            out.put_u8(u8::from(*if_unused) | u8::from(*if_empty) << 1);
+        }
+        Command::Purge { queue } => {
+            out.put_u8(PURGE);
+            out.put_varint(queue.0);
+        }
+        Command::Rewind { queue, to, dry } => {
+            out.put_u8(REWIND);
+            out.put_varint(queue.0);
+            let time = match to {
+                Rewind::Time(time) => Some(time.0),
+                Rewind::Undo => None,
+            };
+            put_option(out, time);
+            out.put_flag(*dry);
+        }
+        Command::Inspect { queue, touch } => {
+            out.put_u8(INSPECT);
+            out.put_varint(queue.0);
+            out.put_flag(*touch);
+        }
+        Command::Subscribe {
+            consumer,
+            queue,
+            config,
+        } => {
+            out.put_u8(SUBSCRIBE);
+            out.put_varint(consumer.0);
+            out.put_varint(queue.0);
+            encode_consumer(out, config);
+        }
+        Command::Unsubscribe { consumer } => {
+            out.put_u8(UNSUBSCRIBE);
+            out.put_varint(consumer.0);
+        }
+        Command::Grant { consumer, add } => {
+            out.put_u8(GRANT);
+            out.put_varint(consumer.0);
+            out.put_varint(u64::from(*add));
+        }
+        Command::LimitChannel {
+            session,
+            channel,
+            limit,
+        } => {
+            out.put_u8(LIMIT_CHANNEL);
+            out.put_varint(session.0);
+            out.put_u16_le(*channel);
+            out.put_varint(u64::from(*limit));
+        }
+        Command::Get {
+            queue,
+            holder,
+            session,
+            channel,
+            no_ack,
+        } => {
+            out.put_u8(GET);
+            out.put_varint(queue.0);
+            out.put_varint(holder.0);
+            out.put_varint(session.0);
+            out.put_u16_le(*channel);
+            out.put_flag(*no_ack);
+        }
+        Command::Settle {
+            consumer,
+            first,
+            last,
+            outcome,
+        } => {
+            out.put_u8(SETTLE);
+            out.put_varint(consumer.0);
+            out.put_varint(*first);
+            out.put_varint(last - first);
+            encode_outcome(out, *outcome);
+        }
+        Command::Redeem {
+            consumer,
+            no,
+            outcome,
+            claim,
+        } => {
+            out.put_u8(match claim {
+                Some(_) => REDEEM_CLAIMED,
+                None => REDEEM,
+            });
+            out.put_varint(consumer.0);
+            out.put_varint(*no);
+            encode_outcome(out, *outcome);
+            if let Some(claim) = claim {
+                out.put_u64_le(claim.position.0);
+                out.put_varint(claim.at.0);
+            }
+        }
+        Command::Pick {
+            queue,
+            holder,
+            session,
+            take,
+            places,
+        } => {
+            out.put_u8(PICK);
+            out.put_varint(queue.0);
+            out.put_varint(holder.0);
+            out.put_varint(session.0);
+            out.put_flag(*take);
+            out.put_varint(places.len() as u64);
+            places.iter().for_each(|place| out.put_u64_le(place.0));
+        }
+        Command::Receive { queue, wish } => {
+            out.put_u8(RECEIVE);
+            out.put_varint(queue.0);
+            out.put_varint(u64::from(wish.count));
+            out.put_varint(wish.bytes);
+            put_option(out, wish.visibility.map(|visibility| visibility.0));
+            out.put_flag(wish.wait);
+        }
+        Command::CloseSession { session, channel } => {
+            out.put_u8(CLOSE_SESSION);
+            out.put_varint(session.0);
+            out.put_u16_le(channel.unwrap_or(0));
+        }
+        Command::OpenPipe => out.put_u8(OPEN_PIPE),
+        Command::DeadLettered { queue, id } => {
+            out.put_u8(DEAD_LETTERED);
+            out.put_varint(queue.0);
+            out.put_varint(*id);
+        }
+        Command::Ahead { consumer, count } => {
+            out.put_u8(AHEAD);
+            out.put_varint(consumer.0);
+            out.put_varint(u64::from(*count));
+        }
+        Command::Recall { consumer, first } => {
+            out.put_u8(RECALL);
+            out.put_varint(consumer.0);
+            out.put_varint(*first);
+        }
+        Command::ChangePart {
+            queue,
+            epoch,
+            change,
+        } => {
+            out.put_u8(CHANGE_PART);
+            out.put_varint(queue.0);
+            out.put_varint(*epoch);
+            put_change(out, change);
+        }
+        Command::InspectPart { queue } => {
+            out.put_u8(INSPECT_PART);
+            out.put_varint(queue.0);
+        }
+        Command::ExportWindow { queue, after } => {
+            out.put_u8(EXPORT_WINDOW);
+            out.put_varint(queue.0);
+            out.put_flag(after.is_some());
+            after.iter().for_each(|name| out.put_u128_le(*name));
+        }
+        Command::Tick => out.put_u8(TICK),
+        Command::Retire { queue } => {
+            out.put_u8(RETIRE);
+            out.put_varint(queue.0);
+        }
+        Command::CloseNode {
+            node,
+            incarnation,
+            returns,
+        } => {
+            out.put_u8(CLOSE_NODE);
+            out.put_varint(node.0);
+            out.put_varint(*incarnation);
+            out.put_varint(*returns);
+        }
+        Command::Return => out.put_u8(RETURN),
+        Command::Raise { level } => {
+            out.put_u8(RAISE);
+            out.put_u8(level.0);
+        }
+    }
+}
+
+/// Reads what [`encode`] wrote, after the opcode. `None`: no such opcode.
+pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Command>, Truncated> {
+    Ok(Some(match opcode {
+        CREATE => Command::Create {
+            queue: queue(reader)?,
+            config: decode_config(reader)?,
+        },
+        CONFIGURE => Command::Configure {
+            queue: queue(reader)?,
+            config: decode_config(reader)?,
+        },
+        DELETE => {
+            let queue = queue(reader)?;
+            let flags = reader.u8()?;
+            Command::Delete {
+                queue,
+                if_unused: flags & 1 != 0,
+                if_empty: flags & 2 != 0,
+            }
+        }
+        PURGE => Command::Purge {
+            queue: queue(reader)?,
+        },
+        REWIND => Command::Rewind {
+            queue: queue(reader)?,
+            to: option(reader)?.map_or(Rewind::Undo, |time| Rewind::Time(Millis(time))),
+            dry: reader.flag()?,
+        },
+        INSPECT => Command::Inspect {
+            queue: queue(reader)?,
+            touch: reader.flag()?,
+        },
+        SUBSCRIBE => Command::Subscribe {
+            consumer: ConsumerId(reader.varint()?),
+            queue: queue(reader)?,
+            config: decode_consumer(reader)?,
+        },
+        UNSUBSCRIBE => Command::Unsubscribe {
+            consumer: ConsumerId(reader.varint()?),
+        },
+        GRANT => Command::Grant {
+            consumer: ConsumerId(reader.varint()?),
+            add: small(reader)?,
+        },
+        LIMIT_CHANNEL => Command::LimitChannel {
+            session: SessionId(reader.varint()?),
+            channel: reader.u16()?,
+            limit: small(reader)?,
+        },
+        GET => Command::Get {
+            queue: queue(reader)?,
+            holder: ConsumerId(reader.varint()?),
+            session: SessionId(reader.varint()?),
+            channel: reader.u16()?,
+            no_ack: reader.flag()?,
+        },
+        SETTLE => {
+            let consumer = ConsumerId(reader.varint()?);
+            let first = reader.varint()?;
+            let last = first.checked_add(reader.varint()?).ok_or(Truncated)?;
+            Command::Settle {
+                consumer,
+                first,
+                last,
+                outcome: decode_outcome(reader)?,
+            }
+        }
+        REDEEM | REDEEM_CLAIMED => Command::Redeem {
+            consumer: ConsumerId(reader.varint()?),
+            no: reader.varint()?,
+            outcome: decode_outcome(reader)?,
+            claim: match opcode {
+                REDEEM => None,
+                _ => Some(Claim {
+                    position: Position(reader.u64()?),
+                    at: Millis(reader.varint()?),
+                }),
+            },
+        },
+        PICK => Command::Pick {
+            queue: queue(reader)?,
+            holder: ConsumerId(reader.varint()?),
+            session: SessionId(reader.varint()?),
+            take: reader.flag()?,
+            places: {
+                let mut places = Vec::new();
+                for _ in 0..reader.varint()? {
+                    places.push(Position(reader.u64()?));
+                }
+                places
+            },
+        },
+        RECEIVE => Command::Receive {
+            queue: queue(reader)?,
+            wish: Wish {
+                count: small(reader)?,
+                bytes: reader.varint()?,
+                visibility: option(reader)?.map(Millis),
+                wait: reader.flag()?,
+            },
+        },
+        CLOSE_SESSION => {
+            let session = SessionId(reader.varint()?);
+            let channel = reader.u16()?;
+            Command::CloseSession {
+                session,
+                channel: (channel != 0).then_some(channel),
+            }
+        }
+        OPEN_PIPE => Command::OpenPipe,
+        DEAD_LETTERED => Command::DeadLettered {
+            queue: queue(reader)?,
+            id: reader.varint()?,
+        },
+        AHEAD => Command::Ahead {
+            consumer: ConsumerId(reader.varint()?),
+            count: small(reader)?,
+        },
+        RECALL => Command::Recall {
+            consumer: ConsumerId(reader.varint()?),
+            first: reader.varint()?,
+        },
+        CHANGE_PART => Command::ChangePart {
+            queue: queue(reader)?,
+            epoch: reader.varint()?,
+            change: get_change(reader)?,
+        },
+        INSPECT_PART => Command::InspectPart {
+            queue: queue(reader)?,
+        },
+        EXPORT_WINDOW => Command::ExportWindow {
+            queue: queue(reader)?,
+            after: reader.flag()?.then(|| wide(reader)).transpose()?,
+        },
+        TICK => Command::Tick,
+        RETIRE => Command::Retire {
+            queue: queue(reader)?,
+        },
+        CLOSE_NODE => Command::CloseNode {
+            node: NodeId(reader.varint()?),
+            incarnation: reader.varint()?,
+            returns: reader.varint()?,
+        },
+        RETURN => Command::Return,
+        RAISE => Command::Raise {
+            level: ClusterLevel(reader.u8()?),
+        },
+        _ => return Ok(None),
+    }))
+}
+
+fn queue(reader: &mut Reader<'_>) -> Result<QueueId, Truncated> {
+    reader.varint().map(QueueId)
+}
+
+pub(super) fn small(reader: &mut Reader<'_>) -> Result<u32, Truncated> {
+    u32::try_from(reader.varint()?).map_err(|_| Truncated)
+}
+
+fn encode_outcome(out: &mut BytesMut, outcome: Outcome) {
+    match outcome {
+        Outcome::Ack => out.put_u8(0),
+        Outcome::Requeue { failed: false } => out.put_u8(1),
+        Outcome::Requeue { failed: true } => out.put_u8(2),
+        Outcome::Reject => out.put_u8(3),
+        Outcome::Extend { visibility } => {
+            out.put_u8(4);
+            out.put_varint(visibility.0);
+        }
+        Outcome::Delete => out.put_u8(5),
+    }
+}
+
+fn decode_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Truncated> {
+    Ok(match reader.u8()? {
+        0 => Outcome::Ack,
+        1 => Outcome::Requeue { failed: false },
+        2 => Outcome::Requeue { failed: true },
+        3 => Outcome::Reject,
+        4 => Outcome::Extend {
+            visibility: Millis(reader.varint()?),
+        },
+        5 => Outcome::Delete,
+        _ => return Err(Truncated),
+    })
+}
+
+/// An optional number as a varint, one higher, 0 for none.
+pub(super) fn put_option(out: &mut BytesMut, value: Option<u64>) {
+    out.put_varint(value.map_or(0, |value| value.saturating_add(1)));
+}
+
+pub(super) fn option(reader: &mut Reader<'_>) -> Result<Option<u64>, Truncated> {
+    Ok(reader.varint()?.checked_sub(1))
+}

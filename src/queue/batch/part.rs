@@ -1,0 +1,118 @@
+//! The encoding of the commands that move a queue, and of the values that their replies share with them.
+
+use bytes::BufMut;
+
+use crate::set::{ConsumerChannel, PartChange, PartStatus, WindowEntry};
+use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::{Millis, SessionId};
+
+use super::reader::wide;
+
+pub(super) fn put_change(out: &mut impl BufMut, change: &PartChange) {
+    match change {
+        PartChange::Hold => out.put_u8(1),
+        PartChange::Import(entries) => {
+            out.put_u8(2);
+            put_window(out, entries);
+        }
+        PartChange::Release { active } => {
+            out.put_u8(3);
+            put_channel(out, *active);
+        }
+        PartChange::Seal => out.put_u8(4),
+        PartChange::Open => out.put_u8(5),
+    }
+}
+
+pub(super) fn get_change(reader: &mut Reader<'_>) -> Result<PartChange, Truncated> {
+    Ok(match reader.u8()? {
+        1 => PartChange::Hold,
+        2 => PartChange::Import(get_window(reader)?),
+        3 => PartChange::Release {
+            active: get_channel(reader)?,
+        },
+        4 => PartChange::Seal,
+        5 => PartChange::Open,
+        _ => return Err(Truncated),
+    })
+}
+
+/// Writes entries of a deduplication window.
+pub fn put_window(out: &mut impl BufMut, entries: &[WindowEntry]) {
+    out.put_varint(entries.len() as u64);
+    for entry in entries {
+        out.put_u128_le(entry.name);
+        out.put_varint(entry.age.0);
+        out.put_varint(entry.last);
+        out.put_varint(entry.gaps.len() as u64);
+        for (first, last) in &entry.gaps {
+            out.put_varint(*first);
+            out.put_varint(*last);
+        }
+    }
+}
+
+/// Reads what [`put_window`] wrote.
+///
+/// # Errors
+/// [`Truncated`] if the input ends early.
+pub fn get_window(reader: &mut Reader<'_>) -> Result<Vec<WindowEntry>, Truncated> {
+    let mut entries = Vec::new();
+    for _ in 0..reader.varint()? {
+        let mut entry = WindowEntry {
+            name: wide(reader)?,
+            age: Millis(reader.varint()?),
+            last: reader.varint()?,
+            gaps: Vec::new(),
+        };
+        for _ in 0..reader.varint()? {
+            entry.gaps.push((reader.varint()?, reader.varint()?));
+        }
+        entries.push(entry);
+    }
+    Ok(entries)
+}
+
+/// Writes the status of a queue's part.
+pub fn put_part_status(out: &mut impl BufMut, status: &PartStatus) {
+    out.put_flag(status.sealed);
+    out.put_flag(status.held);
+    out.put_varint(status.undelivered);
+    out.put_varint(status.leased);
+    out.put_varint(status.delayed);
+    out.put_varint(status.dead_letters);
+    out.put_varint(status.retained);
+    put_channel(out, status.active);
+}
+
+/// Reads what [`put_part_status`] wrote.
+///
+/// # Errors
+/// [`Truncated`] if the input ends early.
+pub fn get_part_status(reader: &mut Reader<'_>) -> Result<PartStatus, Truncated> {
+    Ok(PartStatus {
+        sealed: reader.flag()?,
+        held: reader.flag()?,
+        undelivered: reader.varint()?,
+        leased: reader.varint()?,
+        delayed: reader.varint()?,
+        dead_letters: reader.varint()?,
+        retained: reader.varint()?,
+        active: get_channel(reader)?,
+    })
+}
+
+fn put_channel(out: &mut impl BufMut, channel: Option<ConsumerChannel>) {
+    out.put_flag(channel.is_some());
+    if let Some((session, channel)) = channel {
+        out.put_varint(session.0);
+        out.put_u16_le(channel);
+    }
+}
+
+fn get_channel(reader: &mut Reader<'_>) -> Result<Option<ConsumerChannel>, Truncated> {
+    if !reader.flag()? {
+        return Ok(None);
+    }
+    Ok(Some((SessionId(reader.varint()?), reader.u16()?)))
+}

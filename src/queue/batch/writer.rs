@@ -1,0 +1,284 @@
+//! Building an entry: commands of one pipe are appended as they come, and sealed once.
+//!
+//! Batches are built one behind the other in a slab, and a payload is a slice of it: a body is copied once, and what the tail cache counts
+//! is what it takes. Slabs are of one size, so the allocator hands out the same pages again. Who keeps a payload while later ones go
+//! takes it [`apart`].
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use crate::set::{Command, Key};
+#[cfg(doc)]
+use leveret_base::ClusterLevel;
+use leveret_base::coding::{Reader, Writer};
+use leveret_base::{Millis, PipeId, QueueId};
+
+use super::message::{self, MessageParts};
+use super::reader::{Batch, BatchError, Item};
+use super::{CHUNK_HEADER_SIZE, HEADER_SIZE, MAGIC_WHOLE, VERSION, command};
+
+const SLAB_BYTES: usize = 2 * 1024 * 1024;
+/// Payloads below this are copied into memory of their own: a set with little to do needs no slab.
+const COPY_BELOW: usize = 4096;
+/// A batch of this size ends with its slab; a smaller one moves on to the next.
+const MOVED_MAX: usize = 64 * 1024;
+/// Left free in a slab for what stands around a message, and for commands behind it. If they need more, the batch moves.
+const SLACK_BYTES: usize = 4096;
+
+/// What a publish says besides its message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PublishOptions {
+    /// Per-message TTL, ms.
+    pub ttl: Option<Millis>,
+    /// Priority property.
+    pub priority: Option<u8>,
+    /// Delay, ms.
+    pub delay: Option<Millis>,
+    /// What it is known by in queues that take a publish once.
+    pub key: Option<Key>,
+    /// The key of its message group, 0 for none (from [`ClusterLevel::FIFTH`] on).
+    pub group: u32,
+}
+
+/// Collects commands of one pipe.
+#[derive(Debug)]
+pub struct BatchBuilder {
+    buffer: BytesMut,
+    directory: Vec<u32>,
+    commands: u32,
+}
+
+impl Default for BatchBuilder {
+    fn default() -> Self {
+        Self {
+            buffer: BytesMut::zeroed(HEADER_SIZE + CHUNK_HEADER_SIZE),
+            directory: Vec::new(),
+            commands: 0,
+        }
+    }
+}
+
+impl BatchBuilder {
+    fn begin(&mut self) {
+        self.buffer.clear();
+        self.buffer.resize(HEADER_SIZE + CHUNK_HEADER_SIZE, 0);
+        self.directory.clear();
+        self.commands = 0;
+    }
+
+    /// Commands so far.
+    #[must_use]
+    pub fn commands(&self) -> u32 {
+        self.commands
+    }
+
+    /// Bytes the sealed payload will have.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.buffer.len() + self.directory.len() * 4
+    }
+
+    fn has_room(&self, bytes: usize) -> bool {
+        self.size() + bytes + SLACK_BYTES <= self.buffer.capacity()
+    }
+
+    /// Whether the batch had better end before this message.
+    #[must_use]
+    pub fn ends_before(&self, parts: &MessageParts<'_, impl AsRef<[u8]>>) -> bool {
+        self.size() >= MOVED_MAX && !self.has_room(parts.properties.len() + parts.body_size())
+    }
+
+    #[inline]
+    fn make_room(&mut self, bytes: usize) {
+        let wanted = self.size() + bytes;
+        if wanted >= COPY_BELOW && !self.has_room(bytes) {
+            let mut slab = BytesMut::with_capacity(SLAB_BYTES.max(wanted + SLACK_BYTES));
+            slab.extend_from_slice(&self.buffer);
+            self.buffer = slab;
+        }
+    }
+
+    /// Appends a publish to at least one queue; its one command has one sequence number.
+    pub fn publish(
+        &mut self,
+        queues: &[QueueId],
+        options: PublishOptions,
+        parts: &MessageParts<'_, impl AsRef<[u8]>>,
+    ) {
+        assert!(!queues.is_empty(), "a publish without queues is no command");
+        let size = parts.body_size();
+        self.make_room(parts.properties.len() + size);
+        let out = &mut self.buffer;
+        out.put_u8(command::PUBLISH);
+        let flags = u8::from(options.ttl.is_some())
+            | u8::from(options.priority.is_some()) << 1
+            | u8::from(options.delay.is_some()) << 2
+            | u8::from(options.key.is_some()) << 3
+            | u8::from(options.group > 0) << 4
+            | u8::from(options.key.is_some_and(|key| key.first.is_some())) << 5;
+        out.put_u8(flags);
+        out.put_varint(queues.len() as u64);
+        for queue in queues {
+            out.put_varint(queue.0);
+        }
+        if let Some(ttl) = options.ttl {
+            out.put_varint(ttl.0);
+        }
+        if let Some(priority) = options.priority {
+            out.put_u8(priority);
+        }
+        if let Some(delay) = options.delay {
+            out.put_varint(delay.0);
+        }
+        if let Some(key) = options.key {
+            out.put_u128_le(key.name);
+            out.put_varint(key.number);
+            if let Some(first) = key.first {
+                out.put_u128_le(first.id);
+                out.put_u64_le(first.number);
+            }
+        }
+        if options.group > 0 {
+            out.put_u32_le(options.group);
+        }
+        out.put_varint(size as u64);
+        let (offset, written) = message::encode(out, parts);
+        assert_eq!(size, written, "body size");
+        self.directory
+            .push(u32::try_from(offset).unwrap_or(u32::MAX));
+        self.commands += 1;
+    }
+
+    /// Appends any other command.
+    pub fn command(&mut self, command: &Command) {
+        command::encode(&mut self.buffer, command);
+        self.commands += 1;
+    }
+
+    /// Appends bytes another machine understands (the topology's commands).
+    pub fn opaque(&mut self, bytes: &[u8]) {
+        self.buffer.put_u8(command::OPAQUE);
+        self.buffer.put_blob(bytes);
+        self.commands += 1;
+    }
+
+    /// The payload of all that was appended; the builder is empty again. `first_seq` is the sequence number of the
+    /// first command in `pipe`, `stamp` the leader's clock.
+    pub fn seal(&mut self, pipe: PipeId, first_seq: u64, stamp: Millis) -> Bytes {
+        self.finish(pipe, first_seq, stamp);
+        self.give().freeze()
+    }
+
+    /// As [`Self::seal`], but it is not known yet when it goes on its way: [`restamp`] says so then.
+    pub fn close(&mut self, pipe: PipeId, first_seq: u64) -> BytesMut {
+        self.finish(pipe, first_seq, Millis(0));
+        self.give()
+    }
+
+    fn finish(&mut self, pipe: PipeId, first_seq: u64, stamp: Millis) {
+        let bytes = self.buffer.len() - HEADER_SIZE - CHUNK_HEADER_SIZE;
+        let directory_offset = self.buffer.len() as u32;
+        for offset in &self.directory {
+            self.buffer.put_u32_le(*offset);
+        }
+        let mut head = &mut self.buffer[..HEADER_SIZE + CHUNK_HEADER_SIZE];
+        head.put_u8(MAGIC_WHOLE);
+        head.put_u8(VERSION);
+        head.put_u16_le(0);
+        head.put_u32_le(1);
+        head.put_u64_le(stamp.0);
+        head.put_u32_le(self.directory.len() as u32);
+        head.put_u32_le(directory_offset);
+        head.put_u64_le(0);
+        head.put_u64_le(pipe.node.0);
+        head.put_u64_le(pipe.incarnation);
+        head.put_u64_le(first_seq);
+        head.put_u32_le(self.commands);
+        head.put_u32_le(bytes as u32);
+    }
+
+    /// What is finished; the builder is empty again.
+    fn give(&mut self) -> BytesMut {
+        let given = match self.buffer.len() {
+            ..COPY_BELOW => BytesMut::from(&self.buffer[..]),
+            COPY_BELOW..SLAB_BYTES => self.buffer.split(),
+            // What is left of its buffer would keep all of it.
+            _ => std::mem::take(&mut self.buffer),
+        };
+        self.begin();
+        given
+    }
+}
+
+/// A sealed payload that keeps no more memory alive than twice its size.
+#[must_use]
+pub fn apart(payload: Bytes) -> Bytes {
+    match (COPY_BELOW..SLAB_BYTES / 2).contains(&payload.len()) {
+        true => Bytes::copy_from_slice(&payload),
+        false => payload,
+    }
+}
+
+/// A copy of a payload that goes again, with the leader's clock of now.
+#[must_use]
+pub fn restamped(payload: &[u8], stamp: Millis) -> Bytes {
+    let mut copy = payload.to_vec();
+    let whole = restamp(&mut copy, stamp);
+    debug_assert!(whole, "a batch was sealed");
+    copy.into()
+}
+
+/// Puts the leader's clock into a payload that another node sealed, or that waited. `false`: it is no payload.
+#[must_use]
+pub fn restamp(payload: &mut [u8], stamp: Millis) -> bool {
+    let whole = payload.first() == Some(&MAGIC_WHOLE) && payload.len() >= HEADER_SIZE;
+    if whole && let Some(field) = payload.get_mut(STAMP_AT..STAMP_AT + 8) {
+        field.copy_from_slice(&stamp.0.to_le_bytes());
+        return true;
+    }
+    false
+}
+
+/// Writes the epoch of the sender's pipe into a payload that the sender built.
+pub fn set_epoch(payload: &mut [u8], epoch: u64) {
+    payload[EPOCH_AT..EPOCH_AT + 8].copy_from_slice(&epoch.to_le_bytes());
+}
+
+/// Copies a payload that [`BatchBuilder`] built, and replaces each command whose sequence number is `withdrawn` by the one that
+/// `no_op` appends. All commands keep their sequence numbers. The copy has no stamp and no epoch.
+///
+/// # Errors
+/// [`BatchError`] if the payload is not such a batch.
+pub fn withdraw(
+    payload: &[u8],
+    withdrawn: impl Fn(u64) -> bool,
+    no_op: impl Fn(&mut BatchBuilder),
+) -> Result<BytesMut, BatchError> {
+    let mut batch = Batch::new(payload)?;
+    let end = batch.directory;
+    let mut directory = Reader::new(&payload[end..]);
+    let (chunk, mut items) = batch.next_chunk()?.ok_or(BatchError::Truncated)?;
+    let mut copy = BatchBuilder::default();
+    for seq in chunk.first_seq.. {
+        let unread = items.unread();
+        let Some(item) = items.next_item()? else {
+            break;
+        };
+        let is_publish = matches!(item, Item::Publish(_));
+        let record = is_publish.then(|| directory.u32()).transpose()?;
+        if withdrawn(seq) {
+            no_op(&mut copy);
+            continue;
+        }
+        let (from, to) = ((end - unread.len()) as u32, copy.buffer.len() as u32);
+        copy.directory
+            .extend(record.map(|record| record - from + to));
+        copy.buffer
+            .put_slice(&unread[..unread.len() - items.unread().len()]);
+        copy.commands += 1;
+    }
+    Ok(copy.close(chunk.pipe, chunk.first_seq))
+}
+
+/// The offsets of the stamp and the epoch in a payload's header.
+const STAMP_AT: usize = 8;
+const EPOCH_AT: usize = 24;

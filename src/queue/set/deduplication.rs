@@ -1,0 +1,315 @@
+//! The deduplication window of a queue (`x-deduplication`): a publish that is retried after a lost confirm is stored once.
+//!
+//! A key is either a message id or a publisher id. A message id is remembered for the queue's window, counted from its first
+//! publish. A publisher has rising sequence numbers, and is remembered until it has been idle for a whole window. Any number up to
+//! its last one is a duplicate, except for its *gaps*: numbers that the queue is known not to have stored.
+//!
+//! Invariant (from feature level 6 on): the retry of a refused publish is never a duplicate.
+//! Limits: [`limits::REPEATS_KNOWN_MAX`] keys per queue, about 100 bytes each; beyond that the oldest key is dropped.
+//! [`GAPS_MAX`] gaps per publisher. Exceeding either limit can cause a duplicate, never a loss.
+//! The broker derives keys from message properties (`leveret_core`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use super::command::{First, Key};
+use leveret_base::{Millis, limits};
+
+/// Gaps remembered per publisher. Beyond this the two lowest are merged.
+const GAPS_MAX: usize = 64;
+
+/// Inclusive ranges of sequence numbers, sorted and disjoint.
+pub type Gaps = Vec<(u64, u64)>;
+
+/// One key of a deduplication window, as it is handed from one broker set to another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WindowEntry {
+    /// Digest of the message id or publisher id.
+    pub name: u128,
+    /// Time since the key was last used. It is relative because each broker set has its own clock.
+    pub age: Millis,
+    /// The publisher's highest sequence number; 0 for a message id.
+    pub last: u64,
+    /// Sequence numbers that were not stored.
+    pub gaps: Gaps,
+}
+
+/// The result of a publish that was not a duplicate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PublishOutcome {
+    /// The rule below feature level 6: the publish is remembered whether or not it was stored.
+    Unchecked,
+    /// The queue stored it.
+    Stored,
+    /// A queue that was moved here stored it. The previous broker set may have refused the publisher's earlier numbers.
+    StoredAfterMove,
+    /// The queue was full.
+    Refused,
+}
+
+/// The keys that one queue remembers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Known {
+    /// For each key, the time of its last use and its highest number.
+    pub keys: BTreeMap<u128, (Millis, u64)>,
+    /// The same keys, ordered by age.
+    pub ages: BTreeSet<(Millis, u128)>,
+    /// The id and sequence number of the first publish, which SQS and SNS report for a duplicate.
+    pub firsts: BTreeMap<u128, First>,
+    /// Gaps of the publishers that have any.
+    pub gaps: BTreeMap<u128, Gaps>,
+}
+
+impl Known {
+    /// Drops the keys that are older than `window`.
+    pub fn expire(&mut self, window: Millis, now: Millis) {
+        while let Some(&(since, old)) = self.ages.first()
+            && since.plus(window) <= now
+        {
+            self.ages.pop_first();
+            self.forget(old);
+        }
+    }
+
+    /// Whether the queue has already stored this publish.
+    pub fn is_duplicate(&self, key: Key) -> bool {
+        let mut gaps = self.gaps.get(&key.name).into_iter().flatten();
+        self.last(key.name).is_some_and(|last| key.number <= last)
+            && !gaps.any(|(first, last)| (*first..=*last).contains(&key.number))
+    }
+
+    /// Records a publish that was not a duplicate.
+    pub fn record(&mut self, key: Key, outcome: PublishOutcome, now: Millis) {
+        let Key { name, number, .. } = key;
+        let last = self.last(name);
+        match (outcome, last) {
+            (PublishOutcome::Refused, None) if number == 0 => return,
+            (PublishOutcome::Refused, Some(last)) if number <= last => {}
+            (PublishOutcome::Refused, _) => {
+                self.add_gap(name, last.map_or(0, |last| last + 1), number)
+            }
+            (_, Some(last)) if number <= last => self.remove_gap(name, number, number),
+            // This closes the open-ended gap of an imported publisher.
+            (_, Some(_)) => self.remove_gap(name, number, u64::MAX),
+            // A refused number 0 looks like a message id and was not recorded.
+            (PublishOutcome::Stored, None) if number > 0 => self.add_gap(name, 0, 0),
+            (PublishOutcome::StoredAfterMove, None) if number > 0 => {
+                self.add_gap(name, 0, number - 1)
+            }
+            (_, None) => {}
+        }
+        self.insert(name, now, number.max(last.unwrap_or(0)));
+        if let Some(first) = key.first.filter(|_| outcome != PublishOutcome::Refused) {
+            self.firsts.insert(name, first);
+        }
+    }
+
+    /// Returns up to `max` keys whose names follow `after`.
+    pub fn export(&self, after: Option<u128>, max: usize, now: Millis) -> Vec<WindowEntry> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let keys = self.keys.range((from, Bound::Unbounded)).take(max);
+        keys.map(|(name, (since, last))| WindowEntry {
+            name: *name,
+            age: now.since(*since),
+            last: *last,
+            gaps: self.gaps.get(name).cloned().unwrap_or_default(),
+        })
+        .collect()
+    }
+
+    /// Adds a key from the queue's previous broker set. A publisher that has got further here is left alone.
+    pub fn import(&mut self, entry: &WindowEntry, now: Millis) {
+        if self.last(entry.name).is_some_and(|last| last > entry.last) {
+            return;
+        }
+        let since = Millis(now.0.saturating_sub(entry.age.0));
+        self.insert(entry.name, since, entry.last);
+        self.gaps.remove(&entry.name);
+        for (first, last) in &entry.gaps {
+            self.add_gap(entry.name, *first, *last);
+        }
+        if let Some(next) = entry.last.checked_add(1).filter(|_| entry.last > 0) {
+            // The sealed part may still refuse this publisher's next numbers.
+            self.add_gap(entry.name, next, u64::MAX);
+        }
+    }
+
+    fn last(&self, name: u128) -> Option<u64> {
+        self.keys.get(&name).map(|(_, last)| *last)
+    }
+
+    fn insert(&mut self, name: u128, since: Millis, last: u64) {
+        if let Some((before, _)) = self.keys.get(&name) {
+            self.ages.remove(&(*before, name));
+        } else if self.keys.len() >= limits::REPEATS_KNOWN_MAX
+            && let Some((_, oldest)) = self.ages.pop_first()
+        {
+            self.forget(oldest);
+        }
+        self.keys.insert(name, (since, last));
+        self.ages.insert((since, name));
+    }
+
+    fn forget(&mut self, name: u128) {
+        self.keys.remove(&name);
+        self.firsts.remove(&name);
+        self.gaps.remove(&name);
+    }
+
+    /// Adds a gap that does not start below any existing one.
+    fn add_gap(&mut self, name: u128, first: u64, last: u64) {
+        let gaps = self.gaps.entry(name).or_default();
+        match gaps.last_mut() {
+            Some((_, end)) if first <= end.saturating_add(1) => *end = last.max(*end),
+            _ => gaps.push((first, last)),
+        }
+        limit_gaps(gaps);
+    }
+
+    fn remove_gap(&mut self, name: u128, first: u64, last: u64) {
+        let Some(gaps) = self.gaps.get_mut(&name) else {
+            return;
+        };
+        if gaps.last().is_some_and(|(_, end)| *end < first) {
+            return;
+        }
+        let remainders = gaps.iter().flat_map(|&(start, end)| {
+            let below = (start < first).then(|| (start, end.min(first - 1)));
+            let above = (end > last).then(|| (start.max(last + 1), end));
+            below.into_iter().chain(above)
+        });
+        *gaps = remainders.collect();
+        limit_gaps(gaps);
+        if gaps.is_empty() {
+            self.gaps.remove(&name);
+        }
+    }
+}
+
+fn limit_gaps(gaps: &mut Gaps) {
+    if gaps.len() > GAPS_MAX {
+        gaps[0].1 = gaps.remove(1).1;
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    /// Publishes with a window of 10 ms, and returns whether it was a duplicate.
+    fn publish(
+        known: &mut Known,
+        name: u128,
+        number: u64,
+        at: u64,
+        outcome: PublishOutcome,
+    ) -> bool {
+        let first = Some(First { id: name, number });
+        let key = Key {
+            name,
+            number,
+            first,
+        };
+        known.expire(Millis(10), Millis(at));
+        let duplicate = known.is_duplicate(key);
+        if !duplicate {
+            known.record(key, outcome, Millis(at));
+        }
+        duplicate
+    }
+
+    #[test]
+    fn a_message_id_is_remembered_for_one_window_from_its_first_publish() {
+        let mut known = Known::default();
+        let mut repeats = |name, at| publish(&mut known, name, 0, at, PublishOutcome::Stored);
+        assert!(!repeats(1, 100));
+        assert!(repeats(1, 109), "a duplicate does not extend the window");
+        assert!(!repeats(2, 109));
+        assert!(!repeats(1, 110));
+        assert!(repeats(2, 118));
+    }
+
+    #[test]
+    fn a_publisher_is_remembered_by_its_last_number() {
+        let mut known = Known::default();
+        let mut repeats = |number, at| publish(&mut known, 7, number, at, PublishOutcome::Stored);
+        assert!(!repeats(5, 100));
+        assert!(repeats(5, 101));
+        assert!(repeats(3, 101));
+        assert!(!repeats(6, 109), "a new number renews the window");
+        assert!(repeats(6, 118));
+        assert!(!repeats(6, 119));
+    }
+
+    #[test]
+    fn a_refused_number_can_be_retried_once_after_later_numbers_were_stored() {
+        for refused in [0, 1, 2] {
+            let mut known = Known::default();
+            for number in 0..4 {
+                let full = number == refused;
+                let outcome = if full {
+                    PublishOutcome::Refused
+                } else {
+                    PublishOutcome::Stored
+                };
+                assert!(!publish(&mut known, 7, number, 100, outcome));
+            }
+            for number in 0..4 {
+                let duplicate = publish(&mut known, 7, number, 101, PublishOutcome::Stored);
+                assert_eq!(duplicate, number != refused, "{number} of {refused}");
+            }
+            assert!(publish(&mut known, 7, refused, 102, PublishOutcome::Stored));
+        }
+    }
+
+    #[test]
+    fn too_many_gaps_cause_duplicates_and_no_loss() {
+        let mut known = Known::default();
+        for number in (1..1_000).step_by(2) {
+            publish(&mut known, 7, number, 100, PublishOutcome::Refused);
+            publish(&mut known, 7, number + 1, 100, PublishOutcome::Stored);
+        }
+        assert_eq!(known.gaps[&7].len(), GAPS_MAX);
+        for number in (1..1_000).step_by(2) {
+            assert!(!publish(&mut known, 7, number, 101, PublishOutcome::Stored));
+            assert!(known.gaps[&7].len() <= GAPS_MAX);
+        }
+    }
+
+    #[test]
+    fn numbers_that_the_old_broker_set_refused_during_a_move_can_be_retried() {
+        let (mut old, mut new) = (Known::default(), Known::default());
+        publish(&mut old, 7, 1, 100, PublishOutcome::Stored);
+        for entry in old.export(None, 10, Millis(104)) {
+            new.import(&entry, Millis(5_000));
+        }
+        assert_eq!(new.keys[&7], (Millis(4_996), 1));
+        let mut repeats = |name, number| {
+            publish(
+                &mut new,
+                name,
+                number,
+                5_001,
+                PublishOutcome::StoredAfterMove,
+            )
+        };
+        assert!(repeats(7, 1));
+        assert!(!repeats(7, 4) && !repeats(8, 4));
+        assert!(!repeats(7, 2) && !repeats(8, 2));
+        assert!(repeats(7, 2) && repeats(7, 4));
+    }
+
+    #[test]
+    fn no_more_keys_are_remembered_than_the_limit() {
+        let mut known = Known::default();
+        let most = limits::REPEATS_KNOWN_MAX as u128;
+        for name in 0..=most {
+            assert!(!publish(&mut known, name, 0, 1, PublishOutcome::Stored));
+        }
+        assert_eq!(known.keys.len(), limits::REPEATS_KNOWN_MAX);
+        assert_eq!(known.ages.len(), limits::REPEATS_KNOWN_MAX);
+        assert_eq!(known.firsts.len(), limits::REPEATS_KNOWN_MAX);
+        assert!(publish(&mut known, most, 0, 1, PublishOutcome::Stored));
+        assert!(!publish(&mut known, 0, 0, 1, PublishOutcome::Stored));
+    }
+}

@@ -1,0 +1,493 @@
+//! How each value of the machine stands in a snapshot.
+//!
+//! A list is read item by item, so a count that lies cannot reserve memory.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use super::command::{
+    Credit, DelayedRetry, First, Keeps, Overdue, Overflow, QueueConfig, StreamRules,
+};
+use super::deduplication::Known;
+use super::effect::DeathReason;
+use super::lease::{ChannelLimit, Consumer, LeasedRun, Leases, OnWay, Piece};
+use super::level::Level;
+use super::machine::Pipe;
+use super::pages::{Run, get_run, put_run};
+use super::part::PartFlags;
+use super::past::{Again, Past};
+use super::queue::Queue;
+use super::reader::Readers;
+use super::ready::{PageRef, Ready};
+use super::receive::Track;
+use super::stream::{Span, Stream, StreamPage};
+use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId};
+
+/// See [`Piece`].
+const PLACED: u16 = 256;
+const RECEIVED: u16 = 512;
+
+pub(super) type Out = Vec<u8>;
+pub(super) type In<'a, 'b> = &'a mut Reader<'b>;
+
+/// A value that has a place in the snapshot.
+pub(super) trait Stored: Sized {
+    fn put(&self, out: &mut Out);
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated>;
+}
+
+macro_rules! number {
+    ($($type:ty),*) => {$(
+        impl Stored for $type {
+            fn put(&self, out: &mut Out) { out.put_varint(u64::from(*self)); }
+            fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+                Self::try_from(from.varint()?).map_err(|_| Truncated)
+            }
+        }
+    )*};
+}
+number!(u8, u16, u32, u64);
+
+macro_rules! newtype {
+    ($($type:ident),*) => {$(
+        impl Stored for $type {
+            fn put(&self, out: &mut Out) { self.0.put(out); }
+            fn get(from: In<'_, '_>) -> Result<Self, Truncated> { Ok(Self(Stored::get(from)?)) }
+        }
+    )*};
+}
+newtype!(Millis, Position, QueueId, ConsumerId, SessionId, NodeId);
+
+/// The fields in their order; those behind a `+` stand elsewhere, or nowhere.
+macro_rules! fields {
+    ($type:ident { $($field:ident),* } $(+ { $($later:ident),* })?) => {
+        impl Stored for $type {
+            fn put(&self, out: &mut Out) { $(self.$field.put(out);)* }
+            fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+                Ok(Self { $($field: Stored::get(from)?,)* $($($later: Default::default(),)*)? })
+            }
+        }
+    };
+}
+/// Positions alone, as in the first version; the runs follow at the end.
+impl Stored for OnWay {
+    fn put(&self, out: &mut Out) {
+        self.places().put(out);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        Ok(Self::at(Stored::get(from)?))
+    }
+}
+/// The place stands behind the level if there is one, and the level is then higher by [`PLACED`]; so does how often it was
+/// received and since when, with [`RECEIVED`].
+impl Stored for Piece {
+    fn put(&self, out: &mut Out) {
+        self.run.put(out);
+        self.acquired.put(out);
+        self.failed.put(out);
+        let (placed, received) = (self.place > 0, self.receives > 0);
+        let more = u16::from(placed) * PLACED + u16::from(received) * RECEIVED;
+        (u16::from(self.level) + more).put(out);
+        if placed {
+            self.place.put(out);
+        }
+        if received {
+            self.receives.put(out);
+            self.received.put(out);
+        }
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        let (run, acquired, failed) = (Run::get(from)?, u32::get(from)?, u32::get(from)?);
+        let level = u16::get(from)?;
+        let place = match level & PLACED {
+            0 => 0,
+            _ => u64::get(from)?,
+        };
+        let (receives, received) = match level & RECEIVED {
+            0 => (0, Millis(0)),
+            _ => (u32::get(from)?, Millis::get(from)?),
+        };
+        Ok(Self {
+            run,
+            acquired,
+            failed,
+            level: u8::try_from(level % PLACED).map_err(|_| Truncated)?,
+            place,
+            receives,
+            received,
+        })
+    }
+}
+impl Stored for u128 {
+    fn put(&self, out: &mut Out) {
+        out.extend_from_slice(&self.to_le_bytes());
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        let (low, high) = (from.u64()?, from.u64()?);
+        Ok(Self::from(high) << 64 | Self::from(low))
+    }
+}
+impl Stored for Known {
+    fn put(&self, out: &mut Out) {
+        self.keys.put(out);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        let keys: BTreeMap<u128, (Millis, u64)> = Stored::get(from)?;
+        let ages = keys.iter().map(|(name, (at, _))| (*at, *name)).collect();
+        Ok(Self {
+            keys,
+            ages,
+            ..Self::default()
+        })
+    }
+}
+fields!(PipeId { node, incarnation });
+fields!(Pipe {
+    incarnation,
+    last_seq,
+    returns
+});
+fields!(ChannelLimit { limit, unsettled });
+fields!(DelayedRetry {
+    failed,
+    returned,
+    min,
+    max
+});
+fields!(PageRef {
+    id,
+    messages,
+    bytes,
+    index_min,
+    index_max
+});
+fields!(LeasedRun {
+    queue,
+    piece,
+    deadline
+});
+fields!(QueueConfig {
+    message_ttl,
+    expires,
+    max_length,
+    max_length_bytes,
+    overflow,
+    dead_letters,
+    at_least_once,
+    max_priority,
+    default_priority,
+    single_active,
+    active_by_priority,
+    delivery_limit,
+    count_every_return,
+    visibility,
+    overdue,
+    auto_delete,
+    delayed_retry,
+    stream
+} + { keeps, once, receive_limit, groups });
+fields!(Track { no, due });
+fields!(PartFlags {
+    epoch,
+    sealed,
+    held,
+    moved_in
+});
+fields!(First { id, number });
+fields!(Keeps { rewind, retention });
+fields!(Again {
+    next,
+    end,
+    skips,
+    left,
+    left_bytes
+});
+fields!(Past {
+    kept,
+    fresh,
+    again,
+    before
+});
+fields!(Readers {
+    places,
+    waiting,
+    hungry
+});
+fields!(StreamRules { max_age, max_bytes });
+fields!(Span { offset, run });
+fields!(StreamPage {
+    id,
+    offset,
+    messages,
+    bytes,
+    since,
+    until,
+    index_min,
+    index_max
+});
+fields!(Stream {
+    next,
+    head,
+    middle,
+    tail,
+    waiting
+});
+
+impl Stored for bool {
+    fn put(&self, out: &mut Out) {
+        out.put_flag(*self);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        from.flag()
+    }
+}
+
+impl Stored for i32 {
+    fn put(&self, out: &mut Out) {
+        self.cast_unsigned().put(out);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        Ok(u32::get(from)?.cast_signed())
+    }
+}
+
+impl Stored for Run {
+    fn put(&self, out: &mut Out) {
+        put_run(out, self, &mut 0);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        get_run(from, &mut 0)
+    }
+}
+
+impl<T: Stored> Stored for Option<T> {
+    fn put(&self, out: &mut Out) {
+        out.put_flag(self.is_some());
+        if let Some(value) = self {
+            value.put(out);
+        }
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        Ok(if from.flag()? {
+            Some(T::get(from)?)
+        } else {
+            None
+        })
+    }
+}
+
+macro_rules! pointer {
+    ($($type:ident),*) => {$(
+        impl<T: Stored> Stored for $type<T> {
+            fn put(&self, out: &mut Out) { (**self).put(out); }
+            fn get(from: In<'_, '_>) -> Result<Self, Truncated> { T::get(from).map(Self::new) }
+        }
+    )*};
+}
+pointer!(Box, Arc);
+
+impl<A: Stored, B: Stored> Stored for (A, B) {
+    fn put(&self, out: &mut Out) {
+        self.0.put(out);
+        self.1.put(out);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        Ok((A::get(from)?, B::get(from)?))
+    }
+}
+
+impl<A: Stored, B: Stored, C: Stored> Stored for (A, B, C) {
+    fn put(&self, out: &mut Out) {
+        self.0.put(out);
+        self.1.put(out);
+        self.2.put(out);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        Ok((A::get(from)?, B::get(from)?, C::get(from)?))
+    }
+}
+
+macro_rules! list {
+    ($type:ident, $add:ident $(, $bound:ident)?) => {
+        impl<T: Stored $(+ $bound)?> Stored for $type<T> {
+            fn put(&self, out: &mut Out) {
+                self.len().put_len(out);
+                self.iter().for_each(|item| item.put(out));
+            }
+            fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+                let mut list = Self::new();
+                for _ in 0..from.varint()? {
+                    list.$add(T::get(from)?);
+                }
+                Ok(list)
+            }
+        }
+    };
+}
+
+pub(super) trait PutLen {
+    fn put_len(&self, out: &mut Out);
+}
+impl PutLen for usize {
+    fn put_len(&self, out: &mut Out) {
+        out.put_varint(*self as u64);
+    }
+}
+list!(Vec, push);
+list!(VecDeque, push_back);
+list!(BTreeSet, insert, Ord);
+
+impl<K: Stored + Ord, V: Stored> Stored for BTreeMap<K, V> {
+    fn put(&self, out: &mut Out) {
+        self.len().put_len(out);
+        for (key, value) in self {
+            key.put(out);
+            value.put(out);
+        }
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        let mut map = Self::new();
+        for _ in 0..from.varint()? {
+            map.insert(K::get(from)?, V::get(from)?);
+        }
+        Ok(map)
+    }
+}
+
+impl<T: Stored> Stored for Reverse<T> {
+    fn put(&self, out: &mut Out) {
+        self.0.put(out);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        Ok(Self(T::get(from)?))
+    }
+}
+
+impl Stored for Overflow {
+    fn put(&self, out: &mut Out) {
+        out.push(match self {
+            Self::DropHead => 0,
+            Self::RejectPublish => 1,
+            Self::RejectPublishDlx => 2,
+        });
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        match from.u8()? {
+            0 => Ok(Self::DropHead),
+            1 => Ok(Self::RejectPublish),
+            2 => Ok(Self::RejectPublishDlx),
+            _ => Err(Truncated),
+        }
+    }
+}
+
+impl Stored for Overdue {
+    fn put(&self, out: &mut Out) {
+        out.push(*self as u8);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        match from.u8()? {
+            0 => Ok(Self::Nothing),
+            1 => Ok(Self::Cancel),
+            2 => Ok(Self::Close),
+            _ => Err(Truncated),
+        }
+    }
+}
+
+impl Stored for DeathReason {
+    fn put(&self, out: &mut Out) {
+        out.push(match self {
+            Self::Rejected => 0,
+            Self::Expired => 1,
+            Self::MaxLen => 2,
+            Self::DeliveryLimit => 3,
+        });
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        match from.u8()? {
+            0 => Ok(Self::Rejected),
+            1 => Ok(Self::Expired),
+            2 => Ok(Self::MaxLen),
+            3 => Ok(Self::DeliveryLimit),
+            _ => Err(Truncated),
+        }
+    }
+}
+
+impl Stored for Credit {
+    fn put(&self, out: &mut Out) {
+        let (kind, count) = match self {
+            Self::Prefetch(count) => (0, count),
+            Self::Window(count) => (1, count),
+        };
+        out.push(kind);
+        count.put(out);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        match from.u8()? {
+            0 => Ok(Self::Prefetch(u32::get(from)?)),
+            1 => Ok(Self::Window(u32::get(from)?)),
+            _ => Err(Truncated),
+        }
+    }
+}
+
+fields!(Ready { head, middle, tail } + { struck });
+fields!(Level { returned, ready } + { past });
+fields!(Leases {
+    plain,
+    extended,
+    by_deadline,
+    last_deadline
+});
+fields!(Consumer {
+    queue,
+    session,
+    channel,
+    pipe,
+    attached,
+    getter,
+    no_ack,
+    until_sent,
+    priority,
+    credit,
+    visibility,
+    overdue,
+    parked,
+    limited,
+    next_no,
+    unsettled,
+    leases,
+    on_way,
+    armed,
+    cursor
+} + { reads, outlived, ahead });
+fields!(Queue {
+    id,
+    config,
+    levels,
+    stream,
+    ready,
+    ready_bytes,
+    unsettled,
+    unsettled_bytes,
+    delayed,
+    delayed_count,
+    delayed_bytes,
+    outbox,
+    outbox_bytes,
+    next_dead,
+    attached,
+    rotation,
+    active,
+    heir,
+    exclusive,
+    holders,
+    last_used,
+    heads_armed,
+    delayed_armed,
+    expires_armed
+} + { flow, again, again_bytes, places, past_armed, known, readers, awaited, tracked, early, groups, unsent, part, contended });

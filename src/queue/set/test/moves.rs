@@ -1,0 +1,179 @@
+//! Sealed and held parts of a moving queue, deduplication of refused publishes, and the epochs of pipes.
+
+use super::script::{Q, Set, delivered, plain};
+use crate::set::*;
+use leveret_base::*;
+
+fn at_level(level: ClusterLevel, config: QueueConfig) -> Set {
+    let mut set = Set::new(plain());
+    set.run(Command::Raise { level });
+    let config = Box::new(config);
+    set.run(Command::Configure { queue: Q, config });
+    set
+}
+
+fn newest(config: QueueConfig) -> Set {
+    at_level(ClusterLevel::NEWEST, config)
+}
+
+fn reply(effects: &[Effect]) -> Reply {
+    let replies = effects.iter().find_map(|effect| match effect {
+        Effect::Reply(_, reply) => Some(reply.clone()),
+        _ => None,
+    });
+    replies.expect("a reply")
+}
+
+fn is_refused(effects: &[Effect]) -> bool {
+    effects.iter().any(|one| matches!(one, Effect::Refused(_)))
+}
+
+fn change(set: &mut Set, epoch: u64, change: PartChange) -> Vec<Effect> {
+    set.run(Command::ChangePart {
+        queue: Q,
+        epoch,
+        change,
+    })
+}
+
+fn get(set: &mut Set) -> Reply {
+    reply(&set.run(Command::Get {
+        queue: Q,
+        holder: ConsumerId(9),
+        session: SessionId(9),
+        channel: 1,
+        no_ack: true,
+    }))
+}
+
+fn publish_with_id(set: &mut Set, name: u128) -> Vec<Effect> {
+    let run = Enqueue {
+        queue: Q,
+        first: Position::new(set.index + 1, 0),
+        count: 1,
+        size: 10,
+        ttl: None,
+        priority: None,
+        delay: None,
+        group: 0,
+    };
+    let (number, first) = (0, None);
+    let key = Key {
+        name,
+        number,
+        first,
+    };
+    set.run(Command::publish(run, Some(key)))
+}
+
+fn ready(set: &Set) -> u64 {
+    set.machine.queue_stats(Q).unwrap().ready
+}
+
+fn deduplicating() -> QueueConfig {
+    QueueConfig {
+        once: Some(Millis(60_000)),
+        ..plain()
+    }
+}
+
+#[test]
+fn the_retry_of_a_refused_publish_is_stored_from_level_six_on() {
+    for (level, stored) in [(ClusterLevel::FIFTH, 0), (ClusterLevel::SIXTH, 1)] {
+        let config = QueueConfig {
+            max_length: Some(1),
+            overflow: Overflow::RejectPublish,
+            ..deduplicating()
+        };
+        let mut set = at_level(level, config);
+        assert!(!is_refused(&publish_with_id(&mut set, 1)));
+        assert!(is_refused(&publish_with_id(&mut set, 2)));
+        assert!(!is_refused(&publish_with_id(&mut set, 1)), "a duplicate");
+        get(&mut set);
+        assert!(!is_refused(&publish_with_id(&mut set, 2)));
+        assert_eq!(ready(&set), stored, "level {level}");
+    }
+}
+
+#[test]
+fn a_held_part_stores_and_delivers_only_when_it_is_released() {
+    let mut set = newest(plain());
+    change(&mut set, 1, PartChange::Hold);
+    assert_eq!(get(&mut set), Reply::GotNothing);
+    set.consume(1, 9);
+    assert_eq!(set.publish(3), []);
+    assert_eq!(get(&mut set), Reply::Late);
+    let released = change(&mut set, 2, PartChange::Release { active: None });
+    assert_eq!(delivered(&released).len(), 1);
+    assert_eq!(ready(&set), 0);
+    assert_eq!(
+        reply(&change(&mut set, 3, PartChange::Hold)),
+        Reply::NotEmpty
+    );
+}
+
+#[test]
+fn the_single_active_consumer_of_the_old_part_stays_active() {
+    let mut set = newest(QueueConfig {
+        single_active: true,
+        ..plain()
+    });
+    change(&mut set, 1, PartChange::Hold);
+    set.consume(1, 9);
+    set.consume(2, 9);
+    set.publish(1);
+    let active = Some((SessionId(2), 1));
+    let released = change(&mut set, 2, PartChange::Release { active });
+    assert_eq!(delivered(&released)[0].0, 2);
+}
+
+#[test]
+fn a_sealed_part_refuses_publishes_and_only_then_can_be_retired() {
+    let mut set = newest(plain());
+    let retire = Command::Retire { queue: Q };
+    assert_eq!(reply(&set.run(retire.clone())), Reply::NotEmpty);
+    change(&mut set, 5, PartChange::Seal);
+    assert!(is_refused(&set.publish(1)));
+    assert_eq!(reply(&change(&mut set, 4, PartChange::Open)), Reply::Late);
+    assert!(is_refused(&set.publish(1)), "a stale change does nothing");
+    assert_eq!(reply(&set.run(retire)), Reply::Count(0));
+}
+
+#[test]
+fn the_deduplication_window_follows_the_queue() {
+    let (mut old, mut new) = (newest(deduplicating()), newest(deduplicating()));
+    publish_with_id(&mut old, 1);
+    old.tick(59_000);
+    new.tick(500_000);
+    let export = Command::ExportWindow {
+        queue: Q,
+        after: None,
+    };
+    let Reply::Window(entries) = reply(&old.run(export)) else {
+        panic!("no window");
+    };
+    change(&mut new, 1, PartChange::Import(entries));
+    publish_with_id(&mut new, 1);
+    assert_eq!(ready(&new), 0);
+    new.tick(1_000);
+    publish_with_id(&mut new, 1);
+    assert_eq!(ready(&new), 1, "the window is not extended");
+}
+
+#[test]
+fn giving_a_node_up_advances_its_epoch_from_level_six_on() {
+    for (level, epoch) in [(ClusterLevel::FIFTH, 0), (ClusterLevel::SIXTH, 1)] {
+        let mut set = at_level(level, plain());
+        let (node, incarnation) = (NodeId(2), 3);
+        set.run(Command::CloseNode {
+            node,
+            incarnation,
+            returns: 0,
+        });
+        let pages = Box::new(MemoryPages::default());
+        let restored = SetMachine::restore(&set.machine.snapshot(), pages).unwrap();
+        assert_eq!(restored.epoch(PipeId { node, incarnation }), epoch);
+        let incarnation = incarnation + 1;
+        assert_eq!(restored.epoch(PipeId { node, incarnation }), 0);
+    }
+}

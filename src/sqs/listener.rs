@@ -1,0 +1,67 @@
+//! Takes requests in, and hands each to who knows its form.
+//!
+//! Invariant: whatever is sent is answered, in the form it came in as far as that can be seen.
+
+use std::future::pending;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::Response;
+use futures_util::future::{BoxFuture, Either};
+
+use super::wire::{Form, QueueRequest};
+use super::{Queues, cmq, connection, sns, sqs};
+use leveret_core::deadline::RequestTimeout;
+use leveret_http::web::{ClientAddress, WebListener, client_presence};
+
+impl Queues {
+    /// Serves until the node stops; `scheme` is what URLs of this listener begin with.
+    pub async fn serve(self: Arc<Self>, listener: WebListener, scheme: &'static str) {
+        let serve = |stream, ClientAddress(peer)| {
+            connection::serve(Arc::clone(&self), stream, scheme, peer)
+        };
+        listener.run("queues over HTTP", serve).await;
+    }
+
+    /// Runs the handler of an SQS, SNS or CMQ action within the request time limit.
+    ///
+    /// An action on messages is dropped as soon as its client disconnects, so that no message stays leased to a client that has
+    /// left. Any other action may have several steps, and gets a task in which it outlives its client for a short time.
+    pub(super) fn run_action<T: Send + 'static>(
+        self: &Arc<Self>,
+        action: &str,
+        handler: impl Future<Output = T> + Send + 'static,
+    ) -> impl Future<Output = Result<T, RequestTimeout>> + Send {
+        let limit = self.api.time_limits().request;
+        if is_message_action(action) {
+            return Either::Left(self.node.run_request(limit, pending(), handler));
+        }
+        let (node, (connected, disconnected)) = (Arc::clone(&self.node), client_presence());
+        let task = self.node.supervisor.spawn("queue request", async move {
+            node.run_request(limit, disconnected, handler).await
+        });
+        Either::Right(async move {
+            let _connected = connected;
+            let stopped = |_| RequestTimeout("The node is stopping.".to_owned());
+            task.await.map_err(stopped)?
+        })
+    }
+}
+
+/// Whether an action sends, receives or settles messages.
+fn is_message_action(action: &str) -> bool {
+    let action = action.trim_end_matches("Batch");
+    action == "Publish" || action.ends_with("Message") || action.ends_with("MessageVisibility")
+}
+
+/// Each form's own function; one that is not served yet says so in its own words.
+pub(super) fn answer(
+    queues: Arc<Queues>,
+    asked: QueueRequest,
+) -> BoxFuture<'static, Response<Body>> {
+    match asked.form() {
+        Form::SqsJson | Form::SqsQuery => Box::pin(sqs::answer(queues, asked)),
+        Form::Sns => Box::pin(sns::answer(queues, asked)),
+        Form::Cmq => Box::pin(cmq::answer(queues, asked)),
+    }
+}

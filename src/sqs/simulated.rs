@@ -1,0 +1,92 @@
+//! SQS requests for the simulated cluster, which has no sockets. Compiled only with the feature `sim`.
+//!
+//! A request is signed as an SDK would sign it, and is then answered by the same function as a request from a listener.
+
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use axum::http::Request;
+use bytes::Bytes;
+use data_encoding::HEXLOWER;
+use ring::hmac::{HMAC_SHA256, Key, sign};
+
+use super::listener::answer;
+use super::sigv4::sha256;
+use super::wire::QueueRequest;
+use super::{Queues, QueuesOptions};
+use leveret_core::Node;
+use leveret_core::alarm::Limits;
+use leveret_management::api::Api;
+use leveret_management::host::{About, Host};
+use leveret_management::{ApiOptions, Names};
+use leveret_pubsub::push::{PushOptions, Shared, Trust};
+use leveret_shovel::Shovels;
+
+const HOST: &str = "simulated";
+const ALGORITHM: &str = "AWS4-HMAC-SHA256";
+
+impl Queues {
+    /// Creates the handlers of a simulated node with default options. They listen nowhere and push nothing.
+    #[must_use]
+    pub fn simulated(node: &Arc<Node>) -> Option<Arc<Self>> {
+        let names = Names {
+            node: node.cluster.node_name().to_owned(),
+            cluster_id: String::new(),
+            version: String::new(),
+            product: String::new(),
+            default_queue_type: String::new(),
+            cluster_tags: Vec::new(),
+            node_tags: Vec::new(),
+        };
+        let api = Api::new(
+            Arc::clone(node),
+            names,
+            Limits::new(u64::MAX, 0, PathBuf::new()),
+            Vec::new(),
+            ApiOptions::default(),
+            Shovels::new(Arc::clone(node), false),
+            Host::new(About::default(), Arc::default()).0,
+        );
+        let trust = Trust::read(None).ok()?;
+        let pushes = Shared::new(Arc::clone(node), PushOptions::default(), trust);
+        let options = QueuesOptions::default();
+        Some(Self::new(Arc::clone(node), api, pushes, options))
+    }
+
+    /// Answers an SQS action in the JSON protocol with a status and a body. `date` is the value of `X-Amz-Date`.
+    pub async fn simulated_sqs(
+        self: Arc<Self>,
+        (key, secret): (&str, &str),
+        date: &str,
+        action: &str,
+        body: String,
+    ) -> Option<(u16, Bytes)> {
+        let scope = format!("{}/us-east-1/sqs/aws4_request", date.get(..8)?);
+        let canonical = format!(
+            "POST\n/\n\nhost:{HOST}\n\nhost\n{}",
+            sha256(body.as_bytes())
+        );
+        let signed = [ALGORITHM, date, &scope, &sha256(canonical.as_bytes())].join("\n");
+        let mut signature = format!("AWS4{secret}").into_bytes();
+        for part in scope.split('/').chain([signed.as_str()]) {
+            let tag = sign(&Key::new(HMAC_SHA256, &signature), part.as_bytes());
+            signature = tag.as_ref().to_vec();
+        }
+        let authorization = format!(
+            "{ALGORITHM} Credential={key}/{scope}, SignedHeaders=host, Signature={}",
+            HEXLOWER.encode(&signature)
+        );
+        let request = Request::post("/")
+            .header("host", HOST)
+            .header("x-amz-date", date)
+            .header("x-amz-target", format!("AmazonSQS.{action}"))
+            .header("authorization", authorization);
+        let (parts, ()) = request.body(()).ok()?.into_parts();
+        let peer = (Ipv4Addr::LOCALHOST, 1).into();
+        let response = answer(self, QueueRequest::new(parts, body.into(), "http", peer)).await;
+        let status = response.status().as_u16();
+        let body = axum::body::to_bytes(response.into_body(), usize::MAX).await;
+        Some((status, body.ok()?))
+    }
+}

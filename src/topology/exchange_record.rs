@@ -1,0 +1,156 @@
+//! Exchanges, as records: their types, and what their arguments and policies mean.
+//!
+//! Not here: who may declare one ([`super::exchange`]), routing.
+
+use std::sync::Arc;
+
+use super::policy::Effective;
+use super::record::HISTORY_PREFIX;
+use super::table::{integer, lookup, text};
+use super::traces::traced;
+use leveret_amqp::FieldTable;
+use leveret_base::NodeId;
+
+/// An exchange's type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExchangeKind {
+    /// `direct`.
+    Direct,
+    /// `fanout`.
+    Fanout,
+    /// `topic`.
+    Topic,
+    /// `headers`.
+    Headers,
+    /// `x-consistent-hash`: one target by the hash of the key, a header or a property; binding keys are weights.
+    ConsistentHash,
+    /// `x-modulus-hash`: one binding by the hash of the keys.
+    ModulusHash,
+    /// `x-random`: any one binding.
+    Random,
+    /// `x-local-random`: any one queue. Every node serves every queue, so all are local.
+    LocalRandom,
+    /// `x-delayed-message`: routes as its argument `x-delayed-type` says, and messages wait for their header `x-delay`.
+    Delayed,
+    /// `x-recent-history`: fanout, and what is bound to it gets the last messages first.
+    RecentHistory,
+}
+
+impl ExchangeKind {
+    /// The type's name.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Direct => "direct",
+            Self::Fanout => "fanout",
+            Self::Topic => "topic",
+            Self::Headers => "headers",
+            Self::ConsistentHash => "x-consistent-hash",
+            Self::ModulusHash => "x-modulus-hash",
+            Self::Random => "x-random",
+            Self::LocalRandom => "x-local-random",
+            Self::Delayed => "x-delayed-message",
+            Self::RecentHistory => "x-recent-history",
+        }
+    }
+
+    pub(super) fn from_name(name: &str) -> Option<Self> {
+        match name {
+            "x-consistent-hash" => Some(Self::ConsistentHash),
+            "x-modulus-hash" => Some(Self::ModulusHash),
+            "x-random" => Some(Self::Random),
+            "x-local-random" => Some(Self::LocalRandom),
+            "x-delayed-message" => Some(Self::Delayed),
+            "x-recent-history" => Some(Self::RecentHistory),
+            "direct" => Some(Self::Direct),
+            "fanout" => Some(Self::Fanout),
+            "topic" => Some(Self::Topic),
+            "headers" => Some(Self::Headers),
+            _ => None,
+        }
+    }
+}
+
+/// An exchange.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Exchange {
+    /// Its vhost.
+    pub vhost: Arc<str>,
+    /// Its name; empty for the default exchange.
+    pub name: Arc<str>,
+    /// Its type.
+    pub kind: ExchangeKind,
+    /// Survives restarts.
+    pub durable: bool,
+    /// Deleted with its last outgoing binding.
+    pub auto_delete: bool,
+    /// Refuses publishes.
+    pub internal: bool,
+    /// Arguments.
+    pub arguments: FieldTable,
+    /// `alternate-exchange`, by its arguments or else its policy.
+    pub alternate: Option<String>,
+    /// What becomes of messages published to it is noted.
+    pub traced: bool,
+    /// The policies that apply to it.
+    pub effective: Option<Arc<Effective>>,
+    /// The node that declared it.
+    pub node: NodeId,
+    /// That node's incarnation.
+    pub incarnation: u64,
+}
+
+impl Exchange {
+    /// The type it routes as: its own, or what stands behind x-delayed-message.
+    #[must_use]
+    pub fn routes_as(&self) -> ExchangeKind {
+        match self.kind {
+            ExchangeKind::Delayed => delayed_kind(&self.arguments).unwrap_or(ExchangeKind::Direct),
+            kind => kind,
+        }
+    }
+
+    /// How many messages it keeps for what is bound to it later, and in which queue; only x-recent-history does.
+    #[must_use]
+    pub fn history(&self) -> Option<(String, u64)> {
+        if self.kind != ExchangeKind::RecentHistory {
+            return None;
+        }
+        let length = lookup(&self.arguments, HISTORY_LENGTH).and_then(integer);
+        let length = length.and_then(|length| u64::try_from(length).ok());
+        Some((
+            history_queue(&self.name),
+            length.unwrap_or(HISTORY_LENGTH_DEFAULT),
+        ))
+    }
+
+    /// Takes over what the policies say now.
+    pub(super) fn set_effective(&mut self, effective: Option<Arc<Effective>>) {
+        const KEY: &str = "alternate-exchange";
+        let policy = effective
+            .as_ref()
+            .and_then(|effective| lookup(&effective.definition, KEY));
+        let value = lookup(&self.arguments, KEY).or(policy);
+        let word = value.and_then(text);
+        self.alternate = word.map(|word| String::from_utf8_lossy(word).into_owned());
+        self.traced = traced(&self.arguments, effective.as_deref());
+        self.effective = effective;
+    }
+}
+
+/// The argument of x-recent-history that says how many messages it keeps.
+pub(super) const HISTORY_LENGTH: &str = "x-recent-history-length";
+/// RabbitMQ's default.
+const HISTORY_LENGTH_DEFAULT: u64 = 20;
+
+/// The queue that keeps an exchange's last messages.
+pub fn history_queue(exchange: &str) -> String {
+    format!("{HISTORY_PREFIX}{exchange}")
+}
+
+/// What `x-delayed-type` names, if it is a type that can stand behind x-delayed-message.
+pub(super) fn delayed_kind(arguments: &FieldTable) -> Option<ExchangeKind> {
+    let name = lookup(arguments, "x-delayed-type").and_then(text)?;
+    let kind = ExchangeKind::from_name(std::str::from_utf8(name).ok()?)?;
+    (kind != ExchangeKind::Delayed).then_some(kind)
+}

@@ -1,0 +1,208 @@
+//! Access keys: by which programs prove who they are where each request is signed, and none carries a password.
+//!
+//! Need: a signature is checked with the secret itself, so it cannot be kept as a hash. Shape: records by id, each of one user
+//! in one vhost, with the secret as it was sealed by whoever sent the command. Invariants: a key goes with its user and its
+//! vhost; an id never passes from one user to another. Limits: [`KEYS_PER_USER_MAX`].
+//! Not here: what seals and opens secrets ([`leveret_cluster`]), who may have which key.
+
+use std::collections::BTreeMap;
+
+use bytes::BufMut;
+
+use super::command::{CodecError, TopologyReply};
+use super::{Topology, no_vhost, precondition};
+use leveret_amqp::{ProtocolError, ReplyCode};
+use leveret_base::Millis;
+use leveret_base::coding::{Reader, Writer};
+use leveret_base::limits::KEYS_PER_USER_MAX;
+
+/// An access key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AccessKey {
+    /// Its id, which requests name.
+    pub id: String,
+    /// Whose rights it has.
+    pub user: String,
+    /// Where.
+    pub vhost: String,
+    /// Its secret, sealed.
+    pub sealed: Vec<u8>,
+    /// When it was made, or imported last.
+    pub created: Millis,
+    /// For people.
+    pub note: String,
+}
+
+/// One change of access keys, from [`ClusterLevel::FOURTH`](leveret_base::ClusterLevel::FOURTH) on. Answers are `Done` or `Failed`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KeyCommand {
+    /// Makes a key, or replaces one of the same user. 404 without the user, 530 without the vhost, 406 if the id is another
+    /// user's or the user has as many as it may.
+    Put {
+        id: String,
+        user: String,
+        vhost: String,
+        sealed: Vec<u8>,
+        note: String,
+    },
+    /// The same secret in another seal, if the key still has the one it was opened from.
+    Reseal {
+        id: String,
+        from: Vec<u8>,
+        to: Vec<u8>,
+    },
+    /// `Done` also if there is none.
+    Delete { id: String },
+}
+
+impl Topology {
+    pub(super) fn change_keys(
+        &mut self,
+        now: Millis,
+        command: KeyCommand,
+    ) -> Result<TopologyReply, ProtocolError> {
+        match command {
+            KeyCommand::Put {
+                id,
+                user,
+                vhost,
+                sealed,
+                note,
+            } => {
+                self.check_key(&id, &user, &vhost)?;
+                let key = AccessKey {
+                    id: id.clone(),
+                    user,
+                    vhost,
+                    sealed,
+                    created: now,
+                    note,
+                };
+                self.keys.insert(id, key);
+            }
+            KeyCommand::Reseal { id, from, to } => {
+                if let Some(key) = self.keys.get_mut(&id).filter(|key| key.sealed == from) {
+                    key.sealed = to;
+                }
+            }
+            KeyCommand::Delete { id } => drop(self.keys.remove(&id)),
+        }
+        self.changed();
+        Ok(TopologyReply::Done)
+    }
+
+    fn check_key(&self, id: &str, user: &str, vhost: &str) -> Result<(), ProtocolError> {
+        if !self.users.contains_key(user) {
+            let text = format!("no such user: '{user}'");
+            return Err(ProtocolError::new(ReplyCode::NotFound, text));
+        }
+        if !self.vhosts.contains_key(vhost) {
+            return Err(no_vhost(vhost));
+        }
+        match self.keys.get(id) {
+            Some(known) if known.user == user => return Ok(()),
+            Some(_) => {
+                let text = format!("access key '{id}' is another user's");
+                return Err(precondition(text));
+            }
+            None => {}
+        }
+        let own = self.keys.values().filter(|key| key.user == user).count();
+        match own < KEYS_PER_USER_MAX {
+            true => Ok(()),
+            false => Err(precondition(format!(
+                "user '{user}' has {own} access keys, as many as there may be"
+            ))),
+        }
+    }
+
+    /// An access key by its id.
+    #[must_use]
+    pub fn key(&self, id: &str) -> Option<&AccessKey> {
+        self.keys.get(id)
+    }
+
+    /// Access keys, by id.
+    pub fn keys(&self) -> impl Iterator<Item = &AccessKey> {
+        self.keys.values()
+    }
+}
+
+impl KeyCommand {
+    pub(super) fn encode(&self, out: &mut impl BufMut) {
+        match self {
+            Self::Put {
+                id,
+                user,
+                vhost,
+                sealed,
+                note,
+            } => {
+                out.put_u8(1);
+                for text in [id, user, vhost, note] {
+                    out.put_blob(text.as_bytes());
+                }
+                out.put_blob(sealed);
+            }
+            Self::Reseal { id, from, to } => {
+                out.put_u8(2);
+                for bytes in [id.as_bytes(), from, to] {
+                    out.put_blob(bytes);
+                }
+            }
+            Self::Delete { id } => {
+                out.put_u8(3);
+                out.put_blob(id.as_bytes());
+            }
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        Ok(match reader.u8()? {
+            1 => Self::Put {
+                id: reader.text()?,
+                user: reader.text()?,
+                vhost: reader.text()?,
+                note: reader.text()?,
+                sealed: reader.blob()?.to_vec(),
+            },
+            2 => Self::Reseal {
+                id: reader.text()?,
+                from: reader.blob()?.to_vec(),
+                to: reader.blob()?.to_vec(),
+            },
+            3 => Self::Delete { id: reader.text()? },
+            other => return Err(CodecError::UnknownTag(other)),
+        })
+    }
+}
+
+/// All keys, for a snapshot.
+pub(super) fn put_keys(out: &mut Vec<u8>, keys: &BTreeMap<String, AccessKey>) {
+    out.put_varint(keys.len() as u64);
+    for key in keys.values() {
+        for text in [&key.id, &key.user, &key.vhost, &key.note] {
+            out.put_blob(text.as_bytes());
+        }
+        out.put_blob(&key.sealed);
+        out.put_varint(key.created.0);
+    }
+}
+
+pub(super) fn get_keys(reader: &mut Reader<'_>) -> Result<BTreeMap<String, AccessKey>, CodecError> {
+    let mut keys = BTreeMap::new();
+    for _ in 0..reader.varint()? {
+        let (id, user) = (reader.text()?, reader.text()?);
+        let (vhost, note) = (reader.text()?, reader.text()?);
+        let key = AccessKey {
+            id: id.clone(),
+            user,
+            vhost,
+            sealed: reader.blob()?.to_vec(),
+            created: Millis(reader.varint()?),
+            note,
+        };
+        keys.insert(id, key);
+    }
+    Ok(keys)
+}

@@ -1,0 +1,59 @@
+//! Tests of the rules for cluster members.
+
+use super::{Formation, MembersCommand, NodeRecord, NodeState, Topology, TopologyCommand};
+use leveret_base::{ClusterLevel, Millis, NodeId};
+use leveret_queue::Meta;
+
+const META: Meta = Meta {
+    index: 1,
+    now: Millis(1),
+};
+
+/// Returns a topology at `level` in which node 2 has joined, was removed, and has then announced its start.
+fn after_removed_node_starts(level: ClusterLevel) -> Topology {
+    let founder = NodeRecord {
+        id: NodeId(1),
+        name: "rabbit@a".to_owned(),
+        address: "a:1".to_owned(),
+        token: 1,
+        incarnation: 0,
+        state: NodeState::Active,
+    };
+    let mut topology = Topology::new();
+    for command in [
+        MembersCommand::Form(Formation {
+            cluster: 7,
+            nodes: vec![founder],
+        }),
+        MembersCommand::Raise { level },
+        MembersCommand::AddNode {
+            name: "rabbit@b".to_owned(),
+            address: "b:1".to_owned(),
+            token: 2,
+        },
+        MembersCommand::RemoveNode { node: NodeId(2) },
+    ] {
+        topology.apply(META, TopologyCommand::Members(command));
+    }
+    let start = TopologyCommand::OpenNode {
+        node: NodeId(2),
+        incarnation: 1,
+        first: None,
+    };
+    topology.apply(META, start);
+    topology
+}
+
+#[test]
+fn a_removed_node_cannot_create_its_record_again() {
+    let topology = after_removed_node_starts(ClusterLevel::SIXTH);
+    assert!(topology.has_left(NodeId(2)));
+    assert_eq!(topology.nodes().count(), 1);
+}
+
+#[test]
+fn below_level_six_the_record_returns_and_counts_as_leaving() {
+    let topology = after_removed_node_starts(ClusterLevel::FIFTH);
+    let leaving: Vec<bool> = topology.nodes().map(NodeRecord::is_leaving).collect();
+    assert_eq!(leaving, [false, true]);
+}

@@ -1,0 +1,68 @@
+//! The parts of a queue: the command that changes them, and their encoding in commands and snapshots.
+
+use bytes::BufMut;
+
+use super::command::{CodecError, TopologyReply};
+use super::record::{Part, PartState};
+use super::{Topology, precondition};
+use leveret_amqp::ProtocolError;
+use leveret_base::coding::{Reader, Writer};
+use leveret_base::{QueueId, SetId};
+
+impl Topology {
+    /// Replaces the parts of a queue, if it has the `expected` ones. A repeat of the command succeeds.
+    pub(super) fn set_parts(
+        &mut self,
+        queue: QueueId,
+        expected: Option<&[Part]>,
+        parts: Vec<Part>,
+    ) -> Result<TopologyReply, ProtocolError> {
+        let known = parts.iter().all(|part| self.sets.contains_key(&part.set));
+        let active = parts.iter().any(|part| part.state == PartState::Active);
+        let record = self.queue_by_id(queue).filter(|record| !record.is_local());
+        let Some(record) = record.filter(|_| known && active) else {
+            let text = format!("queue {queue} or one of its broker sets no longer exists");
+            return Err(precondition(text));
+        };
+        if expected.is_some_and(|expected| record.parts != expected && record.parts != parts) {
+            let text = format!("{} was moved by another request", record.title());
+            return Err(precondition(text));
+        }
+        let mut record = record.clone();
+        record.parts = parts;
+        self.insert_queue(record.clone());
+        self.parts_version += 1;
+        self.changed();
+        Ok(TopologyReply::Queue {
+            record: Box::new(record),
+            created: false,
+        })
+    }
+}
+
+pub(super) fn put_parts(out: &mut impl BufMut, parts: &[Part]) {
+    out.put_varint(parts.len() as u64);
+    for part in parts {
+        out.put_u32_le(part.set.0);
+        out.put_u8(match part.state {
+            PartState::Active => 0,
+            PartState::Draining => 1,
+            PartState::Incoming => 2,
+        });
+    }
+}
+
+pub(super) fn get_parts(reader: &mut Reader<'_>) -> Result<Vec<Part>, CodecError> {
+    let mut parts = Vec::new();
+    for _ in 0..reader.varint()? {
+        let set = SetId(reader.u32()?);
+        let state = match reader.u8()? {
+            0 => PartState::Active,
+            1 => PartState::Draining,
+            2 => PartState::Incoming,
+            other => return Err(CodecError::UnknownTag(other)),
+        };
+        parts.push(Part { set, state });
+    }
+    Ok(parts)
+}
