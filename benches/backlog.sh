@@ -1,7 +1,9 @@
 #!/usr/bin/env bash
-# Fills one queue with messages of 100 bytes, kills the node, and prints its memory and the time to the first delivery.
+# Fills one queue with 100-byte messages and prints the node's memory use. Then kills the node and measures the time to the first delivery.
 #
-#   benches/backlog.sh [MESSAGES]       100 million without it, which take 15 GB. Settings by environment: LEVERET, BENCH, PORT.
+#   benches/backlog.sh [MESSAGES]
+#
+# The default is 100 million messages, which take 15 GB. Environment variables: LEVERET, BENCH, PORT.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# Runs leveret-bench against three RabbitMQ nodes and three Leveret nodes on this machine, prints a table: 1 KiB persistent,
-# quorum queue, confirms (window 1000), manual acks (every 100, prefetch 1000), through the queue's leader and another node.
-# CPU is of all three nodes. Settings by environment: SECONDS_EACH, WARMUP, LEVERET, BENCH, RABBITMQ_ROOT, KEEP=1.
-# RABBITMQ_ROOT: a folder with another Debian in it whose RabbitMQ is to be run (by chroot) in place of the installed one.
+# Runs leveret-bench against three RabbitMQ nodes and three Leveret nodes on this host, and prints a table.
+# The workload is persistent 1 KiB messages on a quorum queue, with confirms (window 1000) and manual acks (every 100, prefetch 1000).
+# It runs once through the queue's leader and once through another node. CPU time is the sum over all three nodes.
+#
+# Environment variables: SECONDS_EACH, WARMUP, LEVERET, BENCH, RABBITMQ_ROOT, KEEP=1.
+# RABBITMQ_ROOT names a Debian chroot whose RabbitMQ runs instead of the installed one.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . benches/three-nodes.sh
@@ -61,7 +63,7 @@ for i in 1 2 3; do
   : > "$rabbit_dir/empty.conf"
   in_rabbit "$i" /usr/lib/rabbitmq/bin/rabbitmq-server > "$dir/rabbit-$i.out" 2>&1 &
   started+=($!)
-  # The first one makes the cookie that all of them need.
+  # The first node creates the Erlang cookie that all nodes need.
   ready "rabbitmq $i" $((rabbit_port + i))
   if [ "$i" != 1 ]; then
     for step in stop_app "join_cluster bench$$-1@localhost" start_app; do
@@ -73,7 +75,7 @@ done
 
 leveret_nodes "$dir/leveret" "$leveret_port"
 
-leader() { # the node that leads the only queue's set
+leader() { # prints the node that leads the broker set of the only queue
   "$leveret" cluster --config "$dir/leveret/1/conf" --node "127.0.0.11:$((leveret_port + 10))" status | awk '
     /^Broker sets/ { part = 1; next } /^Replicas/ { part = 2; next }
     part == 1 && $4 == 1 { set = $1 }

@@ -1,14 +1,16 @@
 #!/usr/bin/env bash
-# Runs the same loads against several brokers in turn and prints a table: medians, and how they stand to the first broker's.
+# Runs the same workloads against several brokers in turn, and prints the medians and their ratios to the first broker.
 #
-#   benches/compare.sh [NAME=BROKER]...       without any: rabbitmq=rabbitmq leveret=target/release/leveret
+#   benches/compare.sh [NAME=BROKER]...       default: rabbitmq=rabbitmq leveret=target/release/leveret
 #
-# BROKER is the path of a Leveret binary, or `rabbitmq` for the installed one: both are started on ports of their own; or HOST:PORT,PID
-# of a broker that runs here, LavinMQ for example. Settings by environment: ROUNDS, SECONDS_EACH, WARMUP, BENCH, PORT, CASES (a pattern
-# of titles), KEEP=1; NODES=3 starts each Leveret binary as a cluster, and counts the CPU and memory of all its nodes.
-# BROKER_CORES and BENCH_CORES, lists as `taskset -c` takes them, say where the brokers that are started and the load generator run.
-# SQS=1 measures Amazon SQS in the place of AMQP; BROKER may then be `elasticmq`, which Maven fetches and which first gets JVM_WARMUP
-# seconds of load.
+# BROKER is the path of a Leveret binary, or `rabbitmq` for the installed RabbitMQ. The script starts these on separate ports.
+# BROKER can also be HOST:PORT,PID of a broker that already runs on this host, such as LavinMQ.
+#
+# Environment variables: ROUNDS, SECONDS_EACH, WARMUP, BENCH, PORT, CASES (a pattern that selects workloads by title), KEEP=1.
+# NODES=3 starts each Leveret binary as a cluster, and sums the CPU and memory of its nodes.
+# BROKER_CORES and BENCH_CORES pin the started brokers and the load generator to cores, in the format of `taskset -c`.
+# SQS=1 measures the Amazon SQS API instead of AMQP. BROKER can then be `elasticmq`, which is fetched with Maven and warmed up for
+# JVM_WARMUP seconds.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -61,7 +63,7 @@ bench() { # name options...
 
 start_rabbitmq() { # name port
   local home=$dir/$1 node="bench$$-$2@localhost" server=${RABBITMQ_SERVER:-rabbitmq-server} known
-  # The packaged wrapper changes user; the script beneath it does not.
+  # The packaged wrapper switches to another user, so run the underlying script.
   known=/usr/lib/rabbitmq/bin/rabbitmq-server
   if [ -x $known ] && [ "$server" = rabbitmq-server ]; then server=$known; fi
   : > "$home/empty.conf"
@@ -81,7 +83,7 @@ start_leveret() { # name port binary
   local home=$dir/$1
   printf '%s\n' "listeners.tcp.default = 127.0.0.1:$2" "prometheus.tcp.ip = 127.0.0.1" "prometheus.tcp.port = $(($2 + 1))" \
     "management.tcp.ip = 127.0.0.1" "management.tcp.port = $(($2 + 2))" > "$home/conf"
-  # Releases without queues over HTTP refuse the key.
+  # Releases without the HTTP queue APIs reject this key.
   if grep -aq 'leveret\.http\.tcp' "$3"; then echo "leveret.http.tcp.port = $(($2 + 3))" >> "$home/conf"; fi
   "${on_broker_cores[@]}" "$3" --data-dir "$home/data" --config "$home/conf" > "$home/out" 2>&1 &
   pid[$1]=$!
@@ -107,7 +109,7 @@ start_elasticmq() { # name port
   started+=($!)
   ready "$1"
   bench "$1" --publishers 32 --consumers 64 --seconds "${JVM_WARMUP:-240}" --delete > /dev/null || fail "$1 failed while it warmed up"
-  # Only now: on few cores its compiler hardly gets a turn.
+  # Pin the JVM only after the warm-up, because its JIT compiler gets little CPU time on few cores.
   [ -z "${BROKER_CORES:-}" ] || taskset -apc "$BROKER_CORES" "${pid[$1]}" > /dev/null
 }
 
@@ -128,9 +130,9 @@ ready() { # name
   fail "$1 did not become ready"
 }
 
-for given; do
-  name=${given%%=*} broker=${given#*=}
-  [ "$name" != "$given" ] || fail "NAME=BROKER is wanted, not $given"
+for argument; do
+  name=${argument%%=*} broker=${argument#*=}
+  [ "$name" != "$argument" ] || fail "NAME=BROKER is wanted, not $argument"
   port=$((first_port + 50 * ${#names[@]}))
   names+=("$name")
   mkdir -p "$dir/$name"
@@ -143,7 +145,7 @@ for given; do
   esac
 done
 
-field() { # json path, as `consumed_per_s` or `confirm_us.p99`
+field() { # json path; the path is `consumed_per_s` or `confirm_us.p99`, for example
   local json=$1 path=$2
   while [ "$path" != "${path#*.}" ]; do
     json=${json#*\"${path%%.*}\":}
@@ -166,7 +168,7 @@ row() { # title file
   echo
 }
 
-# Brokers take turns within a round, so that what the machine does meanwhile is done to all of them.
+# Brokers take turns within each round, so that background load on the host affects them equally.
 measure() { # title "FIELD=its title;..." bench options...
   local title=$1 fields=$2 round name json wanted fresh=(--purge)
   shift 2
@@ -207,21 +209,21 @@ if [ -n "$sqs" ]; then
   exit
 fi
 memory 'idle: MB' VmRSS
-# Once, and first: later there is room that was freed.
+# Measure memory growth once and first, because later runs would reuse freed memory.
 rounds=1 measure '1,000 durable queues' 'broker_grew_mb=MB more' --queues 1000 --rate 1
 rounds=1 measure '1,000 idle connections' 'broker_grew_mb=MB more' --idle 1000 --rate 1
 both="published_per_s=published/s;$cost"
-lasting=(--queue-type quorum --confirm 1000 --ack-every 100 --prefetch 1000)
-measure '1 KiB' "$both" --size 1024 "${lasting[@]}"
-measure '1 KiB, a write each' "$both" --size 1024 --write-each "${lasting[@]}"
-measure '16 B' "$both" --size 16 "${lasting[@]}"
-measure '1 KiB, 10 queues' "$both" --size 1024 --queues 10 --publishers 10 --consumers 10 "${lasting[@]}"
-measure '1 KiB, publish only' 'published_per_s=published/s;broker_cpu_us_per_message=CPU us' --size 1024 --publish-only "${lasting[@]}"
+durable=(--queue-type quorum --confirm 1000 --ack-every 100 --prefetch 1000)
+measure '1 KiB' "$both" --size 1024 "${durable[@]}"
+measure '1 KiB, a write each' "$both" --size 1024 --write-each "${durable[@]}"
+measure '16 B' "$both" --size 16 "${durable[@]}"
+measure '1 KiB, 10 queues' "$both" --size 1024 --queues 10 --publishers 10 --consumers 10 "${durable[@]}"
+measure '1 KiB, publish only' 'published_per_s=published/s;broker_cpu_us_per_message=CPU us' --size 1024 --publish-only "${durable[@]}"
 backlog=20000 measure '1 KiB, prefetch 1' "$cost" --queue-type quorum --ack-every 1 --prefetch 1
 for rate in 1000 10000; do
   measure "1 KiB, $rate a second" "confirm_us.p50=confirm p50 us;consume_us.p50=delivery p50 us;consume_us.p99=delivery p99 us;$stolen;broker_cpu_us_per_message=CPU us" \
     --size 1024 --write-each --rate "$rate" --queue-type quorum --confirm 1000 --ack-every 1 --prefetch 1000
 done
-# A publisher without confirms outruns any consumer: only a fixed count, all consumed, is a fair measure.
+# A publisher without confirms outruns any consumer, so the only fair measure is a fixed number of messages, all consumed.
 measure '16 B, automatic acks' "$cost" --size 16 --count "${COUNT:-1000000}" --queue-type classic --confirm 0 --ack-every 0
 memory 'most memory, MB' VmHWM

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What an idle cluster of three nodes costs with 1, 4 and 16 broker sets per node: CPU of each node in ms per second, and
-# resident memory. Settings by environment: SECONDS_EACH, SETS, LEVERET, BENCH.
+# Measures an idle three-node cluster with 1, 4 and 16 broker sets per node: each node's CPU time in ms per second, and its
+# resident memory. Environment variables: SECONDS_EACH, SETS, LEVERET, BENCH.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . benches/three-nodes.sh
@@ -10,7 +10,7 @@ leveret=${LEVERET:-target/release/leveret}
 bench=${BENCH:-target/release/leveret-bench}
 port=46710
 dir=$(mktemp -d)
-trap 'end_nodes "$dir"; rm -rf "$dir"' EXIT
+trap 'stop_nodes "$dir"; rm -rf "$dir"' EXIT
 
 ready() { # name port
   for _ in $(seq 120); do
@@ -28,7 +28,7 @@ resident_mb() { awk '/^VmRSS/ { print int($2 / 1024) }' "/proc/$1/status"; }
 printf '%-14s %6s %28s %20s\n' 'sets per node' sets 'CPU ms/s of each node' 'resident MB'
 for count in ${SETS:-1 4 16}; do
   leveret_nodes "$dir" "$port" "leveret.cluster.sets_per_node = $count"
-  # All sets are there, and have done what a start makes them do.
+  # Wait until all broker sets exist and have finished their startup work.
   for _ in $(seq 60); do [ "$(sets)" -ge $((count * 3)) ] && break; sleep 1; done
   sleep 10
   before=() cpu='' memory=''
@@ -41,6 +41,6 @@ for count in ${SETS:-1 4 16}; do
     memory+=" $(resident_mb "$pid")"
   done
   printf '%-14s %6s %28s %20s\n' "$count" "$(sets)" "$cpu" "$memory"
-  end_nodes "$dir"
+  stop_nodes "$dir"
   rm -rf "${dir:?}"/*
 done

@@ -1,11 +1,11 @@
-// What the suites of the Node clients share: where the broker is, names, deadlines, the way to restart a node.
+// Shared helpers for the Node.js client suites: broker URLs, unique names, timeouts and node restarts.
 import { readFileSync } from 'node:fs';
 import { connect } from 'node:net';
 
 export const url = process.env.BROKER_URL;
 export const wrongUrl = url.replace('guest:guest@', 'guest:wrong@');
 export const restartable = Boolean(process.env.BROKER_CONTROL);
-// Where TLS is spoken, and who is to be trusted; `undefined` with a broker that is not ours.
+// The TLS URL and CA certificate, or `undefined` if the tests run against an external broker.
 export const tls = process.env.BROKER_CERTIFICATES && {
   url: `amqps://guest:guest@127.0.0.1:${process.env.BROKER_TLS_PORT}/%2f`,
   ca: readFileSync(`${process.env.BROKER_CERTIFICATES}/ca.pem`),
@@ -15,7 +15,7 @@ export const PATIENCE = 30_000;
 let names = 0;
 export const name = (about) => `node-${about}-${process.pid}-${names++}`;
 
-// Asks the stage to do something to the node this client talks to, and waits until it is done.
+// Sends a command such as `restart` or `kill` for this client's node to the test runner, and waits until it completes.
 export function control(command) {
   const [host, port] = process.env.BROKER_CONTROL.split(':');
   return new Promise((resolve, reject) => {
@@ -35,7 +35,7 @@ export function within(promise, what) {
   return Promise.race([promise, late]).finally(() => clearTimeout(timer));
 }
 
-// A line of values that come when they come: `put` from callbacks, `await take()` in the test.
+// An asynchronous queue of values. Callbacks call `put`, and the test awaits `take()`.
 export class Arrivals {
   #values = [];
   #waiting = [];
@@ -53,7 +53,7 @@ export class Arrivals {
 
 export const pause = (ms) => new Promise((resolve) => { setTimeout(resolve, ms); });
 
-// Asks again until the answer is true.
+// Polls until the condition is true.
 export async function until(fact) {
   const end = Date.now() + PATIENCE;
   while (!await fact()) {

@@ -1,14 +1,14 @@
-// What the page says while nodes go and come.
+// The UI while nodes stop and restart.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { binary, over, three } from './cluster.mjs';
 import { later, path, unique, until, visit } from './stage.mjs';
 
 const skip = binary ? false : 'LEVERET_BIN names no binary';
-/** A browser says so of each request that finds nobody, or a node that has just begun. */
+/** The browser logs this error for each request to a node that is down or still starting. */
 const expected = ['Failed to load resource'];
 
-test('of three nodes one dies: the page names it, and the others go on', { skip }, async (t) => {
+test('when one of three nodes is killed, the UI shows it as down and the others keep working', { skip }, async (t) => {
   const [node, , dead] = await three();
   const name = unique('survives');
   await node.api('PUT', path`queues/${'/'}/${name}`, { durable: true, arguments: { 'x-queue-type': 'quorum' } });
@@ -58,7 +58,7 @@ test('without quorum the overview names the nodes that are down and the broker s
   await node.sees(3);
 });
 
-test('a broker starts again under an open page, which says so and then goes on by itself', { skip }, async (t) => {
+test('an open page reports a broker restart and recovers automatically', { skip }, async (t) => {
   const [node] = await three();
   later(t, over);
   const name = unique('stays');

@@ -1,6 +1,6 @@
-// All tests in one process, so that they share one browser; with words, only files whose names begin so: npm test queues messages
+// Runs all tests in one process, so that they share one browser. Arguments select files by prefix: npm test queues messages
 //
-// PAGE_PART=1/2 is the first of two parts that are as long as each other.
+// PAGE_PART=1/2 runs the first of two equal parts.
 import { readdirSync } from 'node:fs';
 
 const wanted = process.argv.slice(2);

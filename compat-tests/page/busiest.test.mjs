@@ -3,7 +3,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { accessible, queue, user, visit } from './stage.mjs';
 
-test('what holds the most is named, at the address of RabbitMQ’s top', async (t) => {
+test('the largest queues are listed at the route of RabbitMQ’s top plugin', async (t) => {
   const name = await queue(t, 'large', { messages: 3 });
   const page = await visit(t, '#/top', { refresh: 1 });
   await page.getByRole('heading', { name: 'Busiest' }).waitFor();
@@ -17,7 +17,7 @@ test('what holds the most is named, at the address of RabbitMQ’s top', async (
   await accessible(page);
 });
 
-test('it is for who monitors', async (t) => {
+test('the Busiest page requires the monitoring tag', async (t) => {
   const page = await visit(t, '#/', { as: await user(t, 'management') });
   await page.getByTestId('chart-rates').waitFor();
   assert.equal(await page.locator('nav a[href="#/top"]').count(), 0);

@@ -2,7 +2,7 @@
 import { test } from 'node:test';
 import { accessible, api, client, path, publish, queue, unique, until, visit } from './stage.mjs';
 
-test('a channel is listed with its mode, and shows who it consumes for', async (t) => {
+test('a channel is listed with its mode, and its page shows its consumers', async (t) => {
   const name = await queue(t, 'consumed');
   await publish(name, 'x');
   const connection = await client(t, unique('client'));

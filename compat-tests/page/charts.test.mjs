@@ -1,4 +1,4 @@
-// lib/chart.js: what all charts do.
+// lib/chart.js: behaviour that all charts share.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { accessible, api, later, path, queue, unique, until, visit } from './stage.mjs';
@@ -6,10 +6,10 @@ import { accessible, api, later, path, queue, unique, until, visit } from './sta
 const drawn = (page, id) =>
   page.waitForFunction((at) => document.querySelector(`[data-testid=chart-${at}] path.line`)?.getAttribute('d')?.includes('L'), id);
 
-test('a span that is drawn over one chart is looked at closer in all', async (t) => {
+test('dragging over one chart zooms all charts', async (t) => {
   const counted = async () => (await api('GET', 'overview?lengths_age=60&lengths_incr=5')).queue_totals.messages_ready_details?.samples;
   await until(async () => (await counted())?.length > 1, 'there are samples');
-  // The next samples would move the span under the pointer.
+  // Disable refresh, because new samples would move the span under the pointer.
   const page = await visit(t, '#/', { refresh: 0 });
   await drawn(page, 'lengths');
   const canvas = page.locator('[data-testid=chart-lengths] [role=slider]');
@@ -28,7 +28,7 @@ test('a span that is drawn over one chart is looked at closer in all', async (t)
   await range.selectOption('60');
   await page.waitForFunction(() => document.querySelectorAll('[data-testid=chart-range] option[value=zoom]').length === 0);
   assert.equal(await span('rates'), 60_000);
-  // The same by the keyboard.
+  // Zoom with the keyboard.
   await canvas.focus();
   await page.keyboard.press('+');
   assert.equal(await span('rates'), 30_000);
@@ -36,7 +36,7 @@ test('a span that is drawn over one chart is looked at closer in all', async (t)
   assert.equal(await span('rates'), 60_000);
 });
 
-test('a chart is pinned to the overview, and taken off again', async (t) => {
+test('a chart can be pinned to the overview and unpinned', async (t) => {
   const name = await queue(t, 'pinned', { messages: 2 });
   const page = await visit(t, `#/${path`queues/${'/'}/${name}`}`);
   await page.getByTestId('pin-lengths').click();
@@ -51,7 +51,7 @@ test('a chart is pinned to the overview, and taken off again', async (t) => {
   await pinned.waitFor({ state: 'detached' });
 });
 
-test('what happened stands as a line in the charts, and is told under the cursor', async (t) => {
+test('events appear as lines in charts and are described under the cursor', async (t) => {
   const policies = Boolean(await api('GET', 'leveret/events?count=1').catch(() => null));
   const name = unique('policy');
   if (policies) {
@@ -60,11 +60,11 @@ test('what happened stands as a line in the charts, and is told under the cursor
   }
   const page = await visit(t, '#/', { refresh: 1 });
   if (!policies) {
-    // As a node that has just started would answer.
+    // Mock a node that has just started.
     await page.route('**/api/nodes?columns=name%2Cuptime', (route) => route.fulfill({ json: [{ name, uptime: 20_000 }] }));
     await page.reload();
   }
-  // Within a minute it may have gone by.
+  // The event may already be outside the one-minute range.
   await page.getByTestId('chart-range').selectOption('600');
   await page
     .locator(`[data-testid=chart-rates] .mark.${policies ? 'policy' : 'node'}`)
@@ -73,7 +73,7 @@ test('what happened stands as a line in the charts, and is told under the cursor
   await drawn(page, 'lengths');
   const slider = page.locator('[data-testid=chart-lengths] [role=slider]');
   await slider.focus();
-  // Samples come meanwhile: from the first again, until the cursor has met it.
+  // New samples keep arriving, so sweep the cursor repeatedly until it reaches the event.
   let before;
   await until(async () => {
     const told = await slider.getAttribute('aria-valuetext');

@@ -1,6 +1,6 @@
-// Three nodes that a test may stop, kill and start again, each with the page of this folder in front.
+// A three-node cluster that tests can stop, kill and restart, with the working copy of the UI served in front of it.
 //
-// LEVERET_BIN names the binary. Each node has a loopback address of its own, so that ports are never taken.
+// LEVERET_BIN names the binary. Each node has its own loopback address, which avoids port conflicts.
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { mkdirSync, mkdtempSync, openSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
@@ -14,10 +14,10 @@ export const binary = process.env.LEVERET_BIN;
 const network = `127.${1 + (process.pid % 250)}.${(process.pid >> 8) % 250}`;
 /** @type {Promise<Node[]> | undefined} */
 let nodes;
-/** What ends with the tests, the last first. */
+/** Cleanup functions, run in reverse order. */
 const ends = [];
 
-/** Ends them all; a test that is the last to need them does so. */
+/** Stops the cluster. The last test that needs it calls this. */
 export async function over() {
   while (ends.length > 0) await ends.pop()();
   nodes = undefined;
@@ -52,7 +52,7 @@ class Node {
     });
   }
 
-  /** Ends it: by SIGTERM as an operator does, or by SIGKILL. */
+  /** Stops the node, gracefully with SIGTERM or abruptly with SIGKILL. */
   async end(signal = 'SIGTERM') {
     if (this.process.exitCode !== null || this.process.signalCode !== null) return;
     const ended = once(this.process, 'exit');
@@ -64,7 +64,7 @@ class Node {
     return api(method, where, body, undefined, `http://${this.host}:15672/`);
   }
 
-  /** Waits until it answers, and sees so many that run. */
+  /** Waits until this node responds and reports `count` running nodes. */
   async sees(count) {
     const running = async () => (await this.api('GET', 'nodes').catch(() => [])).filter((node) => node.running).length;
     await until(async () => {
@@ -74,7 +74,7 @@ class Node {
   }
 }
 
-/** The page of this folder in front of a node. */
+/** Serves the working copy of the UI in front of a node. */
 async function served(node) {
   const server = spawn(process.execPath, [join(import.meta.dirname, 'serve.mjs'), '--broker', `http://${node.host}:15672`, '--port', '0'], {
     stdio: ['ignore', 'pipe', 'inherit'],
@@ -84,7 +84,7 @@ async function served(node) {
   return server;
 }
 
-/** The nodes, which know each other. They last until the tests are over. */
+/** Starts the cluster on first use, and returns its nodes. They run until `stopCluster` is called. */
 export function three() {
   nodes ??= (async () => {
     const folder = mkdtempSync(join(tmpdir(), 'page-'));

@@ -3,7 +3,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { accessible, api, later, unique, user, visit } from './stage.mjs';
 
-test('the cluster shows its nodes and gets a name, which then stands above every page', async (t) => {
+test('the cluster page lists the nodes and renames the cluster, which updates the header', async (t) => {
   const before = await api('GET', 'cluster-name');
   const name = unique('cluster');
   later(t, () => api('PUT', 'cluster-name', before));
@@ -17,7 +17,7 @@ test('the cluster shows its nodes and gets a name, which then stands above every
   assert.deepEqual(await api('GET', 'cluster-name'), { name });
 });
 
-test('who only monitors sees the cluster and cannot rename it', async (t) => {
+test('a monitoring user can see the cluster but cannot rename it', async (t) => {
   const page = await visit(t, '#/cluster-name', { as: await user(t, 'monitoring') });
   await page.getByTestId('section-cluster-nodes').waitFor();
   assert.equal(await page.getByTestId('submit-cluster-name').count(), 0);

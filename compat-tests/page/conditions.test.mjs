@@ -5,7 +5,7 @@ import { accessible, client, isLeveret, queue, unique, until, visit } from './st
 
 const skip = (await isLeveret()) ? false : 'only Leveret judges conditions';
 
-/** Types into the search; the request by which the broker was asked for that. */
+/** Types into the search field, and returns the query parameters of the resulting request. */
 async function searched(page, id, text) {
   const last = text.split(/[ =~<>]/).at(-1);
   const asked = page.waitForRequest((request) => new URL(request.url()).searchParams.get('filter')?.endsWith(last));
@@ -13,7 +13,7 @@ async function searched(page, id, text) {
   return new URL((await asked).url()).searchParams;
 }
 
-test('the broker judges the conditions, and only the page that is seen is read', { skip }, async (t) => {
+test('the broker evaluates search conditions, and only the visible page is loaded', { skip }, async (t) => {
   const some = unique('chosen');
   const names = [await queue(t, `${some}.a`, { messages: 3 }), await queue(t, `${some}.b`)];
   const page = await visit(t, '#/queues');
@@ -23,14 +23,14 @@ test('the broker judges the conditions, and only the page that is seen is read',
   const rows = page.getByTestId('table-queues').locator('tbody tr');
   await page.getByTestId('count-queues').getByText('1 of').waitFor();
   await rows.getByRole('link', { name: names[0] }).waitFor();
-  // Half a condition is none yet.
+  // An incomplete condition is ignored.
   await page.getByTestId('search-queues').fill(`ready> ${some}`);
   await rows.getByRole('link', { name: names[1] }).waitFor();
   assert.equal(await rows.count(), 2);
   await accessible(page);
 });
 
-test('connections, channels and exchanges are found by conditions too', { skip }, async (t) => {
+test('search conditions also work for connections, channels and exchanges', { skip }, async (t) => {
   const some = unique('app');
   const connection = await client(t, some);
   const channel = await connection.createChannel();

@@ -6,7 +6,7 @@ import { accessible, api, user, visit } from './stage.mjs';
 const keys = await api('GET', 'leveret/configuration');
 const skip = keys ? false : 'this broker does not tell its configuration';
 
-test('what was said is shown with who said it; defaults are there when asked for', { skip }, async (t) => {
+test('configured keys are shown with their source, and defaults are shown on request', { skip }, async (t) => {
   const said = keys.filter((key) => key.source !== 'default');
   const silent = keys.find((key) => key.source === 'default' && key.key === 'heartbeat') ?? keys.find((key) => key.source === 'default');
   const page = await visit(t, '#/configuration');
@@ -23,7 +23,7 @@ test('what was said is shown with who said it; defaults are there when asked for
   await accessible(page);
 });
 
-test('the configuration is for administrators', { skip }, async (t) => {
+test('the Configuration page requires the administrator tag', { skip }, async (t) => {
   const page = await visit(t, '#/', { as: await user(t, 'monitoring') });
   await page.getByRole('link', { name: 'Log', exact: true }).waitFor();
   assert.equal(await page.getByRole('link', { name: 'Configuration' }).count(), 0);

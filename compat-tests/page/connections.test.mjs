@@ -4,7 +4,7 @@ import { once } from 'node:events';
 import { test } from 'node:test';
 import { accessible, api, client, path, publish, queue, unique, until, user, visit } from './stage.mjs';
 
-/** The API's row of a client, once it is there. */
+/** Waits until the API lists a client's connection, and returns its row. */
 async function rowOf(name) {
   let row;
   await until(async () => {
@@ -14,7 +14,7 @@ async function rowOf(name) {
   return row;
 }
 
-test('connections are listed, and taken together by application', async (t) => {
+test('connections are listed and grouped by application', async (t) => {
   const some = unique('app');
   for (const at of [1, 2]) {
     await client(t, `${some}-${at}`);
@@ -25,7 +25,7 @@ test('connections are listed, and taken together by application', async (t) => {
   await accessible(page);
   await page.getByTestId('group-by').selectOption('name');
   const groups = page.getByTestId('table-connections-by-name');
-  // Numbers tell apart what is the same application.
+  // Names that differ only in their numbers belong to the same application.
   const name = `${some}-1`.replace(/\d+/g, '*');
   await page.getByTestId('search-connections-by-name').fill(name);
   const row = groups.getByRole('row').filter({ has: page.getByRole('link', { name, exact: true }) });
@@ -37,7 +37,7 @@ test('connections are listed, and taken together by application', async (t) => {
   await page.getByTestId('table-connections-by-product').getByRole('link', { name: 'amqplib' }).first().waitFor();
 });
 
-test('a connection is closed with a reason, after it was said what it holds', async (t) => {
+test('closing a connection shows its unacknowledged messages and sends the reason', async (t) => {
   const [held, some] = [await queue(t, 'held'), unique('closed')];
   await publish(held, 'x');
   const connection = await client(t, some);
@@ -77,7 +77,7 @@ test('selected connections are closed together', async (t) => {
   assert.ok(await rowOf(`${some}-b`));
 });
 
-test('who only monitors sees connections, and closes none of others', async (t) => {
+test('a monitoring user can see the connections of others but cannot close them', async (t) => {
   const some = unique('seen');
   await client(t, some);
   const { name } = await rowOf(some);
@@ -89,7 +89,7 @@ test('who only monitors sees connections, and closes none of others', async (t) 
   assert.equal(await page.getByTestId('section-connection-close').count(), 0);
 });
 
-test('who has the tag management sees and closes their own', async (t) => {
+test('a management user can see and close only their own connections', async (t) => {
   const [own, other] = [unique('own'), unique('other')];
   const reader = await user(t, 'management');
   await client(t, own, reader);

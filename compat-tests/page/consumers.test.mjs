@@ -3,7 +3,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { accessible, client, isLeveret, path, queue, unique, user, visit } from './stage.mjs';
 
-/** Consumes with this tag, as this user. */
+/** Starts a consumer with the given tag, as the given user. */
 async function consume(t, name, consumerTag, args, as) {
   const connection = await client(t, unique('consumer'), as);
   const channel = await connection.createChannel();
@@ -11,7 +11,7 @@ async function consume(t, name, consumerTag, args, as) {
   await channel.consume(name, () => {}, { consumerTag, arguments: args });
 }
 
-test('consumers are listed with their arguments; what they are called stays text', async (t) => {
+test('consumers are listed with their arguments, and tags are not interpreted as HTML', async (t) => {
   const name = await queue(t, 'consumed');
   const tag = `${unique('tag')}<img src=x>`;
   await consume(t, name, tag, { 'x-priority': 7 });
@@ -33,7 +33,7 @@ test('consumers are listed with their arguments; what they are called stays text
   await row.getByText(tag, { exact: true }).waitFor();
 });
 
-test('who does not monitor sees only their own consumers', async (t) => {
+test('users without the monitoring tag see only their own consumers', async (t) => {
   const name = await queue(t, 'shared');
   const reader = await user(t, 'management');
   const [own, other] = [unique('own'), unique('other')];

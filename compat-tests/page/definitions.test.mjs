@@ -4,7 +4,7 @@ import { readFile } from 'node:fs/promises';
 import { test } from 'node:test';
 import { accessible, api, later, path, unique, until, user, visit } from './stage.mjs';
 
-/** A virtual host with a queue and a policy, deleted with the test. */
+/** Creates a virtual host with a queue and a policy. It is deleted when the test ends. */
 async function vhost(t) {
   const name = unique('defined');
   await api('PUT', path`vhosts/${name}`, {});
@@ -21,7 +21,7 @@ const choose = async (page, chosen) => {
   await page.getByTestId('submit-import').click();
 };
 
-test('the definitions of one virtual host are exported and go into another', async (t) => {
+test('the definitions of one virtual host can be exported and imported into another', async (t) => {
   const [from, to] = [await vhost(t), unique('copy')];
   await api('PUT', path`vhosts/${to}`, {});
   later(t, () => api('DELETE', path`vhosts/${to}`));
@@ -46,7 +46,7 @@ test('the definitions of one virtual host are exported and go into another', asy
   assert.ok(await api('GET', path`policies/${to}/limit`));
 });
 
-test('a file is compared first: new, different, staying, same; only what is selected is imported', async (t) => {
+test('an import is previewed as new, different, skipped and unchanged rows, and only selected rows are imported', async (t) => {
   const name = await vhost(t);
   const queue = (about, length) => ({
     vhost: name,
@@ -87,7 +87,7 @@ test('a file is compared first: new, different, staying, same; only what is sele
   assert.equal((await api('GET', path`queues/${name}/there`)).arguments['x-max-length'], 1);
 });
 
-test('what the broker refuses of a file is said, and what came before it is there', async (t) => {
+test('a failed import shows the error and keeps the definitions before the invalid one', async (t) => {
   const name = await vhost(t);
   const content = JSON.stringify({
     exchanges: [{ vhost: name, name: 'before', type: 'direct', durable: true, auto_delete: false, internal: false, arguments: {} }],
@@ -102,7 +102,7 @@ test('what the broker refuses of a file is said, and what came before it is ther
   assert.ok(await api('GET', path`exchanges/${name}/before`));
 });
 
-test('a file to show to others has no users and no logins', async (t) => {
+test('an export that omits secrets has no users and no credentials', async (t) => {
   const name = unique('secret');
   const { name: who } = await user(t, '');
   const { port } = (await api('GET', 'overview')).listeners.find((one) => one.protocol === 'amqp');
@@ -126,7 +126,7 @@ test('a file to show to others has no users and no logins', async (t) => {
   assert.ok(!content.includes('hunter2') && !content.includes(who));
 });
 
-test('what is no file of definitions is refused before anything is asked', async (t) => {
+test('an invalid definitions file is rejected before any request is sent', async (t) => {
   const page = await visit(t, '#/definitions');
   const says = (text) => page.getByTestId('section-import').getByTestId('form-error').getByText(text).waitFor();
   await choose(page, file('a.json', '{'));

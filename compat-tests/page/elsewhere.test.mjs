@@ -1,12 +1,12 @@
-// pages/elsewhere.js: bookmarks of pages that RabbitMQ's plugins have.
+// pages/unsupported.js: bookmarks of RabbitMQ's plugin pages.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { accessible, isLeveret, user, visit } from './stage.mjs';
 
-test('who follows a bookmark of a plugin’s page is told what there is in its place', async (t) => {
+test('the route of an unsupported plugin page links to an alternative', async (t) => {
   const leveret = await isLeveret();
   const page = await visit(t, '#/federation');
-  /** @type {[string, string, string][]} address, title, where it leads */
+  /** @type {[string, string, string][]} route, title, link to the alternative */
   const all = [
     ['#/federation-upstreams', 'Federation', '#/dynamic-shovels'],
     ['#/traces/rabbit@a', 'Trace files', leveret ? '#/trace' : '#/vhosts'],
@@ -21,7 +21,7 @@ test('who follows a bookmark of a plugin’s page is told what there is in its p
   await accessible(page);
 });
 
-test('nobody is sent where they may not go', async (t) => {
+test('alternatives that the user cannot access are not linked', async (t) => {
   const page = await visit(t, '#/top/ets', { as: await user(t, 'management') });
   await page.getByRole('heading', { name: 'Processes and tables' }).waitFor();
   assert.equal(await page.locator('main a').count(), 0);

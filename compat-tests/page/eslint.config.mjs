@@ -12,7 +12,7 @@ const rules = {
   'no-script-url': 'error',
   'max-lines': ['error', 600],
   complexity: ['error', 30],
-  // Users' text is always text.
+  // User-supplied text must never be interpreted as HTML.
   'no-restricted-properties': [
     'error',
     ...['innerHTML', 'outerHTML', 'insertAdjacentHTML', 'write'].map((property) => ({ property, message: 'Describe elements with `h`.' })),

@@ -7,7 +7,7 @@ import { accessible, api, later, path, queue, said, unique, until, user, visit }
 const at = (name) => path`exchanges/${'/'}/${name}`;
 const address = (name) => `#/${at(name)}`;
 
-/** An exchange that is deleted with the test. */
+/** Declares an exchange that is deleted when the test ends. */
 async function exchange(t, type, options = {}) {
   const name = unique(type);
   await api('PUT', at(name), { type, durable: true, ...options });
@@ -49,7 +49,7 @@ test('an exchange is added, listed and deleted', async (t) => {
   await until(async () => (await api('GET', at(name))) === null);
 });
 
-test('an exchange is bound, takes a message with several headers, and is deleted after its bindings were counted', async (t) => {
+test('an exchange can be bound, published to with headers, and deleted after a confirmation that counts its bindings', async (t) => {
   const [name, to] = [await exchange(t, 'direct'), await queue(t, 'bound')];
   const page = await visit(t, address(name), { expected: ['404'] });
   const outgoing = page.getByTestId('section-exchange-source');
@@ -78,7 +78,7 @@ test('an exchange is bound, takes a message with several headers, and is deleted
   assert.equal(await api('GET', at(name)), null);
 });
 
-test('why a message is routed where it is, over exchanges and the alternate one', async (t) => {
+test('the routing test explains routes through exchange bindings and an alternate exchange', async (t) => {
   const [fallback, last] = [await exchange(t, 'fanout'), await exchange(t, 'headers')];
   const first = await exchange(t, 'topic', { arguments: { 'alternate-exchange': fallback } });
   const [eu, kept] = [await queue(t, 'eu'), await queue(t, 'kept')];
@@ -104,7 +104,7 @@ test('why a message is routed where it is, over exchanges and the alternate one'
   assert.equal((await api('GET', path`queues/${'/'}/${kept}`)).messages, 0);
 });
 
-test('the default exchange leads to the queue of that very name', async (t) => {
+test('the default exchange routes only to the queue with the exact name', async (t) => {
   const name = await queue(t, 'Named.*');
   const page = await visit(t, address('amq.default'));
   const part = await unfold(page, 'exchange-routing');
@@ -117,7 +117,7 @@ test('the default exchange leads to the queue of that very name', async (t) => {
   assert.equal(await page.getByTestId('section-exchange-delete').count(), 0);
 });
 
-test('what is explained is what the broker does', async (t) => {
+test('the routing test agrees with the broker', async (t) => {
   const arguments_ = [
     {},
     { a: '1' },
@@ -164,7 +164,7 @@ test('what is explained is what the broker does', async (t) => {
   }
 });
 
-test('who has the tag management may look and publish', async (t) => {
+test('a management user can publish and test routing', async (t) => {
   const name = await exchange(t, 'fanout');
   const page = await visit(t, address(name), { as: await user(t, 'management') });
   await page.getByTestId('section-exchange-publish').waitFor();

@@ -3,14 +3,14 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { accessible, api, visit } from './stage.mjs';
 
-test('feature flags are listed as the API has them', async (t) => {
+test('all feature flags from the API are listed', async (t) => {
   const flags = await api('GET', 'feature-flags');
   const page = await visit(t, '#/feature-flags');
   await page.getByText(`${flags.length} feature flags`).waitFor();
   await accessible(page);
 });
 
-test('flags that wait after an upgrade come first and are enabled, experimental ones only by themselves', async (t) => {
+test('disabled stable flags are enabled together, and experimental flags only individually', async (t) => {
   const page = await visit(t, '#/');
   const flag = (name, state, stability) => ({ name, state, stability, desc: '', doc_url: '', provided_by: 'rabbit' });
   const flags = [flag('old', 'enabled', 'required'), flag('next', 'disabled', 'stable'), flag('maybe', 'disabled', 'experimental')];
@@ -33,7 +33,7 @@ test('flags that wait after an upgrade come first and are enabled, experimental 
   await page.getByTestId('dialog').getByText('Do not enable experimental features').waitFor();
 });
 
-test('deprecated features are listed, or it is said that there are none', async (t) => {
+test('deprecated features are listed, or the page reports that there are none', async (t) => {
   const features = await api('GET', 'deprecated-features');
   const page = await visit(t, '#/deprecated-features', { expected: features ? [] : ['404'] });
   await page.getByText(features ? `${features.length} deprecated features` : 'names no deprecated features').waitFor();

@@ -3,7 +3,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { accessible, api, client, later, path, queue, turned, unique, visit } from './stage.mjs';
 
-/** A virtual host with these objects, deleted with the test. */
+/** Creates a virtual host with these definitions. It is deleted when the test ends. */
 async function vhost(t, definitions) {
   const name = unique('graph');
   await api('PUT', path`vhosts/${name}`, {});
@@ -16,7 +16,7 @@ const exchange = (name, type, given = {}) => ({ name, type, durable: true, auto_
 const line = (source, destination, routing_key = '') => ({ source, destination, destination_type: 'queue', routing_key, arguments: {} });
 const waiting = (name, given = {}) => ({ name, durable: true, auto_delete: false, arguments: given });
 
-test('the graph leads from exchanges to queues, and marks what leads nowhere', async (t) => {
+test('the graph connects exchanges to queues and highlights dead ends', async (t) => {
   const name = await vhost(t, {
     exchanges: [exchange('orders', 'topic'), exchange('forgotten', 'direct'), exchange('again', 'fanout')],
     queues: [waiting('eu', { 'x-dead-letter-exchange': 'again' }), waiting('later'), waiting('lost', { 'x-dead-letter-exchange': 'typo' })],
@@ -25,14 +25,14 @@ test('the graph leads from exchanges to queues, and marks what leads nowhere', a
   await queue(t, 'elsewhere');
   const page = await visit(t, '#/graph');
   const graph = page.getByTestId('graph');
-  // What is called the same in several virtual hosts is told apart.
+  // Objects with the same name are labelled with their virtual host.
   for (const one of [name, '/']) await graph.getByRole('link', { name: new RegExp(`^.AMQP default. direct.* · ${one}$`) }).waitFor();
   await turned(page, () => page.getByTestId('vhost').selectOption(name));
   await graph.getByText('order.eu.#').waitFor();
   await graph.getByRole('link', { name: 'forgotten no bindings' }).waitFor();
   await graph.getByRole('link', { name: 'typo missing' }).waitFor();
   await accessible(page);
-  // What is searched stays with all that is connected to it: here by dead letters.
+  // A search keeps the matches and everything connected to them, here through a dead letter exchange.
   await page.getByTestId('search-graph').fill('orders');
   await graph.getByRole('link', { name: 'forgotten' }).waitFor({ state: 'detached' });
   assert.deepEqual((await graph.locator('.spot b').allTextContents()).sort(), ['again', 'eu', 'later', 'orders']);
@@ -43,7 +43,7 @@ test('the graph leads from exchanges to queues, and marks what leads nowhere', a
   await page.getByRole('heading', { name: 'forgotten' }).waitFor();
 });
 
-test('who consumes stands behind the queue, and leads to the connection', async (t) => {
+test('a consumer appears after its queue and links to its connection', async (t) => {
   const [name, some] = [await queue(t, 'consumed'), unique('reader').replace(/\d+/g, 'x')];
   const channel = await (await client(t, some)).createChannel();
   await channel.consume(name, () => {});
@@ -56,7 +56,7 @@ test('who consumes stands behind the queue, and leads to the connection', async 
   await page.getByRole('heading', { name: some }).waitFor();
 });
 
-test('with 500 objects, queues that are alike are one box until it is opened', async (t) => {
+test('with 500 objects, similar queues collapse into one expandable box', async (t) => {
   const exchanges = Array.from({ length: 20 }, (_, at) => exchange(`service.${at}`, 'topic'));
   const queues = Array.from({ length: 480 }, (_, at) => waiting(`worker.${at % 20}.${Math.floor(at / 20)}`));
   const bindings = queues.map(({ name }) => line(`service.${name.split('.')[1]}`, name, name));

@@ -1,9 +1,9 @@
-// pages/users.js and pages/nodes.js: a password's hash, and statistics of all nodes.
+// pages/users.js and pages/nodes.js: password hashing, and resetting the statistics of all nodes.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { api, later, path, unique, visit } from './stage.mjs';
 
-test('a password is hashed as definitions have it', async (t) => {
+test('a password is hashed in the format of definitions files', async (t) => {
   const page = await visit(t, '#/users');
   await page.locator('[data-testid=section-hash] > summary').click();
   await page.getByTestId('section-hash').getByTestId('field-password').fill('söme password');

@@ -1,4 +1,4 @@
-// pages/connections.js: many connections at once are held back, let go and closed.
+// pages/connections.js: blocking, unblocking and closing connections in bulk.
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { test } from 'node:test';
@@ -8,7 +8,7 @@ const skip = (await isLeveret()) ? false : 'only Leveret holds connections back'
 
 const rows = async (some) => (await api('GET', 'connections')).filter((one) => one.user_provided_name?.startsWith(some));
 
-/** Two clients of one application, and their connections on the page, selected. */
+/** Connects two clients of one application, and selects their connections on the page. */
 async function selected(t) {
   const some = unique('app');
   const connections = [await client(t, `${some}.a`), await client(t, `${some}.b`)];
@@ -25,7 +25,7 @@ async function selected(t) {
   return { some, connections, page };
 }
 
-test('connections are held back together: what they publish waits until they are let go', { skip }, async (t) => {
+test('selected connections are blocked together, and their publishes wait until they are unblocked', { skip }, async (t) => {
   const name = await queue(t, 'target');
   const { some, connections, page } = await selected(t);
   await page.getByTestId('hold').click();
@@ -59,7 +59,7 @@ test('many connections are closed by one request', { skip }, async (t) => {
   for (const [why] of await Promise.all(closed)) assert.match(String(why), /made room/);
 });
 
-test('one connection is held back on its own page; who only monitors is not offered it', { skip }, async (t) => {
+test('a connection can be blocked on its own page, but not by a monitoring user', { skip }, async (t) => {
   const some = unique('one');
   await client(t, some);
   await until(async () => (await rows(some)).length === 1, 'it is there');

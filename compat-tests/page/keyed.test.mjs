@@ -5,10 +5,10 @@ import { api, isLeveret, path, publish, queue, turned, until, visit } from './st
 
 const there = (await isLeveret()) && (await api('GET', path`leveret/trace/${'/'}?since=0s&count=1`)) !== null;
 
-test('what was published with a routing key is found in the trace', { skip: !there && 'this broker has no traces' }, async (t) => {
+test('the trace can be searched by routing key', { skip: !there && 'this broker has no traces' }, async (t) => {
   const [name, other] = [await queue(t, 'keyed', { arguments: { 'x-trace': true } }), await queue(t, 'other')];
   await publish(name, 'x');
-  // It is written a little later, and the page reads it once.
+  // Wait for the event, because the broker writes it asynchronously and the page reads it only once.
   await until(async () => (await api('GET', `${path`leveret/trace/${'/'}`}?routing_key=${name}`)).items.length > 0, 'it is noted');
   const page = await visit(t, '#/trace');
   const events = page.getByTestId('table-events').locator('tbody tr');

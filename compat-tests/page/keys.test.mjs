@@ -6,7 +6,7 @@ import { accessible, api, later, path, unique, until, user, visit } from './stag
 const skip = (await api('GET', 'leveret/keys')) ? false : 'this broker has no access keys';
 const row = (page, id) => page.getByTestId('table-keys').getByRole('row').filter({ hasText: id });
 
-test('a key is made, its secret is shown once, and it is ended', { skip }, async (t) => {
+test('a key is created, its secret is shown once, and it is deleted', { skip }, async (t) => {
   const note = unique('importer');
   const page = await visit(t, '#/keys');
   await page.locator('[data-testid=section-add-key] > summary').click();
@@ -29,7 +29,7 @@ test('a key is made, its secret is shown once, and it is ended', { skip }, async
   await row(page, id).waitFor({ state: 'detached' });
 });
 
-test('who does not administer makes keys for themselves, and sees no others', { skip }, async (t) => {
+test('non-administrators create and see only their own keys', { skip }, async (t) => {
   const { id } = await api('POST', 'leveret/keys', { note: unique('of guest') });
   later(t, () => api('DELETE', path`leveret/keys/${id}`));
   const page = await visit(t, '#/keys', { as: await user(t, 'management') });

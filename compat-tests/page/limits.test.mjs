@@ -11,7 +11,7 @@ test('limits of virtual hosts and users are set, edited and cleared', async (t) 
   later(t, () => api('DELETE', path`vhosts/${vhost}`));
   const { name } = await user(t, '');
   const page = await visit(t, '#/limits');
-  /** Opens the form if there were limits before. */
+  /** Opens the form, which starts collapsed if limits already exist. */
   const form = async (kind) => {
     const part = summary(page, kind);
     if ((await part.getAttribute('open')) === null) await part.locator('summary').click();
@@ -42,7 +42,7 @@ test('limits of virtual hosts and users are set, edited and cleared', async (t) 
   await until(async () => (await api('GET', path`vhost-limits/${vhost}`)).length === 0);
 });
 
-test('who is no administrator sees limits of virtual hosts and changes none', async (t) => {
+test('non-administrators can see virtual host limits but cannot change them', async (t) => {
   const page = await visit(t, '#/limits', { as: await user(t, 'management') });
   await page.getByTestId('section-limits-vhost').waitFor();
   assert.equal(await page.getByTestId('section-limits-user').count(), 0);

@@ -5,13 +5,13 @@ import { accessible, api, later, path, unique, user, visit } from './stage.mjs';
 
 const skip = (await api('GET', 'leveret/log?count=1')) ? false : 'this broker does not show its log';
 
-/** Leaves a line with this name in the log. */
+/** Causes a log line that contains this name. */
 async function written(t, name) {
   await api('PUT', path`vhosts/${name}`, {});
   later(t, () => api('DELETE', path`vhosts/${name}`));
 }
 
-test('lines come by themselves; a text leaves out the others', { skip }, async (t) => {
+test('new lines appear automatically and can be filtered by text', { skip }, async (t) => {
   const [one, other, third] = [unique('one'), unique('other'), unique('third')];
   await written(t, one);
   const page = await visit(t, '#/log');
@@ -28,7 +28,7 @@ test('lines come by themselves; a text leaves out the others', { skip }, async (
   assert.equal(await lines.getByText(other).count(), 0);
 });
 
-test('lines of less weight are left out; held lines come when they are wanted', { skip }, async (t) => {
+test('lines can be filtered by level, and lines buffered during a pause appear on resume', { skip }, async (t) => {
   const [one, other, stranger] = [unique('one'), unique('other'), unique('stranger')];
   const page = await visit(t, '#/log');
   await page.getByTestId('log-hold').click();
@@ -41,13 +41,13 @@ test('lines of less weight are left out; held lines come when they are wanted', 
   await page.getByTestId('log-level').selectOption('warning');
   await page.getByRole('log').getByText(one).first().waitFor({ state: 'detached' });
   await written(t, other);
-  // That a login is refused has more weight.
+  // A failed login is logged as a warning.
   await api('GET', 'whoami', undefined, { name: stranger, password: '' }).catch(() => {});
   await page.getByRole('log').getByText(stranger).first().waitFor();
   assert.equal(await page.getByRole('log').getByText(other).count(), 0);
 });
 
-test('who monitors reads the log and does not say how much is written', { skip }, async (t) => {
+test('a monitoring user can read the log but cannot set the log level', { skip }, async (t) => {
   const page = await visit(t, '#/log', { as: await user(t, 'monitoring') });
   await page.getByTestId('log-hold').waitFor();
   assert.equal(await page.getByTestId('log-write').count(), 0);

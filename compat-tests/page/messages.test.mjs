@@ -22,7 +22,7 @@ const send = (name, bytes, properties = {}) =>
     properties,
   });
 
-test('messages are looked at, filtered and paged; none is taken or counted', { skip }, async (t) => {
+test('messages can be browsed, filtered and paged without being consumed or counted as delivered', { skip }, async (t) => {
   const name = await queue(t, 'look');
   const all = Array.from({ length: 60 }, (_, at) => at + 1);
   await Promise.all(
@@ -42,7 +42,7 @@ test('messages are looked at, filtered and paged; none is taken or counted', { s
     .fill('tenant=odd');
   await page.getByTestId('submit-look').click();
   await lines(page, 30);
-  // What is looked for is in the address.
+  // The filter is part of the URL, so it survives a reload.
   await page.reload();
   await lines(page, 30);
   await accessible(page);
@@ -53,7 +53,7 @@ test('messages are looked at, filtered and paged; none is taken or counted', { s
   assert.ok((await shown(name)).items.every((item) => item.acquired_count === 0 && !item.redelivered));
 });
 
-test('a time is of the reader’s zone, and a wrong one is refused in words', { skip }, async (t) => {
+test('times use the browser’s time zone, and an invalid time shows an error', { skip }, async (t) => {
   const begun = Date.now();
   const name = await queue(t, 'time', { messages: 2 });
   const page = await visit(t, address(name), { expected: ['400'], timezoneId: 'Asia/Tokyo' });
@@ -72,13 +72,13 @@ test('a time is of the reader’s zone, and a wrong one is refused in words', { 
   await page.getByTestId('notice').getByText('yesterday').waitFor();
 });
 
-test('a body is shown as JSON, text, hex, base64 and unpacked, and is had as a file', { skip }, async (t) => {
+test('a body can be shown as JSON, text, hex or base64, decompressed, and downloaded', { skip }, async (t) => {
   const name = await queue(t, 'bodies');
   const json = '{"id":12345678901234567890,"name":"<b>Ada</b>"}';
   await publish(name, json, { content_type: 'application/json' });
   await send(name, gzipSync(json), { content_encoding: 'gzip' });
   await send(name, Buffer.from([0, 255, 65]));
-  // Longer than what the list reads, and cut within a letter.
+  // This body is longer than the list loads, and is truncated inside a multi-byte character.
   await publish(name, `x${'é'.repeat(20_000)} the end`);
   const page = await visit(t, address(name));
   await lines(page, 4);
@@ -110,7 +110,7 @@ test('a body is shown as JSON, text, hex, base64 and unpacked, and is had as a f
   }
 });
 
-test('a message is copied as a command that publishes it', { skip }, async (t) => {
+test('a message can be copied as a curl command', { skip }, async (t) => {
   const name = await queue(t, 'command');
   await publish(name, `it's "quoted" $HOME`, { message_id: 'm1', headers: { tenant: 't1' } });
   const page = await visit(t, address(name), { permissions: ['clipboard-read', 'clipboard-write'] });
@@ -124,7 +124,7 @@ test('a message is copied as a command that publishes it', { skip }, async (t) =
   assert.deepEqual(body.properties.headers, { tenant: 't1' });
 });
 
-test('a message is edited and sent again, packed as it was', { skip }, async (t) => {
+test('an edited message is republished with its original compression', { skip }, async (t) => {
   const [name, other] = [await queue(t, 'edit'), await queue(t, 'other')];
   await send(name, gzipSync('{"count":1}'), { content_encoding: 'gzip', message_id: 'm1', headers: { tries: 1, 'x-death': [] } });
   const page = await visit(t, address(name));
@@ -144,7 +144,7 @@ test('a message is edited and sent again, packed as it was', { skip }, async (t)
   assert.equal((await shown(name)).items.length, 1);
 });
 
-test('selected messages and all that match are copied to another queue, in order', { skip }, async (t) => {
+test('selected messages and all matches are copied to another queue in order', { skip }, async (t) => {
   const [name, other] = [await queue(t, 'from', { messages: 3 }), await queue(t, 'to')];
   const page = await visit(t, address(name), { expected: ['404'] });
   await lines(page, 3);
@@ -169,7 +169,7 @@ test('selected messages and all that match are copied to another queue, in order
   assert.equal((await shown(name)).items.length, 3);
 });
 
-/** Whether the broker takes out chosen messages. */
+/** Whether the broker can remove individual messages. */
 async function picks(name) {
   const { items } = await shown(name, '?count=1');
   return items[0].set !== undefined;
@@ -177,7 +177,7 @@ async function picks(name) {
 const chosen = (page, label) => page.getByTestId('action-messages').filter({ hasText: label });
 const done = (page) => chosen(page, 'Copy').waitFor({ state: 'detached' });
 
-test('chosen messages are deleted, moved and sent home; the others stay in their order', { skip }, async (t) => {
+test('selected messages are deleted, moved and redriven, and the others keep their order', { skip }, async (t) => {
   const [name, other] = [await queue(t, 'chosen', { messages: 5 }), await queue(t, 'other')];
   if (!(await picks(name))) return t.skip('this broker takes out no chosen messages');
   const payloads = async (of) => (await shown(of)).items.map((item) => JSON.parse(item.payload).at);
@@ -210,7 +210,7 @@ test('chosen messages are deleted, moved and sent home; the others stay in their
   assert.deepEqual(await payloads(home), [1]);
 });
 
-test('a message is replaced by its better version', { skip }, async (t) => {
+test('an edited message can replace the original', { skip }, async (t) => {
   const name = await queue(t, 'replaced', { messages: 2 });
   if (!(await picks(name))) return t.skip('this broker takes out no chosen messages');
   const page = await visit(t, address(name));
@@ -223,7 +223,7 @@ test('a message is replaced by its better version', { skip }, async (t) => {
   await until(async () => (await shown(name)).items.map((item) => item.payload).join() === '{"at":2},better');
 });
 
-test('all that match are moved; the others stay', { skip }, async (t) => {
+test('all matching messages are moved, and the others stay', { skip }, async (t) => {
   const [name, other] = [await queue(t, 'moved from'), await queue(t, 'moved to')];
   for (let one = 1; one <= 6; one += 1) await publish(name, String(one), { headers: { tenant: one % 2 ? 'odd' : 'even' } });
   const page = await visit(t, address(name, '?header=tenant%3Dodd'));
@@ -243,7 +243,7 @@ test('all that match are moved; the others stay', { skip }, async (t) => {
   assert.equal(await managed.getByTestId('move-all').count(), 0);
 });
 
-test('delayed messages say when they come; who may not read is told so', { skip }, async (t) => {
+test('delayed messages show when they become visible, and a user without read permission sees an error', { skip }, async (t) => {
   const name = await queue(t, 'delayed');
   await publish(name, 'later', { headers: { 'x-delay': 3_600_000 } });
   const page = await visit(t, address(name));
@@ -257,7 +257,7 @@ test('delayed messages say when they come; who may not read is told so', { skip 
   await refused.getByTestId('notice').getByText('refused').waitFor();
 });
 
-test('a long body that was consumed is read whole; streams are shown too', { skip }, async (t) => {
+test('a long consumed message is loaded in full, and streams can be browsed', { skip }, async (t) => {
   const name = await queue(t, 'kept', { arguments: { 'x-rewind': 3_600_000 } });
   await publish(name, `${'x'.repeat(20_000)} the end`);
   await api('POST', `${at(name)}/get`, { count: 1, ackmode: 'ack_requeue_false', encoding: 'auto' });
@@ -271,7 +271,7 @@ test('a long body that was consumed is read whole; streams are shown too', { ski
   assert.equal(await page.getByTestId('queue-parts').getByRole('link', { name: 'Rewind' }).count(), 0);
 });
 
-test('on a RabbitMQ a queue has none of these pages', { skip }, async (t) => {
+test('queue tabs are hidden on RabbitMQ', { skip }, async (t) => {
   const name = await queue(t);
   const page = await visit(t);
   await page.route('**/api/overview*', async (route) => {
@@ -287,7 +287,7 @@ test('on a RabbitMQ a queue has none of these pages', { skip }, async (t) => {
   await page.getByText('cannot browse messages').waitFor();
 });
 
-test('of a long message that was consumed meanwhile only the beginning is shown, and not had as a file', { skip }, async (t) => {
+test('a long message that was consumed after listing is shown truncated and cannot be downloaded', { skip }, async (t) => {
   const name = await queue(t, 'gone');
   await publish(name, `the beginning ${'x'.repeat(20_000)}`);
   const page = await visit(t, address(name));

@@ -1,4 +1,4 @@
-// lib/journey.js: what a move did is counted, by the broker and in the messages.
+// lib/transfer.js: the broker's count of moved messages, and the x-moved-count header.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { accessible, api, isLeveret, path, publish, queue, until, visit } from './stage.mjs';
@@ -8,7 +8,7 @@ const at = (name) => path`queues/${'/'}/${name}`;
 const headers = async (name) =>
   (await api('GET', `leveret/${at(name)}/messages`)).items.map((item) => item.properties.headers?.['x-moved-count']);
 
-test('a queue that was moved says how many messages went, and they count it', { skip }, async (t) => {
+test('moving a queue reports the number of messages and sets their move counter', { skip }, async (t) => {
   const [from, to] = [await queue(t, 'from', { messages: 3 }), await queue(t, 'to')];
   const page = await visit(t, `#/${at(from)}`, { refresh: 1 });
   await page.locator('[data-testid=section-queue-move] > summary').click();
@@ -22,7 +22,7 @@ test('a queue that was moved says how many messages went, and they count it', { 
   await accessible(page);
 });
 
-test('of messages that match it is said how many went and how many stayed', { skip }, async (t) => {
+test('a filtered move reports how many messages were moved and how many stayed', { skip }, async (t) => {
   const [from, to] = [await queue(t, 'from'), await queue(t, 'to')];
   for (const tenant of ['a', 'b', 'a']) await publish(from, tenant, { headers: { tenant } });
   const page = await visit(t, `#/${at(from)}/messages?header=tenant%3Da`);
@@ -33,7 +33,7 @@ test('of messages that match it is said how many went and how many stayed', { sk
   assert.deepEqual(await headers(to), [undefined, undefined]);
 });
 
-test('chosen messages count their moves too', { skip }, async (t) => {
+test('moving selected messages increments their move counter', { skip }, async (t) => {
   const [from, to] = [await queue(t, 'from'), await queue(t, 'to')];
   await publish(from, 'x', { headers: { 'x-moved-count': 4 } });
   const page = await visit(t, `#/${at(from)}/messages`);

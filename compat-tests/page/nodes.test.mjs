@@ -5,11 +5,11 @@ import { accessible, api, isLeveret, path, queue, said, user, visit } from './st
 
 const name = async () => (await api('GET', 'overview')).node;
 
-test('a node shows what it uses, with its limits, as the API says', async (t) => {
+test('a node’s page shows the resource usage and limits from the API', async (t) => {
   const node = await name();
   const page = await visit(t, '#/nodes');
   await accessible(page);
-  // As a broker of many processes answers.
+  // Mock a broker that reports a memory breakdown.
   await page.route('**/api/nodes/*/memory', (route) => route.fulfill({ json: { memory: { binary: 3 << 20, queue_procs: 1 << 20 } } }));
   const answer = page.waitForResponse((response) => response.url().includes(`/api/${path`nodes/${node}`}?`));
   await page.getByTestId('section-members').getByRole('link', { name: node }).click();
@@ -38,13 +38,13 @@ test('the statistics of a node are reset', async (t) => {
   await said(page, '');
 });
 
-test('a cluster shows who leads queues, who is away, and how far followers are behind', async (t) => {
+test('the Nodes page shows queue leaders, unreachable nodes and replication lag', async (t) => {
   if (!(await isLeveret())) return t.skip('of Leveret');
   await queue(t, 'replicated');
   const page = await visit(t, '#/', { as: null });
   const [own] = await api('GET', 'nodes');
   const lost = { name: 'rabbit@lost', type: 'disc', running: false, partitions: [], enabled_plugins: [] };
-  // As a cluster of three would answer of which one node is away.
+  // Mock a three-node cluster with one node down.
   await page.route('**/api/nodes', (route) => route.fulfill({ json: [own, lost] }));
   await page.route('**/api/nodes/rabbit%40lost?*', (route) => route.fulfill({ json: lost }));
   const row = (node, state, last) => ({ 'Node Name': node, 'Raft State': state, 'Last Log Index': last });
@@ -66,7 +66,7 @@ test('a cluster shows who leads queues, who is away, and how far followers are b
   await accessible(page);
 });
 
-test('nodes are for who monitors', async (t) => {
+test('the Nodes page requires the monitoring tag', async (t) => {
   const page = await visit(t, '#/', { as: await user(t, 'management') });
   await page.getByRole('link', { name: 'Exchanges' }).first().waitFor();
   assert.equal(await page.getByRole('link', { name: 'Nodes' }).count(), 0);

@@ -1,11 +1,11 @@
-// pages/overview.js and what is around every page.
+// pages/overview.js and the application shell.
 import assert from 'node:assert/strict';
 import { readFile } from 'node:fs/promises';
 import { test } from 'node:test';
 import { gzipSync } from 'node:zlib';
 import { accessible, api, isLeveret, later, path, queue, unique, until, url, user, visit } from './stage.mjs';
 
-test('a wrong password is said in words', async (t) => {
+test('a wrong password shows an error message', async (t) => {
   const refusal = await fetch(new URL('api/whoami', url), { headers: { authorization: `Basic ${btoa('nobody:wrong')}` } });
   if (refusal.headers.has('www-authenticate')) return t.skip('with this broker the browser itself asks again');
   const page = await visit(t, '#/queues', { as: null, expected: ['401'] });
@@ -15,7 +15,7 @@ test('a wrong password is said in words', async (t) => {
   await page.getByText('Incorrect username or password.').waitFor();
 });
 
-test('the overview shows the API’s own figures', async (t) => {
+test('the overview shows the statistics from the API', async (t) => {
   await queue(t, 'depth', { messages: 3 });
   const page = await visit(t);
   const ready = page.locator('[data-testid=chart-lengths] [data-series=Ready]');
@@ -28,7 +28,7 @@ test('the overview shows the API’s own figures', async (t) => {
   await accessible(page);
 });
 
-test('the values under a chart’s cursor are there for the keyboard', async (t) => {
+test('a chart’s cursor can be moved with the keyboard', async (t) => {
   const page = await visit(t);
   const slider = page.locator('[data-testid=chart-lengths] [role=slider]');
   await page.waitForFunction(() => document.querySelector('[data-testid=chart-lengths] path.line')?.getAttribute('d')?.includes('L'));
@@ -41,9 +41,9 @@ test('the values under a chart’s cursor are there for the keyboard', async (t)
   await page.waitForFunction(() => document.querySelectorAll('.chart .cursor').length >= 2, null);
 });
 
-test('what only grows without consumers is named first', async (t) => {
+test('a queue with messages and no consumers is listed as needing attention', async (t) => {
   const name = await queue(t, 'waiting', { messages: 5 });
-  // Another virtual host has nothing to say of it.
+  // The queue must not be listed when another virtual host is selected.
   const vhost = unique('vhost');
   await api('PUT', path`vhosts/${vhost}`, {});
   later(t, () => api('DELETE', path`vhosts/${vhost}`));
@@ -55,14 +55,14 @@ test('what only grows without consumers is named first', async (t) => {
   await attention.locator('.watch').waitFor({ state: 'detached' });
 });
 
-test('each tag sees its part', async (t) => {
+test('a management user does not see the nodes or the definitions export', async (t) => {
   const page = await visit(t, '#/', { as: await user(t, 'management') });
   await page.getByTestId('chart-rates').waitFor();
   assert.equal(await page.getByTestId('section-nodes').count(), 0);
   assert.equal(await page.getByTestId('section-export').count(), 0);
 });
 
-test('definitions are downloaded, and come in again', async (t) => {
+test('definitions can be exported and imported again', async (t) => {
   const name = await queue(t, 'exported');
   const page = await visit(t);
   await page.getByTestId('section-export').locator('summary').click();
@@ -81,14 +81,14 @@ test('definitions are downloaded, and come in again', async (t) => {
   await until(() => api('GET', path`queues/${'/'}/${name}`));
 });
 
-test('keys go to pages, search, and tell what they do', async (t) => {
+test('keyboard shortcuts navigate, focus the search and show help', async (t) => {
   await queue(t);
   const page = await visit(t);
   await page.keyboard.press('?');
   await page.getByTestId('dialog').getByText('Search the list').waitFor();
   await page.keyboard.press('Escape');
   await page.getByTestId('dialog').waitFor({ state: 'detached' });
-  // One right after the other, however busy the machine is.
+  // Dispatch both keys at once, so that a busy host cannot delay the second.
   await page.evaluate(() => {
     for (const key of ['g', 'q']) document.body.dispatchEvent(new KeyboardEvent('keydown', { key, bubbles: true }));
   });
@@ -97,7 +97,7 @@ test('keys go to pages, search, and tell what they do', async (t) => {
   assert.ok(await page.getByTestId('search-queues').evaluate((input) => input === document.activeElement));
 });
 
-test('the login lasts over a reload, the theme too', async (t) => {
+test('the login and the theme survive a reload', async (t) => {
   const page = await visit(t);
   await page.getByTestId('theme').selectOption('dark');
   await page.reload();
@@ -107,7 +107,7 @@ test('the login lasts over a reload, the theme too', async (t) => {
   await page.getByTestId('form-login').waitFor();
 });
 
-test('a broker that is away is said so, and what was read stays', async (t) => {
+test('an unreachable broker is reported, and the last data stays visible', async (t) => {
   const page = await visit(t, '#/', { refresh: 5, expected: ['ERR_FAILED'] });
   await page.route('**/api/**', (route) => route.abort());
   await page.getByTestId('notice').getByText('Cannot reach the broker.').waitFor();
@@ -116,11 +116,11 @@ test('a broker that is away is said so, and what was read stays', async (t) => {
   await page.getByTestId('retry').click();
   await asked;
   await page.unroute('**/api/**');
-  // By itself: a click might come too late.
+  // Wait for the automatic retry, because the button might disappear before a click.
   await page.getByTestId('retry').waitFor({ state: 'detached' });
 });
 
-test('the page is small, and its policy lets nothing in from elsewhere', async (t) => {
+test('the UI is small, and its Content-Security-Policy blocks external resources', async (t) => {
   const page = await visit(t);
   const begun = performance.now();
   await page.reload();
@@ -137,7 +137,7 @@ test('the page is small, and its policy lets nothing in from elsewhere', async (
   assert.ok(size < 300_000);
 });
 
-test('on a narrow screen nothing is wider than it', async (t) => {
+test('nothing overflows on a narrow screen', async (t) => {
   const page = await visit(t, '#/', { viewport: { width: 390, height: 844 } });
   await page.getByTestId('chart-rates').waitFor();
   assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= 390));
@@ -154,7 +154,7 @@ test('a link opened in another tab needs no login', async (t) => {
   await other.getByRole('heading', { name: 'Queues and Streams' }).waitFor();
 });
 
-test('findings of the doctor are shown first and lead to what they are about', async (t) => {
+test('health check findings are shown first and link to their subject', async (t) => {
   if (!(await isLeveret())) return t.skip('of Leveret');
   await queue(t, 'dead', { messages: 1 });
   const page = await visit(t, '#/', { as: null });
@@ -165,7 +165,7 @@ test('findings of the doctor are shown first and lead to what they are about', a
     what: 'it has only grown',
     next: 'Add consumers',
   };
-  // As a broker with this trouble would answer.
+  // Mock a broker that reports this problem.
   await page.route('**/api/leveret/doctor', (route) => route.fulfill({ json: { status: 'critical', findings: [finding] } }));
   await page.route('**/api/leveret/queues/**', (route) =>
     route.fulfill({ json: { items: [{ properties: { headers: { 'x-death': [] } } }], next: null } }),
@@ -179,7 +179,7 @@ test('findings of the doctor are shown first and lead to what they are about', a
   assert.equal(await shown.getByRole('link').getAttribute('href'), '#/queues/%2F/a%2Fb');
 });
 
-test('who logs out is out in every tab', async (t) => {
+test('logging out applies to every tab', async (t) => {
   const page = await visit(t);
   const other = await page.context().newPage();
   await other.goto(url);
@@ -187,7 +187,7 @@ test('who logs out is out in every tab', async (t) => {
   await page.getByTestId('form-login').waitFor();
 });
 
-test('two samples of one moment are no endless rate', async (t) => {
+test('two samples with the same timestamp do not produce an infinite rate', async (t) => {
   const page = await visit(t, '#/queues');
   await page.route('**/api/overview?*', async (route) => {
     const answer = await (await route.fetch()).json();

@@ -2,7 +2,7 @@
 import { test } from 'node:test';
 import { accessible, api, path, user, visit } from './stage.mjs';
 
-test('it is said whether a user may, and by which pattern', async (t) => {
+test('the access check shows whether an operation is allowed, and by which pattern', async (t) => {
   const { name } = await user(t, '');
   await api('PUT', path`permissions/${'/'}/${name}`, { configure: '', write: '^(?:mine|amq\\.topic$)', read: '(?i)^MINE' });
   await api('PUT', path`topic-permissions/${'/'}/${name}`, { exchange: 'amq.topic', write: '^{username}\\.', read: '.*' });
@@ -21,7 +21,7 @@ test('it is said whether a user may, and by which pattern', async (t) => {
   await says('Denied');
   await page.getByTestId('field-what').selectOption('queue');
   await says('Denied', '(none)');
-  // A topic permission counts by its own pattern, in which the user's name is taken literally.
+  // Topic permissions have their own pattern, in which {username} matches the name literally.
   await page.getByTestId('field-what').selectOption('publish');
   await page.getByTestId('field-Exchange').fill('amq.topic');
   await page.getByTestId('field-key').fill(`${name}.a`);

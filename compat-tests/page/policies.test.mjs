@@ -5,7 +5,7 @@ import { accessible, api, later, path, queue, unique, until, user, visit } from 
 
 const at = (name, scope = 'policies') => path`${scope}/${'/'}/${name}`;
 
-/** A policy that is deleted with the test. */
+/** Creates a policy that is deleted when the test ends. */
 async function policy(t, about, body, scope) {
   const name = unique(about);
   await api('PUT', at(name, scope), body);
@@ -13,7 +13,7 @@ async function policy(t, about, body, scope) {
   return name;
 }
 
-/** Opens the form for a new one. */
+/** Opens the form that adds a policy. */
 async function adding(page, scope = 'policies') {
   const part = page.getByTestId(`add-${scope}`);
   await part.locator('summary').first().click();
@@ -21,7 +21,7 @@ async function adding(page, scope = 'policies') {
   return part;
 }
 
-test('before a policy is set it is said what it matches and which others are in its way', async (t) => {
+test('the preview shows the objects that a policy matches and the policies that compete with it', async (t) => {
   const some = unique('some');
   for (const about of ['a', 'b', 'c']) {
     await api('PUT', path`queues/${'/'}/${`${some}.${about}`}`, { durable: true });
@@ -46,7 +46,7 @@ test('before a policy is set it is said what it matches and which others are in 
   await part.getByTestId('field-apply-to').selectOption('exchanges');
   await preview.getByText('1 exchange', { exact: true }).waitFor();
   await part.getByTestId('field-apply-to').selectOption('queues');
-  // Only quorum queues know this key, so a policy with it leaves the others alone.
+  // Only quorum queues support this key, so the policy does not match other queue types.
   await part.getByRole('button', { name: 'Delivery limit' }).click();
   await preview.getByText('No existing queue or exchange matches').waitFor();
   await part.getByLabel('Name 1').fill('max-length');
@@ -65,7 +65,7 @@ test('before a policy is set it is said what it matches and which others are in 
   });
 });
 
-test('a policy is shown with what it applies to, changed and deleted', async (t) => {
+test('a policy is shown with the objects it matches, and can be updated and deleted', async (t) => {
   const target = await queue(t, 'target');
   const name = await policy(t, 'one', { pattern: `^${target}$`, 'apply-to': 'queues', definition: { 'max-length': 5 } });
   const page = await visit(t, `#/${at(name)}`, { expected: ['404'] });
@@ -109,7 +109,7 @@ test('operator policies are set by administrators', async (t) => {
   await until(async () => (await api('GET', at(name, 'operator-policies'))) === null);
 });
 
-test('each tag sees policies and changes what it may', async (t) => {
+test('all users can see policies, and tags determine which they can change', async (t) => {
   const name = await policy(t, 'seen', { pattern: '^no-such-queue$', definition: { 'max-length': 5 } });
   const count = async (page, scope) => {
     await page.getByRole('link', { name }).waitFor();

@@ -8,17 +8,17 @@ const at = (name) => path`queues/${'/'}/${name}`;
 const address = (name) => `#/${at(name)}`;
 const messages = async (name) => (await api('GET', at(name)))?.messages;
 
-/** Waits until the list has so many rows. */
+/** Waits until the list has `count` rows. */
 const rows = (page, count) =>
   page.waitForFunction((want) => document.querySelectorAll('[data-testid=table-queues] tbody tr').length === want, count);
 
-/** Opens a folded part of the page. */
+/** Expands a collapsed section. */
 const unfold = async (page, id) => {
   await page.locator(`[data-testid=section-${id}] > summary`).click();
   return page.getByTestId(`section-${id}`);
 };
 
-test('the list searches, sorts and shows what the API says', async (t) => {
+test('the queue list can be searched and sorted', async (t) => {
   const some = unique('some');
   for (const [about, count] of [
     ['a', 1],
@@ -51,7 +51,7 @@ test('the list searches, sorts and shows what the API says', async (t) => {
   await page.getByRole('heading', { name: `${some}.a` }).waitFor();
 });
 
-test('conditions find queues, and are kept as a view', async (t) => {
+test('search conditions filter queues and can be saved as a view', async (t) => {
   const some = unique('conditions');
   for (const [about, count] of [
     ['a', 0],
@@ -83,7 +83,7 @@ test('conditions find queues, and are kept as a view', async (t) => {
   assert.equal(await search.inputValue(), `${some} type:classic messages<3`);
 });
 
-test('a message is kept as a template and published again', async (t) => {
+test('a message can be saved as a template and published again', async (t) => {
   const name = await queue(t, 'template');
   const page = await visit(t, address(name));
   let part = await unfold(page, 'queue-publish');
@@ -106,7 +106,7 @@ test('a message is kept as a template and published again', async (t) => {
   await part.getByTestId('template').waitFor({ state: 'detached' });
 });
 
-test('columns are chosen and remembered; the table is had as CSV', async (t) => {
+test('selected columns are remembered, and the table exports as CSV', async (t) => {
   const name = await queue(t, 'csv', { messages: 2 });
   const page = await visit(t, '#/queues');
   await page.getByTestId('search-queues').fill(name);
@@ -125,7 +125,7 @@ test('columns are chosen and remembered; the table is had as CSV', async (t) => 
   assert.ok(lines[1].startsWith(`${name},`));
 });
 
-test('selected queues are purged and deleted, after the number of messages was told', async (t) => {
+test('selected queues are purged and deleted after a confirmation that counts their messages', async (t) => {
   const some = unique('bulk');
   for (const about of ['a', 'b']) {
     await api('PUT', at(`${some}.${about}`), { durable: true });
@@ -149,14 +149,14 @@ test('selected queues are purged and deleted, after the number of messages was t
   assert.ok(await api('GET', at(`${some}.b`)));
 });
 
-test('a queue is added with arguments from hints; half a form outlives refreshes', async (t) => {
+test('a queue is added with suggested arguments, and a partly filled form survives refreshes', async (t) => {
   const name = unique('added');
   later(t, () => api('DELETE', at(name)));
   const page = await visit(t, '#/queues', { refresh: 1 });
   const part = await unfold(page, 'add-queue');
   await part.getByTestId('field-type').selectOption('quorum');
   await part.getByTestId('field-name').fill(name);
-  // Two rounds of reading the list leave the form and the focus alone.
+  // Two refreshes of the list must not affect the form or the focus.
   for (let round = 0; round < 2; round += 1) await page.waitForResponse((response) => response.url().includes('/api/queues?'));
   assert.equal(await part.getByTestId('field-name').inputValue(), name);
   assert.ok(await part.getByTestId('field-name').evaluate((input) => input === document.activeElement));
@@ -171,7 +171,7 @@ test('a queue is added with arguments from hints; half a form outlives refreshes
   assert.equal(made.arguments['x-message-ttl'], 60000);
 });
 
-test('what the broker refuses is said in its words', async (t) => {
+test('a rejected declaration shows the broker’s error message', async (t) => {
   const name = await queue(t, 'there');
   const page = await visit(t, '#/queues', { expected: ['400'] });
   const part = await unfold(page, 'add-queue');
@@ -181,7 +181,7 @@ test('what the broker refuses is said in its words', async (t) => {
   await part.getByTestId('form-error').getByText('inequivalent arg').waitFor();
 });
 
-test('messages are published, got back as they were, and taken', async (t) => {
+test('messages are published, fetched intact, and removed', async (t) => {
   const name = await queue(t, 'messages');
   const page = await visit(t, address(name));
   const publishing = await unfold(page, 'queue-publish');
@@ -195,7 +195,7 @@ test('messages are published, got back as they were, and taken', async (t) => {
   const getting = await unfold(page, 'queue-get');
   await getting.getByTestId('submit-get').click();
   const message = getting.getByTestId('message');
-  // Text, not markup, and no digit of the number lost.
+  // The payload is shown as text, not HTML, and the large number keeps all its digits.
   await message.getByText('<b>Ada</b>').waitFor();
   await message.getByText('12345678901234567890').waitFor();
   await message.getByText('tenant').waitFor();
@@ -222,7 +222,7 @@ test('a queue is bound and unbound', async (t) => {
   assert.equal((await api('GET', `${at(name)}/bindings`)).length, 1);
 });
 
-test('messages move to another queue, and not to one that a slip names', async (t) => {
+test('messages are moved to another queue, and a mistyped destination is rejected', async (t) => {
   const [from, to] = [await queue(t, 'from', { messages: 3 }), await queue(t, 'to')];
   const page = await visit(t, address(from), { expected: ['404'] });
   const part = await unfold(page, 'queue-move');
@@ -234,7 +234,7 @@ test('messages move to another queue, and not to one that a slip names', async (
   await until(async () => (await messages(to)) === 3 && (await messages(from)) === 0);
 });
 
-test('purging and deleting name the messages they touch', async (t) => {
+test('purge and delete confirmations state the number of messages', async (t) => {
   const name = await queue(t, 'gone/with #?&%', { messages: 2 });
   await until(async () => (await messages(name)) === 2);
   const page = await visit(t, address(name), { expected: ['404'] });
@@ -252,14 +252,14 @@ test('purging and deleting name the messages they touch', async (t) => {
   await page.getByRole('heading', { name: 'Not found' }).waitFor();
 });
 
-test('who may not move messages is not offered it', async (t) => {
+test('moving messages is not offered without the policymaker tag', async (t) => {
   const name = await queue(t);
   const page = await visit(t, address(name), { as: await user(t, 'management') });
   await page.getByTestId('section-queue-get').waitFor();
   assert.equal(await page.getByTestId('section-queue-move').count(), 0);
 });
 
-test('a long list is read and drawn where the reader is', async (t) => {
+test('a long list loads and renders only the rows near the scroll position', async (t) => {
   const vhost = unique('long');
   const count = Number(process.env.PAGE_QUEUES ?? 2000);
   await api('PUT', path`vhosts/${vhost}`, {});
@@ -273,7 +273,7 @@ test('a long list is read and drawn where the reader is', async (t) => {
   const begun = performance.now();
   await page.getByTestId('vhost').selectOption(vhost);
   await (await list).finished();
-  // The list of all virtual hosts, which may be as long, has this column.
+  // Wait for this column to disappear, because the list for all virtual hosts may have the same length.
   await page.locator('th[data-column=vhost]').waitFor({ state: 'detached' });
   await page.getByText(`${count.toLocaleString('en')} queues`).waitFor();
   t.diagnostic(`${count} queues are listed within ${Math.round(performance.now() - begun)} ms`);

@@ -5,7 +5,7 @@ import { api, path, queue, visit } from './stage.mjs';
 
 const WEEK = 604_800;
 
-/** Chooses a range; the span of a chart then, ms. */
+/** Selects a range, and waits until the chart spans it. */
 async function chosen(page, id, seconds) {
   const answered = page.waitForResponse((response) => response.url().includes(`lengths_age=${seconds}`));
   await page.getByTestId('chart-range').selectOption(String(seconds));
@@ -20,7 +20,7 @@ async function chosen(page, id, seconds) {
   );
 }
 
-test('charts go back as far as the broker keeps samples, and then name the day', async (t) => {
+test('charts cover the longest sample retention, and then show dates', async (t) => {
   const kept = (await api('GET', 'overview')).sample_retention_policies;
   const longest = kept.global.includes(WEEK) ? WEEK : 86_400;
   const page = await visit(t);
@@ -31,7 +31,7 @@ test('charts go back as far as the broker keeps samples, and then name the day',
     return [[...chart.querySelectorAll('.times span')].map((one) => one.textContent), middle.getDate()];
   });
   assert.match(times[1], new RegExp(`\\b${day}\\b`));
-  // The choice outlives the visit.
+  // The selected range survives a reload.
   await page.reload();
   await page.waitForFunction((seconds) => document.querySelector('[data-testid=chart-range]')?.value === String(seconds), longest);
   const name = await queue(t, 'charted', { messages: 1 });

@@ -7,10 +7,10 @@ const skip = (await isLeveret()) ? false : 'only Leveret sends dead letters home
 const at = (name) => path`queues/${'/'}/${name}`;
 const ready = async (name) => (await api('GET', at(name)))?.messages_ready;
 
-/** More than go within the test at one a second. */
+/** More messages than a redrive at one per second can move during a test. */
 const MANY = 600;
 
-/** A queue with so many dead letters, and the one they died in. */
+/** Returns a queue with `count` dead letters, and their source queue. */
 async function dead(t, count) {
   const failed = await queue(t, 'failed');
   const home = await queue(t, 'home.(1)', {
@@ -22,7 +22,7 @@ async function dead(t, count) {
   return [failed, home];
 }
 
-test('dead letters are told by where they died, and go home', { skip }, async (t) => {
+test('dead letters are listed by source queue and redriven', { skip }, async (t) => {
   const [failed, home] = await dead(t, 4);
   const page = await visit(t, `#/${at(failed)}`);
   await page.getByTestId('queue-parts').getByRole('link', { name: 'Dead letters' }).click();
@@ -36,7 +36,7 @@ test('dead letters are told by where they died, and go home', { skip }, async (t
   await page.getByTestId('done').waitFor();
 });
 
-test('a slow one shows how far it is, and is stopped', { skip }, async (t) => {
+test('a rate-limited redrive shows its progress and can be stopped', { skip }, async (t) => {
   const [failed, home] = await dead(t, MANY);
   const page = await visit(t, `#/${at(failed)}/redrive`);
   await page.getByTestId('field-rate').fill('1');
@@ -50,7 +50,7 @@ test('a slow one shows how far it is, and is stopped', { skip }, async (t) => {
   assert.ok((await ready(failed)) > 0);
 });
 
-test('messages without a home stay; all may go to another queue', { skip }, async (t) => {
+test('a deleted source queue is marked, and all messages can be moved to another queue', { skip }, async (t) => {
   const [failed, home] = await dead(t, 2);
   const other = await queue(t, 'other');
   await publish(failed, 'never died');
@@ -67,14 +67,14 @@ test('messages without a home stay; all may go to another queue', { skip }, asyn
   await until(async () => (await ready(other)) === 3);
 });
 
-test('who may not make shovels is not offered it', { skip }, async (t) => {
+test('redrive is not offered without the policymaker tag', { skip }, async (t) => {
   const name = await queue(t);
   const page = await visit(t, `#/${at(name)}`, { as: await user(t, 'management') });
   await page.getByTestId('queue-parts').getByRole('link', { name: 'Messages' }).waitFor();
   assert.equal(await page.getByTestId('queue-parts').getByRole('link', { name: 'Dead letters' }).count(), 0);
 });
 
-test('a policymaker, who may not see shovels, sends and stops', { skip }, async (t) => {
+test('a policymaker, who cannot read shovel status, can start and stop a redrive', { skip }, async (t) => {
   const [failed] = await dead(t, MANY);
   const page = await visit(t, `#/${at(failed)}/redrive`, { as: await user(t, 'policymaker') });
   await page.getByTestId('field-rate').fill('1');

@@ -7,7 +7,7 @@ const skip = (await isLeveret()) ? false : 'only Leveret replays streams';
 const at = (name) => path`queues/${'/'}/${name}`;
 const messages = async (name) => (await api('GET', at(name))).messages;
 
-test('what fits of a stream goes into a queue again, and the stream stays', { skip }, async (t) => {
+test('matching messages of a stream are replayed into a queue, and the stream is unchanged', { skip }, async (t) => {
   const [stream, to] = [await queue(t, 'stream', { arguments: { 'x-queue-type': 'stream' } }), await queue(t, 'again')];
   for (const tenant of ['a', 'b', 'a']) await publish(stream, tenant, { headers: { tenant } });
   const page = await visit(t, `#/${at(stream)}`, { expected: ['404'] });
@@ -27,7 +27,7 @@ test('what fits of a stream goes into a queue again, and the stream stays', { sk
   await accessible(page);
 });
 
-test('who may not make shovels is not offered it', { skip }, async (t) => {
+test('replay is not offered without the policymaker tag', { skip }, async (t) => {
   const stream = await queue(t, 'stream', { arguments: { 'x-queue-type': 'stream' } });
   const page = await visit(t, `#/${at(stream)}`, { as: await user(t, 'management') });
   await page.getByTestId('queue-parts').getByRole('link', { name: 'Messages' }).waitFor();

@@ -8,7 +8,7 @@ const at = (name) => path`queues/${'/'}/${name}`;
 const ready = async (name) => (await api('GET', at(name))).messages_ready;
 const take = (name, count) => api('POST', `${at(name)}/get`, { count, ackmode: 'ack_requeue_false', encoding: 'auto' });
 
-test('a queue is rewound after its preview, and the rewind is taken back', { skip }, async (t) => {
+test('a queue is rewound after a preview, and the rewind is undone', { skip }, async (t) => {
   const name = await queue(t, 'past', { messages: 5, arguments: { 'x-rewind': 3_600_000 } });
   await take(name, 3);
   await until(async () => (await ready(name)) === 2);
@@ -24,7 +24,7 @@ test('a queue is rewound after its preview, and the rewind is taken back', { ski
   await page.getByTestId('rewind').click();
   await page.getByTestId('confirm').getByText('Requeue 3 messages').click();
   await until(async () => (await ready(name)) === 5);
-  // What somebody has got meanwhile is not taken back.
+  // The undo does not affect a message that was delivered after the rewind.
   await page.getByTestId('undoable').getByText('3 messages').waitFor();
   await take(name, 1);
   await page.getByTestId('undo').click();
@@ -33,7 +33,7 @@ test('a queue is rewound after its preview, and the rewind is taken back', { ski
   await page.getByTestId('undoable').waitFor({ state: 'detached' });
 });
 
-test('another time is typed; a wrong one is refused in words; nothing may come', { skip }, async (t) => {
+test('an invalid custom time shows an error, and a valid one may have nothing to rewind', { skip }, async (t) => {
   const name = await queue(t, 'typed', { messages: 1, arguments: { 'x-rewind': 3_600_000 } });
   const page = await visit(t, `#/${at(name)}/rewind`, { expected: ['400'] });
   await page.getByTestId('field-ago').selectOption('');
@@ -45,14 +45,14 @@ test('another time is typed; a wrong one is refused in words; nothing may come',
   await page.getByTestId('preview').getByText('Nothing to rewind').waitFor();
 });
 
-test('a queue that keeps nothing says what it needs', { skip }, async (t) => {
+test('a queue without a rewind window explains how to enable it', { skip }, async (t) => {
   const name = await queue(t, 'plain');
   const page = await visit(t, `#/${at(name)}/rewind`);
   await page.getByText('x-rewind').waitFor();
   assert.equal(await page.getByTestId('submit-rewind').count(), 0);
 });
 
-test('what is kept is replayed into another queue, only what fits', { skip }, async (t) => {
+test('matching retained messages are replayed into another queue', { skip }, async (t) => {
   const [name, other] = [await queue(t, 'kept', { arguments: { 'x-rewind': 3_600_000 } }), await queue(t, 'replayed')];
   for (const tenant of ['odd', 'even', 'odd']) await publish(name, tenant, { headers: { tenant } });
   await api('POST', `${at(name)}/get`, { count: 3, ackmode: 'ack_requeue_false', encoding: 'auto' });

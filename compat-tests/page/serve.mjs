@@ -1,8 +1,8 @@
-// Serves the page from its folder as the broker does, for who works on it: save a file, load the page again.
+// Serves the working copy of the UI as the broker would, for development. Save a file and reload the page to see the change.
 //
 //     npm run serve -- [--broker http://127.0.0.1:15672] [--port 8080] [--prefix /x]
 //
-// What is below `api/` goes on to the broker.
+// Requests below `api/` are proxied to the broker.
 import { createHash } from 'node:crypto';
 import { readdir, readFile } from 'node:fs/promises';
 import http from 'node:http';
@@ -62,7 +62,7 @@ function forward(request, response, path) {
     response.writeHead(answer.statusCode, answer.headers);
     answer.pipe(response);
   });
-  // As a broker that is away.
+  // Drop the connection, as an unreachable broker would.
   onward.on('error', () => request.socket.destroy());
   request.pipe(onward);
 }

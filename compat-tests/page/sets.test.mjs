@@ -4,7 +4,7 @@ import { accessible, api, isLeveret, queue, visit } from './stage.mjs';
 
 const skip = (await isLeveret()) && (await api('GET', 'leveret/sets')) ? false : 'this broker does not tell of its sets';
 
-test('a set shows its leader and its members, as the API says', { skip }, async (t) => {
+test('a broker set shows the leader and members from the API', { skip }, async (t) => {
   await queue(t, 'replicated');
   const page = await visit(t, '#/sets');
   const [topology] = await api('GET', 'leveret/sets');

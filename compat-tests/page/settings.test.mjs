@@ -30,7 +30,7 @@ test('a queue’s settings are shown with their origin, edited and removed', { s
   assert.deepEqual((await api('GET', at(name))).settings, { 'dead-letter-queue': failed });
 });
 
-test('a consumer at its prefetch limit has no capacity, and “?” explains the figure', { skip }, async (t) => {
+test('a consumer at its prefetch limit has no capacity, and “?” explains the statistic', { skip }, async (t) => {
   const name = await queue(t, 'stuck');
   const channel = await (await client(t, unique('worker'))).createChannel();
   await channel.prefetch(1);
@@ -48,7 +48,7 @@ test('a consumer at its prefetch limit has no capacity, and “?” explains the
   await page.getByTestId('dialog').getByText('prefetch limit').waitFor();
 });
 
-test('delayed messages are counted apart, and count as lost when the queue is deleted', { skip }, async (t) => {
+test('delayed messages are counted separately, and count as lost when the queue is deleted', { skip }, async (t) => {
   const name = await queue(t, 'delayed', { messages: 1 });
   if ((await api('GET', at(name))).messages_delayed === undefined) return t.skip('this release counts them as ready');
   for (const payload of ['a', 'b']) await publish(name, payload, { headers: { 'x-delay': 86_400_000 } });

@@ -10,7 +10,7 @@ test('a shovel is added, moves messages, is restarted and deleted', async (t) =>
   const [from, to] = [await queue(t, 'from', { messages: 2 }), await queue(t, 'to')];
   const name = unique('shovel');
   later(t, () => api('DELETE', at(name)));
-  // Asking whether the name is taken.
+  // The check whether the name is taken returns 404.
   const page = await visit(t, '#/dynamic-shovels', { expected: ['404'] });
   await page.locator('[data-testid=section-add-shovel] > summary').click();
   const part = page.getByTestId('section-add-shovel');
@@ -37,7 +37,7 @@ test('a shovel is added, moves messages, is restarted and deleted', async (t) =>
   assert.equal(await api('GET', at(name)), null);
 });
 
-test('why a shovel ended is said; passwords in addresses are not', async (t) => {
+test('a failed shovel shows its reason, and passwords in URIs are hidden', async (t) => {
   const name = unique('ended');
   const { port } = (await api('GET', 'overview')).listeners.find((one) => one.protocol === 'amqp');
   later(t, () => api('DELETE', at(name)));
@@ -53,14 +53,14 @@ test('why a shovel ended is said; passwords in addresses are not', async (t) => 
   const page = await visit(t, '#/shovels', { refresh: 1 });
   const row = page.locator('tr').filter({ hasText: name });
   await row.waitFor();
-  // RabbitMQ calls one that cannot log in “starting”, and gives no reason.
+  // RabbitMQ reports a shovel that cannot log in as “starting”, and gives no reason.
   if (await isLeveret()) await row.locator('.failure').getByText('ACCESS_REFUSED').waitFor();
   await page.goto(page.url().split('#')[0] + `#/${path`dynamic-shovels/${'/'}/${name}`}`);
   await page.getByText(`amqp://someone@127.0.0.1:${port}`).waitFor();
   assert.ok(!(await page.content()).includes('hunter2'));
 });
 
-test('who monitors sees shovels, who makes policies changes them', async (t) => {
+test('a monitoring user can see shovels but cannot change them', async (t) => {
   const page = await visit(t, '#/shovels', { as: await user(t, 'monitoring') });
   await page.getByRole('heading', { name: 'Shovel Status' }).waitFor();
   assert.equal(await page.locator('nav a[href="#/dynamic-shovels"]').count(), 0);

@@ -1,20 +1,20 @@
-// What the tests of all pages share: a browser, a reader who is logged in, the API, names that are nobody else's.
+// Shared helpers for the UI tests: a browser, a logged-in user, an API client and unique names.
 //
 //     PAGE_URL=http://127.0.0.1:15672/ PAGE_USER=guest PAGE_PASSWORD=guest npm test
 //
-// CHROMIUM names the browser where none of `NAMES` is on PATH. A test waits for conditions, never for times, deletes what it makes,
-// and fails on any error in the browser's console: also on what the Content-Security-Policy refuses.
+// Set CHROMIUM to the browser's path if none of `BROWSER_NAMES` is on PATH. A test waits for conditions instead of fixed times, deletes the
+// objects it creates, and fails on any error in the browser console, including Content-Security-Policy violations.
 //
-// What makes a test sound on a machine that is busy with others:
-// - What the page says for some seconds only is waited for by `said`; a fact of the broker by `until`.
-// - A button that the next refresh may take away is not clicked: `refresh: 0` keeps the page as it is.
-// - After an action on selected rows, its button goes when all is done; only then the next rows are selected.
-// - A page may ask once more for what it has just deleted: `expected: ['404']`.
-// - What is found by a figure of the machine (its cores, its limits) may be there twice: `.first()`. Names have digits too: a number is
-//   looked for by `exact`.
-// - Nobody tries a wrong password again and again: the broker would refuse everybody at this address.
-// - Another view of the same page is waited for by `turned`.
-// - Before it is counted what is there, something is waited for that was not there before.
+// To keep a test reliable on a busy host:
+// - Wait for toasts with `waitForToast`, because they disappear after a few seconds. Wait for broker state with `until`.
+// - Do not click a button that the next refresh may remove. `refresh: 0` disables refreshing.
+// - After an action on selected rows, wait until its button disappears before selecting other rows.
+// - A page may request an object once more after deleting it. Allow that with `expected: ['404']`.
+// - A number that depends on the host, such as its cores or limits, may appear twice, so use `.first()`.
+// - Match numbers with `exact`, because generated names contain digits too.
+// - Do not repeat failed logins. The broker would throttle every login from this address.
+// - Use `navigate` to wait for another view of the same page.
+// - Before counting elements, wait for an element that was not there before.
 import assert from 'node:assert/strict';
 import { accessSync, constants, readFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
@@ -27,14 +27,14 @@ const { PAGE_URL, BROKER_MANAGEMENT_URL = 'http://127.0.0.1:15672' } = process.e
 export const url = new URL(PAGE_URL ?? `${BROKER_MANAGEMENT_URL}/`).href;
 const credentials = { name: process.env.PAGE_USER ?? 'guest', password: process.env.PAGE_PASSWORD ?? 'guest' };
 const axe = readFileSync(createRequire(import.meta.url).resolve('axe-core/axe.min.js'), 'utf8');
-/** What is not there by then never comes, ms: a busy machine is slow. PAGE_LIMIT sets another. */
+/** The timeout of every wait, ms. It is long because a busy host is slow. PAGE_LIMIT overrides it. */
 const LIMIT = Number(process.env.PAGE_LIMIT ?? 300_000);
-/** The same browser without windows is the first: it needs half the time. */
+/** The headless shell comes first, because it takes half the time of the full browser. */
 const NAMES = ['chromium-headless-shell', 'chromium', 'chromium-browser', 'google-chrome'];
 const WINDOW = { viewport: { width: 1280, height: 900 }, reducedMotion: 'reduce' };
 let count = 0;
 let browser;
-/** The tab of most tests, and whether one is in it. */
+/** The tab that most tests share, and whether a test is using it. */
 let common;
 let taken = false;
 /** The channel on which messages are published. */
@@ -45,10 +45,10 @@ after(async () => {
   await (await sender)?.connection.close();
 });
 
-/** What tests still have to do at their end. */
+/** The cleanup functions of each test. */
 const ends = new WeakMap();
 
-/** Does this when the test is over, the last first: the browser leaves before what it looks at is deleted. */
+/** Registers a cleanup function. They run in reverse order, so the browser leaves a page before the page's objects are deleted. */
 export function later(t, what) {
   if (!ends.has(t)) {
     ends.set(t, []);
@@ -75,14 +75,14 @@ function executable() {
         accessSync(join(folder, name), constants.X_OK);
         return join(folder, name);
       } catch {
-        // Not here.
+        // Try the next directory.
       }
     }
   }
   throw new Error(`none of ${NAMES.join(', ')} is on PATH; CHROMIUM may name one`);
 }
 
-/** Asks the API; null for 404. */
+/** Sends an API request. Returns null for 404. */
 export async function api(method, where, body, user = credentials, base = url) {
   const authorization = `Basic ${Buffer.from(`${user.name}:${user.password}`).toString('base64')}`;
   const response = await fetch(new URL(`api/${where}`, base), {
@@ -96,10 +96,10 @@ export async function api(method, where, body, user = credentials, base = url) {
   return text && JSON.parse(text);
 }
 
-/** Whether paths below `api/leveret/` may be there. */
+/** Whether the broker is Leveret, which may have paths below `api/leveret/`. */
 export const isLeveret = async () => /Leveret/i.test((await api('GET', 'overview')).erlang_full_version);
 
-/** A queue that is deleted with the test, with so many messages. */
+/** Declares a queue with `messages` messages in it. It is deleted when the test ends. */
 export async function queue(t, about = 'queue', { messages = 0, ...options } = {}) {
   const name = unique(about);
   await api('PUT', path`queues/${'/'}/${name}`, { durable: true, ...options });
@@ -121,8 +121,8 @@ async function connected(name, user) {
 }
 
 /**
- * Sends a message to a queue, and waits until the broker has it. Many at once keep their order and cost one write. Properties have the
- * API's names.
+ * Publishes a message to a queue and waits for the confirm. Concurrent calls keep their order and share one disk write.
+ * Properties use the API's names.
  */
 export async function publish(name, payload, properties = {}) {
   const channel = await (sender ??= connected('page tests', credentials).then((connection) => connection.createConfirmChannel()));
@@ -135,14 +135,14 @@ export async function publish(name, payload, properties = {}) {
   );
 }
 
-/** A client with a connection of this name, closed with the test. */
+/** Opens an AMQP connection with this name. It is closed when the test ends. */
 export async function client(t, name, user = credentials) {
   const connection = await connected(name, user);
   later(t, () => connection.close().catch(() => {}));
   return connection;
 }
 
-/** A user with these tags and all permissions in `/`, deleted with the test. */
+/** Creates a user with these tags and all permissions in `/`. It is deleted when the test ends. */
 export async function user(t, tags) {
   const made = { name: unique('user'), password: unique('secret') };
   await api('PUT', path`users/${made.name}`, { password: made.password, tags });
@@ -151,7 +151,7 @@ export async function user(t, tags) {
   return made;
 }
 
-/** Waits until something is true of the broker. */
+/** Polls until a condition on the broker is true. */
 export async function until(what, told = what.toString()) {
   for (const end = Date.now() + LIMIT; Date.now() < end;) {
     if (await what()) return;
@@ -166,28 +166,28 @@ async function launched() {
     timeout: LIMIT,
     args: [
       '--disable-gpu',
-      // A machine that stands still for a while is no reason to give up.
+      // Do not abort if the host stalls for a while.
       '--disable-gpu-watchdog',
       '--disable-quic',
       '--no-first-run',
       '--disable-background-networking',
       '--disable-component-update',
       '--disable-sync',
-      // Each process costs as much as a test.
+      // Starting a process takes as long as a test.
       '--process-per-site',
       ...(process.getuid?.() === 0 ? ['--no-sandbox'] : []),
     ],
   });
 }
 
-/** Where a tab waits: nothing goes on there, and what the reader keeps for this address can be reached. */
+/** The URL of an idle tab. It runs no scripts, and gives access to the browser storage of the UI's origin. */
 const rest = (base) => new URL('icon.svg', base).href;
 
-/** A tab of a new window. */
+/** Opens a tab in a new browser context. */
 async function opened(options) {
   const context = await browser.newContext({ ...WINDOW, ...options });
   context.setDefaultTimeout(LIMIT);
-  // What is said for some seconds only is kept for `said`.
+  // Record toasts for `waitForToast`, because they disappear after a few seconds.
   await context.addInitScript(() => {
     globalThis.told = [];
     const watch = new MutationObserver((changes) => {
@@ -199,12 +199,12 @@ async function opened(options) {
   return context.newPage();
 }
 
-/** Waits until the page has said this since it was loaded, be it only for some seconds. */
+/** Waits until the page has shown a success toast with this text, at any time since it was loaded. */
 export const said = (page, text) => page.waitForFunction((part) => globalThis.told.some((one) => one.includes(part)), text);
 
 /**
- * Does what leads to another view, and waits until it is there. Until then the one before can be seen and clicked, so this is for views
- * that look alike: the same page of another virtual host, or with another search.
+ * Runs an action that leads to another view, and waits for that view. The old view stays visible and clickable until then, so use this when
+ * the two look alike, such as the same page with another virtual host or search.
  */
 export async function turned(page, what) {
   const before = await page.locator('.page > div').elementHandle();
@@ -212,7 +212,7 @@ export async function turned(page, what) {
   await page.waitForFunction((view) => !view.isConnected, before);
 }
 
-/** Leaves the tab to the next test, as it was. */
+/** Resets the shared tab for the next test. */
 async function left(page) {
   const [, ...tabs] = page.context().pages();
   await Promise.all(tabs.map((tab) => tab.close()));
@@ -221,14 +221,14 @@ async function left(page) {
 }
 
 /**
- * A reader of the page who is logged in, at this address; `as: null` is one who is not. `expected` are parts of console errors that
- * belong to the test: a browser reports each refused request as one. Any further option is one of a browser's context.
+ * Opens the UI at a route as a logged-in user, or without a login if `as` is null. `expected` lists substrings of console errors to allow,
+ * because the browser logs each failed request as an error. Other options are passed to the browser context.
  *
- * The tab is handed on to the next test. A test that leaves more in it than addresses and routes, as another size or a script, takes a
- * window of its own by naming any such option.
+ * The next test reuses the tab. A test that changes more than the URL and request routes, such as the viewport or an injected script, must
+ * pass a context option to get its own window.
  */
 export async function visit(t, address = '#/', { as = credentials, expected = [], refresh = 5, base = url, ...options } = {}) {
-  // One that crashed takes only its own test with it.
+  // Relaunch a crashed browser, so that a crash fails only one test.
   if (!browser?.isConnected()) [browser, common, taken] = [await launched(), undefined, false];
   const own = Object.keys(options).length > 0 || base !== url || taken;
   const page = own ? await opened(options) : (common ??= await opened());
@@ -237,7 +237,7 @@ export async function visit(t, address = '#/', { as = credentials, expected = []
   const note = (text) => !expected.some((part) => text.includes(part)) && errors.push(text);
   const heard = (message) => {
     const from = message.location().url;
-    // Pages may ask for what an older broker, or a RabbitMQ, has not; the browser itself asks for an icon where none is named.
+    // Ignore 404s for endpoints that older brokers or RabbitMQ lack, and for the favicon that the browser requests by itself.
     const asked = (from.includes('/api/leveret/') || from.endsWith('/favicon.ico')) && message.text().includes('404');
     if (message.type() === 'error' && !asked) note(`${message.text()} ${from}`);
   };
@@ -272,7 +272,7 @@ export async function visit(t, address = '#/', { as = credentials, expected = []
   return page;
 }
 
-/** Fails on what keeps people with a screen reader or weak eyes out, in both themes. */
+/** Fails on serious accessibility violations, in both themes. */
 export async function accessible(page) {
   if (!(await page.evaluate(() => Boolean(globalThis.axe)))) await page.evaluate(axe);
   for (const theme of ['light', 'dark']) {
@@ -284,7 +284,7 @@ export async function accessible(page) {
           .filter((one) => ['serious', 'critical'].includes(one.impact))
           .map(({ id, nodes }) => [id, ...nodes.slice(0, 3).map((node) => `${node.html} ${node.failureSummary}`)].join(' | '));
       },
-      // Only colours differ between the two.
+      // The themes differ only in their colours.
       theme === 'dark' ? ['color-contrast'] : undefined,
     );
     assert.deepEqual(found, [], theme);

@@ -41,7 +41,7 @@ const LIFE = [
   { uid, time: at(91), event: 'something-new', queue: 'audit' },
 ];
 
-/** A page whose broker answers these questions so. */
+/** Opens the Trace page with mocked trace responses. */
 async function answered(t, answer) {
   const page = await visit(t);
   const asked = [];
@@ -50,13 +50,13 @@ async function answered(t, answer) {
     asked.push(Object.fromEntries(query));
     return route.fulfill({ json: answer(query) });
   });
-  // Whether there are traces is asked at the login.
+  // The UI checks for the trace API only at login.
   if (!there) await page.reload();
   await page.getByRole('link', { name: 'Trace' }).click();
   return [page, asked];
 }
 
-test('the life of a message is a line of time', { skip }, async (t) => {
+test('a traced message is shown as a timeline', { skip }, async (t) => {
   const [page, asked] = await answered(t, (query) => ({ items: query.get('message_id') ? LIFE : [], next: null }));
   await page.getByText('No events').waitFor();
   await page.getByTestId('field-message_id').fill('order-4711');
@@ -77,7 +77,7 @@ test('the life of a message is a line of time', { skip }, async (t) => {
   await life.getByText('Properties and headers').click();
   await life.getByText('<i>t1</i>').waitFor();
   assert.equal(asked.at(-1).message_id, 'order-4711');
-  // An id of digits is no time.
+  // A numeric message ID must not be formatted as a time.
   await page.getByTestId('field-message_id').fill('1801396800250');
   await turned(page, () => page.getByTestId('submit-trace').click());
   await until(() => asked.at(-1).message_id === '1801396800250');
@@ -85,7 +85,7 @@ test('the life of a message is a line of time', { skip }, async (t) => {
   await accessible(page);
 });
 
-test('what happened in a queue is a list that leads to lives', { skip }, async (t) => {
+test('the events of a queue are listed and link to their timelines', { skip }, async (t) => {
   const [page, asked] = await answered(t, (query) => ({ items: LIFE, next: query.get('uid') ? null : at(100) }));
   await page.getByTestId('field-queue').fill('billing');
   await page.getByTestId('field-since').fill('2h');
@@ -97,20 +97,20 @@ test('what happened in a queue is a list that leads to lives', { skip }, async (
   assert.deepEqual(asked.at(-1), { uid });
 });
 
-test('without traces, and for who may not see them, it is not in the menu', { skip }, async (t) => {
+test('Trace is not in the menu without the trace API or the monitoring tag', { skip }, async (t) => {
   const page = await visit(t, '#/queues', there ? { as: await user(t, 'management') } : {});
-  // By then the page knows what this broker has.
+  // Once this link appears, the UI has finished probing the broker's API.
   await page.getByRole('link', { name: 'Access Keys' }).waitFor();
   assert.equal(await page.getByRole('link', { name: 'Trace', exact: true }).count(), 0);
 });
 
-test('a traced message is found, from its queue too', { skip: skip || (!there && 'this broker has no traces') }, async (t) => {
+test('a traced message can be found by its ID and from its queue', { skip: skip || (!there && 'this broker has no traces') }, async (t) => {
   const name = await queue(t, 'traced', { arguments: { 'x-trace': true } });
   const id = unique('message');
   await publish(name, 'hello', { message_id: id });
   await publish(name, 'kept', { message_id: `${id}.kept` });
   await api('POST', path`queues/${'/'}/${name}/get`, { count: 1, ackmode: 'ack_requeue_false', encoding: 'auto' });
-  // It is written a little later, and the page reads it once.
+  // Wait for the events, because the broker writes them asynchronously and the page reads them only once.
   const noted = async (of) => (await api('GET', `${path`leveret/trace/${'/'}`}?message_id=${of}`)).items;
   const consumed = ({ event, lease }) => event === 'acked' || (event === 'delivered' && !lease);
   await until(async () => (await noted(id)).some(consumed) && (await noted(`${id}.kept`)).length > 0);

@@ -6,16 +6,16 @@ import { accessible, api, later, path, said, unique, until, user, visit } from '
 const address = (name) => `#/${path`users/${name}`}`;
 const permission = (name) => api('GET', path`permissions/${'/'}/${name}`);
 
-/** Opens a folded part of the page. */
+/** Expands a collapsed section. */
 const unfold = async (page, id) => {
   await page.locator(`[data-testid=section-${id}] > summary`).click();
   return page.getByTestId(`section-${id}`);
 };
 
-test('a user is added with tags and a password, and the list says that a permission is missing', async (t) => {
+test('a user is added with tags and a password, and the list warns that it has no permissions', async (t) => {
   const name = unique('added <b>');
   later(t, () => api('DELETE', path`users/${name}`));
-  // Asking whether the name is taken.
+  // The check whether the name is taken returns 404.
   const page = await visit(t, '#/users', { expected: ['404'] });
   const part = await unfold(page, 'add-user');
   await part.getByTestId('field-name').fill(name);
@@ -33,7 +33,7 @@ test('a user is added with tags and a password, and the list says that a permiss
   await page.getByTestId('search-users').fill(name);
   await page.locator('[data-testid=table-users] tbody tr').filter({ hasText: name }).getByText('No access').waitFor();
   await accessible(page);
-  // A slip must not give somebody else a new password.
+  // Adding an existing name by mistake must not change that user's password.
   await part.getByTestId('field-name').fill(name);
   await part.getByTestId('field-password').fill('three');
   await part.getByTestId('field-again').fill('three');
@@ -89,7 +89,7 @@ test('topic permissions and limits are set', async (t) => {
   assert.deepEqual(await api('GET', path`user-limits/${name}`), []);
 });
 
-test('tags change without the password, the password without the tags', async (t) => {
+test('tags and password can be changed independently', async (t) => {
   const { name, password } = await user(t, 'monitoring');
   const page = await visit(t, address(name));
   const part = await unfold(page, 'user-update');
@@ -102,14 +102,14 @@ test('tags change without the password, the password without the tags', async (t
   await part.getByTestId('field-password').fill('another');
   await part.getByTestId('field-again').fill('another');
   await part.getByTestId('submit-update-user').click();
-  // Not by trying to log in: after some failures a broker refuses everybody at this address for a while.
+  // Poll the hash instead of logging in, because repeated failures would throttle every login from this address.
   await until(async () => (await api('GET', path`users/${name}`)).password_hash !== before.password_hash, 'the password is another');
   assert.deepEqual((await api('GET', 'whoami', undefined, { name, password: 'another' })).tags, ['policymaker']);
 });
 
-test('whoever changes the own password stays logged in', async (t) => {
+test('a user who changes their own password stays logged in', async (t) => {
   const self = await user(t, 'administrator');
-  // What is read while the password changes is refused, and read again.
+  // A read during the password change fails with 401 and is retried.
   const page = await visit(t, address(self.name), { as: self, expected: ['401'] });
   const part = await unfold(page, 'user-update');
   await part.getByTestId('field-login').selectOption('password');
@@ -121,7 +121,7 @@ test('whoever changes the own password stays logged in', async (t) => {
   await page.getByRole('heading', { name: 'Users' }).waitFor();
 });
 
-test('a user is deleted, after it was said what that closes', async (t) => {
+test('a user is deleted after a confirmation that counts its connections', async (t) => {
   const { name } = await user(t, '');
   const page = await visit(t, address(name), { expected: ['404'] });
   await unfold(page, 'user-delete');
@@ -132,7 +132,7 @@ test('a user is deleted, after it was said what that closes', async (t) => {
   assert.equal(await api('GET', path`users/${name}`), null);
 });
 
-test('only administrators are offered users; others are told why not', async (t) => {
+test('the Users page requires the administrator tag, and other users see the reason', async (t) => {
   const page = await visit(t, '#/users', { as: await user(t, 'monitoring'), expected: ['401'] });
   await page.getByTestId('notice').getByText('Not administrator user').waitFor();
   assert.equal(await page.locator('nav a[href="#/users"]').count(), 0);

@@ -5,7 +5,7 @@ import { accessible, api, later, path, unique, until, user, visit } from './stag
 
 const at = (name) => path`vhosts/${name}`;
 
-/** A virtual host that is deleted with the test. */
+/** Creates a virtual host that is deleted when the test ends. */
 async function vhost(t, about = 'vhost') {
   const name = unique(about);
   await api('PUT', at(name), {});
@@ -13,13 +13,13 @@ async function vhost(t, about = 'vhost') {
   return name;
 }
 
-/** Opens a folded part of the page. */
+/** Expands a collapsed section. */
 const unfold = async (page, id) => {
   await page.locator(`[data-testid=section-${id}] > summary`).click();
   return page.getByTestId(`section-${id}`);
 };
 
-test('a virtual host is added; then it can be chosen everywhere', async (t) => {
+test('a new virtual host appears in the list and in the selector', async (t) => {
   const name = unique('added/é');
   later(t, () => api('DELETE', at(name)));
   const page = await visit(t, '#/vhosts');
@@ -38,7 +38,7 @@ test('a virtual host is added; then it can be chosen everywhere', async (t) => {
   await page.locator('[data-testid=table-vhosts] tbody').getByRole('link', { name }).waitFor();
 });
 
-test('who may use it, its limits, its settings and tracing are changed', async (t) => {
+test('the permissions, limits, settings and tracing of a virtual host can be changed', async (t) => {
   const name = await vhost(t);
   const { name: who } = await user(t, '');
   const page = await visit(t, `#/${at(name)}`);
@@ -65,7 +65,7 @@ test('who may use it, its limits, its settings and tracing are changed', async (
   assert.deepEqual(await api('GET', path`vhost-limits/${name}`), [{ vhost: name, value: { 'max-queues': 3 } }]);
 });
 
-test('deleting names the queues and messages that are lost, and asks for the name', async (t) => {
+test('deleting a virtual host counts its queues and messages, and requires typing its name', async (t) => {
   const name = await vhost(t, 'gone');
   await api('PUT', path`queues/${name}/a`, { durable: true });
   const page = await visit(t, `#/${at(name)}`, { expected: ['404'] });

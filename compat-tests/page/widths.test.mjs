@@ -1,15 +1,15 @@
-// pages/graph.js: lines are as wide as what goes through them.
+// pages/graph.js: the width of a line reflects its message rate.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { api, later, path, queue, unique, visit } from './stage.mjs';
 
-test('a line through which many messages go is wider', async (t) => {
+test('a line with a higher message rate is wider', async (t) => {
   const [busy, quiet, exchange] = [await queue(t, 'busy'), await queue(t, 'quiet'), unique('exchange')];
   await api('PUT', path`exchanges/${'/'}/${exchange}`, { type: 'fanout' });
   later(t, () => api('DELETE', path`exchanges/${'/'}/${exchange}`));
   for (const name of [busy, quiet]) await api('POST', path`bindings/${'/'}/e/${exchange}/q/${name}`, {});
   const page = await visit(t, '#/queues');
-  /** As a broker under load would answer. */
+  /** Mock a broker under load. */
   const told = (list, name, stats) =>
     page.route(`**/api/${list}?*`, async (route) => {
       const answer = await (await route.fetch()).json();
@@ -25,7 +25,7 @@ test('a line through which many messages go is wider', async (t) => {
     page.evaluate(() =>
       [...document.querySelectorAll('[data-testid=graph] g path:not(.tip)')].map((one) => parseFloat(getComputedStyle(one).strokeWidth)),
     );
-  // Both lines, of which one has a flow.
+  // Wait for both lines, of which one has a message rate.
   await page.waitForFunction(() =>
     ['g', 'g title'].every((what, at) => document.querySelectorAll(`[data-testid=graph] ${what}`).length === 2 - at),
   );

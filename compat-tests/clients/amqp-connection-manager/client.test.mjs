@@ -1,4 +1,4 @@
-// amqp-connection-manager against the broker: it connects again by itself, sets up again, and sends what waited.
+// Tests amqp-connection-manager, which reconnects automatically, repeats its setup and sends buffered messages.
 import assert from 'node:assert/strict';
 import { randomBytes } from 'node:crypto';
 import { test } from 'node:test';
@@ -17,7 +17,7 @@ function managed(t, urls = [url], options = {}) {
   return manager;
 }
 
-// A channel whose setup declares a queue of its own; what the queue delivers arrives acknowledged.
+// Creates a channel whose setup function declares a new queue.
 async function worked(t, manager, options = {}, about = 'q') {
   const queue = name(about);
   const channel = manager.createChannel({
@@ -26,7 +26,7 @@ async function worked(t, manager, options = {}, about = 'q') {
   channel.on('error', () => {});
   await within(channel.waitForConnect(), 'the channel');
   manager.leavings.push(async () => {
-    // A consumer of a deleted queue would subscribe again.
+    // Cancel first, because the library would resubscribe a consumer whose queue is deleted.
     await channel.cancelAll();
     await channel.deleteQueue(queue);
   });
@@ -39,13 +39,13 @@ async function consumed(channel, queue, options = {}) {
   return arrivals;
 }
 
-test('right credentials open a connection', async (t) => {
+test('valid credentials open a connection', async (t) => {
   const manager = managed(t);
   await within(new Promise((resolve) => { manager.once('connect', resolve); }), 'the connection');
   assert.ok(manager.isConnected());
 });
 
-test('wrong credentials are refused, and the next url is tried', async (t) => {
+test('invalid credentials are rejected, and the next URL is tried', async (t) => {
   const failures = new Arrivals();
   const manager = managed(t, [wrongUrl, url]);
   manager.on('connectFailed', ({ err }) => failures.put(String(err)));
@@ -53,14 +53,14 @@ test('wrong credentials are refused, and the next url is tried', async (t) => {
   await until(() => manager.isConnected());
 });
 
-test('it connects under TLS', { skip: !tls && 'not our broker' }, async (t) => {
+test('connects over TLS', { skip: !tls && 'not our broker' }, async (t) => {
   const manager = managed(t, [tls.url], { connectionOptions: { ca: [tls.ca] } });
   const { channel, queue } = await worked(t, manager);
   await channel.sendToQueue(queue, Buffer.from('secret'));
   assert.equal(String((await (await consumed(channel, queue, { noAck: true })).take()).content), 'secret');
 });
 
-test('a heartbeat keeps an idle connection', async (t) => {
+test('heartbeats keep an idle connection open', async (t) => {
   const manager = managed(t, [url], { heartbeatIntervalInSeconds: 1 });
   await within(manager.connect(), 'the connection');
   let lost = false;
@@ -76,14 +76,14 @@ test('every publish is confirmed', async (t) => {
   assert.equal((await channel.checkQueue(queue)).messageCount, 100);
 });
 
-test('a publish to a full queue is refused', async (t) => {
+test('a publish to a full queue is nacked', async (t) => {
   const limit = { maxLength: 1, arguments: { 'x-overflow': 'reject-publish' } };
   const { channel, queue } = await worked(t, managed(t), limit);
   await channel.sendToQueue(queue, Buffer.from('one'));
   await assert.rejects(channel.sendToQueue(queue, Buffer.from('two')), /nacked/);
 });
 
-test('a mandatory message comes back', async (t) => {
+test('an unroutable mandatory message is returned', async (t) => {
   const manager = managed(t);
   const returns = new Arrivals();
   const channel = manager.createChannel({ setup: async (ch) => { ch.on('return', returns.put); } });
@@ -92,7 +92,7 @@ test('a mandatory message comes back', async (t) => {
   assert.equal((await returns.take('a return')).fields.replyText, 'NO_ROUTE');
 });
 
-test('prefetch limits what is unacknowledged, ack and nack settle', async (t) => {
+test('prefetch limits unacknowledged messages, and ack and nack release them', async (t) => {
   const { channel, queue } = await worked(t, managed(t));
   for (const body of 'abc') await channel.sendToQueue(queue, Buffer.from(body));
   const arrivals = await consumed(channel, queue, { prefetch: 2 });
@@ -129,7 +129,7 @@ test('higher priorities come first', async (t) => {
   for (const body of ['9', '5', '1']) assert.equal(String((await arrivals.take()).content), body);
 });
 
-test('json channels speak json', async (t) => {
+test('JSON channels encode message bodies', async (t) => {
   const manager = managed(t);
   const queue = name('json');
   const channel = manager.createChannel({
@@ -141,7 +141,7 @@ test('json channels speak json', async (t) => {
   assert.deepEqual(JSON.parse(message.content), { text: 'ü', number: 1 });
 });
 
-test('direct reply-to answers a call', async (t) => {
+test('direct reply-to delivers the reply', async (t) => {
   const manager = managed(t);
   const { channel: server, queue } = await worked(t, manager);
   await server.consume(queue, ({ properties: { replyTo, correlationId } }) => {
@@ -169,13 +169,13 @@ for (const command of ['restart', 'kill']) {
     const waiting = channel.sendToQueue(queue, Buffer.from('meanwhile'));
     await within(Promise.all([waiting, back]), 'the confirm of what waited');
     let next = await arrivals.take();
-    // What was sent just before a node was killed may come again: nobody could say any more that it had been sent.
+    // A message sent just before the kill may be redelivered, because the node had no time to record the delivery.
     if (command === 'kill' && next.fields.redelivered) next = await arrivals.take();
     assert.equal(String(next.content), 'meanwhile');
   });
 }
 
-test('a consumer of a deleted queue is told', async (t) => {
+test('a consumer is cancelled when its queue is deleted', async (t) => {
   const manager = managed(t);
   const { channel, queue } = await worked(t, manager);
   const arrivals = new Arrivals();
@@ -184,7 +184,7 @@ test('a consumer of a deleted queue is told', async (t) => {
   assert.equal(await arrivals.take('the cancel'), null);
 });
 
-test('a body of 16 MiB arrives as it was', async (t) => {
+test('a 16 MiB body arrives intact', async (t) => {
   const { channel, queue } = await worked(t, managed(t));
   const body = randomBytes(16 << 20);
   await channel.sendToQueue(queue, body);
@@ -192,7 +192,7 @@ test('a body of 16 MiB arrives as it was', async (t) => {
   assert.ok(body.equals(message.content));
 });
 
-test('many channels work side by side', async (t) => {
+test('many channels work concurrently', async (t) => {
   const manager = managed(t);
   const { channel, queue } = await worked(t, manager);
   const channels = Array.from({ length: 200 }, () => manager.createChannel());
@@ -200,7 +200,7 @@ test('many channels work side by side', async (t) => {
   assert.equal((await channel.checkQueue(queue)).messageCount, 200);
 });
 
-test('unicode names and nested headers arrive as they were', async (t) => {
+test('Unicode names and nested headers arrive intact', async (t) => {
   const { channel, queue } = await worked(t, managed(t), {}, 'очередь-兎');
   const exchange = name('обмен-🐇');
   await channel.assertExchange(exchange, 'topic', { durable: false, autoDelete: true });

@@ -1,4 +1,4 @@
-// amqplib (promises and confirm channels) against the broker.
+// Tests amqplib, with promises and confirm channels.
 import assert from 'node:assert/strict';
 import { randomBytes } from 'node:crypto';
 import { test } from 'node:test';
@@ -6,7 +6,7 @@ import amqp from 'amqplib';
 import callbacks from 'amqplib/callback_api';
 import { Arrivals, control, name, pause, restartable, tls, url, within, wrongUrl } from '../stage.mjs';
 
-// A connection that is closed with the test.
+// Opens a connection that is closed when the test ends.
 async function connected(t, options = '') {
   const connection = await amqp.connect(url + options);
   connection.on('error', () => {});
@@ -49,16 +49,16 @@ async function deadLettered(t, channel, options = {}) {
   return [source, dead];
 }
 
-test('right credentials open a connection', async (t) => {
+test('valid credentials open a connection', async (t) => {
   const connection = await connected(t);
   assert.ok(connection.connection.serverProperties.capabilities.publisher_confirms);
 });
 
-test('wrong credentials are refused with 403', async () => {
+test('invalid credentials are rejected with 403', async () => {
   await assert.rejects(amqp.connect(wrongUrl), /403|ACCESS_REFUSED/);
 });
 
-test('messages go both ways under TLS', { skip: !tls && 'not our broker' }, async (t) => {
+test('messages are published and consumed over TLS', { skip: !tls && 'not our broker' }, async (t) => {
   const connection = await amqp.connect(tls.url, { ca: [tls.ca] });
   t.after(() => connection.close());
   const channel = await connection.createConfirmChannel();
@@ -72,17 +72,17 @@ test('an unknown vhost is refused', async () => {
   await assert.rejects(amqp.connect(`${url.slice(0, url.lastIndexOf('/'))}/nowhere`), /ConnectionClose|NOT.ALLOWED/);
 });
 
-test('a heartbeat keeps an idle connection', async (t) => {
+test('heartbeats keep an idle connection open', async (t) => {
   const connection = await connected(t, '?heartbeat=1');
   let closed = false;
   connection.on('close', () => { closed = true; });
-  // Longer than either side waits for a sign of the other.
+  // Wait longer than the heartbeat timeout of either side.
   await pause(4000);
   assert.equal(closed, false);
   await connection.createChannel();
 });
 
-test('the callback api works as the promises do', async (t) => {
+test('the callback API works like the promise API', async (t) => {
   const connection = await new Promise((resolve, reject) => {
     callbacks.connect(url, (error, made) => (error ? reject(error) : resolve(made)));
   });
@@ -107,14 +107,14 @@ test('every publish is confirmed', async (t) => {
   assert.equal((await channel.checkQueue(queue)).messageCount, 100);
 });
 
-test('a publish to a full queue is refused', async (t) => {
+test('a publish to a full queue is nacked', async (t) => {
   const channel = await channelOf(t);
   const queue = await declared(t, channel, { maxLength: 1, arguments: { 'x-overflow': 'reject-publish' } });
   await put(channel, queue, 'one');
   await assert.rejects(put(channel, queue, 'two'), /nacked/);
 });
 
-test('a mandatory message comes back', async (t) => {
+test('an unroutable mandatory message is returned', async (t) => {
   const channel = await channelOf(t);
   const returns = new Arrivals();
   channel.on('return', returns.put);
@@ -124,7 +124,7 @@ test('a mandatory message comes back', async (t) => {
   await channel.waitForConfirms();
 });
 
-test('prefetch limits what is unacknowledged', async (t) => {
+test('prefetch limits unacknowledged messages', async (t) => {
   const channel = await channelOf(t);
   const queue = await declared(t, channel);
   for (const body of 'abc') await put(channel, queue, body);
@@ -138,7 +138,7 @@ test('prefetch limits what is unacknowledged', async (t) => {
   assert.equal(String((await arrivals.take()).content), 'c');
 });
 
-test('acknowledged messages are gone, others come back', async (t) => {
+test('acknowledged messages are removed, and the others are redelivered', async (t) => {
   const connection = await connected(t);
   const channel = await connection.createConfirmChannel();
   const queue = await declared(t, channel);
@@ -152,7 +152,7 @@ test('acknowledged messages are gone, others come back', async (t) => {
   assert.deepEqual([String(left.content), left.fields.redelivered], ['c', true]);
 });
 
-test('a nacked message comes back', async (t) => {
+test('a nacked message is redelivered', async (t) => {
   const channel = await channelOf(t);
   const queue = await declared(t, channel);
   await put(channel, queue, 'again');
@@ -181,7 +181,7 @@ test('an expired message is dead-lettered', async (t) => {
   assert.equal(letter.properties.headers['x-first-death-reason'], 'expired');
 });
 
-test('a queue without use expires', async (t) => {
+test('an unused queue expires', async (t) => {
   const connection = await connected(t);
   const channel = await connection.createChannel();
   const { queue } = await channel.assertQueue(name('brief'), { expires: 200 });
@@ -199,7 +199,7 @@ test('higher priorities come first', async (t) => {
   for (const body of ['9', '5', '1']) assert.equal(String((await arrivals.take()).content), body);
 });
 
-test('direct reply-to answers a call', async (t) => {
+test('direct reply-to delivers the reply', async (t) => {
   const [server, client] = [await channelOf(t), await channelOf(t)];
   const queue = await declared(t, server);
   await server.consume(queue, ({ content, properties: { replyTo, correlationId } }) => {
@@ -211,7 +211,7 @@ test('direct reply-to answers a call', async (t) => {
   assert.deepEqual([String(reply.content), reply.properties.correlationId], ['42', 'one']);
 });
 
-test('a durable message survives a restart, and the client is told', { skip: !restartable && 'not our broker' }, async (t) => {
+test('a durable message survives a restart, and the client receives connection.close', { skip: !restartable && 'not our broker' }, async (t) => {
   const connection = await connected(t);
   const channel = await connection.createConfirmChannel();
   const queue = await declared(t, channel);
@@ -233,7 +233,7 @@ test('a durable message survives a kill', { skip: !restartable && 'not our broke
   assert.equal(String((await (await consumed(again, queue)).take()).content), 'kept');
 });
 
-test('a consumer of a deleted queue is told', async (t) => {
+test('a consumer is cancelled when its queue is deleted', async (t) => {
   const channel = await channelOf(t);
   const queue = await declared(t, channel);
   const arrivals = await consumed(channel, queue);
@@ -241,7 +241,7 @@ test('a consumer of a deleted queue is told', async (t) => {
   assert.equal(await arrivals.take('the cancel'), null);
 });
 
-test('a body of 16 MiB arrives as it was', async (t) => {
+test('a 16 MiB body arrives intact', async (t) => {
   const channel = await channelOf(t);
   const queue = await declared(t, channel);
   const body = randomBytes(16 << 20);
@@ -251,7 +251,7 @@ test('a body of 16 MiB arrives as it was', async (t) => {
   channel.ack(message);
 });
 
-test('many channels work side by side', async (t) => {
+test('many channels work concurrently', async (t) => {
   const connection = await connected(t);
   const first = await connection.createConfirmChannel();
   const queue = await declared(t, first);
@@ -271,7 +271,7 @@ test('names may be unicode', async (t) => {
   assert.deepEqual([fields.exchange, fields.routingKey, String(content)], [exchange, 'ключ.é', 'ü']);
 });
 
-test('headers of every type arrive as they were', async (t) => {
+test('headers of every type arrive intact', async (t) => {
   const channel = await channelOf(t);
   const queue = await declared(t, channel);
   const typed = (kind, value) => ({ '!': kind, value });
@@ -288,7 +288,7 @@ test('headers of every type arrive as they were', async (t) => {
   });
 });
 
-test('every property arrives as it was', async (t) => {
+test('every property arrives intact', async (t) => {
   const channel = await channelOf(t);
   const queue = await declared(t, channel);
   const sent = {
@@ -300,7 +300,7 @@ test('every property arrives as it was', async (t) => {
   for (const [key, value] of Object.entries(sent)) assert.equal(properties[key], value, key);
 });
 
-test('CC reaches more queues and BCC does not show', async (t) => {
+test('CC and BCC route to more queues, and the BCC header is removed', async (t) => {
   const channel = await channelOf(t);
   const [one, two, three] = [await declared(t, channel), await declared(t, channel), await declared(t, channel)];
   await put(channel, one, 'x', { CC: two, BCC: [three] });
@@ -310,7 +310,7 @@ test('CC reaches more queues and BCC does not show', async (t) => {
   }
 });
 
-test('get takes one message, or none', async (t) => {
+test('basic.get returns one message or none', async (t) => {
   const channel = await channelOf(t);
   const queue = await declared(t, channel);
   assert.equal(await channel.get(queue), false);

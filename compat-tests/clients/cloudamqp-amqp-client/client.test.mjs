@@ -1,4 +1,4 @@
-// @cloudamqp/amqp-client against the broker: the channels of its low-level API, and its sessions, which come back by themselves.
+// Tests @cloudamqp/amqp-client: the channels of its low-level API, and its sessions, which reconnect automatically.
 import assert from 'node:assert/strict';
 import { randomBytes } from 'node:crypto';
 import { test } from 'node:test';
@@ -40,15 +40,15 @@ async function consumed(channel, queue, params = { noAck: false }) {
   return arrivals;
 }
 
-test('right credentials open a connection', async (t) => {
+test('valid credentials open a connection', async (t) => {
   assert.equal((await connected(t)).closed, false);
 });
 
-test('wrong credentials are refused', async () => {
+test('invalid credentials are rejected', async () => {
   await assert.rejects(within(new AMQPClient(wrongUrl).connect(), 'the refusal'), /403|ACCESS_REFUSED/);
 });
 
-test('messages go both ways under TLS', { skip: !tls && 'not our broker' }, async (t) => {
+test('messages are published and consumed over TLS', { skip: !tls && 'not our broker' }, async (t) => {
   const connection = await within(new AMQPClient(tls.url, { ca: tls.ca }).connect(), 'the connection');
   t.after(() => connection.close());
   const channel = await connection.channel();
@@ -64,10 +64,10 @@ test('an unknown vhost is refused', async () => {
   await assert.rejects(within(new AMQPClient(elsewhere).connect(), 'the refusal'), /530|NOT_ALLOWED/);
 });
 
-test('a heartbeat keeps an idle connection', async (t) => {
+test('heartbeats keep an idle connection open', async (t) => {
   const connection = await connected(t, '?heartbeat=4');
   assert.equal(connection.heartbeat, 4);
-  // The client gives up after as long as one heartbeat without a sign.
+  // The client closes the connection after one heartbeat interval without traffic.
   await pause(9000);
   assert.equal(connection.closed, false);
   await connection.channel();
@@ -87,14 +87,14 @@ test('every publish is confirmed', async (t) => {
   assert.equal((await channel.queueDeclare(queue, { passive: true })).messageCount, 100);
 });
 
-test('a publish to a full queue is refused', async (t) => {
+test('a publish to a full queue is nacked', async (t) => {
   const channel = await channelOf(t);
   const queue = await declared(t, channel, { 'x-max-length': 1, 'x-overflow': 'reject-publish' });
   await put(channel, queue, 'one');
   await assert.rejects(put(channel, queue, 'two'));
 });
 
-test('a mandatory message comes back', async (t) => {
+test('an unroutable mandatory message is returned', async (t) => {
   const channel = await channelOf(t);
   const returns = new Arrivals();
   channel.onReturn = returns.put;
@@ -103,7 +103,7 @@ test('a mandatory message comes back', async (t) => {
   assert.deepEqual([back.replyCode, back.replyText, back.bodyString()], [312, 'NO_ROUTE', 'lost']);
 });
 
-test('prefetch limits what is unacknowledged', async (t) => {
+test('prefetch limits unacknowledged messages', async (t) => {
   const channel = await channelOf(t);
   const queue = await declared(t, channel);
   for (const body of 'abc') await put(channel, queue, body);
@@ -117,7 +117,7 @@ test('prefetch limits what is unacknowledged', async (t) => {
   assert.equal((await arrivals.take()).bodyString(), 'c');
 });
 
-test('a nacked message comes back', async (t) => {
+test('a nacked message is redelivered', async (t) => {
   const channel = await channelOf(t);
   const queue = await declared(t, channel);
   await put(channel, queue, 'again');
@@ -151,7 +151,7 @@ test('higher priorities come first', async (t) => {
   for (const body of ['9', '5', '1']) assert.equal((await arrivals.take()).bodyString(), body);
 });
 
-test('a consumer of a deleted queue is told', async (t) => {
+test('a consumer is cancelled when its queue is deleted', async (t) => {
   const channel = await channelOf(t);
   const queue = await declared(t, channel);
   const consumer = await channel.basicConsume(queue, { noAck: true }, () => {});
@@ -160,7 +160,7 @@ test('a consumer of a deleted queue is told', async (t) => {
   assert.match(await within(end, 'the cancel'), /cancel/i);
 });
 
-test('a body of 16 MiB arrives as it was', async (t) => {
+test('a 16 MiB body arrives intact', async (t) => {
   const channel = await channelOf(t);
   const queue = await declared(t, channel);
   const body = randomBytes(16 << 20);
@@ -169,7 +169,7 @@ test('a body of 16 MiB arrives as it was', async (t) => {
   assert.ok(body.equals(message.body));
 });
 
-test('many channels work side by side', async (t) => {
+test('many channels work concurrently', async (t) => {
   const connection = await connected(t);
   const first = await connection.channel();
   const queue = await declared(t, first);
@@ -192,7 +192,7 @@ test('names may be unicode', async (t) => {
   assert.deepEqual([message.exchange, message.routingKey, message.bodyString()], [exchange, 'ключ.é', 'ü']);
 });
 
-test('headers of every type and properties arrive as they were', async (t) => {
+test('properties and headers of every type arrive intact', async (t) => {
   const channel = await channelOf(t);
   const queue = await declared(t, channel);
   const sent = {
@@ -234,7 +234,7 @@ async function sessionOf(t) {
   return { session, lost };
 }
 
-test('a session calls by direct reply-to', async (t) => {
+test('a session makes an RPC call with direct reply-to', async (t) => {
   const { session } = await sessionOf(t);
   const queue = name('rpc');
   await session.rpcServer(queue, (message) => `done: ${message.bodyString()}`);
@@ -256,7 +256,7 @@ for (const command of ['restart', 'kill']) {
     let sent = false;
     await until(async () => { sent = sent || await queue.publish('after').then(() => true, () => false); return sent; });
     let body = await arrivals.take();
-    // The ack of the first may have been lost with the connection.
+    // The ack of the first message may have been lost with the connection.
     if (body === 'before') body = await arrivals.take();
     assert.equal(body, 'after');
   });

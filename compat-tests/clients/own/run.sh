@@ -1,11 +1,11 @@
 #!/bin/sh
-# The integration tests that clients carry in their own packages, as they are, against a broker of ours.
+# Runs the client libraries' own integration tests, unmodified, against Leveret.
 #
 #   sh compat-tests/clients/own/run.sh PATH-OF-LEVERET [SUITE…]
 #
-# Suites: amqp091-go py-amqp kombu amqpstorm lapin amqprs. They want a broker on the standard ports of localhost, so each runs
-# in a network namespace of its own (root only), after what it needs was fetched and compiled outside. Everything else is in
-# a temporary folder, which is kept: the output of a suite is in its `output.txt`. A suite's last lines are shown.
+# Suites: amqp091-go py-amqp kombu amqpstorm lapin amqprs. They expect a broker on the standard ports of localhost, so each runs in its
+# own network namespace, which requires root. Dependencies are fetched and compiled first, outside the namespace. All other files go
+# into a temporary directory, which is kept. The script prints a summary of each suite; the full output is in the suite's `output.txt`.
 set -eu
 
 broker=$(realpath "$1")
@@ -16,7 +16,7 @@ here=$(realpath "$(dirname "$0")")
 work=$(mktemp -d)
 echo "in $work"
 
-# sdist NAME VERSION: unpacks a source distribution of PyPI and makes an environment with it and pytest.
+# sdist NAME VERSION: unpacks a source distribution from PyPI, and creates a virtual environment with the package and pytest.
 sdist() {
     python3 -m venv venv
     venv/bin/pip install -q --disable-pip-version-check "$1==$2" pytest setuptools
@@ -50,7 +50,7 @@ prepare() {
     esac
 }
 
-# What runs in the namespace, from the suite's `source`, with the broker up.
+# Prints the suite's test command. It runs in the namespace, in the suite's `source` directory, after the broker has started.
 suite() {
     case $1 in
     amqp091-go) echo 'AMQP_URL=amqp://guest:guest@127.0.0.1:5672/ go test -v -tags integration -timeout 20m .' ;;

@@ -1,5 +1,5 @@
-# Every module of community.rabbitmq, once per state. Played four times: `-e state=present` twice, then `-e state=absent` twice; the
-# second time of each must change nothing. What changes each time (a message, an action) is tagged `always_changes`.
+# Uses every module of community.rabbitmq, once per state. The playbook runs four times: twice with `-e state=present`, then twice with
+# `-e state=absent`. Each second run must change nothing, except for the tasks tagged `always_changes`, such as publishing a message.
 - hosts: localhost
   gather_facts: false
   vars:

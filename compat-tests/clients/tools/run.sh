@@ -1,13 +1,13 @@
 #!/bin/sh
-# Tools that live beside a RabbitMQ, as their packages carry them, against a broker of ours.
+# Runs monitoring and provisioning tools for RabbitMQ, as packaged, against Leveret.
 #
 #   sh compat-tests/clients/tools/run.sh PATH-OF-LEVERET [TOOL…]
 #
-# Tools: rabbit-hole telegraf keda flower ansible puppet nagios netdata. They want a broker on the standard ports of localhost and
-# some of them RabbitMQ's commands in the path, so each runs in namespaces of its own (root only), after what it needs was fetched
-# and compiled outside. Puppet, Nagios and Netdata are Debian's packages; the first two are installed. Everything else is in a
-# temporary folder, which is kept: what a tool said is in its `output.txt`. The last line of each says how much of it passed.
-# With NODES=3 in the environment a tool talks to one of three nodes.
+# Tools: rabbit-hole telegraf keda flower ansible puppet nagios netdata. They expect a broker on the standard ports of localhost, and
+# some need RabbitMQ's commands in PATH, so each runs in its own namespaces, which requires root. Dependencies are fetched and compiled
+# first, outside the namespaces. Puppet, Nagios and Netdata are Debian packages, and the first two are installed on the host. All other
+# files go into a temporary directory, which is kept. The script prints how many checks of each tool passed; the full output is in the
+# tool's `output.txt`. With NODES=3, each tool connects to one node of a three-node cluster.
 set -eu
 
 broker=$(realpath "$1")
@@ -16,7 +16,7 @@ here=$(realpath "$(dirname "$0")")
 [ $# -gt 0 ] || set -- rabbit-hole telegraf keda flower ansible puppet nagios netdata
 [ "$(id -u)" = 0 ] || { echo "skipped: namespaces need root" >&2; exit 0; }
 
-# module PATH VERSION: a copy of a Go module that can be written.
+# module PATH VERSION: makes a writable copy of a Go module.
 module() {
     cp -r "$(go mod download -json "$1@$2" | sed -n 's/^\t"Dir": "\(.*\)",$/\1/p')" source
     chmod -R u+w source
@@ -39,7 +39,7 @@ prepare() {
         (cd source && go build -tags custom,inputs.rabbitmq,serializers.influx -o ../telegraf ./cmd/telegraf)
         ;;
     keda)
-        # The other scalers, and the clients of all clouds with them, are left out.
+        # Remove the other scalers, and with them the dependencies on cloud SDKs.
         module github.com/kedacore/keda/v2 v2.21.0
         find source/pkg/scalers -maxdepth 1 -name '*.go' ! -name scaler.go ! -name rabbitmq_scaler.go -delete
         mkdir source/cmd/leveret
@@ -58,7 +58,7 @@ api() {
     curl -sf -u guest:guest "$@" >/dev/null
 }
 
-# A queue with messages in it, of each type.
+# Declares a queue of each type and publishes messages to it.
 data() {
     for type in classic quorum stream; do
         api -X PUT "localhost:15672/api/queues/%2F/$type" -d '{"durable": true, "arguments": {"x-queue-type": "'$type'"}}'
@@ -78,20 +78,20 @@ check() {
     if "$@"; then passed=$((passed + 1)); else failed=$((failed + 1)) && echo "FAILED $name"; fi
 }
 
-# play STATE LINE: Ansible's last line begins so.
+# play STATE PATTERN: runs the playbook, and checks that Ansible's recap line matches the pattern.
 play() {
     venv/bin/ansible-playbook "$here/ansible.yml" -e "state=$1" | tee play.txt
     check "$1 $2" grep -qE "^localhost .* $2 .*failed=0" play.txt
 }
 
-# apply CODE: Puppet's exit code is 2 when it changed something, 0 when not.
+# apply CODE: applies the manifest, and checks Puppet's exit code: 2 if it changed something, 0 if not.
 apply() {
     code=0
     puppet apply --detailed-exitcodes --color=false "$here/puppet.pp" || code=$?
     check "puppet $1" [ "$code" = "$1" ]
 }
 
-# What runs in the namespaces, in the tool's folder, with the broker up.
+# Tests one tool. It runs in the namespaces, in the tool's directory, after the broker has started.
 tool() {
     case $1 in
     rabbit-hole)
@@ -110,9 +110,9 @@ tool() {
         done
         ;;
     keda)
-        ./keda | tee said.txt || true
-        passed=$(sed -n 's/^\([0-9]*\) passed.*/\1/p' said.txt)
-        failed=$(sed -n 's/.* passed, \([0-9]*\) failed$/\1/p' said.txt)
+        ./keda | tee keda.txt || true
+        passed=$(sed -n 's/^\([0-9]*\) passed.*/\1/p' keda.txt)
+        failed=$(sed -n 's/.* passed, \([0-9]*\) failed$/\1/p' keda.txt)
         ;;
     flower)
         cp "$here/tasks.py" .
@@ -165,7 +165,7 @@ tool() {
     esac
 }
 
-# The part of this script that runs in the namespaces; they end, and all that runs in them, when it does.
+# This branch runs inside the namespaces. When it exits, the namespaces and all their processes end too.
 if [ -n "${INSIDE:-}" ]; then
     ip link set lo up
     for node in $(seq "${NODES:-1}"); do

@@ -1,4 +1,4 @@
-// The management page. `pages.json` names the files of `pages/`; each is a page: see the head of `lib/page.js`.
+// Entry point of the management UI. `pages.json` lists the modules in `pages/`, and the top of `lib/page.js` describes their format.
 import { start } from './lib/frame.js';
 import { route } from './lib/router.js';
 
@@ -8,7 +8,7 @@ const found = await Promise.allSettled(names.map((name) => import(`./pages/${nam
 /** @type {import('./lib/page.js').Nav[]} */
 const nav = [];
 found.forEach((one, at) => {
-  // One broken page must not take the others away.
+  // A page that fails to load must not break the others.
   if (one.status === 'rejected') return console.error(names[at], one.reason);
   /** @type {import('./lib/page.js').PageModule} */
   const page = one.value.default;

@@ -1,8 +1,8 @@
-// The management API, relative to the page, as the user who is logged in.
+// Client for the management API. Paths are relative to the page, and requests carry the credentials of the logged-in user.
 
-/** An answer that is an error, in the server's words. */
+/** An error response, with the broker's reason as its message. */
 export class ApiError extends Error {
-  /** @param {number} status 0 when there was no answer @param {string} kind @param {string} reason */
+  /** @param {number} status 0 if there was no response @param {string} kind @param {string} reason */
   constructor(status, kind, reason) {
     super(reason);
     this.name = 'ApiError';
@@ -12,18 +12,18 @@ export class ApiError extends Error {
 }
 
 /**
- * A path with its parts encoded: path`queues/${vhost}/${name}`. Also for addresses of the page: '#/' + path`queues/${vhost}/${name}`.
+ * Builds a path with URL-encoded values: path`queues/${vhost}/${name}`. Also works for routes: '#/' + path`queues/${vhost}/${name}`.
  * @param {TemplateStringsArray} texts
  * @param {...(string | number)} parts
  */
 export const path = (texts, ...parts) => String.raw({ raw: texts }, ...parts.map(encodeURIComponent));
 
-// Other brokers may be served under other paths of the same host.
+// The storage key includes the path, because one host may serve several brokers under different paths.
 const KEY = `leveret.login ${new URL('.', document.baseURI).pathname}`;
-/** Paths this broker does not have: asked for once. @type {Set<string>} */
+/** Optional API paths that returned 404. They are not requested again. @type {Set<string>} */
 const missing = new Set();
 let authorization = stored();
-/** Called with the reason when the login ends otherwise than here. @type {(why: string) => void} */
+/** Called with the reason when the broker rejects the credentials or another tab logs out. @type {(why: string) => void} */
 let refused = () => {};
 
 function stored() {
@@ -34,12 +34,16 @@ function stored() {
   }
 }
 
-// A tab keeps its login; a new one asks those that are open, so that links may be opened beside each other. With the last tab it is gone.
+// Each tab stores its own credentials. A new tab requests them from the open tabs, so that a link opens without another login. The
+// credentials are gone when the last tab closes.
 const tabs = new BroadcastChannel(KEY);
 /** @type {(found?: unknown) => void} */
 let told = () => {};
 let asking = false;
-/** While the password changes, a read by the old one is no reason to log out. @type {Promise<void>} */
+/**
+ * Settles when a password change ends. Until then, a read that fails with the old password must not log the user out.
+ * @type {Promise<void>}
+ */
 let renewed = Promise.resolve();
 tabs.onmessage = ({ data }) => {
   if (data === 'who?') {
@@ -54,8 +58,8 @@ tabs.onmessage = ({ data }) => {
 
 export const login = {
   /**
-   * Waits for the login that this tab has, or another one that is open. Those may be busy, or there are none: `meanwhile` is called
-   * when no answer comes at once.
+   * Waits for credentials from this tab or another open tab. Other tabs may be busy or may not exist, so `onSlow` is called if none replies
+   * promptly.
    * @param {() => void} meanwhile
    * @returns {Promise<void>}
    */
@@ -74,8 +78,10 @@ export const login = {
     login.keep(`Basic ${btoa(String.fromCharCode(...text))}`);
   },
   /**
-   * Who is logged in gets another password by `change`, and stays.
-   * @param {string} user @param {string} password @param {() => Promise<unknown>} change
+   * Changes the logged-in user's password by calling `change`, and keeps the user logged in.
+   * @param {string} user
+   * @param {string} password
+   * @param {() => Promise<unknown>} change
    */
   renew(user, password, change) {
     const done = change().then(() => login.as(user, password));
@@ -99,7 +105,7 @@ export const login = {
       if (value) sessionStorage.setItem(KEY, value);
       else sessionStorage.removeItem(KEY);
     } catch {
-      // Lasts as long as the page.
+      // Without storage, the credentials last until the page is reloaded.
     }
   },
   /** @param {(why: string) => void} then */
@@ -108,7 +114,7 @@ export const login = {
   },
 };
 
-/** @typedef {Record<string, string | number | boolean | undefined>} Query Undefined and '' are left out. */
+/** @typedef {Record<string, string | number | boolean | undefined>} Query Parameters that are undefined or '' are omitted. */
 
 /** Time limits in ms, for the whole response. They exceed the broker's own, so that its more precise error usually arrives first. */
 const READ_LIMIT = 45_000;
@@ -127,7 +133,7 @@ export class Api {
   }
 
   /**
-   * As `get`, but null where the broker has no such path: `leveret/…` on a RabbitMQ.
+   * Like `get`, but returns null if the broker does not have the path, such as `leveret/…` on RabbitMQ.
    * @param {string} where
    * @param {Query} [query]
    * @returns {Promise<any>}
@@ -161,7 +167,7 @@ export class Api {
   /**
    * @typedef {{ query?: Query, body?: unknown, headers?: Record<string, string> }} Options
    * @param {string} method
-   * @param {string} where below `api/`
+   * @param {string} where relative to `api/`
    * @param {Options} options
    * @returns {Promise<any>}
    */
@@ -199,7 +205,7 @@ export class Api {
       answer?.error ?? '',
       reason || `The broker responded with HTTP ${response.status} ${response.statusText}.`,
     );
-    // Refused rights are `not_authorised`, a refused login is `not_authorized`.
+    // The API reports missing permissions as `not_authorised`, and a failed login as `not_authorized`.
     if (response.status === 401 && error.kind !== 'not_authorised' && where !== 'whoami') {
       if (reads) await renewed;
       if (by !== authorization && authorization) return this.send(method, where, options);

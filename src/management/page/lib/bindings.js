@@ -1,4 +1,4 @@
-// The bindings at one end: what comes to a queue or exchange, or what an exchange sends on.
+// The table and form for the bindings to a queue or exchange, or from an exchange.
 import { path } from './api.js';
 import { act, confirm } from './dialog.js';
 import { h } from './dom.js';
@@ -8,9 +8,10 @@ import { args, empty, link, to } from './parts.js';
 import { table } from './table.js';
 
 /**
- * Make it once per visit; `show` takes the API's list of bindings.
+ * Create it once per visit. `show` takes the API's list of bindings.
  * @param {import('./page.js').Page} page
- * @param {{ vhost: string, name: string, kind: 'queue' | 'exchange', end: 'destination' | 'source' }} here the end that the page is about
+ * @param {{ vhost: string, name: string, kind: 'queue' | 'exchange', end: 'destination' | 'source' }} here the object that the page shows,
+ *   and its end of the bindings
  */
 export function bindings(page, { vhost, name, kind, end }) {
   const incoming = end === 'destination';

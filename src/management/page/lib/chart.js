@@ -1,8 +1,8 @@
-// Charts of what the API samples, with the ranges of RabbitMQ's page. All charts of a visit share their range and their cursor.
+// Charts of the API's samples, with the time ranges of RabbitMQ's management UI. All charts of a visit share one range and cursor.
 //
-// Figures are the API's own: a legend shows the count or `rate` that stands beside the samples, the cursor shows a sample, or of
-// counters what two neighbouring samples make a second. A span that is drawn over a chart is looked at closer, in all of them. What
-// happened meanwhile (`marks.js`) stands as lines, and what is about one object can be pinned to the overview (`pins.js`).
+// All values come from the API. The legend shows the current count or `rate`. The cursor shows one sample or, for a counter, the rate
+// between two adjacent samples. Dragging over one chart zooms all of them. Cluster events (`events.js`) appear as vertical lines, and the
+// charts of a single object can be pinned to the overview (`pins.js`).
 import { element, h, render } from './dom.js';
 import { age as ageText, bytes, COUNT_HELP, day, number, pick, plural, rate, time } from './format.js';
 import { happened } from './marks.js';
@@ -17,14 +17,17 @@ import { recall, remember } from './store.js';
  * @typedef {object} Series
  * @property {string} label
  * @property {Details | undefined} details
- * @property {number} [now] the count itself; without it the samples are of a counter and shown as a rate
+ * @property {number} [now] the current value of a gauge; without it, the series is a counter and is shown as a rate
  * @property {string} [title]
  *
  * @typedef {{ at: number, value: number }} Point
- * @typedef {{ name: string, at: string, href: string }} About an object, its path in the API, its page
+ * @typedef {{ name: string, at: string, href: string }} About an object's name, API path and page
  */
 
-/** Seconds, the step that RabbitMQ's page asks for, words. @type {[number, number, string][]} */
+/**
+ * Each range: its length and sample interval in seconds, as RabbitMQ's UI requests them, and its label.
+ * @type {[number, number, string][]}
+ */
 const RANGES = [
   [60, 5, 'Last minute'],
   [600, 5, 'Last ten minutes'],
@@ -34,12 +37,12 @@ const RANGES = [
   [604800, 1800, 'Last week'],
 ];
 const LINES = 4;
-/** From so many ms on the time of day alone does not say when. */
+/** Time labels include the date if the chart spans at least this many ms. */
 const DAYS = 43_200_000;
-/** What is drawn over less of a chart was a click. */
+/** A drag over less than this fraction of the chart's width counts as a click. */
 const DRAWN_MIN = 0.02;
 
-/** What `message_stats` count, in the words of RabbitMQ's page. @type {Record<string, [string, string?]>} */
+/** The label and help text of each `message_stats` counter, as in RabbitMQ's UI. @type {Record<string, [string, string?]>} */
 const COUNTS = {
   publish: ['Publish', 'Messages received from publishers'],
   confirm: ['Publisher confirm', 'Messages confirmed to publishers'],
@@ -56,17 +59,17 @@ const COUNTS = {
   disk_writes: ['Disk write', 'Messages written to disk'],
 };
 
-/** Some of them as series of a chart. @param {...string} keys @returns {[string, string, string?][]} */
+/** Returns the chart series for the given counters. @param {...string} keys @returns {[string, string, string?][]} */
 export const flows = (...keys) => keys.map((key) => [key, ...COUNTS[key]]);
 
-/** How moments of a span are written. @param {[number, number]} span */
+/** Chooses the time format for a span. @param {[number, number]} span */
 const clock = ([start, end]) => (end - start < DAYS ? time : day);
 
 /**
- * Make it once per visit.
+ * Create it once per visit.
  * @param {import('./page.js').Page} page
  * @param {'global' | 'basic'} scope `global` for totals of the node and cluster, `basic` for one queue, exchange, connection or channel
- * @param {About} [about] the object whose charts these are, if it may be pinned
+ * @param {About} [about] the object that the charts describe, if they can be pinned
  */
 export function charts(page, scope, about) {
   const kept = page.overview.sample_retention_policies?.[scope] ?? [600];
@@ -77,9 +80,9 @@ export function charts(page, scope, about) {
   /** @type {Map<string, { root: HTMLElement, draw: () => void, series: Series[] }>} */
   const all = new Map();
   const redraw = () => all.forEach((one) => one.draw());
-  /** What is looked at closer, ms since 1970. @type {[number, number] | null} */
+  /** The zoomed span, ms since 1970. @type {[number, number] | null} */
   let zoom = null;
-  /** What the pointer is drawn over. @type {[number, number] | null} */
+  /** The span that the user is dragging over. @type {[number, number] | null} */
   let drawnOver = null;
   /** @type {import('./marks.js').Mark[]} */
   let marks = [];
@@ -100,7 +103,7 @@ export function charts(page, scope, about) {
     );
   }
 
-  /** The choice of the range; one on a page is enough. */
+  /** The range selector. A page needs only one. */
   function selector() {
     /** @param {Event} event */
     const onchange = (event) => {
@@ -118,22 +121,22 @@ export function charts(page, scope, about) {
     );
   }
 
-  /** Looks at this span only; null is all of the range. @param {[number, number] | null} span */
+  /** Zooms to a span. Null shows the whole range. @param {[number, number] | null} span */
   function look(span) {
     zoom = span;
     cursor = null;
     redraw();
-    // The choice of the range says it too.
+    // The range selector shows the zoomed span too.
     page.refresh();
   }
 
   /**
-   * A chart's element, with these series from now on.
+   * Updates a chart's series and returns its element.
    * @param {string} id
    * @param {string} title
    * @param {Series[]} series
    * @param {'number' | 'bytes'} [unit]
-   * @param {import('./pins.js').Pin} [pinned] what is kept of it on the overview
+   * @param {import('./pins.js').Pin} [pinned] the description to store if the user pins the chart
    */
   function chart(id, title, series, unit = 'number', pinned) {
     let one = all.get(id);
@@ -152,7 +155,7 @@ export function charts(page, scope, about) {
 
     function draw() {
       const described = one.series.map((series, at) => ({ series, at, points: pointsOf(series) }));
-      // What this broker does not count is left out, unless that is everything.
+      // Omit the series that this broker does not report, unless that would omit all of them.
       const counted = described.filter(({ series }) => series.now !== undefined || series.details);
       const lines = counted.length > 0 ? counted : described;
       const shown = lines.filter(({ series }) => !hidden.has(series.label));
@@ -203,7 +206,7 @@ export function charts(page, scope, about) {
       };
       /** @param {PointerEvent} event */
       const onpointerdown = (event) => {
-        // A finger reads the values.
+        // Touch input moves the cursor and does not zoom.
         if (event.button !== 0 || event.pointerType === 'touch') return;
         /** @type {HTMLElement} */ (event.currentTarget).setPointerCapture(event.pointerId);
         drawnOver = [timeAt(event), timeAt(event)];
@@ -213,7 +216,7 @@ export function charts(page, scope, about) {
         drawnOver = null;
         if (to - from > (end - start) * DRAWN_MIN) look([from, to]);
       };
-      /** Half or twice of what is seen, around the cursor. @param {number} factor */
+      /** Scales the visible span by `factor`, centred on the cursor. @param {number} factor */
       const closer = (factor) => {
         const middle = under ?? (start + end) / 2;
         const half = ((end - start) * factor) / 2;
@@ -231,7 +234,7 @@ export function charts(page, scope, about) {
       };
 
       const now = under ?? end;
-      // Of one object there are samples from when somebody first asks.
+      // The broker starts to sample a single object only when a client first requests its samples.
       const few = lines.every(({ points }) => points.length < 2);
       render(
         root,
@@ -302,7 +305,7 @@ export function charts(page, scope, about) {
               Array.from({ length: LINES + 1 }, (_, at) =>
                 h('line', { class: 'grid', x1: 0, x2: 1000, y1: at * (200 / LINES), y2: at * (200 / LINES) }),
               ),
-              // The first lies on top.
+              // Draw in reverse order, so that the first series is on top.
               shown.toReversed().map(({ series, at, points }) =>
                 h('path', {
                   key: series.label,
@@ -367,12 +370,12 @@ export function charts(page, scope, about) {
   }
 
   /**
-   * Figures of an object of the API by their paths in it; what is `counted` is shown itself, the rest as what it grows a second.
+   * Charts the metrics of an API object. A `counted` metric is shown as its value, and any other as a rate per second.
    * @param {string} id
    * @param {string} title
    * @param {Record<string, any>} object
    * @param {import('./pins.js').Figure[]} figures
-   * @param {string} [base] where the object is in the API's answer
+   * @param {string} [base] the path of the object within the API response
    */
   const figure = (id, title, object, figures, base = '') =>
     chart(
@@ -383,7 +386,7 @@ export function charts(page, scope, about) {
       about && { ...about, id, title, figures: figures.map((one) => ({ ...one, path: base + one.path })) },
     );
 
-  /** What is queued, of a queue, a virtual host or the cluster. @param {Record<string, any>} counts */
+  /** Charts the queued messages of a queue, a virtual host or the cluster. @param {Record<string, any>} counts */
   const lengths = (counts) =>
     figure('lengths', 'Queued messages', counts, [
       { label: 'Ready', path: 'messages_ready', counted: true, title: COUNT_HELP.ready },
@@ -392,7 +395,11 @@ export function charts(page, scope, about) {
       ...(counts.messages_delayed > 0 ? [{ label: 'Delayed', path: 'messages_delayed', counted: true, title: COUNT_HELP.delayed }] : []),
     ]);
 
-  /** These series of an object's `message_stats`. @param {Record<string, any>} stats @param {[string, string, string?][]} series key, label, title */
+  /**
+   * Charts the given counters of an object's `message_stats`.
+   * @param {Record<string, any>} stats
+   * @param {[string, string, string?][]} series key, label, title
+   */
   const rates = (stats, series) =>
     figure(
       'rates',
@@ -414,14 +421,14 @@ export const seriesOf = (object, figures) =>
     ...(counted ? { now: pick(object, path) ?? 0 } : {}),
   }));
 
-/** Oldest first; of counters what was added a second. @param {Series} series @returns {Point[]} */
+/** Returns the points of a series, oldest first. Counters are converted to rates per second. @param {Series} series @returns {Point[]} */
 function pointsOf({ details, now }) {
   const samples = [...(details?.samples ?? [])].sort((a, b) => a.timestamp - b.timestamp);
   if (now !== undefined) return samples.map(({ timestamp, sample }) => ({ at: timestamp, value: sample }));
   return samples.slice(1).flatMap(({ timestamp, sample }, at) => {
     const before = samples[at];
     const span = timestamp - before.timestamp;
-    // Two samples of one moment tell no rate.
+    // Two samples with the same timestamp do not define a rate.
     return span > 0 ? [{ at: timestamp, value: Math.max(0, ((sample - before.sample) * 1000) / span) }] : [];
   });
 }
@@ -435,7 +442,7 @@ const nearest = (times, at) =>
   times.reduce((/** @type {number | null} */ best, one) => (best === null || Math.abs(one - at) < Math.abs(best - at) ? one : best), null);
 
 /**
- * A top of the scale whose quarters are round, and whole of what is counted.
+ * Chooses a y-axis maximum whose quarters are round numbers, and integers if the chart shows counts.
  * @param {number} most
  * @param {'number' | 'bytes'} unit
  * @param {boolean} isRate

@@ -1,4 +1,4 @@
-// How far behind a consumer is: columns for every list of consumers. Where the broker does not tell it, they are not offered.
+// Consumer lag columns, shared by all consumer lists. They are omitted if the broker does not report lag.
 import { age, number, rate } from './format.js';
 
 /** @param {import('./page.js').Page} page @returns {import('./table.js').Column[]} */
@@ -29,10 +29,10 @@ export const lag = (page) =>
       ]
     : [];
 
-/** A consumer that keeps a message for longer is named on the overview, ms. */
+/** The overview lists consumers that hold an unacknowledged message for at least this many ms. */
 const SLOW = 60_000;
 
-/** The first few that keep messages for long. @param {import('./page.js').Page} page @returns {Promise<any[]>} */
+/** Returns up to five slow consumers, slowest first. @param {import('./page.js').Page} page @returns {Promise<any[]>} */
 export async function slowest(page) {
   const query = { page: 1, page_size: 5, sort: 'oldest_unacknowledged_age', sort_reverse: true };
   const answer = await page.api.get(page.within('consumers'), query);

@@ -1,4 +1,4 @@
-// Publishes messages of a queue or stream again, elsewhere: to a queue, or through an exchange; all at once or so many a second.
+// Republishes copies of messages from a queue or stream to another queue or an exchange, with an optional rate limit.
 import { path } from './api.js';
 import { actEach, open } from './dialog.js';
 import { h } from './dom.js';
@@ -9,8 +9,8 @@ import { another, exists } from './queue.js';
 
 /**
  * @param {import('./page.js').Page} page
- * @param {{ vhost: string, name: string, whole: (item: any) => Promise<any> }} from `whole` reads all of a message's body
- * @returns {(items: any[]) => Promise<boolean>} asks where to, and tells whether all have gone there
+ * @param {{ vhost: string, name: string, whole: (item: any) => Promise<any> }} from `loadFull` reads a message with its full body
+ * @returns {(items: any[]) => Promise<boolean>} prompts for the destination, and resolves to true if all messages were copied
  */
 export const copies =
   (page, { vhost, name, whole }) =>

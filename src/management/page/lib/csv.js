@@ -7,7 +7,7 @@ import { download } from './parts.js';
 /** Without a byte order mark, Excel does not read the file as UTF-8. */
 const BOM = '\uFEFF';
 
-/** A spreadsheet takes what begins like this for a formula. @param {string} value */
+/** Quotes a CSV field, and escapes values that a spreadsheet would evaluate as a formula. @param {string} value */
 const quoted = (value) => {
   const safe = /^[=+\-@\t\r]/.test(value) && Number.isNaN(Number(value)) ? `'${value}` : value;
   return /[",\r\n]/.test(safe) ? `"${safe.replaceAll('"', '""')}"` : safe;

@@ -1,4 +1,4 @@
-// What is said to the reader and asked of them outside the page's own content.
+// Toasts, modal dialogs and confirmations.
 import { element, h, render } from './dom.js';
 import { number } from './format.js';
 
@@ -19,12 +19,12 @@ export function toast(text, kind = 'good') {
     ),
   );
   toasts.append(one);
-  // What went wrong stays until it was read.
+  // Error toasts stay until the user closes them.
   if (kind === 'good') setTimeout(close, 6000);
 }
 
 /**
- * Does something and says how it went. False when it failed.
+ * Runs an action and reports the outcome in a toast. Returns false if the action failed.
  * @param {() => Promise<unknown>} what
  * @param {Child} [done]
  */
@@ -40,14 +40,14 @@ export async function act(what, done) {
 }
 
 /**
- * Does the same to many, a few at a time, and shows how far it is. It ends early when it is stopped or fails three times.
- * With a `width` of 1 it keeps their order.
+ * Runs an action on each item, a few at a time, and shows the progress. It ends early if the user stops it or three items fail. A
+ * `concurrency` of 1 preserves the order of the items.
  * @template T
  * @param {T[]} items
  * @param {(item: T) => Promise<unknown>} what
- * @param {(count: string) => string} done what is said of so many: (count) => `${count} deleted`
- * @param {number} [width] how many at once
- * @returns {Promise<boolean>} whether all were done
+ * @param {(count: string) => string} done builds the success message: (count) => `${count} deleted`
+ * @param {number} [width] the number of actions that run at once
+ * @returns {Promise<boolean>} whether the action succeeded for every item
  */
 export async function actEach(items, what, done, width = 6) {
   let [next, count, failed, stopped] = [0, 0, 0, false];
@@ -71,10 +71,10 @@ export async function actEach(items, what, done, width = 6) {
 }
 
 /**
- * A window over the page; Escape closes it. `close` is handed to the content.
+ * Opens a modal dialog, which Escape closes. `content` receives a function that closes it.
  * @param {string} title
  * @param {(close: () => void) => Child} content
- * @returns {Promise<void>} when it is closed
+ * @returns {Promise<void>} resolves when the dialog closes
  */
 export function open(title, content) {
   const dialog = /** @type {HTMLDialogElement} */ (element(h('dialog', { 'aria-label': title, 'data-testid': 'dialog' })));
@@ -91,8 +91,8 @@ export function open(title, content) {
 }
 
 /**
- * Asks before something that cannot be undone. Say in `text` what will be gone and how many messages that is.
- * @param {{ title: string, text: Child, action: string, type?: string }} question with `type`, this word must be typed first
+ * Asks the user to confirm an irreversible action. State in `text` what will be lost, including the number of messages.
+ * @param {{ title: string, text: Child, action: string, type?: string }} question if `type` is set, the user must type that word to confirm
  * @returns {Promise<boolean>}
  */
 export async function confirm({ title, text, action, type }) {

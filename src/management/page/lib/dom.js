@@ -1,8 +1,9 @@
-// Elements from plain calls, changed in place.
+// A minimal virtual DOM.
 //
-// `h` describes an element, `render` makes a parent's children match descriptions. Only what differs from the description before is
-// touched, so what a reader does meanwhile (focus, selection, scrolling, half a form, an opened <details>) stays. Strings are always
-// text. A real node may stand anywhere in place of a description: that is how a table or a chart, which lives on by itself, is placed.
+// `h` describes an element, and `render` updates a parent's children to match the descriptions. Only the differences from the previous
+// render are applied, which preserves focus, selection, scroll position, partly filled forms and open <details> elements. Strings are
+// always rendered as text. A real DOM node can take the place of any description; this is how components with their own state, such as
+// tables and charts, are embedded.
 
 /**
  * @typedef {Node | Described | string | number | null | undefined | boolean | Child[]} Child
@@ -23,7 +24,7 @@ class Described {
 
 /** @typedef {{ node: Node, item: Described | string | Node }} Placed */
 
-/** What `render` put into an element. @type {WeakMap<Element, Map<any, Placed>>} */
+/** The children that `render` last put into each element. @type {WeakMap<Element, Map<any, Placed>>} */
 const placed = new WeakMap();
 
 /**
@@ -39,7 +40,7 @@ export function h(tag, ...rest) {
 }
 
 /**
- * An element at once, for what keeps hold of it.
+ * Creates a real element immediately, for callers that keep a reference to it.
  * @param {Described} item
  * @returns {HTMLElement}
  */
@@ -48,14 +49,14 @@ export function element(item) {
 }
 
 /**
- * Makes the children of an element those described. All of its children must come from here.
+ * Updates an element's children to match the descriptions. Only `render` may add children to that element.
  * @param {Element} parent
  * @param {...Child} children
  */
 export function render(parent, ...children) {
   const focused = document.activeElement;
   update(parent, children);
-  // Moving a row takes the focus from what is in it.
+  // Moving a row in the DOM blurs the focused element inside it.
   if (focused !== document.activeElement && focused instanceof HTMLElement && parent.contains(focused)) {
     focused.focus({ preventScroll: true });
   }
@@ -101,7 +102,8 @@ function flat(children) {
 }
 
 /**
- * By its key; without one, the how-manieth of its tag it is, so that a banner that comes and goes moves no other's identity.
+ * Identifies a child by its key, or else by its index among siblings with the same tag. A banner that appears or disappears therefore does
+ * not change the identity of other kinds of elements.
  * @param {Described | string | Node} item
  * @param {Map<string, number>} counts
  */
@@ -148,7 +150,7 @@ function created(item, parent) {
 function set(node, name, value, before) {
   if (name === 'key') return;
   if (name === 'style') {
-    // By property: the page's Content-Security-Policy forbids the attribute.
+    // Set each property separately, because the Content-Security-Policy forbids the style attribute.
     for (const key of Object.keys(before ?? {})) if (!(key in (value ?? {}))) node.style.removeProperty(key);
     for (const [key, one] of Object.entries(value ?? {})) node.style.setProperty(key, one);
   } else if (name.startsWith('on') || PROPERTIES.has(name)) {

@@ -1,11 +1,11 @@
-// What can be written in the search of a long list: `type:quorum ready>1000 consumers=0 orders`.
+// The search syntax of long lists: `type:quorum ready>1000 consumers=0 orders`.
 //
-// Words without a sign are looked for in the name. A condition on a name that is no field is such a word, too: names have colons.
-// Leveret judges the conditions itself (`text`); of other brokers all rows are read and judged here (`fits`).
+// A word without an operator is matched against the name. So is a condition on an unknown field, because names can contain colons. Leveret
+// evaluates the conditions on the server (`text`). With other brokers, the UI loads all rows and evaluates them itself (`matches`).
 import { argument, pick } from './format.js';
 
 /**
- * @typedef {Record<string, string>} Fields the words, and where in a row their values are
+ * @typedef {Record<string, string>} Fields maps each field name to the path of its value in a row
  * @typedef {{ paths: string[], fits: (row: any) => boolean, text: string }} Filter `text` is the API's parameter `filter`
  */
 
@@ -13,15 +13,15 @@ const CONDITION = /^([a-z_]+)(!=|>=|<=|!~|[:=<>~])(.*)$/i;
 /** @type {Record<string, number>} */
 const UNITS = { k: 1e3, m: 1e6, g: 1e9 };
 
-/** 1500, 1.5k, 2M; NaN for what is no number @param {string} text */
+/** Parses 1500, 1.5k or 2M. Returns NaN for anything else. @param {string} text */
 function amount(text) {
   const [, digits, unit = ''] = /^(\d+(?:\.\d+)?)([kmg])?$/i.exec(text) ?? [];
   return digits === undefined ? NaN : Number(digits) * (UNITS[unit.toLowerCase()] ?? 1);
 }
 
-/** @param {string} sign @param {string} wanted @returns {((value: unknown) => boolean) | null} null while it is half typed */
+/** @param {string} sign @param {string} wanted @returns {((value: unknown) => boolean) | null} null while the condition is incomplete */
 function test(sign, wanted) {
-  // `held!=` is all that has any.
+  // An empty value is valid only with `!=`: `held!=` matches every row where the field is set.
   if (wanted === '' && sign !== '!=') return null;
   const small = wanted.toLowerCase();
   /** @param {unknown} value */
@@ -29,7 +29,7 @@ function test(sign, wanted) {
   const limit = amount(wanted);
   if ('<>'.includes(sign[0])) {
     if (Number.isNaN(limit)) return null;
-    /** @param {unknown} value What a row does not have is 0, as in the table's order. */
+    /** @param {unknown} value A missing value counts as 0, as it does in sorting. */
     const size = (value) => Number(value ?? 0);
     return (
       {
@@ -48,7 +48,7 @@ function test(sign, wanted) {
 }
 
 /**
- * The conditions in a text; null if there are none, and it is a name that is looked for.
+ * Parses a search text. Returns null if it has no conditions, which makes it a plain name search.
  * @param {string} text
  * @param {Fields} fields
  * @returns {Filter | null}

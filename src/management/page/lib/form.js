@@ -1,30 +1,30 @@
-// Forms: described by their fields, checked in words, kept while the page around them is shown anew.
+// Declarative forms with validation messages. A form keeps its input while the page around it is rendered again.
 import { element, h, render } from './dom.js';
 import { toast } from './dialog.js';
 
 /**
  * @typedef {import('./dom.js').Child} Child
- * @typedef {Record<string, any>} Values by the fields' names; of `arguments` an object with typed values
+ * @typedef {Record<string, any>} Values keyed by field name; an `arguments` field yields an object with typed values
  *
  * @typedef {object} Argument A known argument, offered as a button.
  * @property {string} key
  * @property {string} label
  * @property {string} help
  * @property {'string' | 'number' | 'boolean' | 'json'} [type]
- * @property {string} [value] put in at first
+ * @property {string} [value] the initial value
  *
  * @typedef {object} Field
  * @property {string} name
  * @property {string} label
  * @property {'text' | 'number' | 'password' | 'area' | 'select' | 'check' | 'arguments' | 'file'} [kind]
- * @property {any} [value] at first
+ * @property {any} [value] the initial value
  * @property {(string | [string, string])[]} [options] of a select: values, or values and their labels
  * @property {Child} [hint]
  * @property {boolean} [required]
- * @property {(value: any, values: Values) => string | undefined} [check] says in words what is wrong
+ * @property {(value: any, values: Values) => string | undefined} [check] returns an error message if the value is invalid
  * @property {(values: Values) => boolean} [when] whether it is shown and sent
- * @property {(text: string) => Promise<string[]>} [suggest] what may be meant by what is typed
- * @property {(values: Values) => Argument[]} [hints] of `arguments`
+ * @property {(text: string) => Promise<string[]>} [suggest] returns completions for the typed text
+ * @property {(values: Values) => Argument[]} [hints] the known arguments of an `arguments` field
  *
  * @typedef {{ key: string, value: string, type: string }} Row
  */
@@ -38,17 +38,18 @@ const TYPES = [
 let count = 0;
 
 /**
- * Make it once per visit and place it in the view.
+ * Create it once per visit and place it in the view.
  * @param {object} options
  * @param {string} options.id for tests: `form-ID`, and `field-NAME` inside
  * @param {Field[]} options.fields
- * @param {string} options.submit what the button says; '' is none, where `preview` has it all
- * @param {(values: Values) => Promise<Child | void>} options.send what it throws is shown in the form; what it returns as a toast
- * @param {boolean} [options.keep] what was typed, after it was sent
+ * @param {string} options.submit the button's label; '' omits the button, for forms that only show a `preview`
+ * @param {(values: Values) => Promise<Child | void>} options.send a thrown error is shown in the form, and a returned value in a toast
+ * @param {boolean} [options.keep] keeps the input after a successful submit
  * @param {boolean} [options.danger]
- * @param {() => void} [options.cancel] in a window: closes it
- * @param {(typed: Values) => Child} [options.preview] what would come of what is typed so far; of `arguments` these are rows
- * @param {(typed: Values, change: (values: Values) => void) => Child} [options.above] stands over the fields, and may fill them in
+ * @param {() => void} [options.cancel] closes the dialog that contains the form
+ * @param {(typed: Values) => Child} [options.preview] previews the effect of the current input, in which `arguments` fields are still rows
+ * @param {(typed: Values, change: (values: Values) => void) => Child} [options.above] renders content above the fields, and can fill them
+ *   in
  * @returns {HTMLElement}
  */
 export function form({ id, fields, submit, send, keep = false, danger = false, cancel, preview, above }) {
@@ -282,7 +283,7 @@ const rowsOf = (table = {}) =>
     return { key, value: type === 'string' ? String(value) : JSON.stringify(value), type };
   });
 
-/** The value a field stands for. @param {Field} field @param {any} value */
+/** Validates a field's input and converts it to a typed value. @param {Field} field @param {any} value */
 function read(field, value) {
   if (field.kind === 'arguments') {
     const rows = /** @type {Row[]} */ (value).filter((row) => row.key !== '');

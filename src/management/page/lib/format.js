@@ -1,4 +1,4 @@
-// Figures and times as people read them, the times in their own zone.
+// Formats numbers and times for display. Times use the browser's time zone.
 
 const whole = new Intl.NumberFormat('en');
 const short = new Intl.NumberFormat('en', { maximumFractionDigits: 1 });
@@ -8,13 +8,13 @@ const clock = new Intl.DateTimeFormat(undefined, { hour: '2-digit', minute: '2-d
 const minutes = new Intl.DateTimeFormat(undefined, { day: 'numeric', month: 'short', hour: '2-digit', minute: '2-digit' });
 const moment = new Intl.DateTimeFormat(undefined, { dateStyle: 'medium', timeStyle: 'medium' });
 
-/** @param {unknown} value What is not a number is shown as a dash. */
+/** @param {unknown} value Anything but a finite number is shown as a dash. */
 const none = (value) => typeof value !== 'number' || !Number.isFinite(value);
 
 /** 12,345 @param {any} value */
 export const number = (value) => (none(value) ? '–' : whole.format(value));
 
-/** 1,204/s; 56.8/s; 0.25/s @param {any} value a second */
+/** 1,204/s; 56.8/s; 0.25/s @param {any} value per second */
 export function rate(value) {
   if (none(value)) return '–';
   const digits = value >= 100 ? whole.format(Math.round(value)) : value >= 1 ? tenths.format(value) : hundredths.format(value);
@@ -47,13 +47,13 @@ export function age(ms) {
   return shown.map(([count, unit]) => `${count} ${unit}`).join(' ');
 }
 
-/** The time of day in the reader's zone @param {number} ms since 1970 */
+/** The local time of day. @param {number} ms since 1970 */
 export const time = (ms) => clock.format(ms);
 
-/** The day and its time to the minute, in the reader's zone @param {number} ms since 1970 */
+/** The local date and time, to the minute. @param {number} ms since 1970 */
 export const day = (ms) => minutes.format(ms);
 
-/** Day and time in the reader's zone @param {any} when ms since 1970, or RFC 3339 */
+/** The local date and time, to the second. @param {any} when ms since 1970, or RFC 3339 */
 export function date(when) {
   const parsed = new Date(when);
   return when === null || when === undefined || Number.isNaN(parsed.getTime()) ? '–' : moment.format(parsed);
@@ -73,13 +73,13 @@ export const stored = (queue) => (queue.messages ?? 0) + (queue.messages_delayed
 /** “3 messages”, “1 message” @param {number} count @param {string} one @param {string} [many] */
 export const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
 
-/** The one of what a list is of: queues, policies. @param {string} many */
+/** The singular of a list's label, such as “queues” or “policies”. @param {string} many */
 export const singular = (many) => many.replace(/ies$/, 'y').replace(/s$/, '');
 
 /** The value at a dotted path, as the API's `sort` and `columns` name it. @param {any} object @param {string} path */
 export const pick = (object, path) => path.split('.').reduce((value, key) => value?.[key], object);
 
-/** A value of a table of arguments @param {unknown} value */
+/** Formats one value of an arguments table. @param {unknown} value */
 export const argument = (value) => (typeof value === 'string' ? value : JSON.stringify(value));
 
 /** Any value as text; a missing one is empty. @param {unknown} value */

@@ -1,4 +1,4 @@
-// What is around a page: login, menu, choice of virtual host, refreshing. It runs one visit at a time.
+// The application shell: login, menu, virtual host selector and automatic refresh. One page visit is active at a time.
 import { allows, ownPermissions } from './access.js';
 import { Api, ApiError, login, path } from './api.js';
 import { element, h, render } from './dom.js';
@@ -37,11 +37,11 @@ let permissions = null;
 let vhost = recall('vhost', '');
 let period = recall('refresh', 5);
 let leaving = new AbortController();
-/** Shows the page of the present visit anew. @type {() => Promise<void>} */
+/** Reloads and renders the current page. @type {() => Promise<void>} */
 let refresh = async () => {};
 let timer = 0;
 
-/** @param {Nav[]} nav of all pages */
+/** @param {Nav[]} nav the menu entries of all pages */
 export async function start(nav) {
   entries = nav.sort((a, b) => a.order - b.order);
   theme(recall('theme', 'system'));
@@ -54,7 +54,7 @@ export async function start(nav) {
   await enter().catch((error) => welcome(error.status === 401 ? '' : error.message));
 }
 
-/** Reads who the user is; throws when the broker refuses. */
+/** Loads the user's identity and starts the session. Throws if the broker rejects the credentials. */
 async function enter() {
   const api = new Api();
   const who = await api.get('whoami');
@@ -72,7 +72,7 @@ async function enter() {
   visit();
 }
 
-/** @param {Event} event The fragment is the page's address, so it cannot be the target. */
+/** @param {Event} event The URL fragment holds the route, so the skip link cannot use it as its target. */
 function skip(event) {
   event.preventDefault();
   main.focus();
@@ -97,7 +97,7 @@ function leave(why) {
   welcome(why);
 }
 
-/** The login. @param {string} [why] */
+/** Shows the login form. @param {string} [why] */
 function welcome(why) {
   const fields = /** @type {import('./form.js').Field[]} */ ([
     { name: 'username', label: 'Username', required: true },
@@ -131,13 +131,13 @@ function welcome(why) {
 
 const logo = () => h('img', { class: 'logo', src: 'icon.svg', alt: '', width: 28, height: 28 });
 
-/** What the user may see of the menu. */
+/** The menu entries that the user can see. */
 const menu = () => entries.filter((one) => allowed(one) && (!one.path || there.has(one)));
 
 /** @param {Nav} one */
 const allowed = (one) => session !== null && (!one.tag || session.user.can(one.tag)) && (!one.leveret || session.leveret);
 
-/** Finds out which of the entries that need a path have it. @param {Api} api */
+/** Checks which menu entries have the API path that they require. @param {Api} api */
 function probe(api) {
   there.clear();
   for (const one of entries.filter(allowed)) {
@@ -277,7 +277,7 @@ function frame() {
   );
 }
 
-/** @param {boolean} open the menu on narrow screens */
+/** @param {boolean} open whether the menu is open on narrow screens */
 function fold(open) {
   side.classList.toggle('open', open);
   frame();
@@ -288,7 +288,7 @@ function theme(name) {
   document.documentElement.dataset.theme = name;
 }
 
-/** Shows what stands in the address. */
+/** Shows the page for the current URL. */
 async function visit() {
   if (!session) return;
   leaving.abort();
@@ -331,7 +331,7 @@ async function visit() {
       secondary.begin();
       const shown = await view();
       if (mine.signal.aborted) return;
-      // Another page's elements are not this one's.
+      // The key prevents the reuse of elements from the previous page.
       render(content, h('div', { key: visits }, shown));
       const [failures, pending] = [secondary.failures(), secondary.pending()];
       render(
@@ -411,7 +411,7 @@ async function visit() {
 
 let visited = 0;
 
-/** After the first content of a visit: its title, and the focus for who hears the page. */
+/** Runs after the first render of a visit. Sets the document title, and moves the focus for screen readers. */
 function arrived() {
   const title = main.querySelector('h1');
   document.title = [title?.textContent, session?.overview.cluster_name].filter(Boolean).join(' · ');

@@ -1,14 +1,18 @@
-// Messages on their way: a shovel that takes what is in a queue now to another place, and ends by itself.
+// Message transfers. A temporary shovel moves the messages that are in a queue now, and then deletes itself.
 import { path } from './api.js';
 import { act } from './dialog.js';
 import { h } from './dom.js';
 import { number, plural } from './format.js';
 import { badge, meter } from './parts.js';
 
-/** Who watches wants to see it move, ms. */
+/** The refresh interval while a transfer runs, ms. */
 const OFTEN = 1000;
 
-/** The choice whether each message tells how often it was moved. @param {import('./page.js').Page} page @returns {import('./form.js').Field} */
+/**
+ * The checkbox that adds a move counter header to each message.
+ * @param {import('./page.js').Page} page
+ * @returns {import('./form.js').Field}
+ */
 export const counting = (page) => ({
   name: 'counted',
   label: 'Add a move counter',
@@ -17,17 +21,21 @@ export const counting = (page) => ({
   hint: 'Increments the x-moved-count header of each moved message.',
 });
 
-/** What all of them have in common; add where to. @param {string} vhost @param {string} name the queue they leave */
+/**
+ * The shovel settings that all transfers share. The caller adds the destination.
+ * @param {string} vhost
+ * @param {string} name the source queue
+ */
 export function leaving(vhost, name) {
   const uri = `amqp:///${encodeURIComponent(vhost)}`;
   return { 'src-uri': uri, 'dest-uri': uri, 'src-queue': name, 'src-delete-after': 'queue-length', 'src-predeclared': true };
 }
 
 /**
- * Make it once per visit; `look` each time.
+ * Create it once per visit, and call `poll` on each refresh.
  * @param {import('./page.js').Page} page
  * @param {string} vhost
- * @param {string} shovel its name
+ * @param {string} shovel the shovel's name
  */
 export function journey(page, vhost, shovel) {
   let [ran, timer, did] = [false, 0, ''];
@@ -42,7 +50,7 @@ export function journey(page, vhost, shovel) {
     page.refresh();
   }
 
-  /** What it did is known once it is gone, to brokers that count. */
+  /** Returns a summary of the finished transfer. Only Leveret reports one, and only after the shovel is deleted. */
   async function counted() {
     if (did || !ran || !page.leveret) return did;
     const ended = await page.secondary('shovel result', () => page.api.maybe(path`leveret/shovels/${vhost}`));
@@ -57,7 +65,10 @@ export function journey(page, vhost, shovel) {
     page.refresh();
   }
 
-  /** How far it is. `runs` while it does, `ran` once it has come to its end, and then `did` says what it did, where that is known. */
+  /**
+   * Returns the transfer's status. `running` is true while the shovel exists, and `ran` stays true after it has finished. `summary` then
+   * describes the result, if the broker reports it.
+   */
   async function look() {
     if (!page.user.can('policymaker')) return { runs: false, ran: false, did, shown: /** @type {import('./dom.js').Child} */ (false) };
     const [shovels, rows] = await Promise.all([
@@ -76,9 +87,9 @@ export function journey(page, vhost, shovel) {
   return {
     begin,
     look,
-    /** Whether one was begun in this visit. */
+    /** Whether a transfer was started during this visit. */
     began: () => ran,
-    /** Watches one that the broker made. @param {string} name */
+    /** Tracks a shovel that the broker created. @param {string} name */
     follow: (name) => {
       [shovel, ran, did] = [name, true, ''];
       page.refresh();

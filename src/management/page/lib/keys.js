@@ -1,8 +1,8 @@
-// The keyboard: `/` searches, `g` and a letter goes to a page, `?` lists them, Escape leaves a field.
+// Keyboard shortcuts: `/` focuses the search, `g` and a letter opens a page, `?` lists the shortcuts, and Escape leaves a field.
 import { open } from './dialog.js';
 import { h } from './dom.js';
 
-/** @param {() => import('./page.js').Nav[]} menu what the user sees of it */
+/** @param {() => import('./page.js').Nav[]} menu returns the menu entries that the user can see */
 export function listen(menu) {
   let going = 0;
   document.addEventListener('keydown', (event) => {

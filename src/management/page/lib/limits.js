@@ -1,4 +1,4 @@
-// Limits of a virtual host or a user: in words, and the form that sets them.
+// The limits of a virtual host or a user: a text summary, and the form that sets them.
 import { path } from './api.js';
 import { form } from './form.js';
 import { number } from './format.js';
@@ -17,7 +17,7 @@ export const LIMITS = {
   ],
 };
 
-/** A negative limit is none. @param {Kind} kind @param {Record<string, number>} [values] */
+/** Summarises the limits. A negative value means no limit. @param {Kind} kind @param {Record<string, number>} [values] */
 export const limited = (kind, values = {}) =>
   LIMITS[kind]
     .filter(([key]) => values[key] >= 0)
@@ -25,12 +25,12 @@ export const limited = (kind, values = {}) =>
     .join(', ');
 
 /**
- * Make it at the first reading.
+ * Create it once, after the current limits have loaded.
  * @param {import('./page.js').Page} page
  * @param {Kind} kind
  * @param {string} name
  * @param {Record<string, number>} [values]
- * @param {() => void} [done] closes the window it is in
+ * @param {() => void} [done] closes the dialog that contains the form
  */
 export const limits = (page, kind, name, values = {}, done) =>
   form({

@@ -1,18 +1,18 @@
-// What happened while the samples of a chart were taken: it stands in all charts as lines.
+// Cluster events, which all charts show as vertical lines.
 
 /**
- * @typedef {{ at: number, kind: string, what: string }} Mark ms since 1970; `node`, `alarm`, `leader` or `policy`
+ * @typedef {{ at: number, kind: string, what: string }} Mark `at` is in ms since 1970; `kind` is `node`, `alarm`, `leader` or `policy`
  */
 
-/** Charts are drawn more often than this, ms. */
+/** Events are polled at most once in this many ms, because charts render more often. */
 const FRESH = 5000;
 const KEPT_MAX = 2000;
 
 /**
- * Reads in the background what happened, and tells it.
+ * Loads events in the background and passes them to `onEvents`.
  * @param {import('./page.js').Page} page
  * @param {(marks: Mark[]) => void} tell
- * @returns {() => void} asks what is new
+ * @returns {() => void} polls for new events
  */
 export function happened(page, tell) {
   let asked = 0;
@@ -25,12 +25,12 @@ export function happened(page, tell) {
     if (answer) {
       next = answer.next;
       const found = answer.items.map((/** @type {any} */ one) => ({ at: one.time, kind: one.kind, what: `${one.about}: ${one.what}` }));
-      // A node that has started tells again what it heard from others.
+      // A restarted node repeats the events that it received from its peers.
       const known = new Set(marks.map((one) => JSON.stringify(one)));
       const fresh = found.filter((/** @type {Mark} */ one) => !known.has(JSON.stringify(one)));
       marks = [...marks, ...fresh].slice(-KEPT_MAX);
     } else {
-      // Other brokers tell only since when they run.
+      // Other brokers report only the uptime of each node.
       const nodes = await page.api.get('nodes', { columns: 'name,uptime' });
       marks = nodes
         .filter((/** @type {any} */ node) => node.uptime > 0)
@@ -42,7 +42,7 @@ export function happened(page, tell) {
   return () => {
     if (!page.user.can('monitoring') || Date.now() - asked < FRESH) return;
     asked = Date.now();
-    // Charts are there without it.
+    // Charts work without events, so errors are ignored.
     read().catch(() => {});
   };
 }

@@ -1,4 +1,4 @@
-// Messages as the API gives and takes them: showing one, publishing one.
+// Displays and publishes messages in the format of the management API.
 import { path } from './api.js';
 import { toast } from './dialog.js';
 import { h } from './dom.js';
@@ -31,7 +31,7 @@ export function shown(message, key) {
   );
 }
 
-/** The payload, JSON with its lines broken. @param {Message} message */
+/** The payload, pretty-printed if it is JSON. @param {Message} message */
 const readable = ({ payload, payload_encoding: encoding }) => (encoding === 'base64' ? payload : (pretty(payload) ?? payload));
 
 /** @type {[string, string, ('string' | 'number')?][]} */
@@ -50,20 +50,20 @@ const PROPERTIES = [
 ];
 
 /**
- * The same object without these. `user_id` is left out of what is sent again: only who published it may say it.
+ * Copies an object without the given keys. Republished messages omit `user_id`, because it must match the publishing user.
  * @param {Record<string, any>} object
  * @param {...string} keys
  */
 export const without = (object, ...keys) => Object.fromEntries(Object.entries(object).filter(([key]) => !keys.includes(key)));
 
-/** Headers by which a broker says that a message died or came back. */
+/** Headers that the broker adds when it dead-letters or redelivers a message. */
 const SAID = /^x-(death|first-death-.*|last-death-.*|delivery-count|acquired-count)$/;
 
 /** The headers that a message was published with. @param {Record<string, any>} [headers] */
 export const own = (headers = {}) => Object.fromEntries(Object.entries(headers).filter(([key]) => !SAID.test(key)));
 
 /**
- * A message as the form's fields begin with it.
+ * Converts a message to initial values for the publish form.
  * @param {Message} message
  * @returns {Promise<Record<string, any>>}
  */
@@ -82,12 +82,12 @@ export async function draft(message) {
 }
 
 /**
- * The form that publishes to an exchange; with `queue`, to this queue; with `targets` (exchange, routing key, label), where the reader
- * chooses.
+ * The publish form. It publishes to an exchange, to `queue` if that is set, or to the user's choice of `targets` (exchange, routing key,
+ * label).
  * @param {import('./page.js').Page} page
- * @param {{ vhost: string, exchange?: string, queue?: string, targets?: [string, string, string][], begin?: Record<string, any>,
- *   done?: () => void, replaced?: () => Promise<unknown> }} to `begin` with these values; `done` closes the window it is in; `replaced` deletes
- *   the message that this one stands for
+ * @param {{ vhost: string, exchange?: string, queue?: string, targets?: [string, string, string][], begin?: Record<string, any>, done?: ()
+ *   => void, replaced?: () => Promise<unknown> }} to `initial` holds the initial values; `done` closes the enclosing dialog;
+ *   `deleteOriginal` deletes the message that the new one replaces
  */
 export function publisher(page, { vhost, exchange = 'amq.default', queue, targets, begin = {}, done, replaced }) {
   /** @param {import('./form.js').Values} values */

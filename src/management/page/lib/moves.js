@@ -1,4 +1,5 @@
-// Moves the messages that match, or sends them home. A shovel looks at all that is ready; what does not match stays.
+// Moves the messages that match a filter, or redrives them to their source queues. A shovel scans all ready messages and leaves those that
+// do not match.
 import { open } from './dialog.js';
 import { h } from './dom.js';
 import { form } from './form.js';
@@ -6,7 +7,7 @@ import { plural } from './format.js';
 import { counting, journey, leaving } from './journey.js';
 import { another, exists, mayPublish } from './queue.js';
 
-/** What a shovel can look for, by the name that the message browser has for it. @type {Record<string, string>} */
+/** Maps the message browser's filter names to the keys of a shovel filter. @type {Record<string, string>} */
 const KEYS = {
   routing_key: 'routing-key',
   header: 'header',
@@ -16,10 +17,10 @@ const KEYS = {
 };
 
 /**
- * Make it once per visit.
+ * Create it once per visit.
  * @param {import('./page.js').Page} page
- * @param {{ vhost: string, name: string, filters: Record<string, string>, count: () => Promise<string> }} from `count` says in words how
- *   many match
+ * @param {{ vhost: string, name: string, filters: Record<string, string>, count: () => Promise<string> }} from `count` returns the number
+ *   of matches as text
  */
 export function moves(page, { vhost, name, filters, count }) {
   const travel = journey(page, vhost, `move ${name}`);
@@ -77,10 +78,10 @@ export function moves(page, { vhost, name, filters, count }) {
   return {
     ask,
     look: travel.look,
-    /** Whether a shovel can look for all of this: not for times. */
+    /** Whether the user can move these messages. A shovel cannot filter by time. */
     can: page.user.can('policymaker') && mayPublish(page, vhost) && chosen.every(([key]) => key in KEYS),
   };
 }
 
-/** “3 messages”, or at least so many. @param {number} found @param {boolean} all */
+/** “3 messages”, or “At least 3 messages” if the count is incomplete. @param {number} found @param {boolean} all */
 export const told = (found, all) => (all ? plural(found, 'message') : `At least ${plural(found, 'message')}`);

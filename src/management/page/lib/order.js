@@ -1,10 +1,10 @@
 // Sorting and searching of table rows in the browser.
 import { text } from './format.js';
 
-/** 9 is before 10 also in names. */
+/** Natural order: “q9” sorts before “q10”. */
 const collator = new Intl.Collator(undefined, { numeric: true });
 
-/** @param {any} a @param {any} b What is missing comes first, as in the API. */
+/** @param {any} a @param {any} b Missing values sort first, as in the API. */
 export const compare = (a, b) =>
   typeof a === 'string' && typeof b === 'string'
     ? collator.compare(a, b)

@@ -1,4 +1,4 @@
-// How to add a page: put one file into `pages/`. It is found by itself and exports what it shows and where:
+// How to add a page: put one file into `pages/`. It is discovered automatically, and exports its menu entries and routes:
 //
 //     /** @type {import('../lib/page.js').PageModule} */
 //     export default {
@@ -7,24 +7,26 @@
 //     };
 //
 //     /** @param {import('../lib/page.js').Page} page */
-//     function user(page) {                                // once, when the reader arrives; state of the visit lives here
-//       return async () => {                               // then, every n seconds, and after `page.refresh()`
+//     function user(page) {                                // runs once per visit, and holds the visit's state
+//       return async () => {                               // runs at once, then every n seconds and on `page.refresh()`
 //         const user = await page.api.get(path`users/${page.params.name}`);
 //         return [h('h1', user.name), facts([['Tags', user.tags.join(', ')]])];
 //       };
 //     }
 //
-// 1. The view describes all of the page each time; `lib/dom.js` changes only what differs. The first <h1> is the page's title.
-// 2. Tables, charts and forms keep state: make them in the outer function, place them in the inner one. A form that begins with what is
-//    read is made at the first reading: `edit ??= form(…)`.
-// 3. An error thrown while reading is shown in the server's words, above the last good content. Do not catch it.
-//    Read by `page.secondary` whatever the page can be shown without, above all what needs other nodes or a broker set's leader.
-// 4. Reads of `page.api` end when the reader leaves. For anything else that goes on there is `page.leaving`, an AbortSignal.
-// 5. What changes something is sent by a form, `act` or `actEach` (`lib/dialog.js`). What cannot be undone asks by `confirm` first, with
-//    the number of messages it touches.
-// 6. Offer only what the user may do (`page.user.can` for tags, `page.may` for permissions).
-//    Read paths below `api/leveret/` by `api.maybe`.
-// 7. No markup from strings, no inline styles or handlers, nothing from elsewhere: the Content-Security-Policy refuses them.
+// A visit lasts from the moment the user opens a route until the user leaves it.
+//
+// 1. The view describes the whole page on each call, and `lib/dom.js` applies only the differences. The first <h1> is the page's title.
+// 2. Tables, charts and forms keep state: create them in the outer function and place them in the inner one. Create a form whose initial
+//    values come from the API after the first load: `edit ??= form(…)`.
+// 3. Do not catch errors from API reads. The shell shows the broker's message above the last content that loaded.
+//    Use `page.secondary` for data that the page can be shown without, especially data that needs other nodes or a broker set's leader.
+// 4. Reads through `page.api` are cancelled when the user leaves. Cancel other background work with `page.leaving`, an AbortSignal.
+// 5. Send changes through a form, `act` or `actEach` (`lib/dialog.js`). Call `confirm` before an irreversible change, and state the
+//    number of messages that it affects.
+// 6. Offer only the actions that the user is allowed to perform (`page.user.can` for tags, `page.may` for permissions).
+//    Read paths below `api/leveret/` with `api.maybe`.
+// 7. Do not use markup from strings, inline styles, inline handlers or external resources. The Content-Security-Policy blocks them.
 
 /**
  * @typedef {'management' | 'policymaker' | 'monitoring' | 'administrator'} Tag
@@ -32,25 +34,25 @@
  * @typedef {object} User
  * @property {string} name
  * @property {string[]} tags
- * @property {(tag: Tag) => boolean} can Whether the tags include this one's rights.
+ * @property {(tag: Tag) => boolean} can Whether the user's tags grant the access of this tag.
  *
  * @typedef {object} Page
- * @property {Record<string, string>} params What stood in the address for `:name`, decoded.
- * @property {URLSearchParams} query What stood behind `?` in the fragment.
+ * @property {Record<string, string>} params The decoded values of the route's `:name` segments.
+ * @property {URLSearchParams} query The query string of the URL fragment.
  * @property {import('./api.js').Api} api
  * @property {User} user
  * @property {(permission: import('./access.js').Permission, vhost: string, name?: string) => boolean} may Whether the user has this
- *   permission on a queue or exchange, or without a name on any.
- * @property {string} vhost The virtual host chosen above; '' is all.
- * @property {string[]} vhosts Those the user sees.
- * @property {(list: string) => string} within The path of a list in the chosen virtual host: `queues` or `queues/%2F`.
+ *   permission on a queue or exchange. Without a name, whether the user has it on any.
+ * @property {string} vhost The virtual host selected in the header; '' means all.
+ * @property {string[]} vhosts The virtual hosts that the user can see.
+ * @property {(list: string) => string} within The API path of a list in the selected virtual host: `queues` or `queues/%2F`.
  * @property {boolean} leveret Whether the broker may have paths below `api/leveret/`.
- * @property {any} overview The answer of `api/overview` at the login: versions, retention, exchange types.
- * @property {AbortSignal} leaving
+ * @property {any} overview The response of `api/overview` at login: versions, retention, exchange types.
+ * @property {AbortSignal} leaving Aborted when the user leaves the page.
  * @property {<T>(name: string, load: () => Promise<T>) => Promise<T | undefined>} secondary Waits briefly for `load`, then returns its
  *   latest result, if any. The page is drawn again when a late result arrives. The user sees `name` while it loads and if it fails.
- * @property {() => Promise<void>} refresh Shows the page anew; what is being read is read again.
- * @property {(address: string) => void} go
+ * @property {() => Promise<void>} refresh Reloads and renders the page. If a refresh is in progress, another follows it.
+ * @property {(address: string) => void} go Navigates to a route.
  *
  * @typedef {() => (import('./dom.js').Child | Promise<import('./dom.js').Child>)} View
  * @typedef {(page: Page) => View} Visit
@@ -58,12 +60,12 @@
  * @typedef {object} Nav
  * @property {string} label
  * @property {string} href
- * @property {string} [group] Heading in the menu: `Messages`, `Cluster` or `Admin`. RabbitMQ's own tabs stand on top, without one.
+ * @property {string} [group] The menu heading: `Messages`, `Cluster` or `Admin`. RabbitMQ's own tabs come first and have no heading.
  * @property {number} order Connections 10, channels 20, exchanges 30, queues 40.
- * @property {Tag} [tag] Who sees it; everybody by default.
- * @property {boolean} [leveret] Only where the broker is Leveret.
- * @property {(vhost: string) => string} [path] Only where the API has this path: it is asked for once, at the login.
- * @property {string} [key] `g` and this key go there.
+ * @property {Tag} [tag] The tag required to see the entry. By default, all users see it.
+ * @property {boolean} [leveret] Shows the entry only if the broker is Leveret.
+ * @property {(vhost: string) => string} [path] Shows the entry only if this API path exists, which is checked once at login.
+ * @property {string} [key] Pressing `g` and this key opens the page.
  *
  * @typedef {object} PageModule
  * @property {Nav[]} [nav]

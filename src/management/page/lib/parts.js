@@ -1,4 +1,4 @@
-// Small pieces that most pages are made of.
+// Small UI components that most pages use.
 import { path } from './api.js';
 import { open } from './dialog.js';
 import { h } from './dom.js';
@@ -8,7 +8,7 @@ import { recall, remember } from './store.js';
 /** @typedef {import('./dom.js').Child} Child */
 
 /**
- * A part of a page that can be folded; how it was left is remembered under `id`.
+ * A collapsible section. The browser remembers under `id` whether it is open.
  * @param {string} id
  * @param {Child} title
  * @param {Child} content
@@ -45,7 +45,7 @@ export const glossary = (title, items) =>
 
 /** @typedef {[name: string, value: Child, help?: string]} Fact */
 
-/** Names and their values; rows without a value are left out. @param {Fact[]} rows */
+/** A list of names and values. Rows without a value are omitted. @param {Fact[]} rows */
 export const facts = (rows) =>
   h(
     'dl',
@@ -57,12 +57,16 @@ export const facts = (rows) =>
 
 /** @typedef {'good' | 'warn' | 'bad' | ''} Tone */
 
-/** A word in a box: a state, a feature. @param {Child} text @param {Tone} [tone] @param {string} [title] */
+/** A badge, such as a state or a feature. @param {Child} text @param {Tone} [tone] @param {string} [title] */
 export const badge = (text, tone = '', title) => h('span', { class: `badge ${tone}`, title }, text);
 
 /**
- * How much of a limit is used.
- * @param {number} used @param {number} limit @param {Child} text @param {Tone} [tone] @param {string} [label]
+ * A bar that shows how much of a limit is used.
+ * @param {number} used
+ * @param {number} limit
+ * @param {Child} text
+ * @param {Tone} [tone]
+ * @param {string} [label]
  */
 export function meter(used, limit, text, tone = 'good', label = 'used') {
   const percent = limit > 0 ? Math.min(100, (100 * used) / limit) : 0;
@@ -85,14 +89,14 @@ export function meter(used, limit, text, tone = 'good', label = 'used') {
   );
 }
 
-/** In place of a list without rows: what it would show, and what to do next. @param {Child} text @param {...Child} next */
+/** The placeholder for an empty list: an explanation, and suggested next steps. @param {Child} text @param {...Child} next */
 export const empty = (text, ...next) => h('div', { class: 'empty' }, h('p', text), ...next);
 
-/** The address of an object's page: `to.queue('/', 'orders')`. */
+/** Builds the route of an object's page: `to.queue('/', 'orders')`. */
 export const to = {
   /** @param {string} vhost @param {string} name */
   queue: (vhost, name) => `#/${path`queues/${vhost}/${name}`}`,
-  /** @param {string} vhost @param {string} name The default exchange is `amq.default` in addresses. */
+  /** @param {string} vhost @param {string} name The default exchange is `amq.default` in routes. */
   exchange: (vhost, name) => `#/${path`exchanges/${vhost}/${name || 'amq.default'}`}`,
   /** @param {string} name */
   connection: (name) => `#/${path`connections/${name}`}`,
@@ -120,7 +124,7 @@ export const args = (table) => {
   );
 };
 
-/** Hands a file to the reader. @param {string} name @param {BlobPart} content @param {string} type */
+/** Starts a file download in the browser. @param {string} name @param {BlobPart} content @param {string} type */
 export function download(name, content, type) {
   const url = URL.createObjectURL(new Blob([content], { type }));
   const anchor = document.createElement('a');
@@ -130,9 +134,9 @@ export function download(name, content, type) {
   setTimeout(() => URL.revokeObjectURL(url), 10_000);
 }
 
-/** Puts a text where the reader can paste it from. @param {string} text */
+/** Copies text to the clipboard. @param {string} text */
 export async function copy(text) {
-  // Browsers keep the clipboard from pages that came without TLS.
+  // The Clipboard API is unavailable on pages served without TLS.
   if (navigator.clipboard) return navigator.clipboard.writeText(text);
   const area = document.createElement('textarea');
   area.value = text;

@@ -1,13 +1,13 @@
-// The broker's patterns (PCRE, searched and not anchored) tried in the browser, for previews. The broker's word is the last.
+// Evaluates the broker's patterns (unanchored PCRE) in the browser, for previews. The broker's own evaluation is authoritative.
 
 /**
- * Null where a browser does not know what the pattern means, or there is an error in it.
+ * Compiles a pattern. Returns null if it is invalid or uses syntax that JavaScript does not support.
  * @param {string} source
  * @returns {RegExp | null}
  */
 export function pattern(source) {
   let flags = '';
-  // Classes by name are something else to a browser, and no error.
+  // JavaScript accepts POSIX classes such as [:alpha:], but gives them a different meaning.
   let known = !/\[:\w+:\]/.test(source);
   const text = source
     .replace(/^\(\?([ims]+)\)/, (_, found) => {
@@ -25,7 +25,7 @@ export function pattern(source) {
     try {
       return new RegExp(text, flags + more);
     } catch {
-      // Some escapes that PCRE takes are errors with `u`.
+      // Some escapes that PCRE accepts are errors with the `u` flag, so try again without it.
     }
   }
   return null;

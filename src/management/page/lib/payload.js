@@ -1,10 +1,10 @@
-// What a message carries: as JSON, text, hex or base64, and unpacked where it is compressed.
+// Shows a message payload as JSON, text, hex or base64, and decompresses gzip.
 import { element, h, render } from './dom.js';
 import { bytes as size } from './format.js';
 
-/** @typedef {{ payload: string, payload_encoding: string }} Carried as the API gives it */
+/** @typedef {{ payload: string, payload_encoding: string }} Carried as the API returns it */
 
-/** A few bytes may unpack to any number. */
+/** Limits the decompressed size, because a small input can expand enormously. */
 const UNPACKED_MAX = 32 << 20;
 /** More text than this makes browsers slow. */
 const TEXT_MAX = 1 << 20;
@@ -28,7 +28,7 @@ export function base64(bytes) {
   return btoa(text);
 }
 
-/** The text that these bytes are, or null. The last character may be cut. @param {Uint8Array} bytes */
+/** Decodes UTF-8 text, or returns null for binary data. The last character may be truncated. @param {Uint8Array} bytes */
 export function textOf(bytes) {
   try {
     const text = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(bytes, { stream: true });
@@ -38,7 +38,7 @@ export function textOf(bytes) {
   }
 }
 
-/** What gzip packed, or null if it did not. @param {Uint8Array<ArrayBuffer>} bytes */
+/** Decompresses gzip data. Returns null for any other data. @param {Uint8Array<ArrayBuffer>} bytes */
 export async function unpacked(bytes) {
   if (bytes[0] !== 0x1f || bytes[1] !== 0x8b) return null;
   const reader = new Blob([bytes]).stream().pipeThrough(new DecompressionStream('gzip')).getReader();
@@ -53,7 +53,7 @@ export async function unpacked(bytes) {
     reader.cancel().catch(() => {});
     return new Uint8Array(await new Blob(parts).arrayBuffer());
   } catch {
-    // It only begins like it.
+    // The data starts with the gzip magic bytes, but is not valid gzip.
     return null;
   }
 }
@@ -65,7 +65,7 @@ export async function packed(text) {
 }
 
 /**
- * JSON with its lines broken, or null for what is none. Only the layout changes: numbers that JavaScript would round stay as sent.
+ * Pretty-prints JSON, or returns null for other text. Only whitespace changes, so numbers that JavaScript would round stay exact.
  * @param {string} text
  */
 export function pretty(text) {
@@ -88,7 +88,7 @@ export function pretty(text) {
   return out;
 }
 
-/** Offsets, bytes, and the letters among them. @param {Uint8Array} bytes */
+/** A hex dump: offsets, bytes and printable characters. @param {Uint8Array} bytes */
 export function hex(bytes) {
   const lines = [];
   for (let at = 0; at < bytes.length; at += 16) {
@@ -100,11 +100,11 @@ export function hex(bytes) {
   return lines.join('\n');
 }
 
-/** What the reader chose last. */
+/** The format that the user last chose. */
 let wish = '';
 
 /**
- * Shows what a message carries, in the form that fits it best until the reader chooses another.
+ * Shows a payload in the most suitable format, unless the user has chosen another.
  * @param {Carried} message
  * @param {import('./dom.js').Child} tools
  */

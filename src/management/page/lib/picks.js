@@ -1,4 +1,4 @@
-// What is done with chosen messages of a queue: the broker takes them out of wherever they stand, and the others stay.
+// Actions on selected messages. The broker removes them from any position in the queue and leaves the other messages in place.
 import { path } from './api.js';
 import { confirm, open, toast } from './dialog.js';
 import { h } from './dom.js';
@@ -8,16 +8,16 @@ import { counting } from './journey.js';
 import { another, exists, mayPublish } from './queue.js';
 import { deaths } from './viewer.js';
 
-/** Whether the broker takes this one alone: it names its place. @param {any} item */
+/** Whether the broker can remove this message individually, which requires its broker set and position. @param {any} item */
 export const alone = (item) => item.set !== undefined;
 
 /**
  * @param {import('./page.js').Page} page
- * @param {{ vhost: string, name: string, again: () => void }} from `again` reads the messages anew
+ * @param {{ vhost: string, name: string, again: () => void }} from `reload` loads the messages again
  */
 export function picks(page, { vhost, name, again }) {
   /**
-   * Does it and says what came of it.
+   * Applies an action and reports the result in toasts.
    * @param {any[]} items
    * @param {Record<string, string | boolean>} what
    * @param {string} done
@@ -32,7 +32,7 @@ export function picks(page, { vhost, name, again }) {
     return answer.kept.length === 0;
   }
 
-  /** As `act`, for a button: what fails is said. @param {() => Promise<unknown>} what */
+  /** Runs a button's action and shows any error in a toast. @param {() => Promise<unknown>} what */
   const said = async (what) => {
     try {
       return await what();
@@ -78,7 +78,7 @@ export function picks(page, { vhost, name, again }) {
     return moved;
   }
 
-  /** Each to the queue it died in last. @param {any[]} items */
+  /** Redrives each message to the queue that last dead-lettered it. @param {any[]} items */
   async function home(items) {
     /** @type {Map<string, any[]>} */
     const homes = new Map();
@@ -113,7 +113,7 @@ export function picks(page, { vhost, name, again }) {
       { label: 'Redrive…', run: home, allowed: () => mayPublish(page, vhost) },
       { label: 'Delete…', danger: true, run: remove },
     ],
-    /** Deletes one whose better version was published. @param {any} item */
+    /** Deletes a message after its edited copy has been published. @param {any} item */
     replaced: (item) => act([item], { action: 'delete' }, 'replaced'),
   };
 }

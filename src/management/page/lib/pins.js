@@ -1,13 +1,12 @@
-// Charts that the reader wants on the overview. What they show is read from the object's own path; that this is kept is told in
-// `store.js`.
+// Charts that the user has pinned to the overview. `store.js` keeps the pins, and the data comes from each object's own API path.
 import { recall, remember } from './store.js';
 
 /**
- * @typedef {{ label: string, path: string, counted?: boolean, title?: string }} Figure a path in the API's answer, without `_details`
+ * @typedef {{ label: string, path: string, counted?: boolean, title?: string }} Figure a path in the API response, without `_details`
  * @typedef {import('./chart.js').About & { id: string, title: string, figures: Figure[] }} Pin
  */
 
-/** More would make the overview slow. */
+/** More pins would make the overview slow. */
 export const PINS_MAX = 12;
 
 /** @returns {Pin[]} */
@@ -19,6 +18,6 @@ const same = (a, b) => a.at === b.at && a.id === b.id;
 /** @param {Pin} one */
 export const isPinned = (one) => pins().some((other) => same(one, other));
 
-/** Pins it, or takes it off; of too many the oldest goes. @param {Pin} one */
+/** Pins or unpins a chart. Above `PINS_MAX`, the oldest pin is dropped. @param {Pin} one */
 export const pin = (one) =>
   remember('pins', isPinned(one) ? pins().filter((other) => !same(one, other)) : [...pins(), one].slice(-PINS_MAX));

@@ -1,11 +1,17 @@
-// What the pages about one queue have in common.
+// Helpers shared by the pages of a single queue.
 import { path } from './api.js';
 import { h } from './dom.js';
 import { link, to } from './parts.js';
 
 /** @typedef {import('./page.js').Page} Page */
 
-/** The address of a page about a queue. @param {string} vhost @param {string} name @param {string} [part] @param {Record<string, any>} [query] */
+/**
+ * The route of one of a queue's tabs.
+ * @param {string} vhost
+ * @param {string} name
+ * @param {string} [part]
+ * @param {Record<string, any>} [query]
+ */
 export function part(vhost, name, part = '', query = {}) {
   const given = Object.entries(query).filter(([, value]) => value !== undefined && value !== '');
   const search = new URLSearchParams(given.map(([key, value]) => [key, String(value)])).toString();
@@ -13,7 +19,7 @@ export function part(vhost, name, part = '', query = {}) {
 }
 
 /**
- * Links between the pages about a queue, where the broker has more than RabbitMQ's.
+ * The tabs of a queue. They are shown only for Leveret, because RabbitMQ has a single page per queue.
  * @param {Page} page
  * @param {{ vhost: string, name: string, type?: string }} queue
  * @param {string} [here]
@@ -34,7 +40,13 @@ export function parts(page, { vhost, name, type }, here = '') {
   );
 }
 
-/** The head of such a page. @param {Page} page @param {{ vhost: string, name: string, type?: string }} queue @param {string} here @param {string} title */
+/**
+ * The breadcrumbs, title and tabs of a queue's page.
+ * @param {Page} page
+ * @param {{ vhost: string, name: string, type?: string }} queue
+ * @param {string} here
+ * @param {string} title
+ */
 export const head = (page, queue, here, title) => [
   h(
     'p',
@@ -49,8 +61,10 @@ export const head = (page, queue, here, title) => [
 ];
 
 /**
- * A field for the name of another queue.
- * @param {Page} page @param {string} vhost @param {string} name this queue
+ * A form field for the name of a destination queue.
+ * @param {Page} page
+ * @param {string} vhost
+ * @param {string} name the source queue
  * @param {Partial<import('./form.js').Field>} [more]
  * @returns {import('./form.js').Field}
  */
@@ -69,7 +83,7 @@ export const another = (page, vhost, name, more) => ({
 /** Whether the user can publish to queues by name. @param {Page} page @param {string} vhost */
 export const mayPublish = (page, vhost) => page.may('write', vhost, 'amq.default');
 
-/** Fails in words if there is no such queue. @param {Page} page @param {string} vhost @param {string} name */
+/** Throws a readable error if the queue does not exist. @param {Page} page @param {string} vhost @param {string} name */
 export const exists = (page, vhost, name) =>
   page.api.get(path`queues/${vhost}/${name}`, { columns: 'name' }).catch((error) => {
     throw error.status === 404

@@ -1,4 +1,4 @@
-// Permissions, or topic permissions, seen from one end: of a user in all virtual hosts, or of all users in a virtual host.
+// The permissions or topic permissions of one user in all virtual hosts, or of all users in one virtual host.
 import { path } from './api.js';
 import { act, confirm, open } from './dialog.js';
 import { h } from './dom.js';
@@ -20,23 +20,31 @@ const TOPIC_PATTERNS = [
   ['read', 'Read regexp', 'Routing keys that the user can bind with.'],
 ];
 
-/** Names that have this in them, for `suggest`. @param {import('./page.js').Page} page @param {string} list */
+/**
+ * Builds a `suggest` function, which returns the names in an API list that contain the typed text.
+ * @param {import('./page.js').Page} page
+ * @param {string} list
+ */
 export const names = (page, list) => async (/** @type {string} */ text) => {
   const found = await page.api.get(list, { page: 1, page_size: 20, name: text, columns: 'name' });
   return found.items.map((/** @type {any} */ one) => one.name).filter(Boolean);
 };
 
 /**
- * Make it once per visit; `show` takes the API's list.
+ * Create it once per visit. `show` takes the API's list of permissions.
  * @param {import('./page.js').Page} page
- * @param {{ user?: string, vhost?: string, topics?: boolean }} here the end that the page is about
+ * @param {{ user?: string, vhost?: string, topics?: boolean }} here the user or virtual host that the page shows
  */
 export function rights(page, { user, vhost, topics = false }) {
   const kind = topics ? 'topic-permissions' : 'permissions';
   const patterns = topics ? TOPIC_PATTERNS : PATTERNS;
   const whose = topics ? 'topic permission' : 'permission';
 
-  /** A form for one row; what is known of it is not asked for. @param {any} [row] @param {() => void} [done] */
+  /**
+   * The form that adds or edits one permission. It omits the fields that the page or the row already determines.
+   * @param {any} [row]
+   * @param {() => void} [done]
+   */
   const edit = (row, done) =>
     form({
       id: `${row ? 'edit' : 'set'}-${kind}`,

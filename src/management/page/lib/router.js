@@ -1,4 +1,4 @@
-// RabbitMQ's fragment addresses (`#/queues/%2F/name`): people bookmark and send them.
+// The router. It uses RabbitMQ's URL fragments (`#/queues/%2F/name`), because users bookmark and share them.
 
 /** @typedef {import('./page.js').Visit} Visit */
 
@@ -14,7 +14,7 @@ export function route(pattern, visit) {
 const split = (address) => address.replace(/^#?\/?/, '').split('/');
 
 /**
- * Who shows an address; literal parts win over parameters.
+ * Finds the route for an address. Literal segments take precedence over parameters.
  * @param {string} address
  * @returns {{ visit: Visit, params: Record<string, string>, query: URLSearchParams } | null}
  */

@@ -1,24 +1,25 @@
-// Why a message goes where it goes: the broker's rules of routing, applied to the bindings that its API tells.
+// Explains how a message would be routed, by applying the broker's routing rules to the bindings that the API reports.
 //
-// Nothing is sent. An exchange that picks one of its bindings by chance or by a hash is told as that: which one is not known here.
+// Nothing is published. If an exchange picks a binding at random or by a hash, the UI cannot know which, and reports each as possible.
 import { argument, plural } from './format.js';
 
 /**
  * @typedef {{ key: string, headers: Record<string, unknown> }} Message
- * @typedef {{ source: string, destination: string, destination_type: string, routing_key: string, arguments: Record<string, unknown> }} Binding
+ * @typedef {{ source: string, destination: string, destination_type: string, routing_key: string, arguments: Record<string, unknown> }}
+ *   Binding
  * @typedef {{ type: string, arguments?: Record<string, unknown>, bindings: Binding[], alternate?: string }} Exchange
  *
- * @typedef {object} Verdict of one binding
+ * @typedef {object} Verdict the result for one binding
  * @property {Binding} binding
- * @property {boolean | 'one'} fits `one`: one of those that say so gets the message
+ * @property {boolean | 'one'} fits `one` means that exactly one of the bindings with this result gets the message
  * @property {string} why
  *
- * @typedef {object} Step at one exchange
+ * @typedef {object} Step the result for one exchange
  * @property {string} name
- * @property {string} type `missing` where there is no such exchange
- * @property {boolean} sure whether the message gets here for certain
+ * @property {string} type `missing` if the exchange does not exist
+ * @property {boolean} sure whether the message is certain to reach this exchange
  * @property {Verdict[]} verdicts
- * @property {string | undefined} alternate where it goes on, as no binding takes it
+ * @property {string | undefined} alternate the alternate exchange that gets the message because no binding matches
  */
 
 /** Exchanges that choose one of their bindings. @type {Record<string, string>} */
@@ -43,7 +44,7 @@ export async function follow(first, message, read) {
   const queues = new Map();
   const waiting = [{ name: first, sure: true }];
   while (waiting.length > 0) {
-    // What is certain first, so that a way by chance takes nothing from it.
+    // Visit certain routes first, so that a merely possible route to the same exchange does not mark it as uncertain.
     const [{ name, sure }] = waiting.splice(
       Math.max(
         0,
@@ -70,7 +71,7 @@ export async function follow(first, message, read) {
 /** @param {Exchange} exchange @param {Message} message @returns {Verdict[]} */
 export function judge(exchange, message) {
   const type = exchange.type === 'x-delayed-message' ? String(exchange.arguments?.['x-delayed-type']) : exchange.type;
-  // Copies for further keys, as publishers ask for them.
+  // The CC and BCC headers add routing keys (sender-selected distribution).
   const keys = [message.key, ...texts(message.headers.CC), ...texts(message.headers.BCC)];
   return exchange.bindings.map((binding) => ({ binding, ...verdict(type, binding, keys, message.headers) }));
 }
@@ -100,9 +101,9 @@ const texts = (list) => (Array.isArray(list) ? list.filter((one) => typeof one =
 /** The words of a key; the empty key has none. @param {string} key */
 const words = (key) => (key === '' ? [] : key.split('.'));
 
-/** Why a key does not fit a pattern; '' if it does. @param {string[]} pattern @param {string[]} key */
+/** Explains why a routing key does not match a topic pattern. Returns '' if it matches. @param {string[]} pattern @param {string[]} key */
 function misfit(pattern, key) {
-  // Which beginnings of the pattern fit the words so far; a # may stand for none.
+  // Track the lengths of the pattern prefixes that match the words so far. A # can match zero words.
   /** @param {Set<number>} ends */
   const skip = (ends) => {
     for (const at of ends) if (pattern[at] === '#') ends.add(at + 1);
@@ -129,7 +130,7 @@ function misfit(pattern, key) {
 function byHeaders(wanted, headers) {
   const match = String(wanted['x-match'] ?? 'all');
   const counted = Object.entries(wanted).filter(([name]) => name !== 'x-match' && (match.endsWith('-with-x') || !name.startsWith('x-')));
-  // A header that the binding names without a value has only to be there.
+  // A binding argument without a value only requires the header to be present.
   const fits = counted.filter(
     ([name, value]) => name in headers && (value === null || JSON.stringify(value) === JSON.stringify(headers[name])),
   );

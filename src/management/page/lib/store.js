@@ -1,4 +1,4 @@
-// What the reader chose, kept in this browser. Where storage is refused, choices last as long as the page.
+// User preferences, kept in the browser's local storage. If storage is unavailable, they last until the page is reloaded.
 
 /** @type {Map<string, string>} */
 const fallback = new Map();
@@ -26,6 +26,6 @@ export function remember(name, value) {
   try {
     localStorage.setItem(PREFIX + name, text);
   } catch {
-    // Kept in `fallback`.
+    // The value is still in `fallback`.
   }
 }

@@ -1,7 +1,7 @@
-// Tables of any length. Only the rows in sight are elements, and of lists that the server cuts into pages only those pages are read.
+// Virtualised tables of any length. Only visible rows are in the DOM, and only the visible pages of a paginated list are loaded.
 //
-// A list is given by `path` (sorted and filtered by the server where it can) or by `show(rows)`. Sorting, columns and the pattern are
-// remembered under `id`; any table can be had as CSV, all of its rows.
+// Rows come from `path`, sorted and filtered by the server if it can, or from `show(rows)`. The sort order, columns and search pattern are
+// remembered under `id`. Every table can export all of its rows as CSV.
 import { exportCsv } from './csv.js';
 import { glossary } from './parts.js';
 import { open, toast } from './dialog.js';
@@ -19,46 +19,46 @@ import { choose as chooseView } from './views.js';
  * @property {string} id a path in the row, as the API's `sort` names it: `message_stats.publish_details.rate`
  * @property {string} label
  * @property {string} [group] a heading over several columns
- * @property {(row: any) => unknown} [value] for sorting and CSV, in place of what is at `id`
+ * @property {(row: any) => unknown} [value] for sorting and CSV, instead of the value at `id`
  * @property {(value: any) => string} [format]
- * @property {(row: any) => Child} [show] in place of the formatted value
- * @property {boolean} [number] aligned to the right, the greatest first
- * @property {boolean} [hidden] until the reader chooses it
+ * @property {(row: any) => Child} [show] renders the cell, instead of the formatted value
+ * @property {boolean} [number] right-aligned, and sorted in descending order first
+ * @property {boolean} [hidden] hidden until the user selects it
  * @property {boolean} [sparse] shown by default only while a loaded row has a value in it
- * @property {boolean} [fixed] false: cannot be sorted by
+ * @property {boolean} [fixed] false disables sorting by this column
  * @property {string} [title] explains the column
  * @property {boolean} [time] holds a time, which CSV exports as ISO 8601; implied by `format: date`
  *
- * @typedef {object} Action of selected rows
+ * @typedef {object} Action an action on the selected rows
  * @property {string} label
  * @property {boolean} [danger]
  * @property {(row: any) => boolean} [allowed] the action is offered only if this holds for every selected row
- * @property {string} [id] for tests, where a list has several
- * @property {(rows: any[]) => Promise<unknown>} run false leaves them selected
+ * @property {string} [id] the test ID, for lists with several actions
+ * @property {(rows: any[]) => Promise<unknown>} run resolves to false to keep the rows selected
  *
  * @typedef {object} Options
  * @property {string} id
- * @property {string} label what the rows are: `queues`
+ * @property {string} label the plural name of the rows: `queues`
  * @property {Column[]} columns
- * @property {(row: any) => string} [key] what a row is known by; its vhost and name otherwise
- * @property {() => string} [path] the list in the API
+ * @property {(row: any) => string} [key] identifies a row; the default is its vhost and name
+ * @property {() => string} [path] the API path of the list
  * @property {() => import('./api.js').Query} [query]
- * @property {Child} [empty] in place of a list without rows
+ * @property {Child} [empty] shown when the list has no rows
  * @property {Action[]} [actions]
  * @property {string[]} [narrow] the columns that a phone shows by default
- * @property {boolean} [search] false: without a search field
- * @property {import('./filter.js').Fields} [fields] what conditions in the search may name, as `ready>1000`
- * @property {import('./views.js').Kept[]} [views] offered beside those that the reader keeps
+ * @property {boolean} [search] false hides the search field
+ * @property {import('./filter.js').Fields} [fields] the fields that search conditions can use, as in `ready>1000`
+ * @property {import('./views.js').Kept[]} [views] built-in views, offered alongside the user's saved views
  */
 
 const PAGE = 100;
-/** Up to so many rows are all there, and as high as what is in them. */
+/** Tables with up to this many rows are rendered in full, and their rows can differ in height. */
 const WHOLE = 100;
 const AHEAD = 12;
 const PHONE = matchMedia('(max-width: 760px)');
 
 /**
- * Make it once per visit; then place what `load` or `show` gives.
+ * Create it once per visit, and place the result of `load` or `show` in the view.
  * @param {import('./page.js').Page} page
  * @param {Options} options
  */
@@ -70,11 +70,11 @@ export function table(page, options) {
   const chosen = recall(`table.${id}.columns`, {});
   let pattern = recall(`table.${id}.pattern`, '');
   let regex = recall(`table.${id}.regex`, false);
-  /** Rows by their place; of a paged list those that were read. @type {any[]} */
+  /** Rows by index. For a paginated list, only the loaded pages are filled. @type {any[]} */
   let rows = [];
-  /** All rows, where they are here. @type {any[] | null} */
+  /** All rows, if the whole list is held in the browser. @type {any[] | null} */
   let local = null;
-  /** Whether all rows were read for the sake of conditions that the server does not know. */
+  /** Whether all rows were loaded because the server cannot evaluate the search conditions. */
   let whole = false;
   let count = 0;
   let total = 0;
@@ -86,7 +86,7 @@ export function table(page, options) {
   const selected = new Map();
   let timer = 0;
   let typing = 0;
-  /** Widths only grow while rows pass by, so that nothing jumps. @type {Map<string, number>} */
+  /** Column widths only grow during scrolling, so that the layout does not jump. @type {Map<string, number>} */
   const widths = new Map();
 
   const root = element(h('div', { class: 'table', 'data-testid': `table-${id}` }));
@@ -118,7 +118,7 @@ export function table(page, options) {
   /** The conditions in the search, if there are any. */
   const conditions = () => (options.fields && !regex ? filter(pattern, options.fields) : null);
 
-  /** All rows, with only what is shown of them or asked. @param {import('./filter.js').Filter} asked */
+  /** Fetches all rows, with only the fields that are shown or used in conditions. @param {import('./filter.js').Filter} asked */
   const askAll = (asked) =>
     page.api.get(/** @type {() => string} */ (options.path)(), {
       ...options.query?.(),
@@ -150,14 +150,14 @@ export function table(page, options) {
     rows.length = count;
   }
 
-  /** Which rows are in sight. */
+  /** The index range of the visible rows. */
   function span() {
     if (count <= WHOLE) return [0, count];
     const first = Math.max(0, Math.floor(scroller.scrollTop / rowHeight) - AHEAD);
     return [first, Math.min(count, first + Math.ceil((scroller.clientHeight || 600) / rowHeight) + 2 * AHEAD)];
   }
 
-  /** Reads the rows in sight (again). */
+  /** Loads or reloads the visible rows. */
   async function load() {
     const mine = (generation += 1);
     const asked = conditions();
@@ -177,7 +177,7 @@ export function table(page, options) {
     const answers = await Promise.all(
       wanted.map((at) =>
         ask(at + 1).catch((error) => {
-          // The list became shorter than where the reader is.
+          // The list has shrunk, and now ends before the scroll position.
           if (error.kind === 'page_out_of_range') return ask(1).then((answer) => ({ ...answer, items: [] }));
           throw error;
         }),
@@ -189,12 +189,12 @@ export function table(page, options) {
     answers.forEach((answer, at) => take(wanted[at] * PAGE, answer));
     if (local) arrange();
     draw();
-    // The reader may have gone on meanwhile.
+    // The user may have scrolled during the request.
     ahead();
     return root;
   }
 
-  /** Sorts and filters what is all here. */
+  /** Sorts and filters the rows that are held in the browser. */
   function arrange() {
     const all = local ?? [];
     const by = columns.find((column) => column.id === sort);
@@ -215,7 +215,7 @@ export function table(page, options) {
     return root;
   }
 
-  /** After another order or pattern. */
+  /** Saves and applies a new sort order or search pattern. */
   async function again() {
     remember(`table.${id}.sort`, { sort, reverse });
     remember(`table.${id}.pattern`, pattern);
@@ -236,7 +236,7 @@ export function table(page, options) {
   function scrolled() {
     if (count <= WHOLE) return;
     body();
-    // Not at each step.
+    // Throttle requests during scrolling.
     if (!local)
       timer ||= setTimeout(() => {
         timer = 0;
@@ -244,7 +244,7 @@ export function table(page, options) {
       }, 50);
   }
 
-  /** Reads what is missing of the rows in sight, and somewhat ahead of the reader. */
+  /** Loads the missing pages in and near the visible range. */
   function ahead() {
     if (local || count <= WHOLE) return;
     const [first, last] = span();
@@ -253,7 +253,7 @@ export function table(page, options) {
       if (!reading.has(at) && rows[at * PAGE] === undefined) more(at);
   }
 
-  /** Reads a page that came into sight. @param {number} at */
+  /** Loads one page of rows. @param {number} at */
   async function more(at) {
     const mine = generation;
     reading.add(at);
@@ -285,7 +285,7 @@ export function table(page, options) {
       remember(`table.${id}.columns`, chosen);
       widths.clear();
       draw();
-      // Of rows that were read for their conditions only what was shown is there.
+      // Rows loaded for filtering in the browser contain only the columns that were shown.
       if (whole) page.refresh();
     };
     open('Columns', (close) => [
@@ -417,7 +417,7 @@ export function table(page, options) {
 
   function draw() {
     for (const row of rows) if (row && selected.has(keyOf(row))) selected.set(keyOf(row), row);
-    // Without a search and actions there is only what few readers need: it stands below.
+    // Without a search field or actions, the toolbar has only rarely used controls, so it goes below the table.
     const below = options.search === false && actions.length === 0;
     render(
       root,
@@ -565,7 +565,7 @@ export function table(page, options) {
   return { load, show, selected };
 }
 
-/** Neighbours of the same group. @param {Column[]} columns @returns {[string, Column[]][]} */
+/** Groups adjacent columns that have the same `group`. @param {Column[]} columns @returns {[string, Column[]][]} */
 function groups(columns) {
   /** @type {[string, Column[]][]} */
   const found = [];

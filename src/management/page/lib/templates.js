@@ -1,4 +1,4 @@
-// Messages that the reader publishes again and again, kept under a name in this browser.
+// Templates for the publish form, saved by name in this browser.
 import { open } from './dialog.js';
 import { h } from './dom.js';
 import { form } from './form.js';
@@ -6,16 +6,16 @@ import { recall, remember } from './store.js';
 
 /** @typedef {{ name: string, typed: import('./form.js').Values }} Template */
 
-/** What makes the message; where it goes is up to the form. */
+/** A template stores the message content, but not the destination. */
 const FIELDS = ['delivery_mode', 'payload', 'payload_encoding', 'headers', 'properties'];
 
 /** @returns {Template[]} */
 const all = () => recall('templates', []);
 
 /**
- * The choice of a template, and the way to keep one.
- * @param {import('./form.js').Values} typed what the form has now
- * @param {(values: import('./form.js').Values) => void} change fills it in
+ * The controls that load, save and delete templates.
+ * @param {import('./form.js').Values} typed the form's current input
+ * @param {(values: import('./form.js').Values) => void} change fills in the form
  */
 export function templates(typed, change) {
   const kept = all();

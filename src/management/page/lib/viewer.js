@@ -1,4 +1,4 @@
-// One message after the other, in a window over their list: what it carries, where it was, and what can be done with it.
+// The message viewer: a dialog that shows one message at a time, with its payload, dead-letter history and actions.
 import { path } from './api.js';
 import { act, open } from './dialog.js';
 import { element, h, render } from './dom.js';
@@ -18,17 +18,17 @@ export const consumerOf = ({ consumer }) =>
     ? link(to.channel(consumer.channel_details.name), consumer.consumer_tag)
     : (consumer?.consumer_tag ?? 'disconnected');
 
-/** What a dead letter tells of its deaths, the last first. @param {any} message @returns {any[]} */
+/** The entries of a message's x-death header, most recent first. @param {any} message @returns {any[]} */
 export const deaths = (message) => {
   const list = headersOf(message)['x-death'];
   return Array.isArray(list) ? list.filter((one) => one && typeof one === 'object') : [];
 };
 
 /**
- * One message after the other, over the list.
+ * Opens the viewer at `item`. The user can step through `items`.
  * @param {Page} page
- * @param {{ vhost: string, name: string, whole: (item: any) => Promise<any>, replaced?: (item: any) => Promise<unknown> }} here `replaced`
- *   deletes a message whose better version was published, where that can be
+ * @param {{ vhost: string, name: string, whole: (item: any) => Promise<any>, replaced?: (item: any) => Promise<unknown> }} here
+ *   `deleteOriginal` deletes a message after its edited copy is published, if the broker supports that
  * @param {any[]} items
  * @param {any} item
  */
@@ -66,11 +66,11 @@ export function viewer(page, { vhost, name, whole, replaced }, items, item) {
       h('button', { class: 'quiet', 'data-testid': 'download', onclick: () => save(message) }, 'Download'),
     ];
     const payload = await viewed(message, failure === '' && tools);
-    // The reader may have gone on meanwhile.
+    // The user may have moved to another message while this one loaded.
     if (at !== next) return;
     const { headers = {}, ...properties } = message.properties;
     const died = deaths(message);
-    /** @param {number} step @param {string} label @param {string} title its key */
+    /** @param {number} step @param {string} label @param {string} title the keyboard shortcut */
     const go = (step, label, title) =>
       h('button', { disabled: !items[at + step], title, onclick: () => show(at + step), 'data-testid': `step${step}` }, label);
     render(
@@ -125,7 +125,7 @@ export function viewer(page, { vhost, name, whole, replaced }, items, item) {
       h(
         'div',
         { class: 'buttons' },
-        // Only traced messages have such a name.
+        // Only traced messages have this header.
         headers['x-message-uid'] &&
           page.user.can('monitoring') &&
           link(`#/trace?${new URLSearchParams({ vhost, uid: headers['x-message-uid'] })}`, 'View trace'),
@@ -146,7 +146,7 @@ export function viewer(page, { vhost, name, whole, replaced }, items, item) {
         h('button', { onclick: close }, 'Close'),
       ),
     );
-    // At an end the button that had the focus loses it, and the keys with it.
+    // At either end of the list the focused button becomes disabled. Move the focus, so that the arrow keys keep working.
     if (document.activeElement?.matches(':disabled')) root.focus();
   };
   open('Message', (end) => {
@@ -187,7 +187,12 @@ function save(message) {
   download(`${name}.${ending}${packed}`, bytesOf(message), 'application/octet-stream');
 }
 
-/** What publishes the same in a shell; curl asks for the password. @param {string} vhost @param {any} message @param {string} user */
+/**
+ * Builds a curl command that publishes the same message. curl prompts for the password.
+ * @param {string} vhost
+ * @param {any} message
+ * @param {string} user
+ */
 function command(vhost, message, user) {
   const { payload, payload_encoding, routing_key, properties } = message;
   const url = new URL(path`api/exchanges/${vhost}/${message.exchange || 'amq.default'}/publish`, document.baseURI);

@@ -1,4 +1,4 @@
-// Views of a list that the reader keeps under a name: what is searched for, the order, the columns.
+// Saved views of a list: a named combination of search, sort order and columns.
 import { open } from './dialog.js';
 import { element, h, render } from './dom.js';
 import { form } from './form.js';
@@ -10,10 +10,10 @@ import { recall, remember } from './store.js';
  */
 
 /**
- * The window in which views are chosen, kept and forgotten.
- * @param {string} id of the table
- * @param {View} now what is shown
- * @param {Kept[]} offered views that everybody has
+ * Opens the dialog that selects, saves and deletes views.
+ * @param {string} id the table's ID
+ * @param {View} now the current view
+ * @param {Kept[]} offered the built-in views
  * @param {(view: Partial<View>) => void} show
  */
 export function choose(id, now, offered, show) {

@@ -1,14 +1,14 @@
-// Moments as people type them, in their own zone: `2027-01-31 12:00`, or `1h30m`, so long ago.
+// Time input fields. They accept a local time, such as `2027-01-31 12:00`, or a duration before now, such as `1h30m`.
 
-/** What is typed, as the API takes it. @param {string} text */
+/** Converts user input to the API's time format. @param {string} text */
 export function moment(text) {
   const parts = /^\s*(\d{4}-\d\d-\d\d)(?:[ T]+(\d\d:\d\d(?::\d\d(?:\.\d+)?)?))?\s*$/.exec(text);
   const at = parts ? new Date(`${parts[1]}T${parts[2] ?? '00:00'}`).getTime() : NaN;
-  // What is not understood here may be there, where it is refused in words otherwise.
+  // Pass other input to the broker, which either understands it or returns a readable error.
   return Number.isNaN(at) ? text.trim() : String(at);
 }
 
-/** What the API takes, as people type it. @param {string} value */
+/** Converts a time in the API's format to the text of an input field. @param {string} value */
 export function typed(value) {
   if (!/^\d{12,}$/.test(value)) return value;
   const at = new Date(Number(value));

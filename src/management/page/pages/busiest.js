@@ -1,5 +1,5 @@
-// What the broker is busy with: the few queues, connections and channels behind most of the work. It stands where RabbitMQ's `top`
-// lists Erlang processes, which say the same only to who knows them.
+// The queues, connections and channels with the highest load. This page replaces RabbitMQ's `top` plugin, whose list of Erlang processes
+// gives the same information only to users who know its internals.
 import { path } from '../lib/api.js';
 import { h } from '../lib/dom.js';
 import { bytes, rate } from '../lib/format.js';
@@ -14,13 +14,13 @@ import { ends } from './channels.js';
 /** @type {import('../lib/page.js').PageModule} */
 export default {
   nav: [{ label: 'Busiest', href: '#/top', group: 'Cluster', order: 40, tag: 'monitoring' }],
-  // RabbitMQ's plugin has a page for each node, and one for its tables.
+  // RabbitMQ's plugin has a page for each node, and one for its ETS tables.
   routes: { '#/top': busiest, '#/top/:node': busiest, '#/top/:node/:count': busiest },
 };
 
 const SHOWN = 10;
 
-/** @param {any} value bytes a second */
+/** @param {any} value bytes per second */
 const flow = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '–');
 
 /** @param {string} id @param {string} label @param {(value: any) => string} [format] @returns {Column} */
@@ -35,7 +35,7 @@ const CONNECTION = {
   show: (one) => link(to.connection(one.name), one.user_provided_name || ends(one.name)),
 };
 
-/** Lists by what they are sorted by. @type {{ id: string, title: string, list: string, sort: string, columns: Column[] }[]} */
+/** The top lists, each with its sort key. @type {{ id: string, title: string, list: string, sort: string, columns: Column[] }[]} */
 const LISTS = [
   {
     id: 'incoming',

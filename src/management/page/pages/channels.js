@@ -15,7 +15,7 @@ export default {
   routes: { '#/channels': list, '#/channels/:name': one },
 };
 
-/** “10.0.0.1:51740 -> 10.0.0.2:5672 (1)”, broken at the arrow alone. @param {string} name */
+/** Renders a name such as “10.0.0.1:51740 -> 10.0.0.2:5672 (1)” so that it wraps only at the arrow. @param {string} name */
 export const ends = (name) =>
   name.split(/(?<=->) /).map((end, at) => [at > 0 && ' ', h('span', { key: at, style: { 'white-space': 'nowrap' } }, end)]);
 
@@ -34,7 +34,7 @@ const prefetch = (channel) => [
   channel.global_prefetch_count > 0 && ` ${number(channel.global_prefetch_count)} (global)`,
 ];
 
-/** What a search may ask of a channel. */
+/** The channel fields that search conditions can use. */
 const FIELDS = {
   name: 'name',
   vhost: 'vhost',
@@ -59,7 +59,7 @@ const figure = (id, label, hidden) => ({
   hidden,
 });
 
-/** What a table of channels shows; also one connection's. @returns {import('../lib/table.js').Column[]} */
+/** The columns of a channel table. The connection page uses them too. @returns {import('../lib/table.js').Column[]} */
 export const columns = () => [
   { id: 'name', label: 'Channel', show: (channel) => link(to.channel(channel.name), ends(channel.name)) },
   { id: 'node', label: 'Node', hidden: true },

@@ -117,7 +117,7 @@ const naming = (page, now) =>
     ],
     send: async ({ name }) => {
       await page.api.put('cluster-name', { name });
-      // It stands above every page.
+      // Reload, because the header of every page shows the cluster name.
       location.reload();
     },
   });

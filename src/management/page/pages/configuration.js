@@ -1,4 +1,4 @@
-// The configuration that is in force on a node, and who said it.
+// A node's effective configuration, with the source of each value.
 import { h } from '../lib/dom.js';
 import { plural } from '../lib/format.js';
 import { badge, empty } from '../lib/parts.js';
@@ -23,7 +23,7 @@ export default {
   routes: { '#/configuration': configuration },
 };
 
-/** The API's word for who said a value. @type {Record<string, string>} */
+/** Labels for the API's `source` values. @type {Record<string, string>} */
 const SOURCES = { default: 'default', file: 'file', environment: 'environment', option: 'command line', command: 'command' };
 
 /** @param {any} key */

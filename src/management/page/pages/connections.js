@@ -1,4 +1,4 @@
-// Connections: the list, the same by client, and one connection with its channels.
+// Connections: the list, the list grouped by client, and one connection with its channels.
 import { path } from '../lib/api.js';
 import { charts } from '../lib/chart.js';
 import { act, actEach, confirm, toast } from '../lib/dialog.js';
@@ -21,19 +21,22 @@ export default {
 const stateOf = (state) =>
   state && badge(state, state === 'running' ? '' : ['flow', 'blocking', 'blocked'].includes(state) ? 'warn' : 'bad');
 
-/** Somebody holds back what it publishes. @param {any} one */
+/** The badge for a connection on which an operator has blocked publishing. @param {any} one */
 const heldBack = (one) => one.held && badge('publishing blocked', 'warn', one.held);
 
-/** 1.4 KiB/s @param {any} value a second */
+/** 1.4 KiB/s @param {any} value bytes per second */
 const flow = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '–');
 
 /** @param {any} connection */
 const product = ({ client_properties: client = {} }) => [client.product, client.version].filter(Boolean).join(' ');
 
-/** worker-1 and worker-2, or orders-7f9c4 and orders-b21d0, are one application. @param {any} connection */
+/**
+ * Derives an application name by masking numbers and hashes: worker-1 and worker-2 match, as do orders-7f9c4 and orders-b21d0.
+ * @param {any} connection
+ */
 export const application = ({ user_provided_name: name }) => (name ?? '').replace(/(?=[a-f]*\d)[0-9a-f]{5,}|\d+/gi, '*');
 
-/** What connections may be taken together by. @type {Record<string, { label: string, of: (connection: any) => string }>} */
+/** The attributes by which connections can be grouped. @type {Record<string, { label: string, of: (connection: any) => string }>} */
 const GROUPS = {
   name: { label: 'Client name', of: application },
   product: { label: 'Product', of: product },
@@ -83,7 +86,7 @@ const columns = () => [
   { id: 'connected_at', label: 'Connected at', group: 'Network', hidden: true, format: date },
 ];
 
-/** What a search may ask of a connection. */
+/** The connection fields that search conditions can use. */
 const FIELDS = {
   name: 'name',
   client: 'user_provided_name',
@@ -105,7 +108,7 @@ const VIEWS = [
   { name: 'Publishing blocked', view: { pattern: 'held!=' } },
   { name: 'Without a channel', view: { pattern: 'channels=0', sort: 'connected_at' } },
 ];
-/** Connections that one request of ours names. */
+/** The maximum number of connections in one bulk request. */
 const AT_ONCE = 10_000;
 
 const NOBODY = () =>
@@ -119,7 +122,7 @@ function list(page) {
   const where = page.vhost ? path`vhosts/${page.vhost}/connections` : 'connections';
   const by = GROUPS[page.query.get('by') ?? ''];
   const chosen = page.query.get('of');
-  // Who does not monitor sees only their own, and may close those.
+  // Users without the monitoring tag see only their own connections, and may close those.
   const mayClose = page.user.can('administrator') || !page.user.can('monitoring');
   const connections = table(page, {
     id: 'connections',
@@ -235,7 +238,7 @@ const groupTable = (page, label) =>
     empty: NOBODY(),
   });
 
-/** What a client is told. It travels in a header, or in a short text of the protocol. */
+/** The input for the reason that the client receives. It must fit in an HTTP header or an AMQP short string. */
 const reasonField = () =>
   /** @type {HTMLInputElement} */ (
     element(
@@ -258,7 +261,7 @@ const titled = (connections) =>
   connections.length === 1 ? (connections[0].user_provided_name ?? connections[0].name) : plural(connections.length, 'connection');
 
 /**
- * The same to many, in one request.
+ * Applies an action to many connections with bulk requests.
  * @param {Page} page
  * @param {any[]} connections
  * @param {{ action: 'close' | 'block' | 'unblock', reason?: string }} what
@@ -275,7 +278,7 @@ const together = (page, connections, what, done) =>
     page.refresh();
   });
 
-/** Asks for a reason, then lets them publish nothing more. @param {Page} page @param {any[]} connections */
+/** Prompts for a reason, then blocks publishing on the connections. @param {Page} page @param {any[]} connections */
 async function hold(page, connections) {
   const reason = reasonField();
   const text = [
@@ -290,10 +293,10 @@ async function hold(page, connections) {
 const letGo = (page, connections) => together(page, connections, { action: 'unblock' }, 'unblocked');
 
 /**
- * Asks for a reason, then closes them.
+ * Prompts for a reason, then closes the connections.
  * @param {Page} page
  * @param {any[]} connections
- * @param {number} [unacked] messages that they hold, where that is known
+ * @param {number} [unacked] the number of unacknowledged messages, if known
  */
 async function close(page, connections, unacked) {
   const reason = reasonField();

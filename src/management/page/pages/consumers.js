@@ -1,4 +1,4 @@
-// Consumers of all queues, with what each asked for when it came: its arguments, its filter.
+// The consumers of all queues, with the arguments and filters that they subscribed with.
 import { lag } from '../lib/consumers.js';
 import { h } from '../lib/dom.js';
 import { args, badge, empty, link, to } from '../lib/parts.js';
@@ -13,7 +13,7 @@ export default {
   routes: { '#/consumers': list },
 };
 
-/** What a search may ask of a consumer. */
+/** The consumer fields that search conditions can use. */
 const FIELDS = {
   queue: 'queue.name',
   vhost: 'queue.vhost',
@@ -36,7 +36,7 @@ function list(page) {
     label: 'consumers',
     key: (one) => `${one.channel_details?.name} ${one.consumer_tag}`,
     path: () => page.within('consumers'),
-    // Other brokers give the list whole, and rows without a name.
+    // Other brokers return this list unpaginated, and its rows have no `name` to filter by.
     fields: page.leveret ? FIELDS : undefined,
     columns: [
       { id: 'queue.vhost', label: 'Virtual host', hidden: page.vhosts.length < 2 || page.vhost !== '' },

@@ -1,4 +1,4 @@
-// Definitions: all of them or those of one virtual host as a file, and a file compared with what is there before it is imported.
+// Exports the definitions of one or all virtual hosts, and imports a file after comparing it with the current definitions.
 import { path } from '../lib/api.js';
 import { act, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
@@ -16,14 +16,14 @@ export default {
 };
 
 /**
- * @typedef {object} Kind A list of the document.
+ * @typedef {object} Kind One list in a definitions file.
  * @property {string} label
- * @property {string[]} names what tells its rows apart
- * @property {string[]} fields what may differ
- * @property {boolean} [stays] what is there is not changed by an import
+ * @property {string[]} names the fields that identify a row
+ * @property {string[]} fields the fields that are compared
+ * @property {boolean} [stays] an import does not change existing objects of this kind
  */
 
-/** In the order in which they lean on each other. @type {Record<string, Kind>} */
+/** The lists in dependency order. @type {Record<string, Kind>} */
 const KINDS = {
   users: { label: 'user', names: ['name'], fields: ['password_hash', 'tags', 'limits'] },
   vhosts: { label: 'virtual host', names: ['name'], fields: ['description', 'tags', 'default_queue_type', 'limits'] },
@@ -45,7 +45,7 @@ const KINDS = {
     fields: [],
   },
 };
-/** Rows in a request: brokers refuse long ones. */
+/** The maximum number of rows per request, because brokers reject large requests. */
 const AT_ONCE = 10_000;
 
 /**
@@ -61,7 +61,11 @@ const STATES = {
   same: ['unchanged', '', 'Already matches the file.'],
 };
 
-/** The same text for the same meaning: brokers write what is empty in several ways. @param {any} value @returns {string} */
+/**
+ * Serialises a value for comparison. Brokers represent empty values in several ways, and all of them become ''.
+ * @param {any} value
+ * @returns {string}
+ */
 function plain(value) {
   if (value === null || value === undefined || value === '') return '';
   if (typeof value !== 'object') return String(value);
@@ -76,7 +80,7 @@ function valueOf(row, field) {
   if (field === 'tags' && typeof value === 'string') return value.split(',').filter(Boolean);
   if (field === 'default_queue_type' && value === 'undefined') return undefined;
   if (field === 'arguments' && value && !Array.isArray(value)) {
-    // It stands beside them as `type`.
+    // The queue type is compared separately, as `type`.
     return Object.fromEntries(Object.entries(value).filter(([key]) => key !== 'x-queue-type'));
   }
   return value;
@@ -88,7 +92,13 @@ const said = (value) => (plain(value) === '' ? 'none' : argument(value));
 /** @param {string} list @param {any} row */
 const keyOf = (list, row) => JSON.stringify([list, ...KINDS[list].names.map((name) => plain(row[name]))]);
 
-/** What a file would change. @param {any} file @param {any} there @param {string} [vhost] where all of it goes @returns {Change[]} */
+/**
+ * Computes the changes that importing a file would make.
+ * @param {any} file
+ * @param {any} there
+ * @param {string} [vhost] the virtual host that the whole file is imported into
+ * @returns {Change[]}
+ */
 function compare(file, there, vhost) {
   /** @param {any} row */
   const placed = (row) => (vhost === undefined ? row : { ...row, vhost });
@@ -211,12 +221,12 @@ function importing(page) {
     actions: [{ label: 'Import', run: send }],
   });
 
-  /** Compares the file with what is there now, and selects what an import would change. */
+  /** Compares the file with the current definitions, and selects the rows that an import would change. */
   async function look() {
     if (!file) return;
     const { content, vhost } = file;
     changes = compare(content, await page.api.get(vhost === undefined ? 'definitions' : path`definitions/${vhost}`), vhost);
-    // What would be replaced is looked at first.
+    // List replacements first, because they most need review.
     const order = ['differs', 'new', 'stays', 'same'];
     changes.sort((a, b) => order.indexOf(a.state) - order.indexOf(b.state));
     list.selected.clear();
@@ -239,7 +249,7 @@ function importing(page) {
       h('p', 'Nothing is deleted, and messages are not affected.'),
     ];
     if (!(await confirm({ title: 'Import definitions?', text, action: `Import ${plural(chosen.length, 'definition')}` }))) return false;
-    // What the file says of itself: the version tells how old hashes were made.
+    // Send the file's metadata with each batch. The broker needs the version to interpret old password hashes.
     const head = Object.fromEntries(Object.entries(content).filter(([, value]) => typeof value === 'string'));
     const rows = Object.keys(KINDS).flatMap((list_) => chosen.filter((change) => change.list === list_));
     const done = await act(async () => {
@@ -250,7 +260,7 @@ function importing(page) {
         await page.api.post(vhost === undefined ? 'definitions' : path`definitions/${vhost}`, { ...head, ...part });
       }
     }, 'Definitions imported.');
-    // What comes before something wrong is imported all the same.
+    // Compare again even after an error, because the definitions before the invalid one were imported.
     await act(look);
     if (!done) page.refresh();
     return done;
@@ -359,14 +369,16 @@ function parsed(text, name) {
 const isRows = (value) => Array.isArray(value) && value.every((row) => row !== null && typeof row === 'object');
 
 /**
- * The virtual host that all of a file goes into; undefined: each row says its own.
- * @param {any} content @param {string} chosen @param {string[]} known
+ * The virtual host to import the whole file into, or undefined if each row names its own.
+ * @param {any} content
+ * @param {string} chosen
+ * @param {string[]} known
  */
 function target(content, chosen, known) {
   const rows = Object.entries(KINDS).flatMap(([list, kind]) => (kind.names.includes('vhost') ? (content[list] ?? []) : []));
   const named = new Set(rows.map((row) => row.vhost));
   const single = named.has(undefined) || content.rabbitmq_definition_format === 'single_virtual_host';
-  // Older brokers leave it out of some lists only.
+  // Older brokers omit the virtual host from some lists but not from others.
   named.delete(undefined);
   if (chosen) {
     if (named.size > 1)

@@ -1,5 +1,5 @@
-// Addresses of pages that RabbitMQ's plugins have and this broker has not: who follows a bookmark is told what to use in their place.
-// Links of a federation are listed where there are any, as on a RabbitMQ.
+// Routes of RabbitMQ plugin pages that Leveret does not have. A user who follows a bookmark is pointed to the alternative. Federation links
+// are listed if the broker has any, as RabbitMQ may.
 import { h } from '../lib/dom.js';
 import { badge, empty, link } from '../lib/parts.js';
 import { table } from '../lib/table.js';

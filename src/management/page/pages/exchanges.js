@@ -1,4 +1,4 @@
-// Exchanges: the list, and one exchange with its bindings, publishing, and why it routes as it does.
+// Exchanges: the list, and one exchange with its bindings, a publish form and a routing test.
 import { path } from '../lib/api.js';
 import { bindings } from '../lib/bindings.js';
 import { charts } from '../lib/chart.js';
@@ -21,7 +21,7 @@ export default {
 
 const DEFAULT = '(AMQP default)';
 
-/** What a search may ask of an exchange. */
+/** The exchange fields that search conditions can use. */
 const FIELDS = {
   name: 'name',
   vhost: 'vhost',
@@ -32,7 +32,7 @@ const FIELDS = {
   outgoing: 'message_stats.publish_out_details.rate',
 };
 
-/** Whether the broker made it, and keeps it. @param {string} name */
+/** Whether the broker declares this exchange itself. Such exchanges cannot be deleted. @param {string} name */
 const predeclared = (name) => name === '' || name.startsWith('amq.');
 
 /** @param {any} exchange */
@@ -95,7 +95,10 @@ function list(page) {
   ];
 }
 
-/** Arguments and the types they are of; '' is all. @type {[string, import('../lib/form.js').Argument][]} */
+/**
+ * Known arguments, each with the exchange type that it applies to. '' means all types.
+ * @type {[string, import('../lib/form.js').Argument][]}
+ */
 const ARGUMENTS = [
   ['', { key: 'alternate-exchange', label: 'Alternate exchange', help: 'receives messages that match no binding' }],
   [
@@ -228,7 +231,7 @@ function one(page) {
   };
 
   return async () => {
-    // Every queue is bound to the default exchange: that list says nothing, and may be long.
+    // Skip the bindings of the default exchange. Every queue is bound to it, so the list is uninformative and may be long.
     const [exchange, leaving, coming] = await Promise.all([
       page.api.get(at, chart.query('msg_rates')),
       name && page.api.get(`${at}/bindings/source`),
@@ -295,19 +298,19 @@ function one(page) {
   };
 }
 
-/** Bindings that do not take the message are shown up to so many. */
+/** The maximum number of non-matching bindings to show. */
 const MISSES = 50;
 
-/** A dry run: nothing is published. @param {Page} page @param {string} vhost @param {string} name */
+/** The routing test. It is a dry run and publishes nothing. @param {Page} page @param {string} vhost @param {string} name */
 function explainer(page, vhost, name) {
   /** @type {Awaited<ReturnType<typeof follow>> | null} */
   let found = null;
 
-  /** An exchange or queue by its name, if it is there. @param {string} list @param {string} of @param {string} [columns] */
+  /** Finds an exchange or queue by its exact name. @param {string} list @param {string} of @param {string} [columns] */
   const find = async (list, of, columns) => {
     const pattern = `^${of.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&')}$`;
     const { items } = await page.api.get(path`${list}/${vhost}`, { page: 1, page_size: 100, use_regex: true, name: pattern, columns });
-    // Patterns pass over capitals.
+    // The API matches patterns case-insensitively.
     return items.find((/** @type {any} */ one) => one.name === of);
   };
 
@@ -323,7 +326,7 @@ function explainer(page, vhost, name) {
     }
     const exchange = await find('exchanges', of);
     if (!exchange) return null;
-    // An argument counts before a policy's word, which not everybody may read.
+    // The argument takes precedence over the policy, and only policymakers can read the policy.
     const policy =
       exchange.policy && page.user.can('policymaker') ? await page.api.get(path`policies/${vhost}/${exchange.policy}`) : undefined;
     const alternate = exchange.arguments?.['alternate-exchange'] ?? policy?.definition['alternate-exchange'];

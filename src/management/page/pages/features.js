@@ -18,7 +18,7 @@ export default {
   routes: { '#/feature-flags': flags, '#/deprecated-features': deprecated },
 };
 
-/** The broker's own pages on a feature; some brokers have none. @param {any} feature */
+/** Links to a feature's documentation, if the broker provides a URL. @param {any} feature */
 const more = ({ doc_url: url }) =>
   /^https?:/.test(url ?? '') && h('a', { href: url, target: '_blank', rel: 'noreferrer' }, 'Documentation');
 
@@ -66,7 +66,7 @@ function flags(page) {
     ];
     const action = `Enable ${plural(chosen.length, 'feature flag')}`;
     if (!(await confirm({ title: `${action}?`, text, action }))) return;
-    // One after the other: some need those before them.
+    // Enable the flags in order, because some depend on earlier ones.
     await act(async () => {
       for (const flag of chosen) await page.api.put(path`feature-flags/${flag.name}/enable`);
     }, 'Feature flags enabled.');
@@ -94,7 +94,7 @@ function flags(page) {
             ),
           )
         : h('p', { class: 'hint' }, 'All stable feature flags are enabled. New flags may appear after an upgrade.'),
-      // What waits comes first.
+      // Disabled flags come first.
       list.show([...all].sort((a, b) => Number(waits(b)) - Number(waits(a)))),
     ];
   };
@@ -135,7 +135,7 @@ function deprecated(page) {
     empty: empty('This broker reports no deprecated features.'),
   });
   return async () => {
-    // Brokers before 3.13 have neither.
+    // RabbitMQ before 3.13 has neither endpoint.
     const [all, now] = await Promise.all([page.api.maybe('deprecated-features'), page.api.maybe('deprecated-features/used')]);
     used = new Set((now ?? []).map((/** @type {any} */ one) => one.name));
     return [

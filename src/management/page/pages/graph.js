@@ -1,7 +1,7 @@
-// The topology as a graph: exchanges, what is bound to them, who consumes. What leads nowhere is marked.
+// The topology as a graph of exchanges, bindings, queues and consumers, with dead ends highlighted.
 //
-// Columns from left to right: exchanges, by how many others stand before them, then queues, then clients. Queues that are alike in
-// all that the graph shows are one box until it is opened, so that hundreds stay readable.
+// The columns from left to right are exchanges (by depth), queues and clients. Queues that would be drawn identically are collapsed into
+// one expandable box, so that hundreds of queues stay readable.
 import { path } from '../lib/api.js';
 import { element, h, render } from '../lib/dom.js';
 import { number, plural, rate } from '../lib/format.js';
@@ -21,35 +21,35 @@ export default {
  * @property {string} id
  * @property {'exchange' | 'queue' | 'client'} kind
  * @property {string} name
- * @property {string} note what is said below the name
- * @property {'' | 'warn' | 'bad'} tone anything but '': it leads nowhere
+ * @property {string} note the text below the name
+ * @property {'' | 'warn' | 'bad'} tone anything but '' marks a dead end
  * @property {string} [href]
  * @property {number} column
- * @property {Spot[]} [members] those that this box stands for
+ * @property {Spot[]} [members] the queues that a collapsed box represents
  * @property {number} x
  * @property {number} y
  *
  * @typedef {object} Edge
  * @property {string} from
  * @property {string} to
- * @property {'' | 'dead' | 'alternate'} kind dead letters go back to an exchange
+ * @property {'' | 'dead' | 'alternate'} kind `dead` leads from a queue to its dead letter exchange
  * @property {string[]} keys
- * @property {number} flow messages a second that pass at most: what the one end sends, or the other gets
+ * @property {number} flow an upper bound in messages per second: the lower of the source's outgoing rate and the target's incoming rate
  *
  * @typedef {{ spots: Spot[], edges: Edge[] }} Graph
  */
 
-/** So many queues are drawn; of more, the search chooses. */
+/** The maximum number of queues to draw. If there are more, the search selects among them. */
 const MOST = 500;
-/** Up to so many boxes there is room for routing keys. */
+/** Graphs with up to this many boxes have room for routing keys. */
 const ROOMY = 40;
-/** Queues that are alike become one box from this number on. */
+/** The minimum number of similar queues that collapse into one box. */
 const ALIKE = 3;
-/** Around the graph, for the outline of what has the focus. */
+/** The space around the graph for the focus outline. */
 const MARGIN = 4;
-/** Over the columns, for their names. */
+/** The space above the columns for their headings. */
 const TOP = 28;
-/** Long lists are read again after so many ms, not each time. */
+/** Long lists are cached for this many ms, instead of being loaded on every refresh. */
 const LASTS = 30_000;
 
 /** @param {Page} page */
@@ -60,9 +60,9 @@ function graph(page) {
   let pattern = '';
   let marked = false;
   let typing = 0;
-  /** Where the pointer or the focus is. */
+  /** The ID of the hovered or focused box. */
   let under = '';
-  /** Groups that were opened. @type {Set<string>} */
+  /** The groups that the user has expanded. @type {Set<string>} */
   const opened = new Set();
   /** @type {Map<string, { at: number, rows: any[] }>} */
   const kept = new Map();
@@ -112,7 +112,7 @@ function graph(page) {
               roomy && size.lines.map((one) => keysOf(one, size, lit)),
             ),
             size.heads.map(({ x, text }) => text && h('h2', { key: x, style: { left: `${x}px` } }, text)),
-            // In the order of reading, for the keyboard.
+            // Render in reading order, which is also the tab order.
             spots.sort((a, b) => a.column - b.column || a.y - b.y).map((spot) => box(spot, size, lit)),
           ),
     );
@@ -157,7 +157,7 @@ function graph(page) {
   const searched = (event) => {
     pattern = /** @type {HTMLInputElement} */ (event.target).value;
     clearTimeout(typing);
-    // More queues than are drawn are searched by the broker.
+    // If there are more queues than can be drawn, the broker runs the search.
     typing = setTimeout(() => (total > MOST ? page.refresh() : draw()), 200);
   };
 
@@ -253,7 +253,7 @@ function model(queues, exchanges, bindings, consumers, connections) {
   /** @type {Spot[]} */
   const spots = queues.map((queue) => {
     const id = idOf('queue', queue.vhost, queue.name);
-    // Every queue is bound to the default exchange: drawn where that is the only way in.
+    // Every queue is bound to the default exchange. Draw that binding only if the queue has no other.
     if (!bound.has(id)) connect(idOf('exchange', queue.vhost, ''), id, '');
     const dead = queue.arguments?.['x-dead-letter-exchange'] ?? queue.effective_policy_definition?.['dead-letter-exchange'];
     if (dead !== undefined) connect(id, idOf('exchange', queue.vhost, dead), 'dead');
@@ -281,7 +281,7 @@ function model(queues, exchanges, bindings, consumers, connections) {
     const id = idOf('exchange', vhost, name);
     const [into, out] = [stats?.publish_in_details?.rate ?? 0, stats?.publish_out_details?.rate ?? 0];
     const used = leaves.has(id) || reached.has(id) || into > 0;
-    // Those that every virtual host has are of interest once they are used.
+    // Show predeclared exchanges only if they are in use.
     if (!used && (name === '' || name.startsWith('amq.'))) continue;
     const lost = into > 0 && out === 0;
     const nowhere = !leaves.has(id) && name !== '';
@@ -291,7 +291,7 @@ function model(queues, exchanges, bindings, consumers, connections) {
   nameHosts(spots);
   spots.push(...clients);
   const there = new Set(spots.map(({ id }) => id));
-  // Dead letters may go to an exchange that nobody declared: they are lost.
+  // A dead letter exchange may not exist, in which case its messages are dropped.
   for (const edge of edges.values()) {
     if (there.has(edge.to)) continue;
     const [, vhost, name] = JSON.parse(edge.to);
@@ -302,15 +302,15 @@ function model(queues, exchanges, bindings, consumers, connections) {
   return { spots, edges: [...edges.values()].filter(({ from }) => there.has(from)) };
 }
 
-/** Says of what is called the same where it is: each virtual host has a default exchange. @param {Spot[]} spots */
+/** Adds the virtual host to boxes with the same name, such as the default exchanges. @param {Spot[]} spots */
 function nameHosts(spots) {
   for (const same of Map.groupBy(spots, (one) => `${one.kind} ${one.name}`).values())
     if (same.length > 1) for (const one of same) one.note += ` · ${JSON.parse(one.id)[1]}`;
 }
 
-/** Says what goes through lines. @param {Iterable<Edge>} edges @param {any[]} queues @param {any[]} exchanges */
+/** Sets the message rate of each edge. @param {Iterable<Edge>} edges @param {any[]} queues @param {any[]} exchanges */
 function measure(edges, queues, exchanges) {
-  /** What comes in and goes out, a second. @type {Map<string, [number, number]>} */
+  /** The incoming and outgoing rate of each vertex. @type {Map<string, [number, number]>} */
   const flows = new Map();
   /** @param {string} kind @param {any[]} rows @param {string} into @param {string} out */
   const note = (kind, rows, into, out) => {
@@ -326,10 +326,10 @@ function measure(edges, queues, exchanges) {
 const spot = (id, kind, name, note, tone, href) => ({ id, kind, name, note, tone, href, column: 0, x: 0, y: 0 });
 
 /**
- * The consumers of an application are one client; of one without a name, those of a user at a host.
+ * Groups consumers into clients: by application name, or by user and host if the connection has no name.
  * @param {any[]} consumers
  * @param {any[]} connections
- * @param {(vhost: string, queue: string, client: string) => boolean} connect false where the queue is not drawn
+ * @param {(vhost: string, queue: string, client: string) => boolean} connect returns false if the queue is not drawn
  */
 function clientsOf(consumers, connections, connect) {
   const named = new Map(connections.map((one) => [one.name, application(one)]));
@@ -354,7 +354,7 @@ function clientsOf(consumers, connections, connect) {
   });
 }
 
-/** What messages come through to these, and where they go from there. @param {Edge[]} edges @param {string[]} ids */
+/** Returns the given vertices, and all vertices upstream and downstream of them. @param {Edge[]} edges @param {string[]} ids */
 function reach(edges, ids) {
   const found = new Set(ids);
   for (const [near, far] of /** @type {['from' | 'to', 'from' | 'to'][]} */ ([
@@ -372,8 +372,11 @@ function reach(edges, ids) {
 }
 
 /**
- * Takes queues together whose connections and marks are the same.
- * @param {Spot[]} spots @param {Edge[]} edges @param {Set<string>} opened @returns {Graph}
+ * Collapses queues that have the same edges and the same tone.
+ * @param {Spot[]} spots
+ * @param {Edge[]} edges
+ * @param {Set<string>} opened
+ * @returns {Graph}
  */
 function joined(spots, edges, opened) {
   const there = new Set(spots.map(({ id }) => id));
@@ -389,7 +392,7 @@ function joined(spots, edges, opened) {
     spots.filter(({ kind }) => kind === 'queue'),
     ({ id, tone }) => JSON.stringify([tone, ...(ends.get(id) ?? []).sort()]),
   );
-  /** The box that stands for a queue. @type {Map<string, string>} */
+  /** Maps each collapsed queue to its group's box. @type {Map<string, string>} */
   const inside = new Map();
   const shown = spots.filter(({ kind }) => kind !== 'queue').map((one) => ({ ...one }));
   for (const [key, members] of alike) {
@@ -418,7 +421,7 @@ function joined(spots, edges, opened) {
   return { spots: shown, edges: [...merged.values()] };
 }
 
-/** What both begin with. @param {string} a @param {string} b */
+/** The common prefix of two strings. @param {string} a @param {string} b */
 function shared(a, b) {
   let length = 0;
   while (length < a.length && a[length] === b[length]) length += 1;
@@ -428,13 +431,14 @@ function shared(a, b) {
 const HEADS = { exchange: 'Exchanges', queue: 'Queues', client: 'Clients' };
 
 /**
- * @typedef {{ edge: Edge, from: Spot, to: Spot, ways: Way[], share: number }} Line `share`: where on the side of its box it ends, 0 to 1
+ * @typedef {{ edge: Edge, from: Spot, to: Spot, ways: Way[], share: number }} Line `share` is the end's position on the target box's side,
+ *   0 to 1
  * @typedef {{ width: number, height: number, box: number, tall: number, heads: { x: number, text: string }[], lines: Line[] }} Size
  *
- * @typedef {{ x: number, y: number, high: number }} Way a gap between boxes, through which lines pass a column
+ * @typedef {{ x: number, y: number, high: number }} Way a position in a column, taken by a box or by lines that pass through
  */
 
-/** Gives each its place, near what it is connected with. @param {Spot[]} spots @param {Edge[]} edges @param {number} wide @returns {Size} */
+/** Lays out the graph, placing each vertex near its neighbours. @param {Spot[]} spots @param {Edge[]} edges @param {number} wide @returns {Size} */
 function place(spots, edges, wide) {
   const lines = linesOf(spots, edges);
   const last = Math.max(0, ...spots.map(({ column }) => column));
@@ -445,7 +449,7 @@ function place(spots, edges, wide) {
   const tall = roomy ? 46 : 28;
   const space = roomy ? 16 : 6;
 
-  /** What stands in each column, from above. @type {Way[][]} */
+  /** The slots of each column, from top to bottom. @type {Way[][]} */
   const columns = Array.from({ length: last + 1 }, () => []);
   /** @type {Map<Way, Way[]>} */
   const near = new Map();
@@ -467,7 +471,7 @@ function place(spots, edges, wide) {
     const step = Math.sign(end.column - from.column);
     let before = /** @type {Way} */ (own.get(from));
     for (let column = from.column + step; step !== 0 && column !== end.column; column += step) {
-      // Lines from one exchange, or back to one, pass together.
+      // Lines from the same exchange, or back to the same exchange, share a slot.
       const key = JSON.stringify([step > 0 ? edge.from : edge.to, step, column]);
       const way = ways.get(key) ?? put(column, 4);
       ways.set(key, way);
@@ -496,7 +500,7 @@ function place(spots, edges, wide) {
   return { width: (last + 1) * (box + gap) - gap, height: height + TOP, box, tall, heads, lines };
 }
 
-/** Finds the columns, and what is connected. @param {Spot[]} spots @param {Edge[]} edges @returns {Line[]} */
+/** Assigns each vertex to a column, and returns a line for each edge. @param {Spot[]} spots @param {Edge[]} edges @returns {Line[]} */
 function linesOf(spots, edges) {
   const byId = new Map(spots.map((one) => [one.id, one]));
   const lines = edges.map((edge) => ({
@@ -506,7 +510,7 @@ function linesOf(spots, edges) {
     ways: [],
     share: 0.5,
   }));
-  // An exchange stands behind those that send to it; a circle ends somewhere.
+  // Place each exchange to the right of the exchanges that route to it. The limit of four rounds ends cycles.
   for (let round = 0; round < 4; round += 1) {
     for (const { edge, from: a, to: b } of lines) {
       if (edge.kind !== 'dead' && b.kind === 'exchange' && a !== b) b.column = Math.min(4, Math.max(b.column, a.column + 1));
@@ -517,7 +521,7 @@ function linesOf(spots, edges) {
   return lines;
 }
 
-/** Moves what stands in a column towards its neighbours. @param {Way[]} members @param {Map<Way, Way[]>} near @param {number} height @param {number} space */
+/** Moves the slots of a column towards their neighbours. @param {Way[]} members @param {Map<Way, Way[]>} near @param {number} height @param {number} space */
 function settle(members, near, height, space) {
   /** @param {Way} way */
   const middle = ({ y, high }) => y + high / 2;
@@ -530,7 +534,7 @@ function settle(members, near, height, space) {
   /** @param {Way} one */
   const wish = (one) => wishes.get(one) ?? 0;
   members.sort((a, b) => wish(a) - wish(b));
-  // Down where there is room, then up from the end.
+  // Resolve overlaps downwards, then push back up from the bottom edge.
   let free = 0;
   for (const one of members) {
     one.y = Math.max(free, wish(one) - one.high / 2);
@@ -543,7 +547,7 @@ function settle(members, near, height, space) {
   }
 }
 
-/** Lines that end at one box end beside each other. @param {Line[]} lines */
+/** Spreads out the ends of lines that enter the same box. @param {Line[]} lines */
 function apart(lines) {
   /** @param {Line} line */
   const before = ({ from, ways }) => (ways.at(-1) ?? from).y;
@@ -560,7 +564,7 @@ const classOf = ({ from, to: end, kind }, lit) =>
 /** @param {Line} line @param {Size} size @param {Set<string> | null} lit */
 function line({ edge, from: a, to: b, ways, share }, { box, tall }, lit) {
   const back = b.column <= a.column;
-  // To the left a line leaves and enters boxes at their other sides.
+  // A line that runs right to left leaves and enters boxes on the opposite sides.
   const [near, far] = back ? [box, 0] : [0, box];
   const stops = [...ways.map(({ x, y, high }) => [x, y + high / 2]), [b.x, b.y + tall * share]];
   let [x, y] = [a.x + far, a.y + tall * (back ? 0.8 : 0.5)];
@@ -575,13 +579,13 @@ function line({ edge, from: a, to: b, ways, share }, { box, tall }, lit) {
     'g',
     { key: `${edge.from} ${edge.to} ${edge.kind}`, class: classOf(edge, lit) },
     edge.flow > 0 && h('title', rate(edge.flow)),
-    // 10 a second are twice as wide as none, 1000 four times.
+    // The width is logarithmic: 10 messages per second double it, and 1,000 quadruple it.
     h('path', { d, style: edge.flow > 0 ? { 'stroke-width': `${1.25 * (1 + Math.log10(1 + edge.flow))}px` } : undefined }),
     h('path', { class: 'tip', d: `M${x} ${y}l${back ? 7 : -7} -4v8z` }),
   );
 }
 
-/** The routing keys of a line, at its end. @param {Line} line @param {Size} size @param {Set<string> | null} lit */
+/** Labels the end of a line with its routing keys. @param {Line} line @param {Size} size @param {Set<string> | null} lit */
 function keysOf({ edge, to: { x, y }, share }, { tall }, lit) {
   const text = edge.keys.length > 2 ? `${edge.keys.length} keys` : edge.keys.join(', ');
   return (

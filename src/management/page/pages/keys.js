@@ -1,4 +1,4 @@
-// Access keys, by which programs use the HTTP queue APIs. A secret is shown once, in the answer that made it.
+// Access keys for clients of the HTTP queue APIs. A secret is shown only once, from the response that created the key.
 import { path } from '../lib/api.js';
 import { act, actEach, confirm, open } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';

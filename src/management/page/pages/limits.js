@@ -1,4 +1,4 @@
-// Limits of virtual hosts and of users, all at once.
+// The limits of all virtual hosts and users.
 import { path } from '../lib/api.js';
 import { act, confirm, open } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
@@ -33,7 +33,7 @@ function all(page) {
   };
 }
 
-/** The table of one kind, and the form below. @param {Page} page @param {Kind} kind @param {string} label */
+/** The table and form for either virtual host limits or user limits. @param {Page} page @param {Kind} kind @param {string} label */
 function one(page, kind, label) {
   const admin = page.user.can('administrator');
   const what = kind === 'vhost' ? 'virtual host' : 'user';

@@ -1,4 +1,4 @@
-// A node's log, live: new lines come by themselves, of the level and with the text that the reader wants.
+// A live view of a node's log, filtered by level and text.
 import { Api } from '../lib/api.js';
 import { act } from '../lib/dialog.js';
 import { element, h, render } from '../lib/dom.js';
@@ -17,9 +17,9 @@ export default {
 };
 
 const LEVELS = ['debug', 'info', 'warning', 'error'];
-/** Older lines leave the page. */
+/** The page keeps this many lines and drops older ones. */
 const LINES_MAX = 2000;
-/** Seconds that the broker waits for a line before it answers without one. */
+/** The long-poll timeout, in seconds. */
 const WAIT = 20;
 const AGAIN = 2000;
 
@@ -44,7 +44,7 @@ function log(page) {
     failure = '';
   }
 
-  /** Who reads older lines is not torn away from them. */
+  /** Renders the lines. It scrolls to the end only if the user is already there. */
   function draw() {
     const below = scroller.scrollHeight - scroller.scrollTop - scroller.clientHeight < 40;
     render(
@@ -72,7 +72,7 @@ function log(page) {
         take(answer);
         if (!held && answer.items.length > 0) draw();
         if (before === 0 && lines.length > 0) page.refresh();
-        // A broker that does not wait is not asked without a pause.
+        // Avoid a busy loop if the broker does not support long polling.
         if (answer.items.length === 0 && Date.now() - asked < AGAIN) await pause();
       } catch (error) {
         if (page.leaving.aborted) return;
@@ -97,7 +97,7 @@ function log(page) {
   };
   const save = () =>
     download('log.txt', lines.map((line) => `${new Date(line.time).toISOString()} [${line.level}] ${line.text}\n`).join(''), 'text/plain');
-  /** From which level on the node writes at all. @param {Event} event */
+  /** Sets the node's log level. @param {Event} event */
   const write = (event) => {
     const select = /** @type {HTMLSelectElement} */ (event.target);
     const wanted = select.value;
@@ -113,7 +113,7 @@ function log(page) {
       take(await page.api.get('leveret/log', { ...query, count: 500 }));
       begun = true;
       draw();
-      // The lines have a height only when they are placed.
+      // The lines have no height until they are in the document.
       requestAnimationFrame(() => (scroller.scrollTop = scroller.scrollHeight));
       follow();
     }

@@ -1,4 +1,4 @@
-// The messages of a queue, seen without taking any. What is looked for stands in the address, so it can be kept and sent.
+// Browses a queue's messages without consuming them. The filter is part of the URL, so users can bookmark and share it.
 import { path } from '../lib/api.js';
 import { copies } from '../lib/copies.js';
 import { act } from '../lib/dialog.js';
@@ -23,7 +23,10 @@ import { HINT, moment, typed } from '../lib/when.js';
 /** @type {import('../lib/page.js').PageModule} */
 export default { routes: { '#/queues/:vhost/:name/messages': browse } };
 
-/** The API's state, RabbitMQ's word, what is in it, the queue's count of them. @type {[string, string, string, string?][]} */
+/**
+ * Each state: its API name, its label, the text for an empty list, and the queue field that counts it.
+ * @type {[string, string, string, string?][]}
+ */
 const STATES = [
   ['ready', 'Ready', 'No ready messages.', 'messages_ready'],
   ['leased', 'Unacked', 'No unacknowledged messages.', 'messages_unacknowledged'],
@@ -33,14 +36,14 @@ const STATES = [
 ];
 const TIMES = ['since', 'until'];
 const FILTERS = ['text', 'routing_key', 'message_id', 'correlation_id', 'header', ...TIMES];
-/** Bytes of each body that the list reads. */
+/** The list loads this many bytes of each body. */
 const CUT = 10_000;
-/** All that match are copied up to here; a shovel is for more. */
+/** The limits of “Copy all”. Larger sets need a shovel. */
 const COPIED_MAX = 10_000;
 const COPIED_BYTES_MAX = 64 << 20;
 const PROPERTIES = ['message_id', 'correlation_id', 'content_type', 'content_encoding', 'type', 'app_id', 'reply_to', 'priority'];
 
-/** Where the reader came from by “Next”, by address. @type {Map<string, string>} */
+/** Maps the URL of each page reached by “Next” to the URL of the previous page. @type {Map<string, string>} */
 const before = new Map();
 
 /** @param {Page} page */
@@ -53,7 +56,10 @@ function browse(page) {
   const filters = Object.fromEntries(FILTERS.filter((key) => given[key]).map((key) => [key, given[key]]));
   const count = Number(given.count) || 50;
   const filtered = Object.keys(filters).length > 0;
-  /** What was read when the reader asked for it: nothing moves under the eyes. @type {{ items: any[], next: number | null, looked: number, at: number, unreadable: number } | null} */
+  /**
+   * The result of the last search. Automatic refreshes keep it, so that rows do not move while the user reads them.
+   * @type {{ items: any[], next: number | null, looked: number, at: number, unreadable: number } | null}
+   */
   let found = null;
   /** Increases when `found` is discarded, so that a read that began earlier is discarded too. */
   let generation = 0;
@@ -70,7 +76,7 @@ function browse(page) {
     for (;;) {
       const answer = await page.api.get(where, { state: state[0], ...filters, count, skip: next, truncate: CUT });
       unreadable += answer.unreadable ?? 0;
-      // A page may have looked at many and found none.
+      // A request can scan many messages without a match, so continue for up to 3 seconds.
       if (answer.items.length > 0 || answer.next === null || Date.now() - begun > 3000) {
         const items = answer.items.map((/** @type {any} */ item) => ({ ...item, name: item.position }));
         return { items, next: answer.next, looked: (answer.next ?? next) - from, at: Date.now(), unreadable };
@@ -88,11 +94,11 @@ function browse(page) {
     return page.refresh();
   };
 
-  /** A message with all of its body. @param {any} item */
+  /** Loads a message with its full body. @param {any} item */
   async function whole(item) {
     if (item.whole || item.payload_bytes <= CUT) return item;
     const { published_at: since, position } = item;
-    // It is searched by its time; it may be gone, so not without end.
+    // Search by publish time. The message may be gone, so limit the number of pages.
     for (let [skip, pages] = [0, 0]; pages < 5; pages += 1) {
       const query = { state: state[0], since, until: since, count: 1000, truncate: item.payload_bytes, skip };
       const { items, next } = await page.api.get(where, query);
@@ -104,7 +110,7 @@ function browse(page) {
     throw new Error('This message was consumed or dropped after the list was loaded.');
   }
 
-  /** All that match, whole. */
+  /** Loads all matching messages with their full bodies. */
   async function all() {
     const items = [];
     let size = 0;
@@ -125,7 +131,7 @@ function browse(page) {
   const copyTo = copies(page, { vhost, name, whole });
   const move = moves(page, { vhost, name, filters, count: matching });
 
-  /** How many match, in words; of very many only that. */
+  /** Returns the number of matches as text. If counting takes too long, the number is a lower bound. */
   async function matching() {
     const begun = Date.now();
     for (let [skip, sum] = [0, 0]; ;) {
@@ -137,7 +143,7 @@ function browse(page) {
   }
 
   const chosen = picks(page, { vhost, name, again });
-  /** Whether the broker takes out this one alone: not what a consumer has, nor what is gone. @param {any} item */
+  /** Whether the broker can remove this message individually. Unacknowledged and consumed messages cannot be removed. @param {any} item */
   const pickable = (item) => alone(item) && type !== 'stream' && ['ready', 'delayed'].includes(state[0]);
   /** @type {import('../lib/table.js').Action[]} */
   const actions = [{ label: 'Copy…', run: copyTo, allowed: () => page.may('write', vhost) }];
@@ -209,7 +215,7 @@ function browse(page) {
         empty('This broker cannot browse messages. Use “Get messages” on the queue’s page.', link(to.queue(vhost, name), name)),
       ];
     const { runs, did, shown } = await move.look();
-    // Reload the list after a move. A short move can finish before the page sees it running, and then only its result tells.
+    // Reload the list after a move. A short move can finish between two polls, so check its summary too.
     if ((moving && !runs) || did !== result) again();
     [moving, result] = [runs, did];
     const [queue] = await Promise.all([
@@ -295,7 +301,7 @@ function filterForm(given, go) {
   return root;
 }
 
-/** The first line or so. @param {any} message */
+/** The start of the payload, on one line. @param {any} message */
 function preview(message) {
   const text = textOf(bytesOf({ ...message, payload: message.payload.slice(0, 400) }));
   return text === null ? '(binary)' : text.replace(/\s+/g, ' ').slice(0, 160);
@@ -314,7 +320,7 @@ function messageTable(page, state, now, { show, actions }) {
     hidden: true,
     value: (row) => headersOf(row)[name],
   });
-  // These are shown where messages have any.
+  // These columns are shown only if a message has a value for them.
   /** @type {Column} */
   const properties = {
     id: 'properties',
@@ -383,7 +389,7 @@ function messageTable(page, state, now, { show, actions }) {
     died,
     { id: 'payload', label: 'Payload', fixed: false, value: preview, show: (row) => h('code', { class: 'cut' }, preview(row)) },
     ...PROPERTIES.map((key) => ({ id: `properties.${key}`, label: key, group: 'Properties', hidden: true })),
-    // Those that the reader chose are there also when no message has them.
+    // Header columns that the user selected stay even if no message has that header.
     ...Object.entries(recall('table.messages.columns', {}))
       .filter(([id, on]) => on && id.startsWith('header '))
       .map(([id]) => header(id.slice(7))),
@@ -409,7 +415,10 @@ function messageTable(page, state, now, { show, actions }) {
   };
 }
 
-/** Properties that most messages do not have in common; what tells them apart stands first. @param {any} message */
+/**
+ * The properties that distinguish messages, identifying ones first. Properties that most messages share are omitted.
+ * @param {any} message
+ */
 const telling = ({ properties }) => {
   const { message_id, type, correlation_id, ...rest } = without(properties, 'headers', 'delivery_mode', 'content_type');
   return Object.fromEntries(Object.entries({ message_id, type, correlation_id, ...rest }).filter(([, value]) => value !== undefined));

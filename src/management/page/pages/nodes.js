@@ -1,4 +1,4 @@
-// Nodes: the members of the cluster, where queues are replicated, and one node with what it uses.
+// Nodes: the cluster members, the placement of queue replicas, and one node with its resource usage.
 import { path } from '../lib/api.js';
 import { charts } from '../lib/chart.js';
 import { act, confirm } from '../lib/dialog.js';
@@ -39,15 +39,15 @@ function list(page) {
 }
 
 /**
- * Queues by the nodes that have them: who leads, who follows, and how far behind.
+ * Queues grouped by the nodes that host their replicas, with the leader and each member's last log index.
  * @typedef {{ name: string, online: boolean, last: number | null }} Member
  * @typedef {{ leader: string | null, members: Member[], queues: number }} Group
  */
 
-/** So many queues are looked at: enough to meet every group. */
+/** The number of queues to sample, which is enough to find every group. */
 const LOOKED_AT = 500;
 
-/** @param {Page} page @param {string} [node] only what this one has a part of */
+/** @param {Page} page @param {string} [node] lists only the groups that have a replica on this node */
 function replicas(page, node) {
   const groups = table(page, {
     id: 'replicas',
@@ -118,7 +118,7 @@ async function grouped(page, queues) {
   /** @type {Map<string, any[]>} */
   const alike = new Map();
   for (const queue of queues) {
-    // Leveret replicates durable classic queues as well, and tells of it where it tells of one queue's replicas.
+    // Leveret also replicates durable classic queues, but reports their replicas only in the status of a single queue.
     if (!queue.members && !page.leveret) continue;
     const key = JSON.stringify([queue.leader ?? queue.node, queue.members?.toSorted()]);
     alike.set(key, [...(alike.get(key) ?? []), queue]);
@@ -146,7 +146,7 @@ async function grouped(page, queues) {
           })),
         };
       }
-      // What is on one node and is no replica.
+      // Skip queues that are not replicated.
       if (group.members.length === 0) return;
       const key = `${group.leader} ${names(group)}`;
       const same = found.get(key);
@@ -179,7 +179,7 @@ function one(page) {
       page.leveret ? page.secondary('health checks', () => page.api.maybe('leveret/doctor')) : null,
       page.secondary('queue replicas', groups),
     ]);
-    // RabbitMQ goes through all of its processes for this: once, and when it is asked for.
+    // RabbitMQ inspects every process for this request, so load it only once and when the user clicks “Update”.
     if (node.running && !memory) await page.secondary('memory details', async () => (memory = (await page.api.get(`${at}/memory`)).memory));
     const findings = (doctor?.findings ?? []).filter((/** @type {any} */ finding) => finding.about === name);
     const state = !node.running
@@ -217,7 +217,7 @@ function one(page) {
           chart.chart('disk', 'Disk space', [{ label: 'Free', now: node.disk_free, details: node.disk_free_details }], 'bytes'),
           chart.chart('descriptors', 'File descriptors', [
             { label: 'Used', now: node.fd_used, details: node.fd_used_details },
-            // RabbitMQ has not counted them apart since 4.0.
+            // RabbitMQ 4.0 and later do not count sockets separately.
             ...(node.sockets_total > 0 ? [{ label: 'Sockets', now: node.sockets_used, details: node.sockets_used_details }] : []),
           ]),
           chart.chart('processes', 'Processes', [{ label: 'Used', now: node.proc_used, details: node.proc_used_details }]),
@@ -231,7 +231,7 @@ function one(page) {
   };
 }
 
-/** What has a limit, and how near it is. @param {any} node */
+/** Meters for the node's resource limits. @param {any} node */
 const limits = (node) =>
   h(
     'ul',
@@ -307,7 +307,11 @@ const lines = (texts) =>
     /** @type {string[]} */ (texts).map((text) => h('li', { key: text }, text)),
   );
 
-/** What memory is used for, where the broker tells more than one figure. @param {Record<string, any> | string | null} memory @param {() => void} again */
+/**
+ * The memory breakdown, if the broker reports more than one category.
+ * @param {Record<string, any> | string | null} memory
+ * @param {() => void} again
+ */
 function parts(memory, again) {
   const used = Object.entries(typeof memory === 'object' ? (memory ?? {}) : {})
     .filter(([, value]) => typeof value === 'number' && value > 0)

@@ -1,4 +1,4 @@
-// Overview: what is wrong now, then RabbitMQ's first page.
+// The overview: current problems, followed by the contents of RabbitMQ's overview page.
 import { path } from '../lib/api.js';
 import { charts, flows, seriesOf } from '../lib/chart.js';
 import { slowest } from '../lib/consumers.js';
@@ -20,7 +20,7 @@ export default {
   routes: { '#/': overview },
 };
 
-/** In the order of RabbitMQ's page. */
+/** The order is the same as in RabbitMQ's UI. */
 const RATES = flows(
   'publish',
   'confirm',
@@ -87,7 +87,7 @@ function overview(page) {
       page.leveret ? page.secondary('consumers', () => slowest(page)) : [],
       page.secondary('pinned charts', () => pinnedCharts(page, chart)),
     ]);
-    // A broker with a doctor can also peek at messages.
+    // A broker that has `leveret/doctor` can also peek at messages.
     if (doctor && watched) await page.secondary('dead letters', () => dead.look(watched.fullest.filter(deserted)));
     const down = outage(members, sets);
     const healthy = !down && ![members, sets, doctor, watched, slow].includes(undefined);
@@ -133,7 +133,7 @@ function overview(page) {
   };
 }
 
-/** The charts that the reader pinned, with what they are of. @param {Page} page @param {ReturnType<typeof charts>} chart */
+/** The pinned charts, each with a link to its object. @param {Page} page @param {ReturnType<typeof charts>} chart */
 const pinnedCharts = (page, chart) =>
   Promise.all(
     pins().map(async (one) => {
@@ -192,10 +192,10 @@ const queuesBy = async (page, sort, filter) =>
     })
   ).items;
 
-/** Messages wait and nobody comes for them. @param {any} queue */
+/** Whether a queue has ready messages but no consumers. @param {any} queue */
 const deserted = (queue) => queue.messages_ready > 0 && queue.consumers === 0 && queue.type !== 'stream';
 
-/** Which queues hold dead letters, by their first message; each is asked once a visit. @param {Page} page */
+/** Detects queues that hold dead letters by peeking at their first message, once per queue and visit. @param {Page} page */
 function deadLetters(page) {
   /** @type {Map<string, boolean>} */
   const known = new Map();
@@ -216,7 +216,7 @@ function deadLetters(page) {
   };
 }
 
-/** What a broker without a doctor tells of its nodes. @param {any[]} nodes */
+/** Derives findings from the node list, for brokers without `leveret/doctor`. @param {any[]} nodes */
 function alarms(nodes) {
   /** @param {any} node @param {string} what @param {string} next */
   const finding = (node, what, next) => ({ severity: 'critical', about: node.name, what, next });
@@ -245,7 +245,7 @@ function alarms(nodes) {
   );
 }
 
-/** What a finding is about, with the way there. @param {string} about @param {any[]} nodes */
+/** Renders the subject of a finding, as a link if it is a queue or a node. @param {string} about @param {any[]} nodes */
 function place(about, nodes) {
   const queue = /^queue '(.*)' in vhost '(.*)'$/s.exec(about);
   if (queue) return link(to.queue(queue[2], queue[1]), queue[1]);
@@ -323,7 +323,7 @@ function attention(findings, { fullest = [], growing = [], again = [], unavailab
   );
 }
 
-/** Also of the page of nodes. @param {Page} page */
+/** The node table. The Nodes page uses it too. @param {Page} page */
 export const nodeTable = (page) =>
   table(page, {
     id: 'nodes',

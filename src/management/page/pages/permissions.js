@@ -1,4 +1,4 @@
-// Permissions of everybody, and whether a user may do something: by which pattern, or for want of which.
+// The permissions of all users, and an access check that shows which pattern allows or denies an operation.
 import { path } from '../lib/api.js';
 import { element, h, render } from '../lib/dom.js';
 import { form } from '../lib/form.js';
@@ -21,11 +21,11 @@ export default {
  * @typedef {object} Operation
  * @property {string} id
  * @property {string} label
- * @property {string} name what the first name is of
- * @property {Right[]} needs of it
- * @property {string} [other] what the second name is of
+ * @property {string} name the label of the first resource
+ * @property {Right[]} needs the permissions required on the first resource
+ * @property {string} [other] the label of the second resource
  * @property {Right} [needsOther]
- * @property {'name' | 'other'} [topic] the exchange whose topic permissions count, by the last of the rights to it
+ * @property {'name' | 'other'} [topic] the resource whose topic permissions apply, checked for the last permission that it requires
  */
 
 /** @type {Operation[]} */
@@ -77,7 +77,11 @@ const named = [...new Set(OPERATIONS.flatMap((one) => [one.name, one.other ?? on
 /** @param {string} id */
 const operation = (id) => OPERATIONS.find((one) => one.id === id) ?? OPERATIONS[0];
 
-/** An empty pattern matches nothing but an empty name; null is unknown. @param {string} source @param {string} name */
+/**
+ * An empty pattern matches only an empty name. Returns null if the browser cannot evaluate the pattern.
+ * @param {string} source
+ * @param {string} name
+ */
 const matches = (source, name) => (source === '' ? name === '' : (pattern(source)?.test(name) ?? null));
 
 /** @param {string} text */
@@ -95,7 +99,7 @@ function permissions(page) {
   let typed = {};
   const result = element(h('div', { class: 'notes', role: 'status', 'data-testid': 'verdict' }));
   const judge = () => render(result, verdict());
-  /** Queues, exchanges or both. @param {string} label */
+  /** Suggests names of queues, exchanges or both, depending on the field's label. @param {string} label */
   const suggested = (label) => async (/** @type {string} */ text) => {
     const lists = label === ANY ? ['queues', 'exchanges'] : [/queue/i.test(label) ? 'queues' : 'exchanges'];
     return [...new Set((await Promise.all(lists.map((list) => names(page, page.within(list))(text)))).flat())];

@@ -1,4 +1,4 @@
-// Policies and operator policies: the lists, one of them, and what a policy would apply to before it is there.
+// Policies and operator policies: the lists, one policy, and a preview of the objects that a policy would match.
 import { ApiError, path } from '../lib/api.js';
 import { act, confirm } from '../lib/dialog.js';
 import { element, h, render } from '../lib/dom.js';
@@ -32,7 +32,7 @@ const ALL = QUEUE | STREAM;
 /** @type {Record<string, number>} */
 const TYPES = { classic: CLASSIC, quorum: QUORUM, stream: STREAM };
 
-/** What `apply-to` reaches, in the words of RabbitMQ's page. @type {[string, string, number][]} */
+/** Each `apply-to` value, with its label in RabbitMQ's UI and the object types that it covers. @type {[string, string, number][]} */
 const APPLY = [
   ['all', 'Exchanges and queues', ALL | EXCHANGE],
   ['exchanges', 'Exchanges', EXCHANGE],
@@ -42,7 +42,10 @@ const APPLY = [
   ['streams', 'Streams', STREAM],
 ];
 
-/** The types that know a key; what an operator may say; what it means. @type {[number, boolean, import('../lib/form.js').Argument][]} */
+/**
+ * Each policy key: the types that support it, whether operator policies can set it, and its description.
+ * @type {[number, boolean, import('../lib/form.js').Argument][]}
+ */
 const KEYS = [
   [
     QUEUE,
@@ -136,16 +139,20 @@ const WORDS = {
 /** @param {string} id */
 const reach = (id) => APPLY.find(([known]) => known === id) ?? APPLY[0];
 
-/** Whether a policy is for this thing; null where only the broker knows. @param {any} policy @param {Thing} thing */
+/**
+ * Whether a policy matches a queue or exchange. Returns null if the browser cannot evaluate the pattern.
+ * @param {any} policy
+ * @param {Thing} thing
+ */
 function fits(policy, thing) {
   if (!(reach(policy['apply-to'])[2] & thing.bit)) return false;
-  // One with a key that a queue's type does not know leaves the queue alone.
+  // A policy does not apply to a queue whose type does not support one of its keys.
   const known = (/** @type {string} */ key) => KEYS.find(([, , one_]) => one_.key === key)?.[0] ?? ALL;
   if (thing.kind === 'queue' && !Object.keys(policy.definition).every((key) => known(key) & thing.bit)) return false;
   return pattern(policy.pattern)?.test(thing.name) ?? null;
 }
 
-/** What is in a virtual host: read again after a minute, as it may be much. @param {Page} page */
+/** Lists the queues and exchanges of a virtual host. The list can be long, so it is cached for a minute. @param {Page} page */
 function inventory(page) {
   /** @type {Map<string, { at: number, read: Promise<Thing[]> }>} */
   const kept = new Map();
@@ -183,17 +190,17 @@ function counted(some) {
   return [queues > 0 && plural(queues, 'queue'), exchanges > 0 && plural(exchanges, 'exchange')].filter(Boolean).join(' and ');
 }
 
-/** The first few with the way there. @param {string} vhost @param {Thing[]} some */
+/** Links to the first ten objects. @param {string} vhost @param {Thing[]} some */
 const shown = (vhost, some) => [
   some.slice(0, 10).map((thing, at) => [at > 0 && ', ', link(to[thing.kind](vhost, thing.name), thing.name)]),
   some.length > 10 && ` and ${number(some.length - 10)} more`,
 ];
 
 /**
- * What a policy applies to, and which others are in its way.
+ * Shows the objects that a policy matches, and the policies that compete with it.
  * @param {any} policy with its vhost and name
  * @param {Thing[]} all
- * @param {any[]} others of the same scope
+ * @param {any[]} others the policies of the same scope
  */
 function effects(policy, all, others) {
   if (!pattern(policy.pattern)) return h('p', { class: 'hint' }, 'No preview: the browser cannot evaluate this pattern.');
@@ -221,8 +228,11 @@ function effects(policy, all, others) {
 }
 
 /**
- * A new policy, or one that is there.
- * @param {Page} page @param {Scope} scope @param {(vhost: string) => Promise<Thing[]>} things @param {any} [policy]
+ * The form that adds a policy or edits an existing one.
+ * @param {Page} page
+ * @param {Scope} scope
+ * @param {(vhost: string) => Promise<Thing[]>} things
+ * @param {any} [policy]
  */
 function edit(page, scope, things, policy) {
   const operator = scope === 'operator-policies';
@@ -230,7 +240,7 @@ function edit(page, scope, things, policy) {
   let wanted = '';
   let timer = 0;
 
-  /** What is typed as a policy. @param {import('../lib/form.js').Values} typed @returns {any} */
+  /** Converts the form's input to a policy. @param {import('../lib/form.js').Values} typed @returns {any} */
   const meant = ({ definition, priority, ...typed }) => ({
     vhost: policy?.vhost,
     name: policy?.name,
@@ -421,7 +431,7 @@ function one(page, scope) {
   };
 
   return async () => {
-    // A single one may only be read by who may change it.
+    // Read the list, because the endpoint for a single policy requires permission to change it.
     const [others, all] = await Promise.all([page.api.get(path`${scope}/${vhost}`), things(vhost)]);
     const policy = others.find((/** @type {any} */ one_) => one_.name === name);
     if (!policy) throw new ApiError(404, '', `The ${words.one} ${name} does not exist.`);

@@ -1,4 +1,4 @@
-// Queues and streams: the list, and one queue with all that can be done with it.
+// Queues and streams: the list, and one queue with its details and actions.
 import { path } from '../lib/api.js';
 import { bindings } from '../lib/bindings.js';
 import { charts, flows } from '../lib/chart.js';
@@ -24,7 +24,7 @@ export default {
   routes: { '#/queues': list, '#/queues/:vhost/:name': one },
 };
 
-/** Arguments as the list's short marks. @type {Record<string, string>} */
+/** The abbreviations of queue arguments in the Features column. @type {Record<string, string>} */
 const MARKS = {
   'x-message-ttl': 'TTL',
   'x-expires': 'Exp',
@@ -39,7 +39,7 @@ const MARKS = {
   'x-max-age': 'Age',
 };
 
-/** What a search may ask of a queue. */
+/** The queue fields that search conditions can use. */
 const FIELDS = {
   name: 'name',
   vhost: 'vhost',
@@ -67,7 +67,7 @@ const VIEWS = [
 /** @param {string} state */
 const stateOf = (state) => badge(state, ['running', 'idle'].includes(state) ? '' : ['flow', 'minority'].includes(state) ? 'warn' : 'bad');
 
-/** The arguments that have no mark of their own. @param {any} queue */
+/** The arguments that have no abbreviation. @param {any} queue */
 const others = (queue) =>
   Object.entries(queue.arguments ?? {})
     .filter(([key]) => key !== 'x-queue-type' && !MARKS[key])
@@ -224,7 +224,7 @@ function one(page) {
   const consumers = consumerTable(page);
 
   const purge = async () => {
-    // As it is now, not as it was at the last refresh.
+    // Load the current counts, because those from the last refresh may be stale.
     const queue = await page.api.get(at);
     const text = [
       h(
@@ -444,7 +444,7 @@ function mover(page, vhost, name) {
       counting(page),
     ],
     send: async ({ to: destination, counted }) => {
-      // A shovel would make the queue that a slip of the keyboard names.
+      // Check first, because a shovel would declare a queue with a mistyped name.
       await exists(page, vhost, destination);
       const uri = `amqp:///${encodeURIComponent(vhost)}`;
       await travel.begin({
@@ -464,7 +464,7 @@ function mover(page, vhost, name) {
     },
   });
   return async () => {
-    // Other brokers may have no shovels to look at.
+    // Poll only after a move has started, because other brokers may not have the shovel plugin.
     const { runs, did, shown: progress } = travel.began() ? await travel.look() : { runs: false, did: '', shown: false };
     return [progress, did && h('p', { role: 'status', 'data-testid': 'moved' }, h('strong', did)), !runs && ask];
   };

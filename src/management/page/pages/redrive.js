@@ -1,4 +1,4 @@
-// Dead letters go home: each to the queue it died in, or all to another. A shovel does it, the one that `leveret redrive` makes.
+// Redrives dead letters to their source queues, or moves them all to another queue. It uses the same shovel as `leveret redrive`.
 import { path } from '../lib/api.js';
 import { confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
@@ -17,7 +17,7 @@ import { table } from '../lib/table.js';
 /** @type {import('../lib/page.js').PageModule} */
 export default { routes: { '#/queues/:vhost/:name/redrive': redrive } };
 
-/** So many are looked at to say where they would go. */
+/** The number of messages to sample for the list of source queues. */
 const LOOKED = 1000;
 
 /** @param {import('../lib/page.js').Page} page */
@@ -25,7 +25,7 @@ function redrive(page) {
   const { vhost, name } = page.params;
   const travel = journey(page, vhost, `redrive ${name}`);
   const ready = async () => (await page.api.get(path`queues/${vhost}/${name}`, { columns: 'messages_ready' })).messages_ready ?? 0;
-  /** Where the first would go; null until it was looked. @type {Home[] | null} */
+  /** The source queues of the sampled messages, or null until they are loaded. @type {Home[] | null} */
   let homes = null;
   let looked = 0;
   /** This queue's own dead-letter queues. @type {string[] | undefined} */
@@ -135,7 +135,7 @@ function redrive(page) {
     },
   });
 
-  /** @param {number} count of ready messages */
+  /** @param {number} count the number of ready messages */
   function contents(count) {
     if (!homes) return notLoaded();
     const messages = link(part(vhost, name, 'messages'), plural(count, 'ready message'));
@@ -207,7 +207,7 @@ async function deadLetterQueues(page, queue) {
   return [...queues.keys()];
 }
 
-/** Says where the dead letters of a source queue go. @param {any} queue @param {string[] | undefined} targets */
+/** Shows where a source queue sends its dead letters. @param {any} queue @param {string[] | undefined} targets */
 function destination(queue, targets) {
   const target = deadLetterTarget(queue);
   if (!target) return false;

@@ -1,4 +1,4 @@
-// Messages of a stream once more: from a time on, only what fits, into a queue or through an exchange, as fast as is wanted.
+// Replays a stream from a given time into a queue or exchange, with an optional filter and rate limit.
 import { path } from '../lib/api.js';
 import { confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
@@ -13,16 +13,16 @@ import { HINT, moment } from '../lib/when.js';
 /** @type {import('../lib/page.js').PageModule} */
 export default { routes: { '#/queues/:vhost/:name/replay': replay } };
 
-/** What is counted before the reader decides, ms. */
+/** The time limit for counting matches before the confirmation dialog, ms. */
 const COUNTED_FOR = 3000;
-/** A filter of the message browser, and of a shovel. @type {[string, string, string, string][]} */
+/** Each filter: its key in the message browser, its key in a shovel, its label and its hint. @type {[string, string, string, string][]} */
 const FILTERS = [
   ['routing_key', 'routing-key', 'Routing key', 'Optional filter: a pattern such as order.#'],
   ['header', 'header', 'Header', 'Optional filter: name=value'],
   ['text', 'text', 'Payload contains', 'Optional filter: text that the payload must contain'],
 ];
 
-/** Seconds back from now, as a stream's consumer takes them. @param {string} since as the API's times */
+/** Converts a start time to seconds before now, for use as a stream offset. @param {string} since in the API's time format */
 function back(since) {
   const units = { s: 1, m: 60, h: 3600, d: 86_400 };
   const ago = /^(?:\d+[smhd])+$/.test(since)
@@ -37,7 +37,7 @@ function replay(page) {
   const { vhost, name } = page.params;
   const travel = journey(page, vhost, `replay ${name}`);
 
-  /** How many would go, in words. @param {Record<string, any>} filters */
+  /** Returns the number of messages that would be replayed, as text. @param {Record<string, any>} filters */
   async function matching(filters) {
     const begun = Date.now();
     for (let [skip, sum] = [0, 0]; ;) {

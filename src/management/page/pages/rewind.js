@@ -1,4 +1,4 @@
-// A queue back in time: consumed messages come again. Nothing is done before the reader saw which.
+// Rewinds a queue, so that consumed messages are delivered again. The user always sees a preview first.
 import { path } from '../lib/api.js';
 import { act, confirm, toast } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
@@ -19,7 +19,7 @@ export default { routes: { '#/queues/:vhost/:name/rewind': rewind } };
 const told = (rewound) => [
   h('strong', plural(rewound.messages, 'message')),
   ` (${bytes(rewound.message_bytes)})`,
-  // An undo does not say it.
+  // The response to an undo has no publish times.
   rewound.first_published_at !== null && `, published from ${date(rewound.first_published_at)} to ${date(rewound.last_published_at)},`,
 ];
 
@@ -28,9 +28,9 @@ function rewind(page) {
   const { vhost, name } = page.params;
   /** @param {Record<string, any>} what @returns {Promise<Rewound>} */
   const ask = (what) => page.api.post(path`leveret/queues/${vhost}/${name}/rewind`, what);
-  /** What the reader asked about, and the answer. @type {{ to: string, would: Rewound } | null} */
+  /** The requested time, and the result of its dry run. @type {{ to: string, would: Rewound } | null} */
   let preview = null;
-  /** What can be taken back; undefined until it was asked. @type {Rewound | null | undefined} */
+  /** The part of the last rewind that can still be undone, or undefined until it is loaded. @type {Rewound | null | undefined} */
   let last;
 
   const choice = form({
@@ -63,7 +63,7 @@ function rewind(page) {
   const go = async () => {
     if (!preview) return;
     const { to } = preview;
-    // As it is now, not as it was at the preview.
+    // Repeat the dry run, because the preview may be stale.
     const would = await ask({ to, dry_run: true });
     const text = [
       h('p', told(would), ` will be requeued in ${name}.`),
@@ -145,7 +145,7 @@ function rewind(page) {
           ),
         ),
       ];
-    // Who may not rewind is told when they try.
+    // Ignore errors here. A user without permission sees the error on trying to rewind.
     if (last === undefined)
       await page.secondary('the last rewind', async () => (last = await ask({ undo: true, dry_run: true }).catch(() => null)));
     const consumed = Math.max(0, queue.messages_kept - stored(queue));

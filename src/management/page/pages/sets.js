@@ -1,4 +1,4 @@
-// Broker sets: the replicated logs in which queues live, with their leaders, members, and how far those are.
+// Broker sets, the Raft groups that hold the queues: their leaders, members and replication lag.
 import { h } from '../lib/dom.js';
 import { age, bytes, number } from '../lib/format.js';
 import { outage } from '../lib/outage.js';
@@ -15,10 +15,10 @@ export default {
   routes: { '#/sets': list },
 };
 
-/** So far behind is a follower that does not keep up. */
+/** A follower that lags by this many log entries is highlighted. */
 const FAR = 1000;
 
-/** @param {any} set The farthest of those that can be reached. */
+/** The lag of the slowest reachable member. @param {any} set */
 const lag = (set) => Math.max(0, ...set.members.map((/** @type {any} */ one) => one.entries_behind ?? 0));
 
 /** @param {any} member */

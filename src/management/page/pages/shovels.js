@@ -1,4 +1,4 @@
-// Shovels: how they are, and what defines them.
+// Shovels: their status and their definitions.
 import { path } from '../lib/api.js';
 import { act, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
@@ -24,7 +24,7 @@ export default {
 /** @param {string} vhost @param {string} name */
 const address = (vhost, name) => `#/${path`dynamic-shovels/${vhost}/${name}`}`;
 
-/** Addresses without their passwords. @param {unknown} uri one or a list */
+/** Removes the passwords from URIs. @param {unknown} uri one or a list */
 const masked = (uri) => [uri].flat().map((one_) => String(one_ ?? '').replace(/^(\w+:\/\/[^:/@]*):[^@/]*@/, '$1@'));
 
 /** @param {any} row */
@@ -38,8 +38,10 @@ const stateOf = (row) =>
 const problem = ({ reason, warning }) => (reason || warning) && h('p', { class: 'failure' }, text(reason || warning));
 
 /**
- * What one end is: of a status by `src_queue`, of a definition by `src-queue`.
- * @param {any} value if it is known @param {'src' | 'dest'} end @param {string} [vhost] of this cluster, to link there
+ * Describes a shovel's source or destination. A status uses keys such as `src_queue`, and a definition uses `src-queue`.
+ * @param {any} value the status or definition, if known
+ * @param {'src' | 'dest'} end
+ * @param {string} [vhost] the local virtual host to link to
  */
 function place(value, end, vhost) {
   if (!value) return '';
@@ -58,7 +60,7 @@ function place(value, end, vhost) {
   ];
 }
 
-/** The virtual host of this cluster that an address is about, if it names no host. @param {unknown} uri @param {string} own */
+/** Returns the local virtual host that a URI refers to, or undefined if the URI names a host. @param {unknown} uri @param {string} own */
 function here(uri, own) {
   const first = String([uri].flat()[0] ?? '');
   const found = /^amqp:\/\/(?:\/(.*?))?(?:\?.*)?$/.exec(first);
@@ -71,7 +73,7 @@ function status(page) {
   const may = page.user.can('policymaker');
   /** @type {Map<string, any>} */
   let values = new Map();
-  /** One that is not running does not say where from and where to. @param {any} row */
+  /** Falls back to the definition, because the status of a stopped shovel has no source or destination. @param {any} row */
   const defined = (row) => (row.src_uri ? row : values.get(`${row.vhost}/${row.name}`));
   /** @param {any} row */
   const restart = async (row) => {
@@ -126,7 +128,7 @@ function status(page) {
   };
 }
 
-/** @param {any} value What the API or `place` tells, as text. @returns {string} */
+/** Converts an API value or the result of `describeEndpoint` to text. @param {any} value @returns {string} */
 const text = (value) =>
   typeof value === 'string' ? value : Array.isArray(value) ? value.map(text).join('') : value ? JSON.stringify(value) : '';
 
@@ -172,7 +174,7 @@ function management(page) {
   ];
 }
 
-/** One end of a shovel. @param {Page} page @param {'src' | 'dest'} end @returns {Field[]} */
+/** The form fields for a shovel's source or destination. @param {Page} page @param {'src' | 'dest'} end @returns {Field[]} */
 function ends(page, end) {
   const source = end === 'src';
   const words = source ? 'Source' : 'Destination';
@@ -295,7 +297,7 @@ function one(page) {
     page.refresh();
   };
   return async () => {
-    // How it is may only be seen by who monitors.
+    // Only users with the monitoring tag can read the status.
     const [{ value }, states] = await Promise.all([
       page.api.get(at),
       page.user.can('monitoring') ? page.secondary('shovel status', () => page.api.maybe(path`shovels/${vhost}`)) : null,

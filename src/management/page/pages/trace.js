@@ -1,4 +1,4 @@
-// The life of a message as a line of time: who published it, where it went, who got it, what became of it.
+// Message traces. A timeline shows a message's publisher, routing, deliveries and outcome.
 import { path } from '../lib/api.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
@@ -10,7 +10,7 @@ import { HINT, moment, typed } from '../lib/when.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
 /** @typedef {import('../lib/dom.js').Child} Child */
-/** @typedef {Record<string, any>} Event as the API tells it: `time`, `event`, `uid`, and what is known of it */
+/** @typedef {Record<string, any>} Event a trace event from the API: `time`, `event`, `uid` and further details */
 
 /** @type {import('../lib/page.js').PageModule} */
 export default {
@@ -23,7 +23,7 @@ export default {
       tag: 'monitoring',
       leveret: true,
       key: 'r',
-      // From now on, so that nothing is searched.
+      // Probe with `since=0s`, so that the broker has nothing to scan.
       path: (vhost) => `${path`leveret/trace/${vhost}`}?since=0s&count=1`,
     },
   ],
@@ -55,9 +55,9 @@ const clock = new Intl.DateTimeFormat(undefined, {
 function trace(page) {
   const given = Object.fromEntries(page.query);
   const vhost = given.vhost ?? (page.vhost || (page.vhosts.includes('/') ? '/' : (page.vhosts[0] ?? '/')));
-  /** Whole lives are told of messages that are named; otherwise it is a list of what happened. */
+  /** A search that identifies messages shows their full timelines. Any other search shows a list of events. */
   const named = ['message_id', 'correlation_id', 'header', 'receipt', 'uid'].some((key) => given[key]);
-  /** What was read when the reader asked. @type {{ items: Event[], next: number | null, incomplete?: boolean } | null} */
+  /** The result of the last search. @type {{ items: Event[], next: number | null, incomplete?: boolean } | null} */
   let found = null;
 
   /** @param {Record<string, any>} query */
@@ -131,7 +131,7 @@ function trace(page) {
   };
 }
 
-/** Messages with their events, in the order they were published. @param {Event[]} events @returns {[string, Event[]][]} */
+/** Groups events by message, in publish order. @param {Event[]} events @returns {[string, Event[]][]} */
 function grouped(events) {
   /** @type {Map<string, Event[]>} */
   const lives = new Map();
@@ -143,7 +143,7 @@ function grouped(events) {
   return [...lives];
 }
 
-/** Where a message is now, by queue. @param {Event[]} events @returns {[string, string, 'good' | 'warn' | 'bad' | ''][]} */
+/** The current state of a message in each queue. @param {Event[]} events @returns {[string, string, 'good' | 'warn' | 'bad' | ''][]} */
 function places(events) {
   /** @type {Map<string, [string, 'good' | 'warn' | 'bad' | '']>} */
   const at = new Map();
@@ -161,7 +161,7 @@ function places(events) {
   return [...at].map(([queue, [state, tone]]) => [queue, state, tone]);
 }
 
-/** @param {string} vhost @param {string} uid @param {Event[]} events @param {string} address of this one alone */
+/** @param {string} vhost @param {string} uid @param {Event[]} events @param {string} address the route of this message's own timeline */
 function life(vhost, uid, events, address) {
   const first = events.find((event) => event.event === 'published') ?? events[0];
   const { headers, ...properties } = first.properties ?? {};
@@ -210,7 +210,7 @@ const places_ = (vhost, queues) => queues.map((queue, at) => [at > 0 && ', ', li
 /** @param {number} ms */
 const step = (ms) => (ms < 1000 || ms >= 60_000 ? age(ms) : `${(ms / 1000).toFixed(1)} s`);
 
-/** What happened, in words. @param {string} vhost @param {Event} event @returns {[string, Child]} */
+/** Returns the tone and description of an event. @param {string} vhost @param {Event} event @returns {[string, Child]} */
 function told(vhost, event) {
   const { queue = '', queues = [], exchange = '', routing_key: key = '', reason, consumer_tag: tag, leased_until: until } = event;
   const here = queue && link(to.queue(vhost, queue), queue);
@@ -240,7 +240,7 @@ function told(vhost, event) {
     rewound: ['', [h('strong', reason === 'undo' ? 'Rewind undone' : 'Rewound'), ' in ', here]],
     read: ['', [h('strong', 'Read'), ' from the retained messages of ', here]],
   };
-  // A later broker may know more.
+  // A newer broker may report event types that this UI does not know.
   return texts[event.event] ?? ['', [h('strong', event.event), here && [' in ', here]]];
 }
 
@@ -248,7 +248,7 @@ function told(vhost, event) {
 const who = ({ user, client, connection, payload_bytes: size, node, implied }) =>
   [user, client, connection, size !== undefined && bytes(size), node, implied && 'inferred from its deadline'].filter(Boolean).join(' · ');
 
-/** What happened to any messages. @param {Page} page @param {string} vhost @param {(uid: string) => string} address */
+/** The table of events across messages. @param {Page} page @param {string} vhost @param {(uid: string) => string} address */
 const eventTable = (page, vhost, address) =>
   table(page, {
     id: 'events',

@@ -31,7 +31,7 @@ const TAGS = [
 /** @param {string} name */
 const address = (name) => `#/${path`users/${name}`}`;
 
-/** Older brokers give text. @param {any} user @returns {string[]} */
+/** Older brokers return the tags as a comma-separated string. @param {any} user @returns {string[]} */
 const tagsOf = ({ tags }) => (Array.isArray(tags) ? tags : tags.split(',')).filter(Boolean);
 
 /** @param {any} user */
@@ -103,7 +103,7 @@ function list(page) {
       const there = await page.api.get(path`users/${name}`).catch((error) => {
         if (error.status !== 404) throw error;
       });
-      // The API would take it for a new password.
+      // A PUT would overwrite the existing user's password.
       if (there) throw new Error(`User ${name} already exists.`);
       await page.api.put(path`users/${name}`, { tags, ...secretOf(secret) });
       page.refresh();
@@ -124,9 +124,9 @@ function list(page) {
   };
 }
 
-/** The hash of a password, as definitions have it. @param {Page} page @param {string} password */
+/** Hashes a password in the format of definitions files. @param {Page} page @param {string} password */
 async function hashOf(page, password) {
-  // Browsers keep this from pages that came without TLS; the broker does it then.
+  // Web Crypto is unavailable on pages served without TLS, so the broker computes the hash there.
   if (!globalThis.crypto.subtle) return (await page.api.get(path`auth/hash_password/${password}`)).ok;
   const salt = crypto.getRandomValues(new Uint8Array(4));
   const digest = await crypto.subtle.digest('SHA-256', new Uint8Array([...salt, ...new TextEncoder().encode(password)]));
@@ -161,7 +161,7 @@ const hashing = (page) =>
     },
   });
 
-/** Fields of a password or what stands in its place. @param {[string, string][]} options @returns {Field[]} */
+/** The form fields for a password, a password hash, or no password. @param {[string, string][]} options @returns {Field[]} */
 const credentials = (options) => [
   { name: 'login', label: 'Credentials', kind: 'select', options },
   { name: 'password', label: 'Password', kind: 'password', required: true, when: ({ login }) => login === 'password' },
@@ -186,7 +186,7 @@ const credentials = (options) => [
 const secretOf = ({ login, password, hash }) =>
   login === 'password' ? { password } : { password_hash: login === 'hash' ? hash.trim() : '' };
 
-/** Tags by hand or by buttons. @param {string} value @returns {Field} */
+/** The tags field, with a button that toggles each known tag. @param {string} value @returns {Field} */
 const tagField = (value) => ({
   name: 'tags',
   label: 'Tags',

@@ -1,4 +1,4 @@
-// Virtual hosts: the list, and one of them with who may use it, its limits and its settings.
+// Virtual hosts: the list, and one virtual host with its permissions, limits and settings.
 import { path } from '../lib/api.js';
 import { charts, flows } from '../lib/chart.js';
 import { act, confirm } from '../lib/dialog.js';
@@ -29,7 +29,7 @@ const TYPES = [
 /** @param {string} name */
 const address = (name) => `#/${path`vhosts/${name}`}`;
 
-/** Where it does not run. @param {any} vhost */
+/** The nodes on which the virtual host is not running. @param {any} vhost */
 const down = (vhost) =>
   Object.entries(vhost.cluster_state ?? {})
     .filter(([, state]) => state !== 'running')
@@ -39,13 +39,13 @@ const down = (vhost) =>
 const stateOf = (vhost) =>
   down(vhost).length === 0 ? badge('running') : badge('stopped', 'bad', `Not running on ${down(vhost).join(', ')}`);
 
-/** Older brokers have no default type. @param {any} vhost */
+/** Older brokers have no default queue type. @param {any} vhost */
 const typeOf = (vhost) => (vhost.default_queue_type === 'undefined' ? '' : (vhost.default_queue_type ?? ''));
 
 /** @param {any} vhost @returns {string[]} */
 const tagsOf = (vhost) => vhost.tags ?? [];
 
-/** Settings of a new one or of one that is there. @param {any} [vhost] @returns {Field[]} */
+/** The settings fields for a new or existing virtual host. @param {any} [vhost] @returns {Field[]} */
 const settings = (vhost) => [
   { name: 'description', label: 'Description', value: vhost?.description },
   { name: 'tags', label: 'Tags', value: vhost && tagsOf(vhost).join(', '), hint: 'Free-form tags, separated by commas.' },
@@ -122,7 +122,7 @@ function list(page) {
   };
 }
 
-/** @param {unknown} value bytes a second */
+/** @param {unknown} value bytes per second */
 const speed = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '–');
 
 const RATES = flows('publish', 'confirm', 'deliver', 'deliver_no_ack', 'ack', 'redeliver', 'get', 'get_no_ack');
@@ -143,7 +143,7 @@ function one(page) {
   const trace = async (on) => {
     const text = 'Every published or delivered message will be copied to the exchange amq.rabbitmq.trace. This reduces throughput.';
     if (on && !(await confirm({ title: `Trace ${name}?`, text, action: 'Start tracing' }))) return;
-    // Some brokers take what is left out for empty.
+    // Send the current settings too, because some brokers clear the fields that a PUT omits.
     const vhost = await page.api.get(at);
     await page.api.put(at, { ...given({ ...vhost, default_queue_type: typeOf(vhost), tags: tagsOf(vhost).join(',') }), tracing: on });
     page.refresh();
