@@ -1,7 +1,7 @@
 // lib/access.js: actions that the user's permissions do not allow are not offered.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { api, isLeveret, path, queue, user, visit } from './stage.mjs';
+import { api, isLeveret, path, queue, user, visit } from './harness.mjs';
 
 const reported = (await isLeveret()) && (await api('GET', 'leveret/permissions')) !== null;
 

@@ -1,7 +1,7 @@
 // pages/busiest.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, queue, user, visit } from './stage.mjs';
+import { assertAccessible, queue, user, visit } from './harness.mjs';
 
 test('the largest queues are listed at the route of RabbitMQ’s top plugin', async (t) => {
   const name = await queue(t, 'large', { messages: 3 });
@@ -14,7 +14,7 @@ test('the largest queues are listed at the route of RabbitMQ’s top plugin', as
   );
   await largest.getByRole('link', { name }).waitFor();
   await largest.getByText('3 MiB').waitFor();
-  await accessible(page);
+  await assertAccessible(page);
 });
 
 test('the Busiest page requires the monitoring tag', async (t) => {

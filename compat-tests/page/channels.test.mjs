@@ -1,6 +1,6 @@
 // pages/channels.js
 import { test } from 'node:test';
-import { accessible, api, client, path, publish, queue, unique, until, visit } from './stage.mjs';
+import { assertAccessible, api, client, path, publish, queue, unique, until, visit } from './harness.mjs';
 
 test('a channel is listed with its mode, and its page shows its consumers', async (t) => {
   const name = await queue(t, 'consumed');
@@ -23,12 +23,12 @@ test('a channel is listed with its mode, and its page shows its consumers', asyn
     .getByRole('cell', { name: row.prefetch_count ? '7' : '1', exact: true })
     .first()
     .waitFor();
-  await accessible(page);
+  await assertAccessible(page);
   await line.getByRole('link').click();
   await page.getByRole('heading', { name: 'Channel 1' }).waitFor();
   await page.getByTestId('chart-rates').waitFor();
   await page.getByTestId('section-channel-consumers').getByText('reader').waitFor();
-  await accessible(page);
+  await assertAccessible(page);
   await page.getByRole('link', { name, exact: true }).click();
   await page.getByRole('heading', { name }).waitFor();
 });

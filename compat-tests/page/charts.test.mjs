@@ -1,17 +1,17 @@
 // lib/chart.js: behaviour that all charts share.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, later, path, queue, unique, until, visit } from './stage.mjs';
+import { assertAccessible, api, onCleanup, path, queue, unique, until, visit } from './harness.mjs';
 
-const drawn = (page, id) =>
+const waitForLine = (page, id) =>
   page.waitForFunction((at) => document.querySelector(`[data-testid=chart-${at}] path.line`)?.getAttribute('d')?.includes('L'), id);
 
 test('dragging over one chart zooms all charts', async (t) => {
-  const counted = async () => (await api('GET', 'overview?lengths_age=60&lengths_incr=5')).queue_totals.messages_ready_details?.samples;
-  await until(async () => (await counted())?.length > 1, 'there are samples');
+  const samples = async () => (await api('GET', 'overview?lengths_age=60&lengths_incr=5')).queue_totals.messages_ready_details?.samples;
+  await until(async () => (await samples())?.length > 1, 'there are samples');
   // Disable refresh, because new samples would move the span under the pointer.
   const page = await visit(t, '#/', { refresh: 0 });
-  await drawn(page, 'lengths');
+  await waitForLine(page, 'lengths');
   const canvas = page.locator('[data-testid=chart-lengths] [role=slider]');
   const span = async (id) => {
     const slider = page.locator(`[data-testid=chart-${id}] [role=slider]`);
@@ -45,7 +45,7 @@ test('a chart can be pinned to the overview and unpinned', async (t) => {
   const pinned = page.getByTestId('section-pinned');
   await pinned.getByRole('link', { name }).waitFor();
   await page.waitForFunction(() => document.querySelector('[data-testid=section-pinned] [data-series=Ready]')?.textContent === '2');
-  await accessible(page);
+  await assertAccessible(page);
   await page.reload();
   await pinned.getByTestId('unpin').click();
   await pinned.waitFor({ state: 'detached' });
@@ -56,7 +56,7 @@ test('events appear as lines in charts and are described under the cursor', asyn
   const name = unique('policy');
   if (policies) {
     await api('PUT', path`policies/${'/'}/${name}`, { pattern: '^none$', definition: { 'max-length': 5 } });
-    later(t, () => api('DELETE', path`policies/${'/'}/${name}`));
+    onCleanup(t, () => api('DELETE', path`policies/${'/'}/${name}`));
   }
   const page = await visit(t, '#/', { refresh: 1 });
   if (!policies) {
@@ -70,15 +70,15 @@ test('events appear as lines in charts and are described under the cursor', asyn
     .locator(`[data-testid=chart-rates] .mark.${policies ? 'policy' : 'node'}`)
     .first()
     .waitFor({ state: 'attached' });
-  await drawn(page, 'lengths');
+  await waitForLine(page, 'lengths');
   const slider = page.locator('[data-testid=chart-lengths] [role=slider]');
   await slider.focus();
   // New samples keep arriving, so sweep the cursor repeatedly until it reaches the event.
   let before;
   await until(async () => {
-    const told = await slider.getAttribute('aria-valuetext');
-    await page.keyboard.press(told === before ? 'End' : 'ArrowLeft');
-    before = told;
-    return told.includes(name);
-  }, 'the cursor tells what happened');
+    const valueText = await slider.getAttribute('aria-valuetext');
+    await page.keyboard.press(valueText === before ? 'End' : 'ArrowLeft');
+    before = valueText;
+    return valueText.includes(name);
+  }, 'the cursor describes the event');
 });

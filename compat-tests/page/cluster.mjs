@@ -8,28 +8,28 @@ import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { createInterface } from 'node:readline';
 import { after } from 'node:test';
-import { api, until } from './stage.mjs';
+import { api, until } from './harness.mjs';
 
 export const binary = process.env.LEVERET_BIN;
 const network = `127.${1 + (process.pid % 250)}.${(process.pid >> 8) % 250}`;
 /** @type {Promise<Node[]> | undefined} */
 let nodes;
 /** Cleanup functions, run in reverse order. */
-const ends = [];
+const cleanups = [];
 
 /** Stops the cluster. The last test that needs it calls this. */
-export async function over() {
-  while (ends.length > 0) await ends.pop()();
+export async function stopCluster() {
+  while (cleanups.length > 0) await cleanups.pop()();
   nodes = undefined;
 }
-after(over);
+after(stopCluster);
 
 class Node {
-  constructor(folder, host, hosts) {
+  constructor(directory, host, hosts) {
     this.host = host;
     this.name = `rabbit@${host}`;
-    this.folder = join(folder, host);
-    mkdirSync(this.folder);
+    this.directory = join(directory, host);
+    mkdirSync(this.directory);
     const settings = {
       'listeners.tcp.1': `${host}:5672`,
       'management.tcp.ip': host,
@@ -41,19 +41,23 @@ class Node {
       ...Object.fromEntries(hosts.map((one, at) => [`cluster_formation.classic_config.nodes.${at + 1}`, `rabbit@${one}`])),
     };
     const lines = Object.entries(settings).map(([key, value]) => `${key} = ${value}\n`);
-    writeFileSync(join(this.folder, 'conf'), lines.join(''));
+    writeFileSync(join(this.directory, 'conf'), lines.join(''));
   }
 
   start() {
-    const log = openSync(join(this.folder, 'log'), 'a');
-    this.process = spawn(binary, ['--data-dir', join(this.folder, 'data'), '--config', join(this.folder, 'conf'), '--prometheus', 'off'], {
-      env: { ...process.env, RABBITMQ_NODENAME: this.name },
-      stdio: ['ignore', log, log],
-    });
+    const log = openSync(join(this.directory, 'log'), 'a');
+    this.process = spawn(
+      binary,
+      ['--data-dir', join(this.directory, 'data'), '--config', join(this.directory, 'conf'), '--prometheus', 'off'],
+      {
+        env: { ...process.env, RABBITMQ_NODENAME: this.name },
+        stdio: ['ignore', log, log],
+      },
+    );
   }
 
   /** Stops the node, gracefully with SIGTERM or abruptly with SIGKILL. */
-  async end(signal = 'SIGTERM') {
+  async stop(signal = 'SIGTERM') {
     if (this.process.exitCode !== null || this.process.signalCode !== null) return;
     const ended = once(this.process, 'exit');
     this.process.kill(signal);
@@ -65,17 +69,17 @@ class Node {
   }
 
   /** Waits until this node responds and reports `count` running nodes. */
-  async sees(count) {
+  async waitForNodes(count) {
     const running = async () => (await this.api('GET', 'nodes').catch(() => [])).filter((node) => node.running).length;
     await until(async () => {
-      if (this.process.exitCode !== null) throw new Error(`${this.name} has ended:\n${readFileSync(join(this.folder, 'log'), 'utf8')}`);
+      if (this.process.exitCode !== null) throw new Error(`${this.name} has ended:\n${readFileSync(join(this.directory, 'log'), 'utf8')}`);
       return (await running()) === count;
-    }, `${this.name} sees ${count} nodes run`);
+    }, `${this.name} reports ${count} running nodes`);
   }
 }
 
 /** Serves the working copy of the UI in front of a node. */
-async function served(node) {
+async function serveUi(node) {
   const server = spawn(process.execPath, [join(import.meta.dirname, 'serve.mjs'), '--broker', `http://${node.host}:15672`, '--port', '0'], {
     stdio: ['ignore', 'pipe', 'inherit'],
   });
@@ -85,18 +89,18 @@ async function served(node) {
 }
 
 /** Starts the cluster on first use, and returns its nodes. They run until `stopCluster` is called. */
-export function three() {
+export function startCluster() {
   nodes ??= (async () => {
-    const folder = mkdtempSync(join(tmpdir(), 'page-'));
+    const directory = mkdtempSync(join(tmpdir(), 'page-'));
     const hosts = [1, 2, 3].map((last) => `${network}.${last}`);
-    const made = hosts.map((host) => new Node(folder, host, hosts));
-    ends.push(() => rmSync(folder, { recursive: true, force: true }));
-    ends.push(() => Promise.all(made.map((node) => node.end('SIGKILL'))));
-    made.forEach((node) => node.start());
-    const server = await served(made[0]);
-    ends.push(() => server.kill());
-    for (const node of made) await node.sees(3);
-    return made;
+    const members = hosts.map((host) => new Node(directory, host, hosts));
+    cleanups.push(() => rmSync(directory, { recursive: true, force: true }));
+    cleanups.push(() => Promise.all(members.map((node) => node.stop('SIGKILL'))));
+    members.forEach((node) => node.start());
+    const server = await serveUi(members[0]);
+    cleanups.push(() => server.kill());
+    for (const node of members) await node.waitForNodes(3);
+    return members;
   })();
   return nodes;
 }

@@ -1,15 +1,15 @@
 // pages/cluster.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, later, unique, user, visit } from './stage.mjs';
+import { assertAccessible, api, onCleanup, unique, user, visit } from './harness.mjs';
 
 test('the cluster page lists the nodes and renames the cluster, which updates the header', async (t) => {
   const before = await api('GET', 'cluster-name');
   const name = unique('cluster');
-  later(t, () => api('PUT', 'cluster-name', before));
+  onCleanup(t, () => api('PUT', 'cluster-name', before));
   const page = await visit(t, '#/cluster-name');
   for (const node of await api('GET', 'nodes')) await page.getByRole('link', { name: node.name }).first().waitFor();
-  await accessible(page);
+  await assertAccessible(page);
   await page.getByTestId('field-name').fill(name);
   await page.getByTestId('submit-cluster-name').click();
   await page.getByTestId('cluster-name').getByText(name).waitFor();

@@ -1,55 +1,55 @@
 // lib/filter.js and lib/table.js: conditions in the search of a long list.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, client, isLeveret, queue, unique, until, visit } from './stage.mjs';
+import { assertAccessible, client, isLeveret, queue, unique, until, visit } from './harness.mjs';
 
-const skip = (await isLeveret()) ? false : 'only Leveret judges conditions';
+const skip = (await isLeveret()) ? false : 'only Leveret evaluates search conditions';
 
 /** Types into the search field, and returns the query parameters of the resulting request. */
-async function searched(page, id, text) {
+async function search(page, id, text) {
   const last = text.split(/[ =~<>]/).at(-1);
-  const asked = page.waitForRequest((request) => new URL(request.url()).searchParams.get('filter')?.endsWith(last));
+  const sent = page.waitForRequest((request) => new URL(request.url()).searchParams.get('filter')?.endsWith(last));
   await page.getByTestId(`search-${id}`).fill(text);
-  return new URL((await asked).url()).searchParams;
+  return new URL((await sent).url()).searchParams;
 }
 
 test('the broker evaluates search conditions, and only the visible page is loaded', { skip }, async (t) => {
-  const some = unique('chosen');
-  const names = [await queue(t, `${some}.a`, { messages: 3 }), await queue(t, `${some}.b`)];
+  const prefix = unique('chosen');
+  const names = [await queue(t, `${prefix}.a`, { messages: 3 }), await queue(t, `${prefix}.b`)];
   const page = await visit(t, '#/queues');
-  const asked = await searched(page, 'queues', `ready>2 consumers=0 ${some}`);
-  assert.equal(asked.get('filter'), `messages_ready>2 consumers=0 name~${some}`);
-  assert.equal(asked.get('page_size'), '100');
+  const sent = await search(page, 'queues', `ready>2 consumers=0 ${prefix}`);
+  assert.equal(sent.get('filter'), `messages_ready>2 consumers=0 name~${prefix}`);
+  assert.equal(sent.get('page_size'), '100');
   const rows = page.getByTestId('table-queues').locator('tbody tr');
   await page.getByTestId('count-queues').getByText('1 of').waitFor();
   await rows.getByRole('link', { name: names[0] }).waitFor();
   // An incomplete condition is ignored.
-  await page.getByTestId('search-queues').fill(`ready> ${some}`);
+  await page.getByTestId('search-queues').fill(`ready> ${prefix}`);
   await rows.getByRole('link', { name: names[1] }).waitFor();
   assert.equal(await rows.count(), 2);
-  await accessible(page);
+  await assertAccessible(page);
 });
 
 test('search conditions also work for connections, channels and exchanges', { skip }, async (t) => {
-  const some = unique('app');
-  const connection = await client(t, some);
+  const prefix = unique('app');
+  const connection = await client(t, prefix);
   const channel = await connection.createChannel();
   await channel.prefetch(77);
   const page = await visit(t, '#/connections');
-  await searched(page, 'connections', `user!=nobody client=${some}`);
+  await search(page, 'connections', `user!=nobody client=${prefix}`);
   await page
     .getByTestId('count-connections')
     .getByText('1 of')
     .or(page.getByText('1 connection', { exact: true }))
     .waitFor();
-  await page.getByRole('cell', { name: some, exact: true }).waitFor();
+  await page.getByRole('cell', { name: prefix, exact: true }).waitFor();
   await page.evaluate(() => (location.hash = '#/channels'));
   await page.getByTestId('search-channels').waitFor();
-  const asked = await searched(page, 'channels', 'unacked=0 unconfirmed<1');
-  assert.equal(asked.get('filter'), 'messages_unacknowledged=0 messages_unconfirmed<1');
+  const sent = await search(page, 'channels', 'unacked=0 unconfirmed<1');
+  assert.equal(sent.get('filter'), 'messages_unacknowledged=0 messages_unconfirmed<1');
   await page.evaluate(() => (location.hash = '#/exchanges'));
   await page.getByTestId('search-exchanges').waitFor();
-  await searched(page, 'exchanges', 'type=headers name~match');
+  await search(page, 'exchanges', 'type=headers name~match');
   const links = page.getByTestId('table-exchanges').getByRole('link');
   await until(async () => (await links.allTextContents()).every((name) => name === 'amq.match'), 'only that one is listed');
   await links.first().waitFor();

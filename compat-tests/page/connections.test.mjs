@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { test } from 'node:test';
-import { accessible, api, client, path, publish, queue, unique, until, user, visit } from './stage.mjs';
+import { assertAccessible, api, client, path, publish, queue, unique, until, user, visit } from './harness.mjs';
 
 /** Waits until the API lists a client's connection, and returns its row. */
 async function rowOf(name) {
@@ -15,18 +15,18 @@ async function rowOf(name) {
 }
 
 test('connections are listed and grouped by application', async (t) => {
-  const some = unique('app');
+  const prefix = unique('app');
   for (const at of [1, 2]) {
-    await client(t, `${some}-${at}`);
-    await rowOf(`${some}-${at}`);
+    await client(t, `${prefix}-${at}`);
+    await rowOf(`${prefix}-${at}`);
   }
   const page = await visit(t, '#/connections');
-  await page.getByRole('cell', { name: `${some}-1`, exact: true }).waitFor();
-  await accessible(page);
+  await page.getByRole('cell', { name: `${prefix}-1`, exact: true }).waitFor();
+  await assertAccessible(page);
   await page.getByTestId('group-by').selectOption('name');
   const groups = page.getByTestId('table-connections-by-name');
   // Names that differ only in their numbers belong to the same application.
-  const name = `${some}-1`.replace(/\d+/g, '*');
+  const name = `${prefix}-1`.replace(/\d+/g, '*');
   await page.getByTestId('search-connections-by-name').fill(name);
   const row = groups.getByRole('row').filter({ has: page.getByRole('link', { name, exact: true }) });
   assert.equal(await row.locator('td').nth(1).textContent(), '2');
@@ -38,35 +38,35 @@ test('connections are listed and grouped by application', async (t) => {
 });
 
 test('closing a connection shows its unacknowledged messages and sends the reason', async (t) => {
-  const [held, some] = [await queue(t, 'held'), unique('closed')];
+  const [held, prefix] = [await queue(t, 'held'), unique('closed')];
   await publish(held, 'x');
-  const connection = await client(t, some);
+  const connection = await client(t, prefix);
   const channel = await connection.createChannel();
   await new Promise((resolve) => channel.consume(held, resolve));
-  const { name } = await rowOf(some);
+  const { name } = await rowOf(prefix);
   await until(async () => (await api('GET', path`connections/${name}/channels`))[0]?.messages_unacknowledged === 1, 'a message is held');
   const page = await visit(t, `#/${path`connections/${name}`}`, { expected: ['404'] });
-  await page.getByRole('heading', { name: some }).waitFor();
+  await page.getByRole('heading', { name: prefix }).waitFor();
   await page.getByTestId('section-connection-client').getByText('amqplib', { exact: true }).waitFor();
   await page.getByRole('link', { name: 'Channel 1' }).waitFor();
-  await accessible(page);
+  await assertAccessible(page);
   await page.locator('[data-testid=section-connection-close] > summary').click();
   await page.getByTestId('close').click();
   await page.getByTestId('dialog').getByText('1 unacknowledged message').waitFor();
   await page.getByTestId('reason').fill('made room');
   const closed = once(connection, 'close');
   await page.getByTestId('confirm').click();
-  const [why] = await closed;
-  assert.match(String(why), /made room/);
+  const [reason] = await closed;
+  assert.match(String(reason), /made room/);
   await page.getByRole('heading', { name: 'Connections' }).waitFor();
 });
 
 test('selected connections are closed together', async (t) => {
-  const some = unique('many');
-  const connections = [await client(t, `${some}-a`), await client(t, `${some}-b`)];
-  await rowOf(`${some}-a`);
-  await rowOf(`${some}-b`);
-  const page = await visit(t, `#/connections?${new URLSearchParams({ by: 'name', of: `${some}-a`.replace(/\d+/g, '*') })}`);
+  const prefix = unique('many');
+  const connections = [await client(t, `${prefix}-a`), await client(t, `${prefix}-b`)];
+  await rowOf(`${prefix}-a`);
+  await rowOf(`${prefix}-b`);
+  const page = await visit(t, `#/connections?${new URLSearchParams({ by: 'name', of: `${prefix}-a`.replace(/\d+/g, '*') })}`);
   await page.getByText('1 connection', { exact: true }).waitFor();
   await page.getByLabel('Select all connections').check();
   const closed = once(connections[0], 'close');
@@ -74,18 +74,18 @@ test('selected connections are closed together', async (t) => {
   await page.getByTestId('confirm').click();
   await closed;
   await page.getByText('No connections.').or(page.getByText('There are no')).first().waitFor();
-  assert.ok(await rowOf(`${some}-b`));
+  assert.ok(await rowOf(`${prefix}-b`));
 });
 
 test('a monitoring user can see the connections of others but cannot close them', async (t) => {
-  const some = unique('seen');
-  await client(t, some);
-  const { name } = await rowOf(some);
+  const prefix = unique('seen');
+  await client(t, prefix);
+  const { name } = await rowOf(prefix);
   const page = await visit(t, '#/connections', { as: await user(t, 'monitoring') });
-  await page.getByRole('cell', { name: some, exact: true }).waitFor();
+  await page.getByRole('cell', { name: prefix, exact: true }).waitFor();
   assert.equal(await page.getByLabel('Select all connections').count(), 0);
   await page.goto(`${page.url().split('#')[0]}#/${path`connections/${name}`}`);
-  await page.getByRole('heading', { name: some }).waitFor();
+  await page.getByRole('heading', { name: prefix }).waitFor();
   assert.equal(await page.getByTestId('section-connection-close').count(), 0);
 });
 

@@ -1,7 +1,7 @@
 // pages/consumers.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, client, isLeveret, path, queue, unique, user, visit } from './stage.mjs';
+import { assertAccessible, client, isLeveret, path, queue, unique, user, visit } from './harness.mjs';
 
 /** Starts a consumer with the given tag, as the given user. */
 async function consume(t, name, consumerTag, args, as) {
@@ -25,7 +25,7 @@ test('consumers are listed with their arguments, and tags are not interpreted as
   await row.getByText('7', { exact: true }).waitFor();
   assert.equal(await row.locator('img').count(), 0);
   assert.equal(await row.getByRole('link', { name }).getAttribute('href'), `#/${path`queues/${'/'}/${name}`}`);
-  await accessible(page);
+  await assertAccessible(page);
   if (!(await isLeveret())) return;
   await page.getByTestId('search-all-consumers').fill(`priority>7 queue=${name}`);
   await page.getByText('No consumers match').waitFor();

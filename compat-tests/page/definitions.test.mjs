@@ -2,13 +2,13 @@
 import assert from 'node:assert/strict';
 import { readFile } from 'node:fs/promises';
 import { test } from 'node:test';
-import { accessible, api, later, path, unique, until, user, visit } from './stage.mjs';
+import { assertAccessible, api, onCleanup, path, unique, until, user, visit } from './harness.mjs';
 
 /** Creates a virtual host with a queue and a policy. It is deleted when the test ends. */
 async function vhost(t) {
   const name = unique('defined');
   await api('PUT', path`vhosts/${name}`, {});
-  later(t, () => api('DELETE', path`vhosts/${name}`));
+  onCleanup(t, () => api('DELETE', path`vhosts/${name}`));
   await api('PUT', path`queues/${name}/there`, { durable: true, arguments: { 'x-max-length': 1 } });
   await api('PUT', path`policies/${name}/limit`, { pattern: '^a', 'apply-to': 'queues', definition: { 'max-length': 5 } });
   return name;
@@ -24,7 +24,7 @@ const choose = async (page, chosen) => {
 test('the definitions of one virtual host can be exported and imported into another', async (t) => {
   const [from, to] = [await vhost(t), unique('copy')];
   await api('PUT', path`vhosts/${to}`, {});
-  later(t, () => api('DELETE', path`vhosts/${to}`));
+  onCleanup(t, () => api('DELETE', path`vhosts/${to}`));
   const page = await visit(t, '#/definitions');
   const download = page.waitForEvent('download');
   const part = page.getByTestId('section-export');
@@ -48,9 +48,9 @@ test('the definitions of one virtual host can be exported and imported into anot
 
 test('an import is previewed as new, different, skipped and unchanged rows, and only selected rows are imported', async (t) => {
   const name = await vhost(t);
-  const queue = (about, length) => ({
+  const queue = (label, length) => ({
     vhost: name,
-    name: about,
+    name: label,
     durable: true,
     auto_delete: false,
     arguments: { 'x-max-length': length },
@@ -73,7 +73,7 @@ test('an import is previewed as new, different, skipped and unchanged rows, and 
   const row = (text) => page.locator('[data-testid=table-import] tbody tr').filter({ hasText: text });
   await row('limit').getByText('{"max-length":6}').waitFor();
   assert.ok(!(await row('there').getByRole('checkbox').isChecked()));
-  await accessible(page);
+  await assertAccessible(page);
   await page.getByTestId('show-new').click();
   await row('limit').waitFor({ state: 'detached' });
   await row('unwanted').getByRole('checkbox').uncheck();
@@ -104,9 +104,9 @@ test('a failed import shows the error and keeps the definitions before the inval
 
 test('an export that omits secrets has no users and no credentials', async (t) => {
   const name = unique('secret');
-  const { name: who } = await user(t, '');
+  const { name: username } = await user(t, '');
   const { port } = (await api('GET', 'overview')).listeners.find((one) => one.protocol === 'amqp');
-  later(t, () => api('DELETE', path`parameters/shovel/${'/'}/${name}`));
+  onCleanup(t, () => api('DELETE', path`parameters/shovel/${'/'}/${name}`));
   await api('PUT', path`parameters/shovel/${'/'}/${name}`, {
     value: {
       'src-uri': `amqp://someone:hunter2@127.0.0.1:${port}`,
@@ -123,18 +123,18 @@ test('an export that omits secrets has no users and no credentials', async (t) =
   await part.getByTestId('submit-export').click();
   const content = await readFile(await (await download).path(), 'utf8');
   assert.ok(content.includes(`amqp://127.0.0.1:${port}`));
-  assert.ok(!content.includes('hunter2') && !content.includes(who));
+  assert.ok(!content.includes('hunter2') && !content.includes(username));
 });
 
 test('an invalid definitions file is rejected before any request is sent', async (t) => {
   const page = await visit(t, '#/definitions');
-  const says = (text) => page.getByTestId('section-import').getByTestId('form-error').getByText(text).waitFor();
+  const expectError = (text) => page.getByTestId('section-import').getByTestId('form-error').getByText(text).waitFor();
   await choose(page, file('a.json', '{'));
-  await says('a.json is not valid JSON');
+  await expectError('a.json is not valid JSON');
   await choose(page, file('b.json', '{"a":1}'));
-  await says('b.json contains no broker definitions');
+  await expectError('b.json contains no broker definitions');
   await choose(page, file('c.json', '{"queues":{"a":1}}'));
-  await says('“queues” in c.json must be a list');
+  await expectError('“queues” in c.json must be a list');
   await choose(page, file('d.json', '{"queues":[{"name":"a","durable":true}]}'));
-  await says('Choose the virtual host to import into');
+  await expectError('Choose the virtual host to import into');
 });

@@ -1,8 +1,8 @@
 // pages/exchanges.js and lib/routing.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { follow } from '../../src/management/page/lib/routing.js';
-import { accessible, api, later, path, queue, said, unique, until, user, visit } from './stage.mjs';
+import { traceRoute } from '../../src/management/page/lib/routing.js';
+import { assertAccessible, api, onCleanup, path, queue, waitForToast, unique, until, user, visit } from './harness.mjs';
 
 const at = (name) => path`exchanges/${'/'}/${name}`;
 const address = (name) => `#/${at(name)}`;
@@ -11,23 +11,23 @@ const address = (name) => `#/${at(name)}`;
 async function exchange(t, type, options = {}) {
   const name = unique(type);
   await api('PUT', at(name), { type, durable: true, ...options });
-  later(t, () => api('DELETE', at(name)));
+  onCleanup(t, () => api('DELETE', at(name)));
   return name;
 }
 
-const bind = (from, to, routing_key, given = {}, kind = 'q') =>
-  api('POST', path`bindings/${'/'}/e/${from}/${kind}/${to}`, { routing_key, arguments: given });
+const bind = (from, to, routing_key, args = {}, kind = 'q') =>
+  api('POST', path`bindings/${'/'}/e/${from}/${kind}/${to}`, { routing_key, arguments: args });
 
-const unfold = async (page, id) => {
+const expand = async (page, id) => {
   await page.locator(`[data-testid=section-${id}] > summary`).click();
   return page.getByTestId(`section-${id}`);
 };
 
 test('an exchange is added, listed and deleted', async (t) => {
   const name = unique('added');
-  later(t, () => api('DELETE', at(name)));
+  onCleanup(t, () => api('DELETE', at(name)));
   const page = await visit(t, '#/exchanges');
-  const part = await unfold(page, 'add-exchange');
+  const part = await expand(page, 'add-exchange');
   await part.getByTestId('field-name').fill('amq.mine');
   await part.getByTestId('submit-add-exchange').click();
   await part.getByText('are reserved').waitFor();
@@ -41,7 +41,7 @@ test('an exchange is added, listed and deleted', async (t) => {
   assert.deepEqual([made.type, made.durable, made.arguments], ['topic', true, { 'alternate-exchange': 'amq.fanout' }]);
   await page.getByTestId('search-exchanges').fill(name);
   await page.getByTestId('count-exchanges').getByText('1 of').waitFor();
-  await accessible(page);
+  await assertAccessible(page);
   await page.getByLabel(`Select ${name}`).check();
   await page.getByTestId('action-exchanges').click();
   await page.getByTestId('dialog').getByText('publishing to them will fail').waitFor();
@@ -58,7 +58,7 @@ test('an exchange can be bound, published to with headers, and deleted after a c
   await outgoing.getByTestId('field-routing_key').fill('key');
   await outgoing.getByTestId('submit-bind-source').click();
   await outgoing.getByRole('link', { name: to }).waitFor();
-  const publishing = await unfold(page, 'exchange-publish');
+  const publishing = await expand(page, 'exchange-publish');
   await publishing.getByTestId('field-routing_key').fill('key');
   const headers = publishing.getByTestId('field-headers');
   for (const row of [1, 2]) {
@@ -66,11 +66,11 @@ test('an exchange can be bound, published to with headers, and deleted after a c
     await headers.getByLabel(`Value ${row}`).fill(`v${row}`);
   }
   await publishing.getByTestId('submit-publish').click();
-  await said(page, 'Message published.');
+  await waitForToast(page, 'Message published.');
   const [message] = await api('POST', `${path`queues/${'/'}/${to}`}/get`, { count: 1, ackmode: 'ack_requeue_false', encoding: 'auto' });
   assert.deepEqual(message.properties.headers, { h1: 'v1', h2: 'v2' });
-  await accessible(page);
-  await unfold(page, 'exchange-delete');
+  await assertAccessible(page);
+  await expand(page, 'exchange-delete');
   await page.getByTestId('delete').click();
   await page.getByTestId('dialog').getByText('1 binding').waitFor();
   await page.getByTestId('confirm').click();
@@ -86,7 +86,7 @@ test('the routing test explains routes through exchange bindings and an alternat
   await bind(fallback, last, '', {}, 'e');
   await bind(last, kept, '', { 'x-match': 'all', tenant: 'a' });
   const page = await visit(t, address(first));
-  const part = await unfold(page, 'exchange-routing');
+  const part = await expand(page, 'exchange-routing');
   const answer = part.getByTestId('route');
   await part.getByTestId('field-key').fill('order.eu.new');
   await part.getByTestId('submit-route').click();
@@ -100,14 +100,14 @@ test('the routing test explains routes through exchange bindings and an alternat
   await part.getByLabel('Value 1').fill('a');
   await part.getByTestId('submit-route').click();
   await answer.getByRole('link', { name: kept }).waitFor();
-  await accessible(page);
+  await assertAccessible(page);
   assert.equal((await api('GET', path`queues/${'/'}/${kept}`)).messages, 0);
 });
 
 test('the default exchange routes only to the queue with the exact name', async (t) => {
   const name = await queue(t, 'Named.*');
   const page = await visit(t, address('amq.default'));
-  const part = await unfold(page, 'exchange-routing');
+  const part = await expand(page, 'exchange-routing');
   await part.getByTestId('field-key').fill(name.toLowerCase());
   await part.getByTestId('submit-route').click();
   await part.getByTestId('route').getByText('unroutable').waitFor();
@@ -131,20 +131,20 @@ test('the routing test agrees with the broker', async (t) => {
   const keys = ['', '#', '*', 'a', 'a.b', 'a.*', '*.b', 'a.#', '#.b', '*.#', 'a.#.b', '#.#', 'a.', '.'];
   for (const [type, bindings, messages] of [
     ['topic', keys.map((key) => [key, {}]), ['', 'a', 'b', 'a.b', 'a.c.b', 'a.', '.', 'c.b'].map((key) => ({ key, headers: {} }))],
-    ['headers', arguments_.map((given) => ['', given]), headers.map((some) => ({ key: '', headers: some }))],
+    ['headers', arguments_.map((args) => ['', args]), headers.map((some) => ({ key: '', headers: some }))],
     ['direct', ['', 'a', 'b'].map((key) => [key, {}]), ['', 'a', 'c'].map((key) => ({ key, headers: { CC: ['b'] } }))],
   ]) {
     const name = await exchange(t, type);
     const queues = [];
-    for (const [key, given] of bindings) {
+    for (const [key, args] of bindings) {
       const to = await queue(t, type);
-      await bind(name, to, key, given);
+      await bind(name, to, key, args);
       queues.push(to);
     }
     const expected = new Map(queues.map((to) => [to, []]));
     const read = async () => ({ type, bindings: await api('GET', `${at(name)}/bindings/source`) });
     for (const [number, message] of messages.entries()) {
-      const { queues: found } = await follow(name, message, read);
+      const { queues: found } = await traceRoute(name, message, read);
       for (const to of found.keys()) expected.get(to).push(String(number));
       await api('POST', `${at(name)}/publish`, {
         routing_key: message.key,
@@ -168,7 +168,7 @@ test('a management user can publish and test routing', async (t) => {
   const name = await exchange(t, 'fanout');
   const page = await visit(t, address(name), { as: await user(t, 'management') });
   await page.getByTestId('section-exchange-publish').waitFor();
-  await unfold(page, 'exchange-routing');
+  await expand(page, 'exchange-routing');
   await page.getByTestId('submit-route').click();
   await page.getByTestId('route').getByText('unroutable').waitFor();
 });

@@ -1,13 +1,13 @@
 // pages/features.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, visit } from './stage.mjs';
+import { assertAccessible, api, visit } from './harness.mjs';
 
 test('all feature flags from the API are listed', async (t) => {
   const flags = await api('GET', 'feature-flags');
   const page = await visit(t, '#/feature-flags');
   await page.getByText(`${flags.length} feature flags`).waitFor();
-  await accessible(page);
+  await assertAccessible(page);
 });
 
 test('disabled stable flags are enabled together, and experimental flags only individually', async (t) => {
@@ -37,5 +37,5 @@ test('deprecated features are listed, or the page reports that there are none', 
   const features = await api('GET', 'deprecated-features');
   const page = await visit(t, '#/deprecated-features', { expected: features ? [] : ['404'] });
   await page.getByText(features ? `${features.length} deprecated features` : 'names no deprecated features').waitFor();
-  await accessible(page);
+  await assertAccessible(page);
 });

@@ -1,37 +1,41 @@
 // pages/graph.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, client, later, path, queue, turned, unique, visit } from './stage.mjs';
+import { assertAccessible, api, client, onCleanup, path, queue, navigate, unique, visit } from './harness.mjs';
 
 /** Creates a virtual host with these definitions. It is deleted when the test ends. */
 async function vhost(t, definitions) {
   const name = unique('graph');
   await api('PUT', path`vhosts/${name}`, {});
-  later(t, () => api('DELETE', path`vhosts/${name}`));
+  onCleanup(t, () => api('DELETE', path`vhosts/${name}`));
   await api('POST', path`definitions/${name}`, definitions);
   return name;
 }
 
-const exchange = (name, type, given = {}) => ({ name, type, durable: true, auto_delete: false, internal: false, arguments: given });
-const line = (source, destination, routing_key = '') => ({ source, destination, destination_type: 'queue', routing_key, arguments: {} });
-const waiting = (name, given = {}) => ({ name, durable: true, auto_delete: false, arguments: given });
+const exchange = (name, type, args = {}) => ({ name, type, durable: true, auto_delete: false, internal: false, arguments: args });
+const binding = (source, destination, routing_key = '') => ({ source, destination, destination_type: 'queue', routing_key, arguments: {} });
+const queueDefinition = (name, args = {}) => ({ name, durable: true, auto_delete: false, arguments: args });
 
 test('the graph connects exchanges to queues and highlights dead ends', async (t) => {
   const name = await vhost(t, {
     exchanges: [exchange('orders', 'topic'), exchange('forgotten', 'direct'), exchange('again', 'fanout')],
-    queues: [waiting('eu', { 'x-dead-letter-exchange': 'again' }), waiting('later'), waiting('lost', { 'x-dead-letter-exchange': 'typo' })],
-    bindings: [line('orders', 'eu', 'order.eu.#'), line('again', 'later')],
+    queues: [
+      queueDefinition('eu', { 'x-dead-letter-exchange': 'again' }),
+      queueDefinition('later'),
+      queueDefinition('lost', { 'x-dead-letter-exchange': 'typo' }),
+    ],
+    bindings: [binding('orders', 'eu', 'order.eu.#'), binding('again', 'later')],
   });
   await queue(t, 'elsewhere');
   const page = await visit(t, '#/graph');
   const graph = page.getByTestId('graph');
   // Objects with the same name are labelled with their virtual host.
   for (const one of [name, '/']) await graph.getByRole('link', { name: new RegExp(`^.AMQP default. direct.* · ${one}$`) }).waitFor();
-  await turned(page, () => page.getByTestId('vhost').selectOption(name));
+  await navigate(page, () => page.getByTestId('vhost').selectOption(name));
   await graph.getByText('order.eu.#').waitFor();
   await graph.getByRole('link', { name: 'forgotten no bindings' }).waitFor();
   await graph.getByRole('link', { name: 'typo missing' }).waitFor();
-  await accessible(page);
+  await assertAccessible(page);
   // A search keeps the matches and everything connected to them, here through a dead letter exchange.
   await page.getByTestId('search-graph').fill('orders');
   await graph.getByRole('link', { name: 'forgotten' }).waitFor({ state: 'detached' });
@@ -44,31 +48,31 @@ test('the graph connects exchanges to queues and highlights dead ends', async (t
 });
 
 test('a consumer appears after its queue and links to its connection', async (t) => {
-  const [name, some] = [await queue(t, 'consumed'), unique('reader').replace(/\d+/g, 'x')];
-  const channel = await (await client(t, some)).createChannel();
+  const [name, prefix] = [await queue(t, 'consumed'), unique('reader').replace(/\d+/g, 'x')];
+  const channel = await (await client(t, prefix)).createChannel();
   await channel.consume(name, () => {});
   const page = await visit(t, '#/graph', { refresh: 1 });
   await page.getByTestId('search-graph').fill(name);
   await page
     .getByTestId('graph')
-    .getByRole('link', { name: `${some} 1 consumer` })
+    .getByRole('link', { name: `${prefix} 1 consumer` })
     .click();
-  await page.getByRole('heading', { name: some }).waitFor();
+  await page.getByRole('heading', { name: prefix }).waitFor();
 });
 
 test('with 500 objects, similar queues collapse into one expandable box', async (t) => {
   const exchanges = Array.from({ length: 20 }, (_, at) => exchange(`service.${at}`, 'topic'));
-  const queues = Array.from({ length: 480 }, (_, at) => waiting(`worker.${at % 20}.${Math.floor(at / 20)}`));
-  const bindings = queues.map(({ name }) => line(`service.${name.split('.')[1]}`, name, name));
+  const queues = Array.from({ length: 480 }, (_, at) => queueDefinition(`worker.${at % 20}.${Math.floor(at / 20)}`));
+  const bindings = queues.map(({ name }) => binding(`service.${name.split('.')[1]}`, name, name));
   const name = await vhost(t, { exchanges, queues, bindings });
   const page = await visit(t, '#/graph');
-  await turned(page, () => page.getByTestId('vhost').selectOption(name));
+  await navigate(page, () => page.getByTestId('vhost').selectOption(name));
   const boxes = page.getByTestId('graph').getByRole('button', { name: '24 queues' });
-  const spots = (count) => page.waitForFunction((want) => document.querySelectorAll('.spot').length === want, count);
-  await spots(40);
+  const waitForBoxes = (count) => page.waitForFunction((want) => document.querySelectorAll('.spot').length === want, count);
+  await waitForBoxes(40);
   assert.equal(await boxes.count(), 20);
   await boxes.filter({ hasText: 'worker.7…' }).click();
   await page.getByTestId('graph').getByRole('link', { name: 'worker.7.23' }).waitFor();
-  await spots(64);
-  await accessible(page);
+  await waitForBoxes(64);
+  await assertAccessible(page);
 });

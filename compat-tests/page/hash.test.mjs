@@ -1,7 +1,7 @@
 // pages/users.js and pages/nodes.js: password hashing, and resetting the statistics of all nodes.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { api, later, path, unique, visit } from './stage.mjs';
+import { api, onCleanup, path, unique, visit } from './harness.mjs';
 
 test('a password is hashed in the format of definitions files', async (t) => {
   const page = await visit(t, '#/users');
@@ -10,7 +10,7 @@ test('a password is hashed in the format of definitions files', async (t) => {
   await page.getByTestId('submit-hash').click();
   const password_hash = await page.getByTestId('hash').textContent();
   const name = unique('hashed');
-  later(t, () => api('DELETE', path`users/${name}`));
+  onCleanup(t, () => api('DELETE', path`users/${name}`));
   await api('PUT', path`users/${name}`, { password_hash, hashing_algorithm: 'rabbit_password_hashing_sha256', tags: 'management' });
   assert.equal((await api('GET', 'whoami', undefined, { name, password: 'söme password' })).name, name);
 });
@@ -18,7 +18,7 @@ test('a password is hashed in the format of definitions files', async (t) => {
 test('the statistics of all nodes are reset together', async (t) => {
   const page = await visit(t, '#/nodes');
   await page.getByTestId('reset-all').click();
-  const asked = page.waitForResponse((response) => response.url().endsWith('/api/reset'));
+  const pending = page.waitForResponse((response) => response.url().endsWith('/api/reset'));
   await page.getByTestId('confirm').click();
-  assert.equal((await asked).status(), 204);
+  assert.equal((await pending).status(), 204);
 });

@@ -1,7 +1,7 @@
 // pages/keys.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, later, path, unique, until, user, visit } from './stage.mjs';
+import { assertAccessible, api, onCleanup, path, unique, until, user, visit } from './harness.mjs';
 
 const skip = (await api('GET', 'leveret/keys')) ? false : 'this broker has no access keys';
 const row = (page, id) => page.getByTestId('table-keys').getByRole('row').filter({ hasText: id });
@@ -14,13 +14,13 @@ test('a key is created, its secret is shown once, and it is deleted', { skip }, 
   await page.getByTestId('submit-add-key').click();
   const secret = await page.getByTestId('key-secret').textContent();
   const id = await page.getByTestId('key-id').textContent();
-  later(t, () => api('DELETE', path`leveret/keys/${id}`));
+  onCleanup(t, () => api('DELETE', path`leveret/keys/${id}`));
   assert.ok(secret.length >= 32);
   await page.getByTestId('key-kept').click();
   await page.getByTestId('dialog').waitFor({ state: 'detached' });
   await row(page, id).getByText(note).waitFor();
   assert.ok(!(await page.content()).includes(secret));
-  await accessible(page);
+  await assertAccessible(page);
   await row(page, id).getByRole('checkbox').check();
   await page.getByTestId('action-keys').click();
   await page.getByTestId('dialog').getByText('are rejected').waitFor();
@@ -31,14 +31,14 @@ test('a key is created, its secret is shown once, and it is deleted', { skip }, 
 
 test('non-administrators create and see only their own keys', { skip }, async (t) => {
   const { id } = await api('POST', 'leveret/keys', { note: unique('of guest') });
-  later(t, () => api('DELETE', path`leveret/keys/${id}`));
+  onCleanup(t, () => api('DELETE', path`leveret/keys/${id}`));
   const page = await visit(t, '#/keys', { as: await user(t, 'management') });
   await page.getByText('There are no access keys.').waitFor();
   await page.locator('[data-testid=section-add-key] > summary').click();
   assert.equal(await page.getByTestId('field-user').count(), 0);
   await page.getByTestId('submit-add-key').click();
   const own = await page.getByTestId('key-id').textContent();
-  later(t, () => api('DELETE', path`leveret/keys/${own}`));
+  onCleanup(t, () => api('DELETE', path`leveret/keys/${own}`));
   await page.getByTestId('key-kept').click();
   await row(page, own).waitFor();
   assert.equal(await row(page, id).count(), 0);

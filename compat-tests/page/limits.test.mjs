@@ -1,14 +1,14 @@
 // pages/limits.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, later, path, unique, until, user, visit } from './stage.mjs';
+import { assertAccessible, api, onCleanup, path, unique, until, user, visit } from './harness.mjs';
 
 const summary = (page, kind) => page.locator(`[data-testid=add-${kind}-limit]`);
 
 test('limits of virtual hosts and users are set, edited and cleared', async (t) => {
   const vhost = unique('limited');
   await api('PUT', path`vhosts/${vhost}`, {});
-  later(t, () => api('DELETE', path`vhosts/${vhost}`));
+  onCleanup(t, () => api('DELETE', path`vhosts/${vhost}`));
   const { name } = await user(t, '');
   const page = await visit(t, '#/limits');
   /** Opens the form, which starts collapsed if limits already exist. */
@@ -31,7 +31,7 @@ test('limits of virtual hosts and users are set, edited and cleared', async (t) 
   await users.getByTestId('submit-set-user-limit').click();
   const row = page.locator('tr').filter({ hasText: name });
   await row.getByText('34', { exact: true }).waitFor();
-  await accessible(page);
+  await assertAccessible(page);
   await row.getByRole('button', { name: 'Edit' }).click();
   await page.getByTestId('dialog').getByTestId('field-max-connections').fill('0');
   await page.getByTestId('dialog').getByTestId('submit-user-limits').click();

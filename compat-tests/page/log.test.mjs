@@ -1,29 +1,29 @@
 // pages/log.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, later, path, unique, user, visit } from './stage.mjs';
+import { assertAccessible, api, onCleanup, path, unique, user, visit } from './harness.mjs';
 
 const skip = (await api('GET', 'leveret/log?count=1')) ? false : 'this broker does not show its log';
 
 /** Causes a log line that contains this name. */
-async function written(t, name) {
+async function causeLogLine(t, name) {
   await api('PUT', path`vhosts/${name}`, {});
-  later(t, () => api('DELETE', path`vhosts/${name}`));
+  onCleanup(t, () => api('DELETE', path`vhosts/${name}`));
 }
 
 test('new lines appear automatically and can be filtered by text', { skip }, async (t) => {
   const [one, other, third] = [unique('one'), unique('other'), unique('third')];
-  await written(t, one);
+  await causeLogLine(t, one);
   const page = await visit(t, '#/log');
   const lines = page.getByRole('log');
   await lines.getByText(one).first().waitFor();
-  await written(t, other);
+  await causeLogLine(t, other);
   await lines.getByText(other).first().waitFor();
-  await accessible(page);
+  await assertAccessible(page);
   await page.getByTestId('log-text').fill(third);
   await page.getByTestId('log-text').press('Enter');
   await page.getByText('No lines match the filter.').waitFor();
-  await written(t, third);
+  await causeLogLine(t, third);
   await lines.getByText(third).first().waitFor();
   assert.equal(await lines.getByText(other).count(), 0);
 });
@@ -32,7 +32,7 @@ test('lines can be filtered by level, and lines buffered during a pause appear o
   const [one, other, stranger] = [unique('one'), unique('other'), unique('stranger')];
   const page = await visit(t, '#/log');
   await page.getByTestId('log-hold').click();
-  await written(t, one);
+  await causeLogLine(t, one);
   const file = page.waitForResponse((response) => response.url().includes('/api/leveret/log?after='));
   await (await file).finished();
   assert.equal(await page.getByRole('log').getByText(one).count(), 0);
@@ -40,7 +40,7 @@ test('lines can be filtered by level, and lines buffered during a pause appear o
   await page.getByRole('log').getByText(one).first().waitFor();
   await page.getByTestId('log-level').selectOption('warning');
   await page.getByRole('log').getByText(one).first().waitFor({ state: 'detached' });
-  await written(t, other);
+  await causeLogLine(t, other);
   // A failed login is logged as a warning.
   await api('GET', 'whoami', undefined, { name: stranger, password: '' }).catch(() => {});
   await page.getByRole('log').getByText(stranger).first().waitFor();

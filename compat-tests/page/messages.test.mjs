@@ -3,14 +3,14 @@ import assert from 'node:assert/strict';
 import { readFile } from 'node:fs/promises';
 import { test } from 'node:test';
 import { gunzipSync, gzipSync } from 'node:zlib';
-import { accessible, api, isLeveret, path, publish, queue, said, until, user, visit } from './stage.mjs';
+import { assertAccessible, api, isLeveret, path, publish, queue, waitForToast, until, user, visit } from './harness.mjs';
 
-const skip = (await isLeveret()) ? false : 'only Leveret shows messages without taking them';
+const skip = (await isLeveret()) ? false : 'only Leveret can browse messages';
 const at = (name) => path`queues/${'/'}/${name}`;
 const address = (name, query = '') => `#/${at(name)}/messages${query}`;
-const shown = (name, query = '') => api('GET', `leveret/${at(name)}/messages${query}`);
+const peek = (name, query = '') => api('GET', `leveret/${at(name)}/messages${query}`);
 const rows = (page) => page.getByTestId('table-messages').locator('tbody tr');
-const lines = (page, count) =>
+const waitForRows = (page, count) =>
   page.waitForFunction((want) => document.querySelectorAll('[data-testid=table-messages] tbody tr').length === want, count);
 
 /** Publishes bytes. */
@@ -30,34 +30,34 @@ test('messages can be browsed, filtered and paged without being consumed or coun
   );
   const page = await visit(t, `#/${at(name)}`);
   await page.getByTestId('queue-parts').getByRole('link', { name: 'Messages' }).click();
-  await lines(page, 50);
+  await waitForRows(page, 50);
   await page.getByTestId('next').click();
-  await lines(page, 10);
+  await waitForRows(page, 10);
   await page.getByText('‹ Previous').click();
-  await lines(page, 50);
+  await waitForRows(page, 50);
   await page
     .getByTestId('field-header')
     .or(page.getByLabel('Header', { exact: true }))
     .first()
     .fill('tenant=odd');
   await page.getByTestId('submit-look').click();
-  await lines(page, 30);
+  await waitForRows(page, 30);
   // The filter is part of the URL, so it survives a reload.
   await page.reload();
-  await lines(page, 30);
-  await accessible(page);
+  await waitForRows(page, 30);
+  await assertAccessible(page);
   await page.getByTestId('columns-messages').click();
   await page.getByTestId('dialog').getByLabel('tenant').check();
   await page.getByRole('button', { name: 'Done' }).click();
   await page.locator('th[data-column="header tenant"]').waitFor();
-  assert.ok((await shown(name)).items.every((item) => item.acquired_count === 0 && !item.redelivered));
+  assert.ok((await peek(name)).items.every((item) => item.acquired_count === 0 && !item.redelivered));
 });
 
 test('times use the browser’s time zone, and an invalid time shows an error', { skip }, async (t) => {
   const begun = Date.now();
   const name = await queue(t, 'time', { messages: 2 });
   const page = await visit(t, address(name), { expected: ['400'], timezoneId: 'Asia/Tokyo' });
-  await lines(page, 2);
+  await waitForRows(page, 2);
   const local = new Date(begun + 9 * 3_600_000 - 60_000).toISOString().slice(0, 16).replace('T', ' ');
   await page.getByTestId('field-until').fill(local);
   await page.getByTestId('submit-look').click();
@@ -66,7 +66,7 @@ test('times use the browser’s time zone, and an invalid time shows an error', 
   await page.getByTestId('field-until').fill('');
   await page.getByTestId('field-since').fill(local);
   await page.getByTestId('submit-look').click();
-  await lines(page, 2);
+  await waitForRows(page, 2);
   await page.getByTestId('field-since').fill('yesterday');
   await page.getByTestId('submit-look').click();
   await page.getByTestId('notice').getByText('yesterday').waitFor();
@@ -81,7 +81,7 @@ test('a body can be shown as JSON, text, hex or base64, decompressed, and downlo
   // This body is longer than the list loads, and is truncated inside a multi-byte character.
   await publish(name, `x${'é'.repeat(20_000)} the end`);
   const page = await visit(t, address(name));
-  await lines(page, 4);
+  await waitForRows(page, 4);
   await page.getByTestId('show-message').first().click();
   const dialog = page.getByTestId('dialog');
   const body = dialog.locator('pre');
@@ -116,7 +116,7 @@ test('a message can be copied as a curl command', { skip }, async (t) => {
   const page = await visit(t, address(name), { permissions: ['clipboard-read', 'clipboard-write'] });
   await page.getByTestId('show-message').click();
   await page.getByTestId('copy-command').click();
-  await said(page, '');
+  await waitForToast(page, '');
   const text = await page.evaluate(() => navigator.clipboard.readText());
   assert.match(text, /^curl -u 'guest' .*\/api\/exchanges\/%2F\/amq.default\/publish' <<'MESSAGE'\n/);
   const body = JSON.parse(text.split('\n')[1]);
@@ -136,18 +136,18 @@ test('an edited message is republished with its original compression', { skip },
   await form.getByTestId('field-target').selectOption({ label: 'Another exchange…' });
   await form.getByTestId('field-routing_key').fill(other);
   await form.getByTestId('submit-publish').click();
-  await until(async () => (await shown(other)).items.length === 1);
-  const [sent] = (await shown(other)).items;
+  await until(async () => (await peek(other)).items.length === 1);
+  const [sent] = (await peek(other)).items;
   assert.equal(gunzipSync(Buffer.from(sent.payload, 'base64')).toString(), '{"count":2}');
   assert.deepEqual(sent.properties.headers, { tries: 1 });
   assert.equal(sent.properties.message_id, 'm1');
-  assert.equal((await shown(name)).items.length, 1);
+  assert.equal((await peek(name)).items.length, 1);
 });
 
 test('selected messages and all matches are copied to another queue in order', { skip }, async (t) => {
   const [name, other] = [await queue(t, 'from', { messages: 3 }), await queue(t, 'to')];
   const page = await visit(t, address(name), { expected: ['404'] });
-  await lines(page, 3);
+  await waitForRows(page, 3);
   await rows(page).nth(1).getByRole('checkbox').check();
   await page.getByRole('button', { name: 'Copy…' }).click();
   await page.getByTestId('field-to').fill(`${other}x`);
@@ -155,64 +155,64 @@ test('selected messages and all matches are copied to another queue in order', {
   await page.getByTestId('form-error').getByText('does not exist in virtual host').waitFor();
   await page.getByTestId('field-to').fill(other);
   await page.getByTestId('submit-copy').click();
-  await until(async () => (await shown(other)).items.length === 1);
-  assert.equal((await shown(other)).items[0].payload, '{"at":2}');
+  await until(async () => (await peek(other)).items.length === 1);
+  assert.equal((await peek(other)).items[0].payload, '{"at":2}');
   await page.getByTestId('copy-all').click();
   await page.getByTestId('dialog').getByRole('heading', { name: 'Copy 3 messages' }).waitFor();
   await page.getByTestId('field-to').fill(other);
   await page.getByTestId('submit-copy').click();
-  await until(async () => (await shown(other)).items.length === 4);
+  await until(async () => (await peek(other)).items.length === 4);
   assert.deepEqual(
-    (await shown(other)).items.map((item) => item.payload),
+    (await peek(other)).items.map((item) => item.payload),
     ['{"at":2}', '{"at":1}', '{"at":2}', '{"at":3}'],
   );
-  assert.equal((await shown(name)).items.length, 3);
+  assert.equal((await peek(name)).items.length, 3);
 });
 
 /** Whether the broker can remove individual messages. */
-async function picks(name) {
-  const { items } = await shown(name, '?count=1');
+async function canRemoveMessages(name) {
+  const { items } = await peek(name, '?count=1');
   return items[0].set !== undefined;
 }
-const chosen = (page, label) => page.getByTestId('action-messages').filter({ hasText: label });
-const done = (page) => chosen(page, 'Copy').waitFor({ state: 'detached' });
+const actionButton = (page, label) => page.getByTestId('action-messages').filter({ hasText: label });
+const waitForAction = (page) => actionButton(page, 'Copy').waitFor({ state: 'detached' });
 
 test('selected messages are deleted, moved and redriven, and the others keep their order', { skip }, async (t) => {
   const [name, other] = [await queue(t, 'chosen', { messages: 5 }), await queue(t, 'other')];
-  if (!(await picks(name))) return t.skip('this broker takes out no chosen messages');
-  const payloads = async (of) => (await shown(of)).items.map((item) => JSON.parse(item.payload).at);
+  if (!(await canRemoveMessages(name))) return t.skip('this broker cannot remove individual messages');
+  const payloads = async (of) => (await peek(of)).items.map((item) => JSON.parse(item.payload).at);
   const page = await visit(t, address(name));
-  await lines(page, 5);
+  await waitForRows(page, 5);
   await rows(page).nth(1).getByRole('checkbox').check();
-  await chosen(page, 'Delete').click();
+  await actionButton(page, 'Delete').click();
   await page.getByTestId('confirm').getByText('Delete 1 message').click();
-  await done(page);
-  await lines(page, 4);
+  await waitForAction(page);
+  await waitForRows(page, 4);
   assert.deepEqual(await payloads(name), [1, 3, 4, 5]);
   for (const at_ of [1, 3]) await rows(page).nth(at_).getByRole('checkbox').check();
-  await chosen(page, 'Move').click();
+  await actionButton(page, 'Move').click();
   await page.getByTestId('field-to').fill(other);
   await page.getByTestId('submit-move-chosen').click();
-  await done(page);
-  await lines(page, 2);
+  await waitForAction(page);
+  await waitForRows(page, 2);
   assert.deepEqual(await payloads(name), [1, 4]);
   assert.deepEqual(await payloads(other), [3, 5]);
-  const home = await queue(t, 'home', { messages: 1, arguments: { 'x-dead-letter-exchange': '', 'x-dead-letter-routing-key': name } });
-  await api('POST', `${at(home)}/get`, { count: 1, ackmode: 'reject_requeue_false', encoding: 'auto' });
-  await until(async () => (await shown(name)).items.length === 3);
+  const source = await queue(t, 'home', { messages: 1, arguments: { 'x-dead-letter-exchange': '', 'x-dead-letter-routing-key': name } });
+  await api('POST', `${at(source)}/get`, { count: 1, ackmode: 'reject_requeue_false', encoding: 'auto' });
+  await until(async () => (await peek(name)).items.length === 3);
   await page.getByTestId('submit-look').click();
-  await lines(page, 3);
+  await waitForRows(page, 3);
   await page.getByLabel('Select all messages').check();
-  await chosen(page, 'Redrive').click();
+  await actionButton(page, 'Redrive').click();
   await page.getByTestId('dialog').getByText('2 messages without a source queue will stay here.').waitFor();
   await page.getByTestId('confirm').click();
-  await lines(page, 2);
-  assert.deepEqual(await payloads(home), [1]);
+  await waitForRows(page, 2);
+  assert.deepEqual(await payloads(source), [1]);
 });
 
 test('an edited message can replace the original', { skip }, async (t) => {
   const name = await queue(t, 'replaced', { messages: 2 });
-  if (!(await picks(name))) return t.skip('this broker takes out no chosen messages');
+  if (!(await canRemoveMessages(name))) return t.skip('this broker cannot remove individual messages');
   const page = await visit(t, address(name));
   await page.getByTestId('show-message').first().click();
   await page.getByTestId('edit').click();
@@ -220,21 +220,21 @@ test('an edited message can replace the original', { skip }, async (t) => {
   await form.getByTestId('field-payload').fill('better');
   await form.getByTestId('field-old').selectOption('goes');
   await form.getByTestId('submit-publish').click();
-  await until(async () => (await shown(name)).items.map((item) => item.payload).join() === '{"at":2},better');
+  await until(async () => (await peek(name)).items.map((item) => item.payload).join() === '{"at":2},better');
 });
 
 test('all matching messages are moved, and the others stay', { skip }, async (t) => {
   const [name, other] = [await queue(t, 'moved from'), await queue(t, 'moved to')];
   for (let one = 1; one <= 6; one += 1) await publish(name, String(one), { headers: { tenant: one % 2 ? 'odd' : 'even' } });
   const page = await visit(t, address(name, '?header=tenant%3Dodd'));
-  await lines(page, 3);
+  await waitForRows(page, 3);
   await page.getByTestId('move-all').click();
   await page.getByTestId('dialog').getByText('3 messages').waitFor();
   await page.getByTestId('field-to').fill(other);
   await page.getByTestId('submit-move').click();
-  await until(async () => (await shown(other)).items.length === 3 && (await shown(name)).items.length === 3);
+  await until(async () => (await peek(other)).items.length === 3 && (await peek(name)).items.length === 3);
   assert.deepEqual(
-    (await shown(other)).items.map((item) => item.payload),
+    (await peek(other)).items.map((item) => item.payload),
     ['1', '3', '5'],
   );
   await page.getByText('No messages match the filter.').waitFor();
@@ -249,7 +249,7 @@ test('delayed messages show when they become visible, and a user without read pe
   const page = await visit(t, address(name));
   await page.getByText('No ready messages.').waitFor();
   await page.getByTestId('state-delayed').click();
-  await lines(page, 1);
+  await waitForRows(page, 1);
   await page.locator('th[data-column=visible_at]').waitFor();
   const other = await user(t, 'management');
   await api('PUT', path`permissions/${'/'}/${other.name}`, { configure: '', write: '', read: '' });
@@ -267,7 +267,7 @@ test('a long consumed message is loaded in full, and streams can be browsed', { 
   const stream = await queue(t, 'stream', { messages: 2, arguments: { 'x-queue-type': 'stream' } });
   await page.evaluate((to) => (location.hash = to), address(stream));
   await page.getByRole('heading', { name: stream }).waitFor();
-  await lines(page, 2);
+  await waitForRows(page, 2);
   assert.equal(await page.getByTestId('queue-parts').getByRole('link', { name: 'Rewind' }).count(), 0);
 });
 
@@ -291,7 +291,7 @@ test('a long message that was consumed after listing is shown truncated and cann
   const name = await queue(t, 'gone');
   await publish(name, `the beginning ${'x'.repeat(20_000)}`);
   const page = await visit(t, address(name));
-  await lines(page, 1);
+  await waitForRows(page, 1);
   await api('POST', `${at(name)}/get`, { count: 1, ackmode: 'ack_requeue_false', encoding: 'auto' });
   await page.getByTestId('show-message').click();
   await page.getByText('was consumed or dropped').waitFor();

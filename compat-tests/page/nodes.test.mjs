@@ -1,14 +1,14 @@
 // pages/nodes.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, isLeveret, path, queue, said, user, visit } from './stage.mjs';
+import { assertAccessible, api, isLeveret, path, queue, waitForToast, user, visit } from './harness.mjs';
 
 const name = async () => (await api('GET', 'overview')).node;
 
 test('a node’s page shows the resource usage and limits from the API', async (t) => {
   const node = await name();
   const page = await visit(t, '#/nodes');
-  await accessible(page);
+  await assertAccessible(page);
   // Mock a broker that reports a memory breakdown.
   await page.route('**/api/nodes/*/memory', (route) => route.fulfill({ json: { memory: { binary: 3 << 20, queue_procs: 1 << 20 } } }));
   const answer = page.waitForResponse((response) => response.url().includes(`/api/${path`nodes/${node}`}?`));
@@ -26,7 +26,7 @@ test('a node’s page shows the resource usage and limits from the API', async (
   await page.getByRole('button', { name: 'Update' }).click();
   await page.locator('[data-testid=section-node-advanced] > summary').click();
   await page.getByTestId('section-node-advanced').getByText('rabbitmq_management', { exact: true }).waitFor();
-  await accessible(page);
+  await assertAccessible(page);
 });
 
 test('the statistics of a node are reset', async (t) => {
@@ -35,11 +35,11 @@ test('the statistics of a node are reset', async (t) => {
   await page.getByTestId('reset').click();
   await page.getByTestId('dialog').getByText('messages are not affected').waitFor();
   await page.getByTestId('confirm').click();
-  await said(page, '');
+  await waitForToast(page, '');
 });
 
 test('the Nodes page shows queue leaders, unreachable nodes and replication lag', async (t) => {
-  if (!(await isLeveret())) return t.skip('of Leveret');
+  if (!(await isLeveret())) return t.skip('needs Leveret');
   await queue(t, 'replicated');
   const page = await visit(t, '#/', { as: null });
   const [own] = await api('GET', 'nodes');
@@ -63,7 +63,7 @@ test('the Nodes page shows queue leaders, unreachable nodes and replication lag'
   await page.getByText('This node is not responding.').waitFor();
   await replicas.getByText('rabbit@lost is down').waitFor();
   assert.equal(await page.getByTestId('limits').count(), 0);
-  await accessible(page);
+  await assertAccessible(page);
 });
 
 test('the Nodes page requires the monitoring tag', async (t) => {

@@ -3,11 +3,11 @@ import assert from 'node:assert/strict';
 import { readFile } from 'node:fs/promises';
 import { test } from 'node:test';
 import { gzipSync } from 'node:zlib';
-import { accessible, api, isLeveret, later, path, queue, unique, until, url, user, visit } from './stage.mjs';
+import { assertAccessible, api, isLeveret, onCleanup, path, queue, unique, until, url, user, visit } from './harness.mjs';
 
 test('a wrong password shows an error message', async (t) => {
   const refusal = await fetch(new URL('api/whoami', url), { headers: { authorization: `Basic ${btoa('nobody:wrong')}` } });
-  if (refusal.headers.has('www-authenticate')) return t.skip('with this broker the browser itself asks again');
+  if (refusal.headers.has('www-authenticate')) return t.skip('this broker triggers the login prompt of the browser');
   const page = await visit(t, '#/queues', { as: null, expected: ['401'] });
   await page.fill('[name=username]', 'nobody');
   await page.fill('[name=password]', 'wrong');
@@ -22,10 +22,10 @@ test('the overview shows the statistics from the API', async (t) => {
   const queues = page.getByTestId('total-queues').locator('b');
   await until(async () => {
     const { queue_totals: totals, object_totals: objects } = await api('GET', 'overview');
-    const figures = [totals.messages_ready, objects.queues].map((figure) => figure.toLocaleString('en'));
-    return figures.join() === [await ready.textContent(), await queues.textContent()].join();
-  }, 'the figures are the API’s');
-  await accessible(page);
+    const counts = [totals.messages_ready, objects.queues].map((count) => count.toLocaleString('en'));
+    return counts.join() === [await ready.textContent(), await queues.textContent()].join();
+  }, 'the counts match the API');
+  await assertAccessible(page);
 });
 
 test('a chart’s cursor can be moved with the keyboard', async (t) => {
@@ -46,7 +46,7 @@ test('a queue with messages and no consumers is listed as needing attention', as
   // The queue must not be listed when another virtual host is selected.
   const vhost = unique('vhost');
   await api('PUT', path`vhosts/${vhost}`, {});
-  later(t, () => api('DELETE', path`vhosts/${vhost}`));
+  onCleanup(t, () => api('DELETE', path`vhosts/${vhost}`));
   const page = await visit(t);
   const attention = page.getByTestId('attention');
   const fullest = await api('GET', 'queues?page=1&page_size=5&sort=messages&sort_reverse=true');
@@ -112,9 +112,9 @@ test('an unreachable broker is reported, and the last data stays visible', async
   await page.route('**/api/**', (route) => route.abort());
   await page.getByTestId('notice').getByText('Cannot reach the broker.').waitFor();
   assert.ok(await page.getByTestId('chart-lengths').isVisible());
-  const asked = page.waitForRequest('**/api/overview*');
+  const pending = page.waitForRequest('**/api/overview*');
   await page.getByTestId('retry').click();
-  await asked;
+  await pending;
   await page.unroute('**/api/**');
   // Wait for the automatic retry, because the button might disappear before a click.
   await page.getByTestId('retry').waitFor({ state: 'detached' });
@@ -155,7 +155,7 @@ test('a link opened in another tab needs no login', async (t) => {
 });
 
 test('health check findings are shown first and link to their subject', async (t) => {
-  if (!(await isLeveret())) return t.skip('of Leveret');
+  if (!(await isLeveret())) return t.skip('needs Leveret');
   await queue(t, 'dead', { messages: 1 });
   const page = await visit(t, '#/', { as: null });
   const finding = {

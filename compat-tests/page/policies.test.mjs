@@ -1,20 +1,20 @@
 // pages/policies.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, later, path, queue, unique, until, user, visit } from './stage.mjs';
+import { assertAccessible, api, onCleanup, path, queue, unique, until, user, visit } from './harness.mjs';
 
 const at = (name, scope = 'policies') => path`${scope}/${'/'}/${name}`;
 
 /** Creates a policy that is deleted when the test ends. */
-async function policy(t, about, body, scope) {
-  const name = unique(about);
+async function policy(t, label, body, scope) {
+  const name = unique(label);
   await api('PUT', at(name, scope), body);
-  later(t, () => api('DELETE', at(name, scope)));
+  onCleanup(t, () => api('DELETE', at(name, scope)));
   return name;
 }
 
 /** Opens the form that adds a policy. */
-async function adding(page, scope = 'policies') {
+async function openAddForm(page, scope = 'policies') {
   const part = page.getByTestId(`add-${scope}`);
   await part.locator('summary').first().click();
   await part.getByTestId('field-vhost').selectOption('/');
@@ -22,23 +22,23 @@ async function adding(page, scope = 'policies') {
 }
 
 test('the preview shows the objects that a policy matches and the policies that compete with it', async (t) => {
-  const some = unique('some');
-  for (const about of ['a', 'b', 'c']) {
-    await api('PUT', path`queues/${'/'}/${`${some}.${about}`}`, { durable: true });
-    later(t, () => api('DELETE', path`queues/${'/'}/${`${some}.${about}`}`));
+  const prefix = unique('some');
+  for (const label of ['a', 'b', 'c']) {
+    await api('PUT', path`queues/${'/'}/${`${prefix}.${label}`}`, { durable: true });
+    onCleanup(t, () => api('DELETE', path`queues/${'/'}/${`${prefix}.${label}`}`));
   }
-  await api('PUT', path`exchanges/${'/'}/${`${some}.x`}`, { type: 'direct', durable: true });
-  later(t, () => api('DELETE', path`exchanges/${'/'}/${`${some}.x`}`));
+  await api('PUT', path`exchanges/${'/'}/${`${prefix}.x`}`, { type: 'direct', durable: true });
+  onCleanup(t, () => api('DELETE', path`exchanges/${'/'}/${`${prefix}.x`}`));
   const definition = { 'max-length': 5 };
-  const higher = await policy(t, 'higher', { pattern: `^${some}\\.a$`, 'apply-to': 'queues', priority: 9, definition });
-  const equal = await policy(t, 'equal', { pattern: `^${some}\\.b$`, 'apply-to': 'queues', priority: 3, definition });
+  const higher = await policy(t, 'higher', { pattern: `^${prefix}\\.a$`, 'apply-to': 'queues', priority: 9, definition });
+  const equal = await policy(t, 'equal', { pattern: `^${prefix}\\.b$`, 'apply-to': 'queues', priority: 3, definition });
   const name = unique('policy');
-  later(t, () => api('DELETE', at(name)));
+  onCleanup(t, () => api('DELETE', at(name)));
   const page = await visit(t, '#/policies');
-  const part = await adding(page);
+  const part = await openAddForm(page);
   const preview = part.getByTestId('preview');
   await part.getByTestId('field-name').fill(name);
-  await part.getByTestId('field-pattern').fill(`^${some}`);
+  await part.getByTestId('field-pattern').fill(`^${prefix}`);
   await part.getByTestId('field-priority').fill('3');
   await preview.getByText('3 queues and 1 exchange').waitFor();
   await preview.getByTestId('higher').getByText(higher).waitFor();
@@ -52,13 +52,13 @@ test('the preview shows the objects that a policy matches and the policies that 
   await part.getByLabel('Name 1').fill('max-length');
   await part.getByTestId('field-priority').fill('4');
   await preview.getByTestId('equal').waitFor({ state: 'detached' });
-  await accessible(page);
+  await assertAccessible(page);
   await part.getByTestId('submit-add-policies').click();
   await until(() => api('GET', at(name)));
   assert.deepEqual(await api('GET', at(name)), {
     vhost: '/',
     name,
-    pattern: `^${some}`,
+    pattern: `^${prefix}`,
     'apply-to': 'queues',
     definition: { 'max-length': 20 },
     priority: 4,
@@ -86,9 +86,9 @@ test('a policy is shown with the objects it matches, and can be updated and dele
 
 test('operator policies are set by administrators', async (t) => {
   const name = unique('operator');
-  later(t, () => api('DELETE', at(name, 'operator-policies')));
+  onCleanup(t, () => api('DELETE', at(name, 'operator-policies')));
   const page = await visit(t, '#/policies', { expected: ['400'] });
-  const part = await adding(page, 'operator-policies');
+  const part = await openAddForm(page, 'operator-policies');
   await part.getByTestId('field-name').fill(name);
   await part.getByTestId('field-pattern').fill('^no-such-queue$');
   await part.getByTestId('submit-add-operator-policies').click();

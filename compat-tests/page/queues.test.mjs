@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { readFile } from 'node:fs/promises';
 import { test } from 'node:test';
-import { accessible, api, later, path, publish, queue, unique, until, user, visit } from './stage.mjs';
+import { assertAccessible, api, onCleanup, path, publish, queue, unique, until, user, visit } from './harness.mjs';
 
 const at = (name) => path`queues/${'/'}/${name}`;
 const address = (name) => `#/${at(name)}`;
@@ -13,24 +13,24 @@ const rows = (page, count) =>
   page.waitForFunction((want) => document.querySelectorAll('[data-testid=table-queues] tbody tr').length === want, count);
 
 /** Expands a collapsed section. */
-const unfold = async (page, id) => {
+const expand = async (page, id) => {
   await page.locator(`[data-testid=section-${id}] > summary`).click();
   return page.getByTestId(`section-${id}`);
 };
 
 test('the queue list can be searched and sorted', async (t) => {
-  const some = unique('some');
-  for (const [about, count] of [
+  const prefix = unique('some');
+  for (const [label, count] of [
     ['a', 1],
     ['b', 3],
     ['c', 2],
   ]) {
-    await api('PUT', at(`${some}.${about}`), { durable: true });
-    later(t, () => api('DELETE', at(`${some}.${about}`)));
-    for (let left = count; left > 0; left -= 1) await publish(`${some}.${about}`, 'x');
+    await api('PUT', at(`${prefix}.${label}`), { durable: true });
+    onCleanup(t, () => api('DELETE', at(`${prefix}.${label}`)));
+    for (let left = count; left > 0; left -= 1) await publish(`${prefix}.${label}`, 'x');
   }
   const page = await visit(t, '#/queues');
-  await page.getByTestId('search-queues').fill(some);
+  await page.getByTestId('search-queues').fill(prefix);
   const names = page.locator('[data-testid=table-queues] tbody a');
   const shown = (...want) =>
     page.waitForFunction(
@@ -44,49 +44,49 @@ test('the queue list can be searched and sorted', async (t) => {
   await page.locator('th[data-column=messages] button').click();
   await shown('a', 'c', 'b');
   await page.getByLabel('Regex').check();
-  await page.getByTestId('search-queues').fill(`${some}.[ab]$`);
+  await page.getByTestId('search-queues').fill(`${prefix}.[ab]$`);
   await shown('a', 'b');
-  await accessible(page);
+  await assertAccessible(page);
   await names.first().click();
-  await page.getByRole('heading', { name: `${some}.a` }).waitFor();
+  await page.getByRole('heading', { name: `${prefix}.a` }).waitFor();
 });
 
 test('search conditions filter queues and can be saved as a view', async (t) => {
-  const some = unique('conditions');
-  for (const [about, count] of [
+  const prefix = unique('conditions');
+  for (const [label, count] of [
     ['a', 0],
     ['b', 1],
     ['c', 3],
   ]) {
-    await api('PUT', at(`${some}.${about}`), { durable: true });
-    later(t, () => api('DELETE', at(`${some}.${about}`)));
-    for (let left = count; left > 0; left -= 1) await publish(`${some}.${about}`, 'x');
+    await api('PUT', at(`${prefix}.${label}`), { durable: true });
+    onCleanup(t, () => api('DELETE', at(`${prefix}.${label}`)));
+    for (let left = count; left > 0; left -= 1) await publish(`${prefix}.${label}`, 'x');
   }
-  await until(async () => (await messages(`${some}.c`)) === 3 && (await messages(`${some}.b`)) === 1);
+  await until(async () => (await messages(`${prefix}.c`)) === 3 && (await messages(`${prefix}.b`)) === 1);
   const page = await visit(t, '#/queues');
   const search = page.getByTestId('search-queues');
-  await search.fill(`${some} ready>1 consumers=0`);
+  await search.fill(`${prefix} ready>1 consumers=0`);
   await rows(page, 1);
-  await page.getByRole('link', { name: `${some}.c` }).waitFor();
-  await search.fill(`${some} type:classic messages<3`);
+  await page.getByRole('link', { name: `${prefix}.c` }).waitFor();
+  await search.fill(`${prefix} type:classic messages<3`);
   await rows(page, 2);
   await page.getByTestId('views-queues').click();
   await page.getByTestId('field-name').last().fill('Small ones');
   await page.getByTestId('submit-view').click();
   await page.getByRole('button', { name: 'Cancel' }).click();
-  await search.fill(some);
+  await search.fill(prefix);
   await rows(page, 3);
   await page.reload();
   await page.getByTestId('views-queues').click();
   await page.getByTestId('view').filter({ hasText: 'Small ones' }).click();
   await rows(page, 2);
-  assert.equal(await search.inputValue(), `${some} type:classic messages<3`);
+  assert.equal(await search.inputValue(), `${prefix} type:classic messages<3`);
 });
 
 test('a message can be saved as a template and published again', async (t) => {
   const name = await queue(t, 'template');
   const page = await visit(t, address(name));
-  let part = await unfold(page, 'queue-publish');
+  let part = await expand(page, 'queue-publish');
   await part.getByTestId('field-payload').fill('{"again":true}');
   await part.getByTestId('field-headers').getByLabel('Name 1').fill('tenant');
   await part.getByTestId('field-headers').getByLabel('Value 1').fill('t1');
@@ -126,34 +126,34 @@ test('selected columns are remembered, and the table exports as CSV', async (t) 
 });
 
 test('selected queues are purged and deleted after a confirmation that counts their messages', async (t) => {
-  const some = unique('bulk');
-  for (const about of ['a', 'b']) {
-    await api('PUT', at(`${some}.${about}`), { durable: true });
-    later(t, () => api('DELETE', at(`${some}.${about}`)));
-    await publish(`${some}.${about}`, 'x');
+  const prefix = unique('bulk');
+  for (const label of ['a', 'b']) {
+    await api('PUT', at(`${prefix}.${label}`), { durable: true });
+    onCleanup(t, () => api('DELETE', at(`${prefix}.${label}`)));
+    await publish(`${prefix}.${label}`, 'x');
   }
-  await until(async () => (await messages(`${some}.a`)) === 1 && (await messages(`${some}.b`)) === 1);
+  await until(async () => (await messages(`${prefix}.a`)) === 1 && (await messages(`${prefix}.b`)) === 1);
   const page = await visit(t, '#/queues');
-  await page.getByTestId('search-queues').fill(some);
+  await page.getByTestId('search-queues').fill(prefix);
   await rows(page, 2);
   await page.getByLabel('Select all queues').check();
   await page.getByTestId('action-queues').filter({ hasText: 'Purge' }).click();
   await page.getByTestId('dialog').getByText('2 messages').waitFor();
   await page.getByTestId('confirm').click();
-  await until(async () => (await messages(`${some}.a`)) === 0 && (await messages(`${some}.b`)) === 0);
+  await until(async () => (await messages(`${prefix}.a`)) === 0 && (await messages(`${prefix}.b`)) === 0);
   await page.getByTestId('action-queues').first().waitFor({ state: 'detached' });
-  await page.getByLabel(`Select ${some}.a`).check();
+  await page.getByLabel(`Select ${prefix}.a`).check();
   await page.getByTestId('action-queues').filter({ hasText: 'Delete' }).click();
   await page.getByTestId('confirm').click();
-  await until(async () => (await api('GET', at(`${some}.a`))) === null);
-  assert.ok(await api('GET', at(`${some}.b`)));
+  await until(async () => (await api('GET', at(`${prefix}.a`))) === null);
+  assert.ok(await api('GET', at(`${prefix}.b`)));
 });
 
 test('a queue is added with suggested arguments, and a partly filled form survives refreshes', async (t) => {
   const name = unique('added');
-  later(t, () => api('DELETE', at(name)));
+  onCleanup(t, () => api('DELETE', at(name)));
   const page = await visit(t, '#/queues', { refresh: 1 });
-  const part = await unfold(page, 'add-queue');
+  const part = await expand(page, 'add-queue');
   await part.getByTestId('field-type').selectOption('quorum');
   await part.getByTestId('field-name').fill(name);
   // Two refreshes of the list must not affect the form or the focus.
@@ -174,7 +174,7 @@ test('a queue is added with suggested arguments, and a partly filled form surviv
 test('a rejected declaration shows the broker’s error message', async (t) => {
   const name = await queue(t, 'there');
   const page = await visit(t, '#/queues', { expected: ['400'] });
-  const part = await unfold(page, 'add-queue');
+  const part = await expand(page, 'add-queue');
   await part.getByTestId('field-type').selectOption('quorum');
   await part.getByTestId('field-name').fill(name);
   await part.getByTestId('submit-add-queue').click();
@@ -184,7 +184,7 @@ test('a rejected declaration shows the broker’s error message', async (t) => {
 test('messages are published, fetched intact, and removed', async (t) => {
   const name = await queue(t, 'messages');
   const page = await visit(t, address(name));
-  const publishing = await unfold(page, 'queue-publish');
+  const publishing = await expand(page, 'queue-publish');
   await publishing.getByTestId('field-payload').fill('{"order":12345678901234567890,"name":"<b>Ada</b>"}');
   await publishing.getByRole('button', { name: 'content_type' }).click();
   await publishing.getByTestId('field-properties').getByLabel('Value 1').fill('application/json');
@@ -192,14 +192,14 @@ test('messages are published, fetched intact, and removed', async (t) => {
   await publishing.getByTestId('field-headers').getByLabel('Value 1').fill('t1');
   await publishing.getByTestId('submit-publish').click();
   await until(async () => (await messages(name)) === 1);
-  const getting = await unfold(page, 'queue-get');
+  const getting = await expand(page, 'queue-get');
   await getting.getByTestId('submit-get').click();
   const message = getting.getByTestId('message');
   // The payload is shown as text, not HTML, and the large number keeps all its digits.
   await message.getByText('<b>Ada</b>').waitFor();
   await message.getByText('12345678901234567890').waitFor();
   await message.getByText('tenant').waitFor();
-  await accessible(page);
+  await assertAccessible(page);
   assert.equal(await messages(name), 1);
   await getting.getByTestId('field-ackmode').selectOption('ack_requeue_false');
   await getting.getByTestId('submit-get').click();
@@ -210,7 +210,7 @@ test('messages are published, fetched intact, and removed', async (t) => {
 test('a queue is bound and unbound', async (t) => {
   const name = await queue(t, 'bound');
   const page = await visit(t, address(name));
-  const part = await unfold(page, 'queue-bindings');
+  const part = await expand(page, 'queue-bindings');
   await part.locator('[data-testid=add-binding-destination] > summary').click();
   await part.getByTestId('field-other').fill('amq.topic');
   await part.getByTestId('field-routing_key').fill('a/b.#');
@@ -225,7 +225,7 @@ test('a queue is bound and unbound', async (t) => {
 test('messages are moved to another queue, and a mistyped destination is rejected', async (t) => {
   const [from, to] = [await queue(t, 'from', { messages: 3 }), await queue(t, 'to')];
   const page = await visit(t, address(from), { expected: ['404'] });
-  const part = await unfold(page, 'queue-move');
+  const part = await expand(page, 'queue-move');
   await part.getByTestId('field-to').fill(`${to}x`);
   await part.getByTestId('submit-move').click();
   await part.getByTestId('form-error').getByText('does not exist in virtual host').waitFor();
@@ -238,7 +238,7 @@ test('purge and delete confirmations state the number of messages', async (t) =>
   const name = await queue(t, 'gone/with #?&%', { messages: 2 });
   await until(async () => (await messages(name)) === 2);
   const page = await visit(t, address(name), { expected: ['404'] });
-  await unfold(page, 'queue-delete');
+  await expand(page, 'queue-delete');
   await page.getByTestId('purge').click();
   await page.getByTestId('dialog').getByText('2 ready messages').waitFor();
   await page.getByRole('button', { name: 'Cancel' }).click();
@@ -263,7 +263,7 @@ test('a long list loads and renders only the rows near the scroll position', asy
   const vhost = unique('long');
   const count = Number(process.env.PAGE_QUEUES ?? 2000);
   await api('PUT', path`vhosts/${vhost}`, {});
-  later(t, () => api('DELETE', path`vhosts/${vhost}`));
+  onCleanup(t, () => api('DELETE', path`vhosts/${vhost}`));
   const name = (at_) => `q${String(at_).padStart(6, '0')}`;
   await api('POST', path`definitions/${vhost}`, {
     queues: Array.from({ length: count }, (_, one) => ({ name: name(one), durable: true, auto_delete: false, arguments: {} })),

@@ -1,15 +1,15 @@
 // lib/chart.js: long ranges.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { api, path, queue, visit } from './stage.mjs';
+import { api, path, queue, visit } from './harness.mjs';
 
 const WEEK = 604_800;
 
 /** Selects a range, and waits until the chart spans it. */
-async function chosen(page, id, seconds) {
-  const answered = page.waitForResponse((response) => response.url().includes(`lengths_age=${seconds}`));
+async function selectRange(page, id, seconds) {
+  const pending = page.waitForResponse((response) => response.url().includes(`lengths_age=${seconds}`));
   await page.getByTestId('chart-range').selectOption(String(seconds));
-  assert.equal((await answered).status(), 200);
+  assert.equal((await pending).status(), 200);
   const slider = `[data-testid=chart-${id}] [role=slider]`;
   await page.waitForFunction(
     ([where, ms]) => {
@@ -21,10 +21,10 @@ async function chosen(page, id, seconds) {
 }
 
 test('charts cover the longest sample retention, and then show dates', async (t) => {
-  const kept = (await api('GET', 'overview')).sample_retention_policies;
-  const longest = kept.global.includes(WEEK) ? WEEK : 86_400;
+  const retention = (await api('GET', 'overview')).sample_retention_policies;
+  const longest = retention.global.includes(WEEK) ? WEEK : 86_400;
   const page = await visit(t);
-  await chosen(page, 'lengths', longest);
+  await selectRange(page, 'lengths', longest);
   const [times, day] = await page.getByTestId('chart-lengths').evaluate((chart) => {
     const { ariaValueMin, ariaValueMax } = chart.querySelector('[role=slider]');
     const middle = new Date((Number(ariaValueMin) + Number(ariaValueMax)) / 2);
@@ -37,5 +37,5 @@ test('charts cover the longest sample retention, and then show dates', async (t)
   const name = await queue(t, 'charted', { messages: 1 });
   await page.evaluate((to) => (location.hash = to), `#/${path`queues/${'/'}/${name}`}`);
   await page.getByRole('heading', { name }).waitFor();
-  await chosen(page, 'lengths', Math.max(...kept.basic));
+  await selectRange(page, 'lengths', Math.max(...retention.basic));
 });

@@ -1,9 +1,9 @@
 // pages/redrive.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, isLeveret, later, path, publish, queue, unique, until, user, visit } from './stage.mjs';
+import { assertAccessible, api, isLeveret, onCleanup, path, publish, queue, unique, until, user, visit } from './harness.mjs';
 
-const skip = (await isLeveret()) ? false : 'only Leveret sends dead letters home';
+const skip = (await isLeveret()) ? false : 'only Leveret supports redrive';
 const at = (name) => path`queues/${'/'}/${name}`;
 const ready = async (name) => (await api('GET', at(name)))?.messages_ready;
 
@@ -11,50 +11,50 @@ const ready = async (name) => (await api('GET', at(name)))?.messages_ready;
 const MANY = 600;
 
 /** Returns a queue with `count` dead letters, and their source queue. */
-async function dead(t, count) {
+async function createDeadLetters(t, count) {
   const failed = await queue(t, 'failed');
-  const home = await queue(t, 'home.(1)', {
+  const source = await queue(t, 'home.(1)', {
     messages: count,
     arguments: { 'x-dead-letter-exchange': '', 'x-dead-letter-routing-key': failed },
   });
-  await api('POST', `${at(home)}/get`, { count, ackmode: 'reject_requeue_false', encoding: 'auto' });
+  await api('POST', `${at(source)}/get`, { count, ackmode: 'reject_requeue_false', encoding: 'auto' });
   await until(async () => (await ready(failed)) === count);
-  return [failed, home];
+  return [failed, source];
 }
 
 test('dead letters are listed by source queue and redriven', { skip }, async (t) => {
-  const [failed, home] = await dead(t, 4);
+  const [failed, source] = await createDeadLetters(t, 4);
   const page = await visit(t, `#/${at(failed)}`);
   await page.getByTestId('queue-parts').getByRole('link', { name: 'Dead letters' }).click();
   const row = page.getByTestId('table-homes').locator('tbody tr');
-  await row.getByRole('link', { name: home }).waitFor();
+  await row.getByRole('link', { name: source }).waitFor();
   await row.getByText('rejected').waitFor();
-  await accessible(page);
+  await assertAccessible(page);
   await page.getByTestId('submit-redrive').click();
   await page.getByTestId('confirm').getByText('Redrive 4 messages').click();
-  await until(async () => (await ready(home)) === 4 && (await ready(failed)) === 0);
+  await until(async () => (await ready(source)) === 4 && (await ready(failed)) === 0);
   await page.getByTestId('done').waitFor();
 });
 
 test('a rate-limited redrive shows its progress and can be stopped', { skip }, async (t) => {
-  const [failed, home] = await dead(t, MANY);
+  const [failed, source] = await createDeadLetters(t, MANY);
   const page = await visit(t, `#/${at(failed)}/redrive`);
   await page.getByTestId('field-rate').fill('1');
   await page.getByTestId('submit-redrive').click();
   await page.getByTestId('confirm').click();
   await page.getByTestId('progress').getByText(`of ${MANY} sent`).waitFor();
-  await until(async () => (await ready(home)) > 0);
+  await until(async () => (await ready(source)) > 0);
   await page.getByTestId('stop').click();
   await page.getByTestId('submit-redrive').waitFor();
-  await until(async () => (await ready(home)) + (await ready(failed)) === MANY);
+  await until(async () => (await ready(source)) + (await ready(failed)) === MANY);
   assert.ok((await ready(failed)) > 0);
 });
 
 test('a deleted source queue is marked, and all messages can be moved to another queue', { skip }, async (t) => {
-  const [failed, home] = await dead(t, 2);
+  const [failed, source] = await createDeadLetters(t, 2);
   const other = await queue(t, 'other');
   await publish(failed, 'never died');
-  await api('DELETE', at(home));
+  await api('DELETE', at(source));
   const page = await visit(t, `#/${at(failed)}/redrive`, { expected: ['404'] });
   await page.getByTestId('table-homes').getByText('deleted').waitFor();
   await page.getByTestId('field-where').selectOption('queue');
@@ -75,7 +75,7 @@ test('redrive is not offered without the policymaker tag', { skip }, async (t) =
 });
 
 test('a policymaker, who cannot read shovel status, can start and stop a redrive', { skip }, async (t) => {
-  const [failed] = await dead(t, MANY);
+  const [failed] = await createDeadLetters(t, MANY);
   const page = await visit(t, `#/${at(failed)}/redrive`, { as: await user(t, 'policymaker') });
   await page.getByTestId('field-rate').fill('1');
   await page.getByTestId('submit-redrive').click();
@@ -88,7 +88,7 @@ test('a policymaker, who cannot read shovel status, can start and stop a redrive
 test('a source queue links to its dead-letter queue, and offers no redrive of live messages', { skip }, async (t) => {
   const [failed, unrelated, exchange] = [await queue(t, 'failed'), await queue(t, 'unrelated'), unique('dlx')];
   await api('PUT', path`exchanges/${'/'}/${exchange}`, { type: 'direct' });
-  later(t, () => api('DELETE', path`exchanges/${'/'}/${exchange}`));
+  onCleanup(t, () => api('DELETE', path`exchanges/${'/'}/${exchange}`));
   for (const name of [failed, unrelated]) await api('POST', path`bindings/${'/'}/e/${exchange}/q/${name}`, { routing_key: name });
   const source = await queue(t, 'source', {
     messages: 2,

@@ -1,7 +1,7 @@
 // pages/replay.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, isLeveret, path, publish, queue, until, user, visit } from './stage.mjs';
+import { assertAccessible, api, isLeveret, path, publish, queue, until, user, visit } from './harness.mjs';
 
 const skip = (await isLeveret()) ? false : 'only Leveret replays streams';
 const at = (name) => path`queues/${'/'}/${name}`;
@@ -24,7 +24,7 @@ test('matching messages of a stream are replayed into a queue, and the stream is
   await page.getByTestId('replayed').getByText('2 messages sent').waitFor();
   await until(async () => (await messages(to)) === 2, 'the copies are there');
   assert.equal(await messages(stream), 3);
-  await accessible(page);
+  await assertAccessible(page);
 });
 
 test('replay is not offered without the policymaker tag', { skip }, async (t) => {

@@ -1,9 +1,9 @@
 // pages/rewind.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, isLeveret, path, publish, queue, until, visit } from './stage.mjs';
+import { assertAccessible, api, isLeveret, path, publish, queue, until, visit } from './harness.mjs';
 
-const skip = (await isLeveret()) ? false : 'only Leveret goes back in time';
+const skip = (await isLeveret()) ? false : 'only Leveret supports rewind';
 const at = (name) => path`queues/${'/'}/${name}`;
 const ready = async (name) => (await api('GET', at(name))).messages_ready;
 const take = (name, count) => api('POST', `${at(name)}/get`, { count, ackmode: 'ack_requeue_false', encoding: 'auto' });
@@ -20,7 +20,7 @@ test('a queue is rewound after a preview, and the rewind is undone', { skip }, a
   await preview.getByText('3 messages').waitFor();
   await preview.getByText('published from').waitFor();
   assert.equal(await ready(name), 2);
-  await accessible(page);
+  await assertAccessible(page);
   await page.getByTestId('rewind').click();
   await page.getByTestId('confirm').getByText('Requeue 3 messages').click();
   await until(async () => (await ready(name)) === 5);

@@ -1,7 +1,7 @@
 // lib/secondary.js and the time limits of lib/api.js: slow and failed requests.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { isLeveret, path, queue, until, visit } from './stage.mjs';
+import { isLeveret, path, queue, until, visit } from './harness.mjs';
 
 const skip = (await isLeveret()) ? false : 'needs Leveret';
 const go = (page, address) => page.evaluate((to) => (location.hash = to), address);
@@ -42,9 +42,9 @@ test('a request without a response ends at its time limit', async (t) => {
   const page = await visit(t, '#/exchanges', { refresh: 0, locale: 'en' });
   await page.clock.install();
   await page.route('**/api/channels?*', () => {});
-  const asked = page.waitForRequest('**/api/channels?*');
+  const pending = page.waitForRequest('**/api/channels?*');
   await go(page, '#/channels');
-  await asked;
+  await pending;
   await page.getByTestId('refreshed').getByText('Loading…').waitFor();
   await page.clock.fastForward(45_000);
   await page.getByTestId('notice').getByText('The broker did not respond within 45 seconds.').waitFor();

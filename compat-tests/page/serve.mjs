@@ -17,7 +17,7 @@ const { values } = parseArgs({
     prefix: { type: 'string', default: '' },
   },
 });
-const FOLDER = fileURLToPath(new URL('../../src/management/page/', import.meta.url));
+const ROOT = fileURLToPath(new URL('../../src/management/page/', import.meta.url));
 const TYPES = {
   '.html': 'text/html; charset=utf-8',
   '.js': 'text/javascript; charset=utf-8',
@@ -33,12 +33,12 @@ const server = http.createServer(async (request, response) => {
   const path = pathname.slice(values.prefix.length + 1);
   if (path.startsWith('api/')) return forward(request, response, `/${path}${search}`);
   if (path === 'pages.json') {
-    const names = (await readdir(join(FOLDER, 'pages'))).filter((name) => name.endsWith('.js'));
+    const names = (await readdir(join(ROOT, 'pages'))).filter((name) => name.endsWith('.js'));
     return end(response, 200, 'application/json', JSON.stringify(names.sort()));
   }
-  const file = normalize(join(FOLDER, decodeURIComponent(path) || 'index.html'));
+  const file = normalize(join(ROOT, decodeURIComponent(path) || 'index.html'));
   const type = TYPES[extname(file)];
-  const content = type && file.startsWith(FOLDER) ? await readFile(file).catch(() => null) : null;
+  const content = type && file.startsWith(ROOT) ? await readFile(file).catch(() => null) : null;
   if (!content) return end(response, 404, 'text/plain', 'Not found');
   const etag = `"${createHash('sha256').update(content).digest('hex').slice(0, 16)}"`;
   const known = request.headers['if-none-match'] === etag;
@@ -58,9 +58,9 @@ function end(response, status, type, content, headers = {}) {
 
 function forward(request, response, path) {
   const { method, headers } = request;
-  const onward = http.request(new URL(path, values.broker), { method, headers }, (answer) => {
-    response.writeHead(answer.statusCode, answer.headers);
-    answer.pipe(response);
+  const onward = http.request(new URL(path, values.broker), { method, headers }, (upstream) => {
+    response.writeHead(upstream.statusCode, upstream.headers);
+    upstream.pipe(response);
   });
   // Drop the connection, as an unreachable broker would.
   onward.on('error', () => request.socket.destroy());

@@ -1,8 +1,8 @@
 // pages/sets.js
 import { test } from 'node:test';
-import { accessible, api, isLeveret, queue, visit } from './stage.mjs';
+import { assertAccessible, api, isLeveret, queue, visit } from './harness.mjs';
 
-const skip = (await isLeveret()) && (await api('GET', 'leveret/sets')) ? false : 'this broker does not tell of its sets';
+const skip = (await isLeveret()) && (await api('GET', 'leveret/sets')) ? false : 'this broker does not report broker sets';
 
 test('a broker set shows the leader and members from the API', { skip }, async (t) => {
   await queue(t, 'replicated');
@@ -11,5 +11,5 @@ test('a broker set shows the leader and members from the API', { skip }, async (
   const row = page.getByTestId('table-sets').getByRole('row').filter({ hasText: 'Topology' });
   for (const { node } of topology.members) await row.getByRole('link', { name: node }).first().waitFor();
   await row.getByText('leader', { exact: true }).waitFor();
-  await accessible(page);
+  await assertAccessible(page);
 });

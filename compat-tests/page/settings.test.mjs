@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { readFile } from 'node:fs/promises';
 import { test } from 'node:test';
-import { accessible, api, client, isLeveret, path, publish, queue, unique, until, visit } from './stage.mjs';
+import { assertAccessible, api, client, isLeveret, path, publish, queue, unique, until, visit } from './harness.mjs';
 
 const skip = (await isLeveret()) ? false : 'needs Leveret';
 const at = (name) => path`queues/${'/'}/${name}`;
@@ -43,7 +43,7 @@ test('a consumer at its prefetch limit has no capacity, and “?” explains the
     .getByTestId('refreshed')
     .getByText(/^Refreshed \d/)
     .waitFor();
-  await accessible(page);
+  await assertAccessible(page);
   await page.getByRole('button', { name: 'Help: Consumer capacity' }).click();
   await page.getByTestId('dialog').getByText('prefetch limit').waitFor();
 });

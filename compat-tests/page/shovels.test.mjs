@@ -1,7 +1,7 @@
 // pages/shovels.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, isLeveret, later, path, queue, said, unique, until, user, visit } from './stage.mjs';
+import { assertAccessible, api, isLeveret, onCleanup, path, queue, waitForToast, unique, until, user, visit } from './harness.mjs';
 
 const at = (name) => path`parameters/shovel/${'/'}/${name}`;
 const messages = async (name) => (await api('GET', path`queues/${'/'}/${name}`))?.messages;
@@ -9,7 +9,7 @@ const messages = async (name) => (await api('GET', path`queues/${'/'}/${name}`))
 test('a shovel is added, moves messages, is restarted and deleted', async (t) => {
   const [from, to] = [await queue(t, 'from', { messages: 2 }), await queue(t, 'to')];
   const name = unique('shovel');
-  later(t, () => api('DELETE', at(name)));
+  onCleanup(t, () => api('DELETE', at(name)));
   // The check whether the name is taken returns 404.
   const page = await visit(t, '#/dynamic-shovels', { expected: ['404'] });
   await page.locator('[data-testid=section-add-shovel] > summary').click();
@@ -20,14 +20,14 @@ test('a shovel is added, moves messages, is restarted and deleted', async (t) =>
   await part.getByTestId('field-dest-queue').fill(to);
   await part.getByTestId('submit-add-shovel').click();
   await until(async () => (await messages(to)) === 2);
-  await accessible(page);
+  await assertAccessible(page);
   await page.locator('nav a[href="#/shovels"]').click();
   const row = page.locator('tr').filter({ hasText: name });
   await row.getByText('running').waitFor();
   await row.getByText(`queue ${from}`).waitFor();
-  await accessible(page);
+  await assertAccessible(page);
   await row.getByTestId('restart').click();
-  await said(page, 'Restarting shovel');
+  await waitForToast(page, 'Restarting shovel');
   await row.getByRole('link', { name }).click();
   await page.getByRole('link', { name: from }).waitFor();
   await page.locator('[data-testid=section-shovel-delete] > summary').click();
@@ -40,7 +40,7 @@ test('a shovel is added, moves messages, is restarted and deleted', async (t) =>
 test('a failed shovel shows its reason, and passwords in URIs are hidden', async (t) => {
   const name = unique('ended');
   const { port } = (await api('GET', 'overview')).listeners.find((one) => one.protocol === 'amqp');
-  later(t, () => api('DELETE', at(name)));
+  onCleanup(t, () => api('DELETE', at(name)));
   await api('PUT', at(name), {
     value: {
       'src-uri': 'amqp://',

@@ -1,18 +1,18 @@
 // pages/trace.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, isLeveret, path, publish, queue, turned, unique, until, user, visit } from './stage.mjs';
+import { assertAccessible, api, isLeveret, path, publish, queue, navigate, unique, until, user, visit } from './harness.mjs';
 
 const leveret = await isLeveret();
 const skip = leveret ? false : 'only Leveret traces messages';
-const there = leveret && (await api('GET', path`leveret/trace/${'/'}?since=0s&count=1`)) !== null;
+const hasTraces = leveret && (await api('GET', path`leveret/trace/${'/'}?since=0s&count=1`)) !== null;
 
 const at = (seconds) => Date.UTC(2027, 0, 31, 12) + seconds * 1000;
 const uid = '01JKZ6';
-const who = { uid, vhost: '/', user: 'shop', connection: '10.0.0.7:51234 -> 10.0.0.2:5672', client: 'checkout', node: 'rabbit@a' };
-const LIFE = [
+const common = { uid, vhost: '/', user: 'shop', connection: '10.0.0.7:51234 -> 10.0.0.2:5672', client: 'checkout', node: 'rabbit@a' };
+const EVENTS = [
   {
-    ...who,
+    ...common,
     time: at(0),
     event: 'published',
     exchange: 'orders',
@@ -22,10 +22,10 @@ const LIFE = [
     channel: 1,
     properties: { message_id: 'order-4711', headers: { tenant: '<i>t1</i>', 'x-message-uid': uid } },
   },
-  { ...who, time: at(0.012), event: 'delivered', queue: 'billing', consumer_tag: 'worker', lease: '9.1', leased_until: at(1800) },
-  { ...who, time: at(2), event: 'released', queue: 'billing', lease: '9.1' },
-  { ...who, time: at(2.1), event: 'delivered', queue: 'billing', consumer_tag: 'worker', redelivered: true, lease: '10.1' },
-  { ...who, time: at(2.5), event: 'rejected', queue: 'billing', lease: '10.1' },
+  { ...common, time: at(0.012), event: 'delivered', queue: 'billing', consumer_tag: 'worker', lease: '9.1', leased_until: at(1800) },
+  { ...common, time: at(2), event: 'released', queue: 'billing', lease: '9.1' },
+  { ...common, time: at(2.1), event: 'delivered', queue: 'billing', consumer_tag: 'worker', redelivered: true, lease: '10.1' },
+  { ...common, time: at(2.5), event: 'rejected', queue: 'billing', lease: '10.1' },
   {
     uid,
     vhost: '/',
@@ -42,28 +42,28 @@ const LIFE = [
 ];
 
 /** Opens the Trace page with mocked trace responses. */
-async function answered(t, answer) {
+async function openWithMock(t, respond) {
   const page = await visit(t);
-  const asked = [];
+  const requests = [];
   await page.route('**/api/leveret/trace/**', (route) => {
     const query = new URL(route.request().url()).searchParams;
-    asked.push(Object.fromEntries(query));
-    return route.fulfill({ json: answer(query) });
+    requests.push(Object.fromEntries(query));
+    return route.fulfill({ json: respond(query) });
   });
   // The UI checks for the trace API only at login.
-  if (!there) await page.reload();
+  if (!hasTraces) await page.reload();
   await page.getByRole('link', { name: 'Trace' }).click();
-  return [page, asked];
+  return [page, requests];
 }
 
 test('a traced message is shown as a timeline', { skip }, async (t) => {
-  const [page, asked] = await answered(t, (query) => ({ items: query.get('message_id') ? LIFE : [], next: null }));
+  const [page, requests] = await openWithMock(t, (query) => ({ items: query.get('message_id') ? EVENTS : [], next: null }));
   await page.getByText('No events').waitFor();
   await page.getByTestId('field-message_id').fill('order-4711');
-  await turned(page, () => page.getByTestId('submit-trace').click());
-  const life = page.getByTestId('life');
-  await life.getByRole('heading', { name: 'order-4711' }).waitFor();
-  assert.equal(await life.locator('li time').count(), LIFE.length);
+  await navigate(page, () => page.getByTestId('submit-trace').click());
+  const timeline = page.getByTestId('life');
+  await timeline.getByRole('heading', { name: 'order-4711' }).waitFor();
+  assert.equal(await timeline.locator('li time').count(), EVENTS.length);
   for (const text of [
     'billing dead-lettered',
     'failed ready',
@@ -73,51 +73,55 @@ test('a traced message is shown as a timeline', { skip }, async (t) => {
     'its consumer disconnected',
     'something-new',
   ])
-    await life.getByText(text).first().waitFor();
-  await life.getByText('Properties and headers').click();
-  await life.getByText('<i>t1</i>').waitFor();
-  assert.equal(asked.at(-1).message_id, 'order-4711');
+    await timeline.getByText(text).first().waitFor();
+  await timeline.getByText('Properties and headers').click();
+  await timeline.getByText('<i>t1</i>').waitFor();
+  assert.equal(requests.at(-1).message_id, 'order-4711');
   // A numeric message ID must not be formatted as a time.
   await page.getByTestId('field-message_id').fill('1801396800250');
-  await turned(page, () => page.getByTestId('submit-trace').click());
-  await until(() => asked.at(-1).message_id === '1801396800250');
+  await navigate(page, () => page.getByTestId('submit-trace').click());
+  await until(() => requests.at(-1).message_id === '1801396800250');
   await page.waitForFunction(() => document.querySelector('[name=message_id]').value === '1801396800250');
-  await accessible(page);
+  await assertAccessible(page);
 });
 
 test('the events of a queue are listed and link to their timelines', { skip }, async (t) => {
-  const [page, asked] = await answered(t, (query) => ({ items: LIFE, next: query.get('uid') ? null : at(100) }));
+  const [page, requests] = await openWithMock(t, (query) => ({ items: EVENTS, next: query.get('uid') ? null : at(100) }));
   await page.getByTestId('field-queue').fill('billing');
   await page.getByTestId('field-since').fill('2h');
-  await turned(page, () => page.getByTestId('submit-trace').click());
+  await navigate(page, () => page.getByTestId('submit-trace').click());
   await page.getByRole('link', { name: 'Next ›' }).click();
-  await until(() => asked.at(-1).since === String(at(100)) && asked.at(-1).queue === 'billing');
+  await until(() => requests.at(-1).since === String(at(100)) && requests.at(-1).queue === 'billing');
   await page.getByTestId('table-events').getByRole('link', { name: 'View trace' }).first().click();
   await page.getByTestId('life').waitFor();
-  assert.deepEqual(asked.at(-1), { uid });
+  assert.deepEqual(requests.at(-1), { uid });
 });
 
 test('Trace is not in the menu without the trace API or the monitoring tag', { skip }, async (t) => {
-  const page = await visit(t, '#/queues', there ? { as: await user(t, 'management') } : {});
+  const page = await visit(t, '#/queues', hasTraces ? { as: await user(t, 'management') } : {});
   // Once this link appears, the UI has finished probing the broker's API.
   await page.getByRole('link', { name: 'Access Keys' }).waitFor();
   assert.equal(await page.getByRole('link', { name: 'Trace', exact: true }).count(), 0);
 });
 
-test('a traced message can be found by its ID and from its queue', { skip: skip || (!there && 'this broker has no traces') }, async (t) => {
-  const name = await queue(t, 'traced', { arguments: { 'x-trace': true } });
-  const id = unique('message');
-  await publish(name, 'hello', { message_id: id });
-  await publish(name, 'kept', { message_id: `${id}.kept` });
-  await api('POST', path`queues/${'/'}/${name}/get`, { count: 1, ackmode: 'ack_requeue_false', encoding: 'auto' });
-  // Wait for the events, because the broker writes them asynchronously and the page reads them only once.
-  const noted = async (of) => (await api('GET', `${path`leveret/trace/${'/'}`}?message_id=${of}`)).items;
-  const consumed = ({ event, lease }) => event === 'acked' || (event === 'delivered' && !lease);
-  await until(async () => (await noted(id)).some(consumed) && (await noted(`${id}.kept`)).length > 0);
-  const page = await visit(t, `#/trace?message_id=${id}`);
-  await page.getByTestId('life').getByText(`${name} consumed`).waitFor();
-  await page.evaluate((to) => (location.hash = to), `#/${path`queues/${'/'}/${name}`}/messages`);
-  await page.getByTestId('show-message').click();
-  await page.getByTestId('dialog').getByRole('link', { name: 'View trace' }).click();
-  await page.getByTestId('life').getByText(`${name} ready`).waitFor();
-});
+test(
+  'a traced message can be found by its ID and from its queue',
+  { skip: skip || (!hasTraces && 'this broker has no traces') },
+  async (t) => {
+    const name = await queue(t, 'traced', { arguments: { 'x-trace': true } });
+    const id = unique('message');
+    await publish(name, 'hello', { message_id: id });
+    await publish(name, 'kept', { message_id: `${id}.kept` });
+    await api('POST', path`queues/${'/'}/${name}/get`, { count: 1, ackmode: 'ack_requeue_false', encoding: 'auto' });
+    // Wait for the events, because the broker writes them asynchronously and the page reads them only once.
+    const traceOf = async (of) => (await api('GET', `${path`leveret/trace/${'/'}`}?message_id=${of}`)).items;
+    const consumed = ({ event, lease }) => event === 'acked' || (event === 'delivered' && !lease);
+    await until(async () => (await traceOf(id)).some(consumed) && (await traceOf(`${id}.kept`)).length > 0);
+    const page = await visit(t, `#/trace?message_id=${id}`);
+    await page.getByTestId('life').getByText(`${name} consumed`).waitFor();
+    await page.evaluate((to) => (location.hash = to), `#/${path`queues/${'/'}/${name}`}/messages`);
+    await page.getByTestId('show-message').click();
+    await page.getByTestId('dialog').getByRole('link', { name: 'View trace' }).click();
+    await page.getByTestId('life').getByText(`${name} ready`).waitFor();
+  },
+);

@@ -1,23 +1,23 @@
 // pages/users.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, later, path, said, unique, until, user, visit } from './stage.mjs';
+import { assertAccessible, api, onCleanup, path, waitForToast, unique, until, user, visit } from './harness.mjs';
 
 const address = (name) => `#/${path`users/${name}`}`;
 const permission = (name) => api('GET', path`permissions/${'/'}/${name}`);
 
 /** Expands a collapsed section. */
-const unfold = async (page, id) => {
+const expand = async (page, id) => {
   await page.locator(`[data-testid=section-${id}] > summary`).click();
   return page.getByTestId(`section-${id}`);
 };
 
 test('a user is added with tags and a password, and the list warns that it has no permissions', async (t) => {
   const name = unique('added <b>');
-  later(t, () => api('DELETE', path`users/${name}`));
+  onCleanup(t, () => api('DELETE', path`users/${name}`));
   // The check whether the name is taken returns 404.
   const page = await visit(t, '#/users', { expected: ['404'] });
-  const part = await unfold(page, 'add-user');
+  const part = await expand(page, 'add-user');
   await part.getByTestId('field-name').fill(name);
   await part.getByTestId('field-password').fill('one');
   await part.getByTestId('field-again').fill('two');
@@ -28,11 +28,11 @@ test('a user is added with tags and a password, and the list warns that it has n
   await part.getByText('The passwords do not match.').waitFor();
   await part.getByTestId('field-again').fill('one');
   await part.getByTestId('submit-add-user').click();
-  await said(page, name);
+  await waitForToast(page, name);
   assert.deepEqual((await api('GET', 'whoami', undefined, { name, password: 'one' })).tags, ['management']);
   await page.getByTestId('search-users').fill(name);
   await page.locator('[data-testid=table-users] tbody tr').filter({ hasText: name }).getByText('No access').waitFor();
-  await accessible(page);
+  await assertAccessible(page);
   // Adding an existing name by mistake must not change that user's password.
   await part.getByTestId('field-name').fill(name);
   await part.getByTestId('field-password').fill('three');
@@ -69,7 +69,7 @@ test('permissions are set, edited and cleared', async (t) => {
 test('topic permissions and limits are set', async (t) => {
   const { name } = await user(t, '');
   const page = await visit(t, address(name));
-  const topics = await unfold(page, 'user-topic-permissions');
+  const topics = await expand(page, 'user-topic-permissions');
   await topics.locator('[data-testid=add-topic-permissions] > summary').click();
   await topics.getByTestId('field-vhost').selectOption('/');
   await topics.getByTestId('field-exchange').fill('amq.topic');
@@ -79,7 +79,7 @@ test('topic permissions and limits are set', async (t) => {
   await topics.getByTestId('clear-topic-permissions').click();
   await page.getByTestId('confirm').click();
   await until(async () => (await api('GET', path`users/${name}/topic-permissions`)).length === 0);
-  const limits = await unfold(page, 'user-limits');
+  const limits = await expand(page, 'user-limits');
   await limits.getByTestId('field-max-channels').fill('7');
   await limits.getByTestId('submit-user-limits').click();
   await page.getByText('Max channels 7').waitFor();
@@ -92,7 +92,7 @@ test('topic permissions and limits are set', async (t) => {
 test('tags and password can be changed independently', async (t) => {
   const { name, password } = await user(t, 'monitoring');
   const page = await visit(t, address(name));
-  const part = await unfold(page, 'user-update');
+  const part = await expand(page, 'user-update');
   await part.getByTestId('field-tags').fill('policymaker');
   await part.getByTestId('submit-update-user').click();
   await page.locator('.title').getByText('policymaker').waitFor();
@@ -103,7 +103,7 @@ test('tags and password can be changed independently', async (t) => {
   await part.getByTestId('field-again').fill('another');
   await part.getByTestId('submit-update-user').click();
   // Poll the hash instead of logging in, because repeated failures would throttle every login from this address.
-  await until(async () => (await api('GET', path`users/${name}`)).password_hash !== before.password_hash, 'the password is another');
+  await until(async () => (await api('GET', path`users/${name}`)).password_hash !== before.password_hash, 'the password has changed');
   assert.deepEqual((await api('GET', 'whoami', undefined, { name, password: 'another' })).tags, ['policymaker']);
 });
 
@@ -111,12 +111,12 @@ test('a user who changes their own password stays logged in', async (t) => {
   const self = await user(t, 'administrator');
   // A read during the password change fails with 401 and is retried.
   const page = await visit(t, address(self.name), { as: self, expected: ['401'] });
-  const part = await unfold(page, 'user-update');
+  const part = await expand(page, 'user-update');
   await part.getByTestId('field-login').selectOption('password');
   await part.getByTestId('field-password').fill('another');
   await part.getByTestId('field-again').fill('another');
   await part.getByTestId('submit-update-user').click();
-  await said(page, self.name);
+  await waitForToast(page, self.name);
   await page.getByRole('link', { name: 'Users' }).first().click();
   await page.getByRole('heading', { name: 'Users' }).waitFor();
 });
@@ -124,7 +124,7 @@ test('a user who changes their own password stays logged in', async (t) => {
 test('a user is deleted after a confirmation that counts its connections', async (t) => {
   const { name } = await user(t, '');
   const page = await visit(t, address(name), { expected: ['404'] });
-  await unfold(page, 'user-delete');
+  await expand(page, 'user-delete');
   await page.getByTestId('delete').click();
   await page.getByTestId('dialog').getByText('no connections').waitFor();
   await page.getByTestId('confirm').click();

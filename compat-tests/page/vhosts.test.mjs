@@ -1,30 +1,30 @@
 // pages/vhosts.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, later, path, unique, until, user, visit } from './stage.mjs';
+import { assertAccessible, api, onCleanup, path, unique, until, user, visit } from './harness.mjs';
 
 const at = (name) => path`vhosts/${name}`;
 
 /** Creates a virtual host that is deleted when the test ends. */
-async function vhost(t, about = 'vhost') {
-  const name = unique(about);
+async function vhost(t, label = 'vhost') {
+  const name = unique(label);
   await api('PUT', at(name), {});
-  later(t, () => api('DELETE', at(name)));
+  onCleanup(t, () => api('DELETE', at(name)));
   return name;
 }
 
 /** Expands a collapsed section. */
-const unfold = async (page, id) => {
+const expand = async (page, id) => {
   await page.locator(`[data-testid=section-${id}] > summary`).click();
   return page.getByTestId(`section-${id}`);
 };
 
 test('a new virtual host appears in the list and in the selector', async (t) => {
   const name = unique('added/é');
-  later(t, () => api('DELETE', at(name)));
+  onCleanup(t, () => api('DELETE', at(name)));
   const page = await visit(t, '#/vhosts');
-  await accessible(page);
-  const part = await unfold(page, 'add-vhost');
+  await assertAccessible(page);
+  const part = await expand(page, 'add-vhost');
   await part.getByTestId('field-name').fill(name);
   await part.getByTestId('field-description').fill('for a test');
   await part.getByTestId('field-tags').fill('a, b');
@@ -47,11 +47,11 @@ test('the permissions, limits, settings and tracing of a virtual host can be cha
   await permissions.getByTestId('field-user').fill(who);
   await permissions.getByTestId('submit-set-permissions').click();
   await permissions.getByRole('link', { name: who }).waitFor();
-  const limits = await unfold(page, 'vhost-limits');
+  const limits = await expand(page, 'vhost-limits');
   await limits.getByTestId('field-max-queues').fill('3');
   await limits.getByTestId('submit-vhost-limits').click();
   await page.getByText('Max queues 3').waitFor();
-  const update = await unfold(page, 'vhost-update');
+  const update = await expand(page, 'vhost-update');
   await update.getByTestId('field-description').fill('described');
   await update.getByTestId('submit-update-vhost').click();
   await page.locator('dd').getByText('described').waitFor();
@@ -72,12 +72,12 @@ test('deleting a virtual host counts its queues and messages, and requires typin
   if ((await api('GET', at(name))).protected_from_deletion !== undefined) {
     await page.getByTestId('protect').click();
     await page.getByTestId('protect').getByText('Remove protection').waitFor();
-    await unfold(page, 'vhost-delete');
+    await expand(page, 'vhost-delete');
     assert.ok(await page.getByTestId('delete').isDisabled());
     await page.getByTestId('protect').click();
     await page.getByTestId('protect').getByText('Protect').waitFor();
   } else {
-    await unfold(page, 'vhost-delete');
+    await expand(page, 'vhost-delete');
   }
   await page.getByTestId('delete').click();
   const dialog = page.getByTestId('dialog');

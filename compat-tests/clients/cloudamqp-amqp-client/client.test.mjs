@@ -3,12 +3,12 @@ import assert from 'node:assert/strict';
 import { randomBytes } from 'node:crypto';
 import { test } from 'node:test';
 import { AMQPClient, AMQPSession } from '@cloudamqp/amqp-client';
-import { Arrivals, control, name, pause, restartable, tls, until, url, within, wrongUrl } from '../stage.mjs';
+import { Arrivals, control, name, pause, restartable, tls, until, url, within, wrongUrl } from '../harness.mjs';
 
 const skip = !restartable && 'not our broker';
 const quiet = { logger: null };
 
-async function connected(t, options = '') {
+async function openConnection(t, options = '') {
   const client = new AMQPClient(url + options);
   client.logger = undefined;
   const connection = await within(client.connect(), 'the connection');
@@ -16,14 +16,14 @@ async function connected(t, options = '') {
   return connection;
 }
 
-async function channelOf(t) {
-  const channel = await (await connected(t)).channel();
+async function openChannel(t) {
+  const channel = await (await openConnection(t)).channel();
   await channel.confirmSelect();
   return channel;
 }
 
-async function declared(t, channel, args = {}, about = 'q') {
-  const { name: queue } = await channel.queueDeclare(name(about), { durable: true }, args);
+async function declareQueue(t, channel, args = {}, label = 'q') {
+  const { name: queue } = await channel.queueDeclare(name(label), { durable: true }, args);
   t.after(async () => {
     const connection = await new AMQPClient(url).connect();
     await (await connection.channel()).queueDelete(queue);
@@ -34,14 +34,14 @@ async function declared(t, channel, args = {}, about = 'q') {
 
 const put = (channel, queue, body, properties = {}) => channel.basicPublish('', queue, body, { deliveryMode: 2, ...properties });
 
-async function consumed(channel, queue, params = { noAck: false }) {
+async function consume(channel, queue, params = { noAck: false }) {
   const arrivals = new Arrivals();
   await channel.basicConsume(queue, params, arrivals.put);
   return arrivals;
 }
 
 test('valid credentials open a connection', async (t) => {
-  assert.equal((await connected(t)).closed, false);
+  assert.equal((await openConnection(t)).closed, false);
 });
 
 test('invalid credentials are rejected', async () => {
@@ -53,9 +53,9 @@ test('messages are published and consumed over TLS', { skip: !tls && 'not our br
   t.after(() => connection.close());
   const channel = await connection.channel();
   await channel.confirmSelect();
-  const queue = await declared(t, channel);
+  const queue = await declareQueue(t, channel);
   await put(channel, queue, new Uint8Array(1 << 20));
-  assert.equal((await (await consumed(channel, queue, { noAck: true })).take()).body.length, 1 << 20);
+  assert.equal((await (await consume(channel, queue, { noAck: true })).take()).body.length, 1 << 20);
   await assert.rejects(within(new AMQPClient(tls.url).connect(), 'the refusal'), /certificate|issuer/i);
 });
 
@@ -65,7 +65,7 @@ test('an unknown vhost is refused', async () => {
 });
 
 test('heartbeats keep an idle connection open', async (t) => {
-  const connection = await connected(t, '?heartbeat=4');
+  const connection = await openConnection(t, '?heartbeat=4');
   assert.equal(connection.heartbeat, 4);
   // The client closes the connection after one heartbeat interval without traffic.
   await pause(9000);
@@ -74,28 +74,28 @@ test('heartbeats keep an idle connection open', async (t) => {
 });
 
 test('a secret can be updated', async (t) => {
-  const connection = await connected(t);
+  const connection = await openConnection(t);
   await connection.updateSecret('guest', 'renewed');
   await connection.channel();
 });
 
 test('every publish is confirmed', async (t) => {
-  const channel = await channelOf(t);
-  const queue = await declared(t, channel);
+  const channel = await openChannel(t);
+  const queue = await declareQueue(t, channel);
   const tags = await within(Promise.all(Array.from({ length: 100 }, () => put(channel, queue, 'x'))), 'the confirms');
   assert.deepEqual(tags, Array.from({ length: 100 }, (_, i) => i + 1));
   assert.equal((await channel.queueDeclare(queue, { passive: true })).messageCount, 100);
 });
 
 test('a publish to a full queue is nacked', async (t) => {
-  const channel = await channelOf(t);
-  const queue = await declared(t, channel, { 'x-max-length': 1, 'x-overflow': 'reject-publish' });
+  const channel = await openChannel(t);
+  const queue = await declareQueue(t, channel, { 'x-max-length': 1, 'x-overflow': 'reject-publish' });
   await put(channel, queue, 'one');
   await assert.rejects(put(channel, queue, 'two'));
 });
 
 test('an unroutable mandatory message is returned', async (t) => {
-  const channel = await channelOf(t);
+  const channel = await openChannel(t);
   const returns = new Arrivals();
   channel.onReturn = returns.put;
   await channel.basicPublish('', name('nowhere'), 'lost', {}, true);
@@ -104,11 +104,11 @@ test('an unroutable mandatory message is returned', async (t) => {
 });
 
 test('prefetch limits unacknowledged messages', async (t) => {
-  const channel = await channelOf(t);
-  const queue = await declared(t, channel);
+  const channel = await openChannel(t);
+  const queue = await declareQueue(t, channel);
   for (const body of 'abc') await put(channel, queue, body);
   await channel.prefetch(2);
-  const arrivals = await consumed(channel, queue);
+  const arrivals = await consume(channel, queue);
   const first = await arrivals.take();
   await arrivals.take();
   await pause(300);
@@ -118,10 +118,10 @@ test('prefetch limits unacknowledged messages', async (t) => {
 });
 
 test('a nacked message is redelivered', async (t) => {
-  const channel = await channelOf(t);
-  const queue = await declared(t, channel);
+  const channel = await openChannel(t);
+  const queue = await declareQueue(t, channel);
   await put(channel, queue, 'again');
-  const arrivals = await consumed(channel, queue);
+  const arrivals = await consume(channel, queue);
   const first = await arrivals.take();
   assert.equal(first.redelivered, false);
   await first.nack(true);
@@ -129,50 +129,50 @@ test('a nacked message is redelivered', async (t) => {
 });
 
 test('rejected and expired messages are dead-lettered', async (t) => {
-  const channel = await channelOf(t);
-  const dead = await declared(t, channel, {}, 'dead');
-  const letters = await consumed(channel, dead, { noAck: true });
+  const channel = await openChannel(t);
+  const dead = await declareQueue(t, channel, {}, 'dead');
+  const letters = await consume(channel, dead, { noAck: true });
   const args = { 'x-dead-letter-exchange': '', 'x-dead-letter-routing-key': dead };
-  const expiring = await declared(t, channel, { ...args, 'x-message-ttl': 100 }, 'expire');
+  const expiring = await declareQueue(t, channel, { ...args, 'x-message-ttl': 100 }, 'expire');
   await put(channel, expiring, 'late');
   assert.equal((await letters.take()).properties.headers['x-first-death-reason'], 'expired');
-  const rejecting = await declared(t, channel, args, 'reject');
+  const rejecting = await declareQueue(t, channel, args, 'reject');
   await put(channel, rejecting, 'bad');
-  await (await (await consumed(channel, rejecting)).take()).reject(false);
+  await (await (await consume(channel, rejecting)).take()).reject(false);
   const [death] = (await letters.take()).properties.headers['x-death'];
   assert.deepEqual([death.reason, death.queue, death.count], ['rejected', rejecting, 1]);
 });
 
 test('higher priorities come first', async (t) => {
-  const channel = await channelOf(t);
-  const queue = await declared(t, channel, { 'x-max-priority': 10 });
+  const channel = await openChannel(t);
+  const queue = await declareQueue(t, channel, { 'x-max-priority': 10 });
   for (const priority of [1, 9, 5]) await put(channel, queue, String(priority), { priority });
-  const arrivals = await consumed(channel, queue, { noAck: true });
+  const arrivals = await consume(channel, queue, { noAck: true });
   for (const body of ['9', '5', '1']) assert.equal((await arrivals.take()).bodyString(), body);
 });
 
 test('a consumer is cancelled when its queue is deleted', async (t) => {
-  const channel = await channelOf(t);
-  const queue = await declared(t, channel);
+  const channel = await openChannel(t);
+  const queue = await declareQueue(t, channel);
   const consumer = await channel.basicConsume(queue, { noAck: true }, () => {});
   const end = consumer.wait().then(() => 'a clean end', (error) => String(error));
-  await (await channelOf(t)).queueDelete(queue);
+  await (await openChannel(t)).queueDelete(queue);
   assert.match(await within(end, 'the cancel'), /cancel/i);
 });
 
 test('a 16 MiB body arrives intact', async (t) => {
-  const channel = await channelOf(t);
-  const queue = await declared(t, channel);
+  const channel = await openChannel(t);
+  const queue = await declareQueue(t, channel);
   const body = randomBytes(16 << 20);
   await put(channel, queue, body);
-  const message = await (await consumed(channel, queue, { noAck: true })).take();
+  const message = await (await consume(channel, queue, { noAck: true })).take();
   assert.ok(body.equals(message.body));
 });
 
 test('many channels work concurrently', async (t) => {
-  const connection = await connected(t);
+  const connection = await openConnection(t);
   const first = await connection.channel();
-  const queue = await declared(t, first);
+  const queue = await declareQueue(t, first);
   const channels = await Promise.all(Array.from({ length: 500 }, () => connection.channel()));
   await Promise.all(channels.map(async (channel) => {
     await channel.confirmSelect();
@@ -182,19 +182,19 @@ test('many channels work concurrently', async (t) => {
 });
 
 test('names may be unicode', async (t) => {
-  const channel = await channelOf(t);
-  const queue = await declared(t, channel, {}, 'очередь-兎');
+  const channel = await openChannel(t);
+  const queue = await declareQueue(t, channel, {}, 'очередь-兎');
   const exchange = name('обмен-🐇');
   await channel.exchangeDeclare(exchange, 'topic', { durable: false, autoDelete: true });
   await channel.queueBind(queue, exchange, 'ключ.*');
   await channel.basicPublish(exchange, 'ключ.é', 'ü');
-  const message = await (await consumed(channel, queue, { noAck: true })).take();
+  const message = await (await consume(channel, queue, { noAck: true })).take();
   assert.deepEqual([message.exchange, message.routingKey, message.bodyString()], [exchange, 'ключ.é', 'ü']);
 });
 
 test('properties and headers of every type arrive intact', async (t) => {
-  const channel = await channelOf(t);
-  const queue = await declared(t, channel);
+  const channel = await openChannel(t);
+  const queue = await declareQueue(t, channel);
   const sent = {
     contentType: 'a/b', contentEncoding: 'c', deliveryMode: 2, priority: 3, correlationId: 'd', replyTo: 'e',
     expiration: '60000', messageId: 'f', timestamp: new Date(1700000000000), type: 'g', userId: 'guest', appId: 'h',
@@ -204,13 +204,13 @@ test('properties and headers of every type arrive intact', async (t) => {
     },
   };
   await put(channel, queue, 'x', sent);
-  const { properties } = await (await consumed(channel, queue, { noAck: true })).take();
+  const { properties } = await (await consume(channel, queue, { noAck: true })).take();
   assert.deepEqual({ ...properties }, sent);
 });
 
 test('a transaction is all or nothing', async (t) => {
-  const connection = await connected(t);
-  const queue = await declared(t, await connection.channel());
+  const connection = await openConnection(t);
+  const queue = await declareQueue(t, await connection.channel());
   const channel = await connection.channel();
   await channel.txSelect();
   await put(channel, queue, 'undone');
@@ -222,12 +222,12 @@ test('a transaction is all or nothing', async (t) => {
 });
 
 test('a soft error closes the channel only', async (t) => {
-  const connection = await connected(t);
+  const connection = await openConnection(t);
   await assert.rejects((await connection.channel()).queueDeclare(name('nowhere'), { passive: true }), /404/);
   assert.equal((await (await connection.channel()).queueDeclare('', { exclusive: true })).messageCount, 0);
 });
 
-async function sessionOf(t) {
+async function openSession(t) {
   const lost = new Arrivals();
   const session = await AMQPSession.connect(url, { ...quiet, reconnectInterval: 50, ondisconnect: lost.put });
   t.after(() => session.stop());
@@ -235,7 +235,7 @@ async function sessionOf(t) {
 }
 
 test('a session makes an RPC call with direct reply-to', async (t) => {
-  const { session } = await sessionOf(t);
+  const { session } = await openSession(t);
   const queue = name('rpc');
   await session.rpcServer(queue, (message) => `done: ${message.bodyString()}`);
   const reply = await session.rpcCall(queue, 'ü', { timeout: 20000 });
@@ -245,7 +245,7 @@ test('a session makes an RPC call with direct reply-to', async (t) => {
 
 for (const command of ['restart', 'kill']) {
   test(`after a ${command} a session subscribes again`, { skip }, async (t) => {
-    const { session, lost } = await sessionOf(t);
+    const { session, lost } = await openSession(t);
     const queue = await session.queue(name('session'), { durable: true });
     t.after(() => queue.delete().catch(() => {}));
     const arrivals = new Arrivals();

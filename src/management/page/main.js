@@ -1,5 +1,5 @@
 // Entry point of the management UI. `pages.json` lists the modules in `pages/`, and the top of `lib/page.js` describes their format.
-import { start } from './lib/frame.js';
+import { start } from './lib/shell.js';
 import { route } from './lib/router.js';
 
 /** @type {string[]} */

@@ -21,12 +21,12 @@ export const path = (texts, ...parts) => String.raw({ raw: texts }, ...parts.map
 // The storage key includes the path, because one host may serve several brokers under different paths.
 const KEY = `leveret.login ${new URL('.', document.baseURI).pathname}`;
 /** Optional API paths that returned 404. They are not requested again. @type {Set<string>} */
-const missing = new Set();
-let authorization = stored();
-/** Called with the reason when the broker rejects the credentials or another tab logs out. @type {(why: string) => void} */
-let refused = () => {};
+const missingPaths = new Set();
+let authorization = storedAuthorization();
+/** Called with the reason when the broker rejects the credentials or another tab logs out. @type {(reason: string) => void} */
+let onLoggedOut = () => {};
 
-function stored() {
+function storedAuthorization() {
   try {
     return sessionStorage.getItem(KEY) ?? '';
   } catch {
@@ -38,21 +38,21 @@ function stored() {
 // credentials are gone when the last tab closes.
 const tabs = new BroadcastChannel(KEY);
 /** @type {(found?: unknown) => void} */
-let told = () => {};
-let asking = false;
+let resolveLogin = () => {};
+let awaitingLogin = false;
 /**
  * Settles when a password change ends. Until then, a read that fails with the old password must not log the user out.
  * @type {Promise<void>}
  */
-let renewed = Promise.resolve();
+let passwordChange = Promise.resolve();
 tabs.onmessage = ({ data }) => {
   if (data === 'who?') {
     if (authorization) tabs.postMessage(authorization);
   } else if (data === 'out') {
-    if (authorization) refused('');
-  } else if (asking) {
-    login.keep(data);
-    told();
+    if (authorization) onLoggedOut('');
+  } else if (awaitingLogin) {
+    login.store(data);
+    resolveLogin();
   }
 };
 
@@ -60,22 +60,22 @@ export const login = {
   /**
    * Waits for credentials from this tab or another open tab. Other tabs may be busy or may not exist, so `onSlow` is called if none replies
    * promptly.
-   * @param {() => void} meanwhile
+   * @param {() => void} onSlow
    * @returns {Promise<void>}
    */
-  async find(meanwhile) {
+  async find(onSlow) {
     if (authorization) return;
-    asking = true;
-    const answer = new Promise((resolve) => (told = resolve));
+    awaitingLogin = true;
+    const reply = new Promise((resolve) => (resolveLogin = resolve));
     tabs.postMessage('who?');
-    const timer = setTimeout(meanwhile, 150);
-    await answer;
+    const timer = setTimeout(onSlow, 150);
+    await reply;
     clearTimeout(timer);
   },
   /** @param {string} user @param {string} password */
   as(user, password) {
     const text = new TextEncoder().encode(`${user}:${password}`);
-    login.keep(`Basic ${btoa(String.fromCharCode(...text))}`);
+    login.store(`Basic ${btoa(String.fromCharCode(...text))}`);
   },
   /**
    * Changes the logged-in user's password by calling `change`, and keeps the user logged in.
@@ -85,7 +85,7 @@ export const login = {
    */
   renew(user, password, change) {
     const done = change().then(() => login.as(user, password));
-    renewed = done.catch(() => {});
+    passwordChange = done.catch(() => {});
     return done;
   },
   /** Logs out in all tabs. */
@@ -94,13 +94,13 @@ export const login = {
     tabs.postMessage('out');
   },
   forget() {
-    login.keep('');
+    login.store('');
   },
   /** @param {string} value */
-  keep(value) {
+  store(value) {
     authorization = value;
-    if (value) asking = false;
-    missing.clear();
+    if (value) awaitingLogin = false;
+    missingPaths.clear();
     try {
       if (value) sessionStorage.setItem(KEY, value);
       else sessionStorage.removeItem(KEY);
@@ -108,9 +108,9 @@ export const login = {
       // Without storage, the credentials last until the page is reloaded.
     }
   },
-  /** @param {(why: string) => void} then */
-  onRefused(then) {
-    refused = then;
+  /** @param {(reason: string) => void} handler */
+  onLoggedOut(handler) {
+    onLoggedOut = handler;
   },
 };
 
@@ -127,59 +127,59 @@ export class Api {
     this.signal = signal;
   }
 
-  /** @param {string} where @param {Query} [query] @returns {Promise<any>} */
-  get(where, query) {
-    return this.send('GET', where, { query });
+  /** @param {string} endpoint @param {Query} [query] @returns {Promise<any>} */
+  get(endpoint, query) {
+    return this.send('GET', endpoint, { query });
   }
 
   /**
    * Like `get`, but returns null if the broker does not have the path, such as `leveret/…` on RabbitMQ.
-   * @param {string} where
+   * @param {string} endpoint
    * @param {Query} [query]
    * @returns {Promise<any>}
    */
-  async maybe(where, query) {
-    if (missing.has(where)) return null;
+  async maybe(endpoint, query) {
+    if (missingPaths.has(endpoint)) return null;
     try {
-      return await this.get(where, query);
+      return await this.get(endpoint, query);
     } catch (error) {
       if (!(error instanceof ApiError) || error.status !== 404) throw error;
-      missing.add(where);
+      missingPaths.add(endpoint);
       return null;
     }
   }
 
-  /** @param {string} where @param {unknown} [body] @returns {Promise<any>} */
-  put(where, body = {}) {
-    return this.send('PUT', where, { body });
+  /** @param {string} endpoint @param {unknown} [body] @returns {Promise<any>} */
+  put(endpoint, body = {}) {
+    return this.send('PUT', endpoint, { body });
   }
 
-  /** @param {string} where @param {unknown} [body] @returns {Promise<any>} */
-  post(where, body = {}) {
-    return this.send('POST', where, { body });
+  /** @param {string} endpoint @param {unknown} [body] @returns {Promise<any>} */
+  post(endpoint, body = {}) {
+    return this.send('POST', endpoint, { body });
   }
 
-  /** @param {string} where @param {Query} [query] @param {Record<string, string>} [headers] @returns {Promise<any>} */
-  delete(where, query, headers) {
-    return this.send('DELETE', where, { query, headers });
+  /** @param {string} endpoint @param {Query} [query] @param {Record<string, string>} [headers] @returns {Promise<any>} */
+  delete(endpoint, query, headers) {
+    return this.send('DELETE', endpoint, { query, headers });
   }
 
   /**
    * @typedef {{ query?: Query, body?: unknown, headers?: Record<string, string> }} Options
    * @param {string} method
-   * @param {string} where relative to `api/`
+   * @param {string} endpoint relative to `api/`
    * @param {Options} options
    * @returns {Promise<any>}
    */
-  async send(method, where, options) {
+  async send(method, endpoint, options) {
     const { query = {}, body, headers = {} } = options;
-    const by = authorization;
-    const kept = Object.entries(query).filter(([, value]) => value !== undefined && value !== '');
-    const search = new URLSearchParams(kept.map(([name, value]) => [name, String(value)])).toString();
-    const reads = method === 'GET';
-    const limit = reads ? READ_LIMIT : WRITE_LIMIT;
+    const sentAuthorization = authorization;
+    const parameters = Object.entries(query).filter(([, value]) => value !== undefined && value !== '');
+    const search = new URLSearchParams(parameters.map(([name, value]) => [name, String(value)])).toString();
+    const isRead = method === 'GET';
+    const limit = isRead ? READ_LIMIT : WRITE_LIMIT;
     const expiry = new AbortController();
-    const signal = reads && this.signal ? AbortSignal.any([this.signal, expiry.signal]) : expiry.signal;
+    const signal = isRead && this.signal ? AbortSignal.any([this.signal, expiry.signal]) : expiry.signal;
     /** @type {RequestInit} */
     const request = { method, headers: { authorization, ...headers }, signal };
     if (body !== undefined) {
@@ -187,36 +187,36 @@ export class Api {
       request.headers = { ...request.headers, 'content-type': 'application/json' };
     }
     const timer = setTimeout(() => expiry.abort(), limit);
-    let response, answer;
+    let response, result;
     try {
-      response = await fetch(`api/${where}${search && `?${search}`}`, request);
-      answer = decoded(await response.text());
+      response = await fetch(`api/${endpoint}${search && `?${search}`}`, request);
+      result = parseBody(await response.text());
     } catch {
-      if (reads) this.signal?.throwIfAborted();
+      if (isRead) this.signal?.throwIfAborted();
       const text = expiry.signal.aborted ? `The broker did not respond within ${limit / 1000} seconds.` : 'Cannot reach the broker.';
-      throw new ApiError(0, 'no_answer', reads ? text : `${text} The change may still have been applied: check before you retry.`);
+      throw new ApiError(0, 'no_answer', isRead ? text : `${text} The change may still have been applied: check before you retry.`);
     } finally {
       clearTimeout(timer);
     }
-    if (response.ok) return answer;
-    const reason = Array.isArray(answer?.reason) ? answer.reason.join('; ') : answer?.reason;
+    if (response.ok) return result;
+    const reason = Array.isArray(result?.reason) ? result.reason.join('; ') : result?.reason;
     const error = new ApiError(
       response.status,
-      answer?.error ?? '',
+      result?.error ?? '',
       reason || `The broker responded with HTTP ${response.status} ${response.statusText}.`,
     );
     // The API reports missing permissions as `not_authorised`, and a failed login as `not_authorized`.
-    if (response.status === 401 && error.kind !== 'not_authorised' && where !== 'whoami') {
-      if (reads) await renewed;
-      if (by !== authorization && authorization) return this.send(method, where, options);
-      refused('Your credentials are no longer valid. Log in again.');
+    if (response.status === 401 && error.kind !== 'not_authorised' && endpoint !== 'whoami') {
+      if (isRead) await passwordChange;
+      if (sentAuthorization !== authorization && authorization) return this.send(method, endpoint, options);
+      onLoggedOut('Your credentials are no longer valid. Log in again.');
     }
     throw error;
   }
 }
 
 /** @param {string} text */
-function decoded(text) {
+function parseBody(text) {
   if (text === '') return null;
   try {
     return JSON.parse(text);

@@ -4,21 +4,21 @@ import { act, confirm } from './dialog.js';
 import { h } from './dom.js';
 import { form } from './form.js';
 import { argument } from './format.js';
-import { args, empty, link, to } from './parts.js';
+import { args, empty, link, to } from './components.js';
 import { table } from './table.js';
 
 /**
  * Create it once per visit. `show` takes the API's list of bindings.
  * @param {import('./page.js').Page} page
- * @param {{ vhost: string, name: string, kind: 'queue' | 'exchange', end: 'destination' | 'source' }} here the object that the page shows,
+ * @param {{ vhost: string, name: string, kind: 'queue' | 'exchange', end: 'destination' | 'source' }} target the object that the page shows,
  *   and its end of the bindings
  */
 export function bindings(page, { vhost, name, kind, end }) {
   const incoming = end === 'destination';
   /** @param {any} row */
   const remove = async (row) => {
-    const whence = row.source || 'amq.default';
-    const text = `Messages with the routing key “${row.routing_key}” will no longer be routed from ${whence} to ${row.destination}. Queued messages are not affected.`;
+    const source = row.source || 'amq.default';
+    const text = `Messages with the routing key “${row.routing_key}” will no longer be routed from ${source} to ${row.destination}. Queued messages are not affected.`;
     if (!(await confirm({ title: 'Unbind', text, action: 'Unbind' }))) return;
     const letter = row.destination_type === 'queue' ? 'q' : 'e';
     await act(
@@ -28,7 +28,7 @@ export function bindings(page, { vhost, name, kind, end }) {
     page.refresh();
   };
   /** @param {any} row */
-  const other = (row) => {
+  const otherEnd = (row) => {
     const [type, at] = incoming ? ['exchange', row.source] : [row.destination_type, row.destination];
     return at === '' ? '(Default exchange binding)' : link(type === 'queue' ? to.queue(vhost, at) : to.exchange(vhost, at), at);
   };
@@ -37,7 +37,7 @@ export function bindings(page, { vhost, name, kind, end }) {
     label: 'bindings',
     key: (row) => JSON.stringify([row.source, row.destination_type, row.destination, row.properties_key]),
     columns: [
-      { id: incoming ? 'source' : 'destination', label: incoming ? 'From' : 'To', show: other },
+      { id: incoming ? 'source' : 'destination', label: incoming ? 'From' : 'To', show: otherEnd },
       ...(incoming ? [] : [{ id: 'destination_type', label: 'Type' }]),
       { id: 'routing_key', label: 'Routing key', show: (row) => h('code', row.routing_key) },
       { id: 'arguments', label: 'Arguments', value: (row) => argument(row.arguments), show: (row) => args(row.arguments) },
@@ -85,9 +85,9 @@ export function bindings(page, { vhost, name, kind, end }) {
       { name: 'routing_key', label: 'Routing key' },
       { name: 'arguments', label: 'Arguments', kind: 'arguments' },
     ],
-    send: async ({ type = kind === 'queue' ? 'q' : 'e', other: typed, routing_key, arguments: given }) => {
+    send: async ({ type = kind === 'queue' ? 'q' : 'e', other: typed, routing_key, arguments: declaredArguments }) => {
       const [source, destination] = incoming ? [typed, name] : [name, typed];
-      await page.api.post(path`bindings/${vhost}/e/${source}/${type}/${destination}`, { routing_key, arguments: given });
+      await page.api.post(path`bindings/${vhost}/e/${source}/${type}/${destination}`, { routing_key, arguments: declaredArguments });
       page.refresh();
       return 'Binding added.';
     },

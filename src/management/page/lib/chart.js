@@ -5,8 +5,8 @@
 // charts of a single object can be pinned to the overview (`pins.js`).
 import { element, h, render } from './dom.js';
 import { age as ageText, bytes, COUNT_HELP, day, number, pick, plural, rate, time } from './format.js';
-import { happened } from './marks.js';
-import { glossary } from './parts.js';
+import { eventPoller } from './events.js';
+import { glossary } from './components.js';
 import { isPinned, pin } from './pins.js';
 import { recall, remember } from './store.js';
 
@@ -21,7 +21,7 @@ import { recall, remember } from './store.js';
  * @property {string} [title]
  *
  * @typedef {{ at: number, value: number }} Point
- * @typedef {{ name: string, at: string, href: string }} About an object's name, API path and page
+ * @typedef {{ name: string, at: string, href: string }} ChartSubject an object's name, API path and page
  */
 
 /**
@@ -38,12 +38,12 @@ const RANGES = [
 ];
 const LINES = 4;
 /** Time labels include the date if the chart spans at least this many ms. */
-const DAYS = 43_200_000;
+const SHOW_DATE_FROM = 43_200_000;
 /** A drag over less than this fraction of the chart's width counts as a click. */
-const DRAWN_MIN = 0.02;
+const MIN_DRAG = 0.02;
 
 /** The label and help text of each `message_stats` counter, as in RabbitMQ's UI. @type {Record<string, [string, string?]>} */
-const COUNTS = {
+const COUNTERS = {
   publish: ['Publish', 'Messages received from publishers'],
   confirm: ['Publisher confirm', 'Messages confirmed to publishers'],
   return_unroutable: ['Unroutable (return)', 'Unroutable messages returned to the publisher because the mandatory flag was set'],
@@ -60,20 +60,20 @@ const COUNTS = {
 };
 
 /** Returns the chart series for the given counters. @param {...string} keys @returns {[string, string, string?][]} */
-export const flows = (...keys) => keys.map((key) => [key, ...COUNTS[key]]);
+export const counterSeries = (...keys) => keys.map((key) => [key, ...COUNTERS[key]]);
 
 /** Chooses the time format for a span. @param {[number, number]} span */
-const clock = ([start, end]) => (end - start < DAYS ? time : day);
+const timeFormatFor = ([start, end]) => (end - start < SHOW_DATE_FROM ? time : day);
 
 /**
  * Create it once per visit.
  * @param {import('./page.js').Page} page
  * @param {'global' | 'basic'} scope `global` for totals of the node and cluster, `basic` for one queue, exchange, connection or channel
- * @param {About} [about] the object that the charts describe, if they can be pinned
+ * @param {ChartSubject} [about] the object that the charts describe, if they can be pinned
  */
 export function charts(page, scope, about) {
-  const kept = page.overview.sample_retention_policies?.[scope] ?? [600];
-  const ranges = RANGES.filter(([seconds]) => seconds === 60 || kept.includes(seconds));
+  const retention = page.overview.sample_retention_policies?.[scope] ?? [600];
+  const ranges = RANGES.filter(([seconds]) => seconds === 60 || retention.includes(seconds));
   let range = ranges.find(([seconds]) => seconds === recall(`range.${scope}`, 60)) ?? ranges[0];
   /** Time under the cursor, ms since 1970. @type {number | null} */
   let cursor = null;
@@ -83,18 +83,18 @@ export function charts(page, scope, about) {
   /** The zoomed span, ms since 1970. @type {[number, number] | null} */
   let zoom = null;
   /** The span that the user is dragging over. @type {[number, number] | null} */
-  let drawnOver = null;
-  /** @type {import('./marks.js').Mark[]} */
-  let marks = [];
-  const events = happened(page, (found) => {
-    marks = found;
+  let dragSpan = null;
+  /** @type {import('./events.js').ChartEvent[]} */
+  let chartEvents = [];
+  const pollEvents = eventPoller(page, (found) => {
+    chartEvents = found;
     redraw();
   });
 
   /** The API's parameters for samples, such as `query('lengths', 'msg_rates')`. @param {...string} kinds */
   function query(...kinds) {
     const [seconds, step] = range;
-    events();
+    pollEvents();
     return Object.fromEntries(
       kinds.flatMap((kind) => [
         [`${kind}_age`, seconds],
@@ -116,13 +116,13 @@ export function charts(page, scope, about) {
     return h(
       'select',
       { class: 'range', 'aria-label': 'Chart time range', 'data-testid': 'chart-range', value: zoom ? 'zoom' : range[0], onchange },
-      zoom && h('option', { key: 'zoom', value: 'zoom' }, `${clock(zoom)(zoom[0])} – ${clock(zoom)(zoom[1])}`),
+      zoom && h('option', { key: 'zoom', value: 'zoom' }, `${timeFormatFor(zoom)(zoom[0])} – ${timeFormatFor(zoom)(zoom[1])}`),
       ranges.map(([seconds, , label]) => h('option', { key: seconds, value: seconds }, label)),
     );
   }
 
   /** Zooms to a span. Null shows the whole range. @param {[number, number] | null} span */
-  function look(span) {
+  function zoomTo(span) {
     zoom = span;
     cursor = null;
     redraw();
@@ -156,37 +156,40 @@ export function charts(page, scope, about) {
     function draw() {
       const described = one.series.map((series, at) => ({ series, at, points: pointsOf(series) }));
       // Omit the series that this broker does not report, unless that would omit all of them.
-      const counted = described.filter(({ series }) => series.now !== undefined || series.details);
-      const lines = counted.length > 0 ? counted : described;
+      const reported = described.filter(({ series }) => series.now !== undefined || series.details);
+      const lines = reported.length > 0 ? reported : described;
       const shown = lines.filter(({ series }) => !hidden.has(series.label));
       const stamps = lines.flatMap(({ series }) => series.details?.samples?.map((sample) => sample.timestamp) ?? []);
       const last = stamps.reduce((latest, stamp) => Math.max(latest, stamp), 0) || Date.now();
       const [start, end] = zoom ?? [last - range[0] * 1000, last];
-      const when = clock([start, end]);
-      /** @param {{ at: number }} one_ */
+      const formatTime = timeFormatFor([start, end]);
+      /** @param {{ at: number }} item */
       const inside = ({ at }) => at >= start && at <= end;
       const isRate = one.series.every((series) => series.now === undefined);
       const values = shown.flatMap(({ points }) => points.filter(inside).map(({ value }) => value));
-      const top = ceiling(Math.max(0, ...values), unit, isRate);
+      const top = axisMaximum(Math.max(0, ...values), unit, isRate);
       /** @param {number} value */
-      const say = (value) => (unit === 'bytes' ? bytes(value) + (isRate ? '/s' : '') : isRate ? rate(value) : number(Math.round(value)));
+      const formatValue = (value) =>
+        unit === 'bytes' ? bytes(value) + (isRate ? '/s' : '') : isRate ? rate(value) : number(Math.round(value));
       /** @param {number} at */
       const x = (at) => ((at - start) / (end - start)) * 1000;
       /** @param {number} value */
       const y = (value) => 200 - (value / top) * 200;
       const times = [...new Set(lines.flatMap(({ points }) => points.filter(inside).map((point) => point.at)))].sort((a, b) => a - b);
-      const under = cursor === null ? null : nearest(times, cursor);
-      const seen = marks.filter(inside);
-      const near = under === null ? [] : seen.filter((mark) => nearest(times, mark.at) === under);
-      const told =
-        near.length > 2 ? `${near[0].what}, and ${plural(near.length - 1, 'more event')}` : near.map((mark) => mark.what).join(', ');
+      const cursorTime = cursor === null ? null : nearest(times, cursor);
+      const visibleEvents = chartEvents.filter(inside);
+      const eventsAtCursor = cursorTime === null ? [] : visibleEvents.filter((event) => nearest(times, event.at) === cursorTime);
+      const eventText =
+        eventsAtCursor.length > 2
+          ? `${eventsAtCursor[0].what}, and ${plural(eventsAtCursor.length - 1, 'more event')}`
+          : eventsAtCursor.map((event) => event.what).join(', ');
       /** @param {{ series: Series, points: Point[] }} line */
       const valueAt = ({ series, points }) =>
-        under === null ? (series.now ?? series.details?.rate) : points.find((point) => point.at === under)?.value;
+        cursorTime === null ? (series.now ?? series.details?.rate) : points.find((point) => point.at === cursorTime)?.value;
       /** @param {{ series: Series, points: Point[] }} line */
-      const words = (line) => {
+      const valueText = (line) => {
         const value = valueAt(line);
-        return value === undefined ? '–' : say(value);
+        return value === undefined ? '–' : formatValue(value);
       };
 
       /** @param {number | null} at */
@@ -201,7 +204,7 @@ export function charts(page, scope, about) {
       };
       /** @param {PointerEvent} event */
       const onpointermove = (event) => {
-        if (drawnOver) drawnOver[1] = timeAt(event);
+        if (dragSpan) dragSpan[1] = timeAt(event);
         point(timeAt(event));
       };
       /** @param {PointerEvent} event */
@@ -209,33 +212,33 @@ export function charts(page, scope, about) {
         // Touch input moves the cursor and does not zoom.
         if (event.button !== 0 || event.pointerType === 'touch') return;
         /** @type {HTMLElement} */ (event.currentTarget).setPointerCapture(event.pointerId);
-        drawnOver = [timeAt(event), timeAt(event)];
+        dragSpan = [timeAt(event), timeAt(event)];
       };
       const onpointerup = () => {
-        const [from, to] = (drawnOver ?? [0, 0]).toSorted((a, b) => a - b);
-        drawnOver = null;
-        if (to - from > (end - start) * DRAWN_MIN) look([from, to]);
+        const [from, to] = (dragSpan ?? [0, 0]).toSorted((a, b) => a - b);
+        dragSpan = null;
+        if (to - from > (end - start) * MIN_DRAG) zoomTo([from, to]);
       };
       /** Scales the visible span by `factor`, centred on the cursor. @param {number} factor */
-      const closer = (factor) => {
-        const middle = under ?? (start + end) / 2;
+      const zoomBy = (factor) => {
+        const middle = cursorTime ?? (start + end) / 2;
         const half = ((end - start) * factor) / 2;
-        look(2 * half >= range[0] * 1000 ? null : [middle - half, middle + half]);
+        zoomTo(2 * half >= range[0] * 1000 ? null : [middle - half, middle + half]);
       };
       /** @param {KeyboardEvent} event */
       const onkeydown = (event) => {
         const step = { ArrowLeft: -1, ArrowRight: 1, Home: -Infinity, End: Infinity }[event.key];
-        if (event.key === 'Escape') (zoom ? look : point)(null);
-        if (event.key === '+' || event.key === '-') return closer(event.key === '+' ? 0.5 : 2);
+        if (event.key === 'Escape') (zoom ? zoomTo : point)(null);
+        if (event.key === '+' || event.key === '-') return zoomBy(event.key === '+' ? 0.5 : 2);
         if (step === undefined || times.length === 0) return;
         event.preventDefault();
-        const from = under === null ? times.length : times.indexOf(under);
+        const from = cursorTime === null ? times.length : times.indexOf(cursorTime);
         point(times[Math.max(0, Math.min(times.length - 1, from + step))]);
       };
 
-      const now = under ?? end;
+      const now = cursorTime ?? end;
       // The broker starts to sample a single object only when a client first requests its samples.
-      const few = lines.every(({ points }) => points.length < 2);
+      const tooFewSamples = lines.every(({ points }) => points.length < 2);
       render(
         root,
         h(
@@ -251,9 +254,12 @@ export function charts(page, scope, about) {
           h(
             'span',
             { class: 'when' },
-            under === null
-              ? few && 'Collecting samples…'
-              : [when(under), told ? h('strong', ` ${told}`) : under < last && `, ${ageText(last - under)} ago`],
+            cursorTime === null
+              ? tooFewSamples && 'Collecting samples…'
+              : [
+                  formatTime(cursorTime),
+                  eventText ? h('strong', ` ${eventText}`) : cursorTime < last && `, ${ageText(last - cursorTime)} ago`,
+                ],
           ),
           pinned &&
             h(
@@ -277,7 +283,7 @@ export function charts(page, scope, about) {
           h(
             'div',
             { class: 'scale', 'aria-hidden': 'true' },
-            Array.from({ length: LINES + 1 }, (_, at) => h('span', say((top * (LINES - at)) / LINES).replace('.0/', '/'))),
+            Array.from({ length: LINES + 1 }, (_, at) => h('span', formatValue((top * (LINES - at)) / LINES).replace('.0/', '/'))),
           ),
           h(
             'div',
@@ -289,13 +295,13 @@ export function charts(page, scope, about) {
               'aria-valuemin': start,
               'aria-valuemax': end,
               'aria-valuenow': now,
-              'aria-valuetext': `${when(now)}: ${shown.map((line) => `${line.series.label} ${words(line)}`).join(', ')}${told && `. ${told}`}`,
+              'aria-valuetext': `${formatTime(now)}: ${shown.map((line) => `${line.series.label} ${valueText(line)}`).join(', ')}${eventText && `. ${eventText}`}`,
               onpointermove,
               onpointerdown,
               onpointerup,
-              onpointercancel: () => (drawnOver = null),
-              ondblclick: () => zoom && look(null),
-              onpointerleave: () => !drawnOver && point(null),
+              onpointercancel: () => (dragSpan = null),
+              ondblclick: () => zoom && zoomTo(null),
+              onpointerleave: () => !dragSpan && point(null),
               onblur: () => point(null),
               onkeydown,
             },
@@ -310,35 +316,35 @@ export function charts(page, scope, about) {
                 h('path', {
                   key: series.label,
                   class: `line c${at % 8} ${at > 7 ? 'second' : ''}`,
-                  d: drawn(points.filter(inside), x, y),
+                  d: svgPath(points.filter(inside), x, y),
                 }),
               ),
-              seen.map((mark) =>
+              visibleEvents.map((event) =>
                 h('line', {
-                  key: `${mark.kind} ${mark.at} ${mark.what}`,
-                  class: `mark ${mark.kind}`,
-                  x1: x(mark.at),
-                  x2: x(mark.at),
+                  key: `${event.kind} ${event.at} ${event.what}`,
+                  class: `mark ${event.kind}`,
+                  x1: x(event.at),
+                  x2: x(event.at),
                   y1: 0,
                   y2: 200,
                 }),
               ),
-              drawnOver &&
+              dragSpan &&
                 h('rect', {
                   key: 'over',
                   class: 'over',
-                  x: Math.min(...drawnOver.map(x)),
-                  width: Math.abs(x(drawnOver[1]) - x(drawnOver[0])),
+                  x: Math.min(...dragSpan.map(x)),
+                  width: Math.abs(x(dragSpan[1]) - x(dragSpan[0])),
                   y: 0,
                   height: 200,
                 }),
-              under !== null && h('line', { key: 'cursor', class: 'cursor', x1: x(under), x2: x(under), y1: 0, y2: 200 }),
+              cursorTime !== null && h('line', { key: 'cursor', class: 'cursor', x1: x(cursorTime), x2: x(cursorTime), y1: 0, y2: 200 }),
             ),
           ),
           h(
             'div',
             { class: 'times', 'aria-hidden': 'true' },
-            [start, (start + end) / 2, end].map((at) => h('span', when(at))),
+            [start, (start + end) / 2, end].map((at) => h('span', formatTime(at))),
           ),
         ),
         h(
@@ -359,7 +365,7 @@ export function charts(page, scope, about) {
                 { 'aria-pressed': !off, title: series.title, onclick: toggle },
                 h('i', { class: `c${at % 8} ${at > 7 ? 'second' : ''}` }),
                 h('span', series.label),
-                h('b', { 'data-series': series.label, class: valueAt(line) ? '' : 'zero' }, words(line)),
+                h('b', { 'data-series': series.label, class: valueAt(line) ? '' : 'zero' }, valueText(line)),
               ),
             );
           }),
@@ -374,21 +380,21 @@ export function charts(page, scope, about) {
    * @param {string} id
    * @param {string} title
    * @param {Record<string, any>} object
-   * @param {import('./pins.js').Figure[]} figures
+   * @param {import('./pins.js').Metric[]} metrics
    * @param {string} [base] the path of the object within the API response
    */
-  const figure = (id, title, object, figures, base = '') =>
+  const metricChart = (id, title, object, metrics, base = '') =>
     chart(
       id,
       title,
-      seriesOf(object, figures),
+      seriesOf(object, metrics),
       'number',
-      about && { ...about, id, title, figures: figures.map((one) => ({ ...one, path: base + one.path })) },
+      about && { ...about, id, title, figures: metrics.map((one) => ({ ...one, path: base + one.path })) },
     );
 
   /** Charts the queued messages of a queue, a virtual host or the cluster. @param {Record<string, any>} counts */
   const lengths = (counts) =>
-    figure('lengths', 'Queued messages', counts, [
+    metricChart('lengths', 'Queued messages', counts, [
       { label: 'Ready', path: 'messages_ready', counted: true, title: COUNT_HELP.ready },
       { label: 'Unacked', path: 'messages_unacknowledged', counted: true, title: COUNT_HELP.unacked },
       { label: 'Total', path: 'messages', counted: true, title: COUNT_HELP.total },
@@ -401,7 +407,7 @@ export function charts(page, scope, about) {
    * @param {[string, string, string?][]} series key, label, title
    */
   const rates = (stats, series) =>
-    figure(
+    metricChart(
       'rates',
       'Message rates',
       stats,
@@ -412,9 +418,9 @@ export function charts(page, scope, about) {
   return { query, selector, chart, lengths, rates };
 }
 
-/** @param {Record<string, any>} object @param {import('./pins.js').Figure[]} figures @returns {Series[]} */
-export const seriesOf = (object, figures) =>
-  figures.map(({ label, path, counted, title }) => ({
+/** @param {Record<string, any>} object @param {import('./pins.js').Metric[]} metrics @returns {Series[]} */
+export const seriesOf = (object, metrics) =>
+  metrics.map(({ label, path, counted, title }) => ({
     label,
     title,
     details: pick(object, `${path}_details`),
@@ -434,7 +440,7 @@ function pointsOf({ details, now }) {
 }
 
 /** @param {Point[]} points @param {(at: number) => number} x @param {(value: number) => number} y */
-const drawn = (points, x, y) =>
+const svgPath = (points, x, y) =>
   points.map(({ at, value }, index) => `${index ? 'L' : 'M'}${x(at).toFixed(1)} ${y(value).toFixed(1)}`).join('');
 
 /** @param {number[]} times @param {number} at */
@@ -443,16 +449,16 @@ const nearest = (times, at) =>
 
 /**
  * Chooses a y-axis maximum whose quarters are round numbers, and integers if the chart shows counts.
- * @param {number} most
+ * @param {number} max
  * @param {'number' | 'bytes'} unit
  * @param {boolean} isRate
  */
-function ceiling(most, unit, isRate) {
-  if (!(most > 0 && most < Infinity)) return LINES;
-  const base = unit === 'bytes' ? 1024 ** Math.floor(Math.log(most) / Math.log(1024)) : 1;
-  for (let scale = 10 ** Math.floor(Math.log10(most / base)); ; scale *= 10) {
+function axisMaximum(max, unit, isRate) {
+  if (!(max > 0 && max < Infinity)) return LINES;
+  const base = unit === 'bytes' ? 1024 ** Math.floor(Math.log(max) / Math.log(1024)) : 1;
+  for (let scale = 10 ** Math.floor(Math.log10(max / base)); ; scale *= 10) {
     const tops = [1, 1.2, 1.6, 2, 2.4, 3.2, 4, 6, 8].map((step) => step * scale);
-    const top = tops.find((one) => one * base >= most && (isRate || unit === 'bytes' || one % LINES === 0));
+    const top = tops.find((one) => one * base >= max && (isRate || unit === 'bytes' || one % LINES === 0));
     if (top) return top * base;
   }
 }

@@ -2,7 +2,7 @@
 import { age, number, rate } from './format.js';
 
 /** @param {import('./page.js').Page} page @returns {import('./table.js').Column[]} */
-export const lag = (page) =>
+export const lagColumns = (page) =>
   page.leveret
     ? [
         {
@@ -30,13 +30,13 @@ export const lag = (page) =>
     : [];
 
 /** The overview lists consumers that hold an unacknowledged message for at least this many ms. */
-const SLOW = 60_000;
+const SLOW_CONSUMER_AGE = 60_000;
 
 /** Returns up to five slow consumers, slowest first. @param {import('./page.js').Page} page @returns {Promise<any[]>} */
-export async function slowest(page) {
+export async function slowestConsumers(page) {
   const query = { page: 1, page_size: 5, sort: 'oldest_unacknowledged_age', sort_reverse: true };
-  const answer = await page.api.get(page.within('consumers'), query);
-  return (answer.items ?? answer).slice(0, 5).filter((/** @type {any} */ one) => one.oldest_unacknowledged_age >= SLOW);
+  const response = await page.api.get(page.within('consumers'), query);
+  return (response.items ?? response).slice(0, 5).filter((/** @type {any} */ one) => one.oldest_unacknowledged_age >= SLOW_CONSUMER_AGE);
 }
 
 /** The share of a queue's active consumers that can take a message now. @param {any} queue with its `consumer_details` */
@@ -51,6 +51,6 @@ export function capacity(queue) {
   const full = (one) =>
     one.prefetch_count > 0 && (one.messages_unacknowledged === null ? allFull : one.messages_unacknowledged >= one.prefetch_count);
   /** @param {any} one */
-  const stuck = (one) => one.oldest_unacknowledged_age >= SLOW && !one.ack_rate;
+  const stuck = (one) => one.oldest_unacknowledged_age >= SLOW_CONSUMER_AGE && !one.ack_rate;
   return active.filter((one) => !one.ack_required || !(full(one) || stuck(one))).length / active.length;
 }

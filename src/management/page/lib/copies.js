@@ -5,19 +5,19 @@ import { h } from './dom.js';
 import { form } from './form.js';
 import { plural } from './format.js';
 import { without } from './message.js';
-import { another, exists } from './queue.js';
+import { destinationField, requireQueue } from './queue.js';
 
 /**
  * @param {import('./page.js').Page} page
- * @param {{ vhost: string, name: string, whole: (item: any) => Promise<any> }} from `loadFull` reads a message with its full body
+ * @param {{ vhost: string, name: string, loadFull: (item: any) => Promise<any> }} from `loadFull` reads a message with its full body
  * @returns {(items: any[]) => Promise<boolean>} prompts for the destination, and resolves to true if all messages were copied
  */
-export const copies =
-  (page, { vhost, name, whole }) =>
+export const messageCopier =
+  (page, { vhost, name, loadFull }) =>
   async (items) => {
     const title = `Copy ${plural(items.length, 'message')}`;
     /** @type {import('./form.js').Values | undefined} */
-    let chosen;
+    let destination;
     await open(title, (close) => [
       h('p', { class: 'hint' }, 'The originals stay in this queue. Timestamp headers are copied as numbers.'),
       form({
@@ -34,7 +34,7 @@ export const copies =
               ['exchange', 'An exchange'],
             ],
           },
-          another(page, vhost, name, { when: ({ where }) => where === 'queue' }),
+          destinationField(page, vhost, name, { when: ({ where }) => where === 'queue' }),
           { name: 'exchange', label: 'Exchange', required: true, when: ({ where }) => where === 'exchange' },
           {
             name: 'routing_key',
@@ -51,15 +51,15 @@ export const copies =
           },
         ],
         send: async (values) => {
-          if (values.where === 'queue') await exists(page, vhost, values.to);
+          if (values.where === 'queue') await requireQueue(page, vhost, values.to);
           else await page.api.get(path`exchanges/${vhost}/${values.exchange}`);
-          chosen = values;
+          destination = values;
           close();
         },
       }),
     ]);
-    if (!chosen) return false;
-    const { where, to, exchange, routing_key: key, rate } = chosen;
+    if (!destination) return false;
+    const { where, to, exchange, routing_key: key, rate } = destination;
     const target = where === 'queue' ? to : exchange;
     let due = Date.now();
     return actEach(
@@ -69,7 +69,7 @@ export const copies =
           due = Math.max(due + 1000 / rate, Date.now());
           await new Promise((resolve) => setTimeout(resolve, due - Date.now()));
         }
-        const { payload, payload_encoding, properties, routing_key } = await whole(item);
+        const { payload, payload_encoding, properties, routing_key } = await loadFull(item);
         const body = {
           routing_key: where === 'queue' ? to : key || routing_key,
           payload,

@@ -1,6 +1,6 @@
 // CSV export of a table.
 import { date, text } from './format.js';
-import { download } from './parts.js';
+import { download } from './components.js';
 
 /** @typedef {import('./table.js').Column} Column */
 

@@ -1,7 +1,7 @@
 // The form that declares a queue or stream, with the arguments that each queue type supports.
 import { path } from './api.js';
 import { form } from './form.js';
-import { link, to } from './parts.js';
+import { link, to } from './components.js';
 
 /** @typedef {import('./page.js').Page} Page */
 
@@ -135,8 +135,8 @@ export function addQueueForm(page) {
         hints: (values) => ARGUMENTS.filter(([kinds]) => kinds & kind(values)).map(([, argument]) => argument),
       },
     ],
-    send: async ({ vhost, type, name, durable = 'true', auto_delete = 'false', node, arguments: given }) => {
-      const all = type ? { 'x-queue-type': type, ...given } : given;
+    send: async ({ vhost, type, name, durable = 'true', auto_delete = 'false', node, arguments: declaredArguments }) => {
+      const all = type ? { 'x-queue-type': type, ...declaredArguments } : declaredArguments;
       await page.api.put(path`queues/${vhost}/${name}`, {
         durable: durable === 'true',
         auto_delete: auto_delete === 'true',

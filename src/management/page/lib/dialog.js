@@ -25,13 +25,13 @@ export function toast(text, kind = 'good') {
 
 /**
  * Runs an action and reports the outcome in a toast. Returns false if the action failed.
- * @param {() => Promise<unknown>} what
- * @param {Child} [done]
+ * @param {() => Promise<unknown>} action
+ * @param {Child} [successMessage]
  */
-export async function act(what, done) {
+export async function act(action, successMessage) {
   try {
-    await what();
-    if (done) toast(done);
+    await action();
+    if (successMessage) toast(successMessage);
     return true;
   } catch (error) {
     toast(/** @type {Error} */ (error).message, 'bad');
@@ -44,12 +44,12 @@ export async function act(what, done) {
  * `concurrency` of 1 preserves the order of the items.
  * @template T
  * @param {T[]} items
- * @param {(item: T) => Promise<unknown>} what
- * @param {(count: string) => string} done builds the success message: (count) => `${count} deleted`
- * @param {number} [width] the number of actions that run at once
+ * @param {(item: T) => Promise<unknown>} action
+ * @param {(count: string) => string} successMessage builds the success message: (count) => `${count} deleted`
+ * @param {number} [concurrency] the number of actions that run at once
  * @returns {Promise<boolean>} whether the action succeeded for every item
  */
-export async function actEach(items, what, done, width = 6) {
+export async function actEach(items, action, successMessage, concurrency = 6) {
   let [next, count, failed, stopped] = [0, 0, 0, false];
   const progress = element(h('div', { class: 'toast' }));
   const show = () =>
@@ -58,15 +58,15 @@ export async function actEach(items, what, done, width = 6) {
   if (items.length > 20) toasts.append(progress);
   const work = async () => {
     while (next < items.length && failed < 3 && !stopped) {
-      if (await act(() => what(items[next++]))) count += 1;
+      if (await act(() => action(items[next++]))) count += 1;
       else failed += 1;
       show();
     }
   };
   show();
-  await Promise.all(Array.from({ length: width }, work));
+  await Promise.all(Array.from({ length: concurrency }, work));
   progress.remove();
-  if (count > 0) toast(done(number(count)));
+  if (count > 0) toast(successMessage(number(count)));
   return count === items.length;
 }
 
@@ -96,20 +96,20 @@ export function open(title, content) {
  * @returns {Promise<boolean>}
  */
 export async function confirm({ title, text, action, type }) {
-  let sure = false;
+  let confirmed = false;
   await open(title, (close) => {
-    const yes = /** @type {HTMLButtonElement} */ (
+    const confirmButton = /** @type {HTMLButtonElement} */ (
       element(h('button', { class: 'danger', disabled: Boolean(type), 'data-testid': 'confirm' }, action))
     );
     /** @param {Event} event */
     const submit = (event) => {
       event.preventDefault();
-      sure = true;
+      confirmed = true;
       close();
     };
     /** @param {Event} event */
-    const typed = (event) => {
-      yes.disabled = /** @type {HTMLInputElement} */ (event.target).value !== type;
+    const onInput = (event) => {
+      confirmButton.disabled = /** @type {HTMLInputElement} */ (event.target).value !== type;
     };
     return h(
       'form',
@@ -120,10 +120,10 @@ export async function confirm({ title, text, action, type }) {
           'label',
           { class: 'field' },
           h('span', 'Type ', h('strong', type), ' to confirm'),
-          h('input', { oninput: typed, autocomplete: 'off' }),
+          h('input', { oninput: onInput, autocomplete: 'off' }),
         ),
-      h('div', { class: 'buttons' }, h('button', { type: 'button', autofocus: true, onclick: close }, 'Cancel'), yes),
+      h('div', { class: 'buttons' }, h('button', { type: 'button', autofocus: true, onclick: close }, 'Cancel'), confirmButton),
     );
   });
-  return sure;
+  return confirmed;
 }

@@ -6,14 +6,14 @@
 // tables and charts, are embedded.
 
 /**
- * @typedef {Node | Described | string | number | null | undefined | boolean | Child[]} Child
+ * @typedef {Node | VNode | string | number | null | undefined | boolean | Child[]} Child
  * @typedef {Record<string, any>} Props `class`, `style` (an object), `key`, `onclick`…; anything else is an attribute.
  */
 
 const SVG = 'http://www.w3.org/2000/svg';
 const PROPERTIES = new Set(['value', 'checked', 'indeterminate', 'selected', 'scrollTop']);
 
-class Described {
+class VNode {
   /** @param {string} tag @param {Props} props @param {Child[]} children */
   constructor(tag, props, children) {
     this.tag = tag;
@@ -22,30 +22,30 @@ class Described {
   }
 }
 
-/** @typedef {{ node: Node, item: Described | string | Node }} Placed */
+/** @typedef {{ node: Node, item: VNode | string | Node }} Rendered */
 
-/** The children that `render` last put into each element. @type {WeakMap<Element, Map<any, Placed>>} */
-const placed = new WeakMap();
+/** The children that `render` last put into each element. @type {WeakMap<Element, Map<any, Rendered>>} */
+const renderedChildren = new WeakMap();
 
 /**
  * Describes an element: `h('td', { class: 'number' }, count)`. Properties may be left out.
  * @param {string} tag
  * @param {...(Props | Child)} rest
- * @returns {Described}
+ * @returns {VNode}
  */
 export function h(tag, ...rest) {
   const first = rest[0];
   const plain = first !== null && typeof first === 'object' && Object.getPrototypeOf(first) === Object.prototype;
-  return new Described(tag, plain ? /** @type {Props} */ (first) : {}, /** @type {Child[]} */ (plain ? rest.slice(1) : rest));
+  return new VNode(tag, plain ? /** @type {Props} */ (first) : {}, /** @type {Child[]} */ (plain ? rest.slice(1) : rest));
 }
 
 /**
  * Creates a real element immediately, for callers that keep a reference to it.
- * @param {Described} item
+ * @param {VNode} item
  * @returns {HTMLElement}
  */
 export function element(item) {
-  return /** @type {HTMLElement} */ (created(item, null));
+  return /** @type {HTMLElement} */ (createNode(item, null));
 }
 
 /**
@@ -64,8 +64,8 @@ export function render(parent, ...children) {
 
 /** @param {Element} parent @param {Child[]} children */
 function update(parent, children) {
-  const before = placed.get(parent) ?? new Map();
-  /** @type {Map<any, Placed>} */
+  const before = renderedChildren.get(parent) ?? new Map();
+  /** @type {Map<any, Rendered>} */
   const after = new Map();
   /** @type {Map<string, number>} */
   const counts = new Map();
@@ -74,11 +74,11 @@ function update(parent, children) {
     let key = identity(item, counts);
     if (after.has(key)) key = Symbol('twice');
     const old = before.get(key);
-    if (old && !(item instanceof Node) && alike(old.item, item)) {
-      change(old, item);
+    if (old && !(item instanceof Node) && sameKind(old.item, item)) {
+      patch(old, item);
       after.set(key, { node: old.node, item });
     } else {
-      after.set(key, { node: created(item, parent), item });
+      after.set(key, { node: createNode(item, parent), item });
     }
   }
   const nodes = new Set([...after.values()].map((entry) => entry.node));
@@ -90,21 +90,21 @@ function update(parent, children) {
     if (node === at) at = at.nextSibling;
     else parent.insertBefore(node, at);
   }
-  placed.set(parent, after);
+  renderedChildren.set(parent, after);
 }
 
-/** @param {Child[]} children @returns {(Described | string | Node)[]} */
+/** @param {Child[]} children @returns {(VNode | string | Node)[]} */
 function flat(children) {
   return /** @type {any[]} */ (children)
     .flat(Infinity)
     .filter((item) => item !== null && item !== undefined && typeof item !== 'boolean' && item !== '')
-    .map((item) => (item instanceof Node || item instanceof Described ? item : String(item)));
+    .map((item) => (item instanceof Node || item instanceof VNode ? item : String(item)));
 }
 
 /**
  * Identifies a child by its key, or else by its index among siblings with the same tag. A banner that appears or disappears therefore does
  * not change the identity of other kinds of elements.
- * @param {Described | string | Node} item
+ * @param {VNode | string | Node} item
  * @param {Map<string, number>} counts
  */
 function identity(item, counts) {
@@ -116,38 +116,38 @@ function identity(item, counts) {
   return `${tag}:${count}`;
 }
 
-/** @param {Described | string | Node} a @param {Described | string} b */
-function alike(a, b) {
+/** @param {VNode | string | Node} a @param {VNode | string} b */
+function sameKind(a, b) {
   if (typeof a === 'string' || typeof b === 'string') return typeof a === typeof b;
-  return a instanceof Described && a.tag === b.tag;
+  return a instanceof VNode && a.tag === b.tag;
 }
 
-/** @param {Placed} old @param {Described | string} item */
-function change(old, item) {
+/** @param {Rendered} old @param {VNode | string} item */
+function patch(old, item) {
   if (typeof item === 'string') {
     if (old.item !== item) old.node.nodeValue = item;
     return;
   }
   const node = /** @type {HTMLElement} */ (old.node);
-  const before = /** @type {Described} */ (old.item).props;
+  const before = /** @type {VNode} */ (old.item).props;
   update(node, item.children);
-  for (const name of Object.keys(before)) if (!(name in item.props)) set(node, name, undefined, before[name]);
-  for (const [name, value] of Object.entries(item.props)) if (before[name] !== value) set(node, name, value, before[name]);
+  for (const name of Object.keys(before)) if (!(name in item.props)) setProp(node, name, undefined, before[name]);
+  for (const [name, value] of Object.entries(item.props)) if (before[name] !== value) setProp(node, name, value, before[name]);
 }
 
-/** @param {Described | string | Node} item @param {Element | null} parent @returns {Node} */
-function created(item, parent) {
+/** @param {VNode | string | Node} item @param {Element | null} parent @returns {Node} */
+function createNode(item, parent) {
   if (item instanceof Node) return item;
   if (typeof item === 'string') return document.createTextNode(item);
-  const drawn = item.tag === 'svg' || parent?.namespaceURI === SVG;
-  const node = /** @type {HTMLElement} */ (drawn ? document.createElementNS(SVG, item.tag) : document.createElement(item.tag));
+  const isSvg = item.tag === 'svg' || parent?.namespaceURI === SVG;
+  const node = /** @type {HTMLElement} */ (isSvg ? document.createElementNS(SVG, item.tag) : document.createElement(item.tag));
   update(node, item.children);
-  for (const [name, value] of Object.entries(item.props)) set(node, name, value, undefined);
+  for (const [name, value] of Object.entries(item.props)) setProp(node, name, value, undefined);
   return node;
 }
 
 /** @param {HTMLElement} node @param {string} name @param {any} value @param {any} before */
-function set(node, name, value, before) {
+function setProp(node, name, value, before) {
   if (name === 'key') return;
   if (name === 'style') {
     // Set each property separately, because the Content-Security-Policy forbids the style attribute.

@@ -6,7 +6,7 @@ import { argument, pick } from './format.js';
 
 /**
  * @typedef {Record<string, string>} Fields maps each field name to the path of its value in a row
- * @typedef {{ paths: string[], fits: (row: any) => boolean, text: string }} Filter `text` is the API's parameter `filter`
+ * @typedef {{ paths: string[], matches: (row: any) => boolean, text: string }} Filter `text` is the API's parameter `filter`
  */
 
 const CONDITION = /^([a-z_]+)(!=|>=|<=|!~|[:=<>~])(.*)$/i;
@@ -14,20 +14,20 @@ const CONDITION = /^([a-z_]+)(!=|>=|<=|!~|[:=<>~])(.*)$/i;
 const UNITS = { k: 1e3, m: 1e6, g: 1e9 };
 
 /** Parses 1500, 1.5k or 2M. Returns NaN for anything else. @param {string} text */
-function amount(text) {
+function parseAmount(text) {
   const [, digits, unit = ''] = /^(\d+(?:\.\d+)?)([kmg])?$/i.exec(text) ?? [];
   return digits === undefined ? NaN : Number(digits) * (UNITS[unit.toLowerCase()] ?? 1);
 }
 
-/** @param {string} sign @param {string} wanted @returns {((value: unknown) => boolean) | null} null while the condition is incomplete */
-function test(sign, wanted) {
+/** @param {string} operator @param {string} operand @returns {((value: unknown) => boolean) | null} null while the condition is incomplete */
+function predicate(operator, operand) {
   // An empty value is valid only with `!=`: `held!=` matches every row where the field is set.
-  if (wanted === '' && sign !== '!=') return null;
-  const small = wanted.toLowerCase();
+  if (operand === '' && operator !== '!=') return null;
+  const lowered = operand.toLowerCase();
   /** @param {unknown} value */
   const text = (value) => (value === undefined || value === null ? '' : argument(value)).toLowerCase();
-  const limit = amount(wanted);
-  if ('<>'.includes(sign[0])) {
+  const limit = parseAmount(operand);
+  if ('<>'.includes(operator[0])) {
     if (Number.isNaN(limit)) return null;
     /** @param {unknown} value A missing value counts as 0, as it does in sorting. */
     const size = (value) => Number(value ?? 0);
@@ -37,14 +37,14 @@ function test(sign, wanted) {
         '<': (/** @type {unknown} */ value) => size(value) < limit,
         '>=': (/** @type {unknown} */ value) => size(value) >= limit,
         '<=': (/** @type {unknown} */ value) => size(value) <= limit,
-      }[sign] ?? null
+      }[operator] ?? null
     );
   }
-  if (sign === '~') return (value) => text(value).includes(small);
-  if (sign === '!~') return (value) => !text(value).includes(small);
+  if (operator === '~') return (value) => text(value).includes(lowered);
+  if (operator === '!~') return (value) => !text(value).includes(lowered);
   /** @param {unknown} value */
-  const same = (value) => text(value) === small || (typeof value === 'number' && value === limit) || (value === undefined && limit === 0);
-  return sign === '!=' ? (value) => !same(value) : same;
+  const same = (value) => text(value) === lowered || (typeof value === 'number' && value === limit) || (value === undefined && limit === 0);
+  return operator === '!=' ? (value) => !same(value) : same;
 }
 
 /**
@@ -58,21 +58,21 @@ export function filter(text, fields) {
   const all = [];
   let conditions = 0;
   for (const word of text.split(/\s+/).filter(Boolean)) {
-    const [, name = '', sign = '', wanted = ''] = CONDITION.exec(word) ?? [];
+    const [, name = '', operator = '', operand = ''] = CONDITION.exec(word) ?? [];
     const path = fields[name.toLowerCase()];
     if (path === undefined) {
-      const small = word.toLowerCase();
-      all.push({ paths: [], fits: (row) => row.name.toLowerCase().includes(small), text: `name~${word}` });
+      const lowered = word.toLowerCase();
+      all.push({ paths: [], matches: (row) => row.name.toLowerCase().includes(lowered), text: `name~${word}` });
       continue;
     }
     conditions += 1;
-    const fits = test(sign, wanted);
-    if (fits) all.push({ paths: [path], fits: (row) => fits(pick(row, path)), text: `${path}${sign}${wanted}` });
+    const matches = predicate(operator, operand);
+    if (matches) all.push({ paths: [path], matches: (row) => matches(pick(row, path)), text: `${path}${operator}${operand}` });
   }
   if (conditions === 0) return null;
   return {
     paths: all.flatMap((one) => one.paths),
-    fits: (row) => all.every((one) => one.fits(row)),
+    matches: (row) => all.every((one) => one.matches(row)),
     text: all.map((one) => one.text).join(' '),
   };
 }

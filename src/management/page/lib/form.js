@@ -48,8 +48,7 @@ let count = 0;
  * @param {boolean} [options.danger]
  * @param {() => void} [options.cancel] closes the dialog that contains the form
  * @param {(typed: Values) => Child} [options.preview] previews the effect of the current input, in which `arguments` fields are still rows
- * @param {(typed: Values, change: (values: Values) => void) => Child} [options.above] renders content above the fields, and can fill them
- *   in
+ * @param {(typed: Values, change: (values: Values) => void) => Child} [options.above] content above the fields; it can fill them in
  * @returns {HTMLElement}
  */
 export function form({ id, fields, submit, send, keep = false, danger = false, cancel, preview, above }) {
@@ -57,19 +56,19 @@ export function form({ id, fields, submit, send, keep = false, danger = false, c
   /** @type {Values} */
   let typed = {};
   /** @type {Record<string, string>} */
-  let wrong = {};
+  let errors = {};
   /** @type {Record<string, string[]>} */
   const suggested = {};
   let failure = '';
   let busy = false;
-  const root = element(h('form', { class: 'form', 'data-testid': `form-${id}`, novalidate: true, onsubmit: sent }));
+  const root = element(h('form', { class: 'form', 'data-testid': `form-${id}`, novalidate: true, onsubmit: onSubmit }));
 
   const reset = () => {
     typed = Object.fromEntries(
-      fields.map((field) => [field.name, field.kind === 'arguments' ? rowsOf(field.value) : (field.value ?? first(field))]),
+      fields.map((field) => [field.name, field.kind === 'arguments' ? rowsOf(field.value) : (field.value ?? defaultValue(field))]),
     );
   };
-  const shown = () => fields.filter((field) => !field.when || field.when(typed));
+  const visibleFields = () => fields.filter((field) => !field.when || field.when(typed));
 
   /** @param {Values} values */
   const change = (values) => {
@@ -81,7 +80,7 @@ export function form({ id, fields, submit, send, keep = false, danger = false, c
     render(
       root,
       above?.(typed, change),
-      shown().map((field) => (field.kind === 'arguments' ? table(field) : one(field))),
+      visibleFields().map((field) => (field.kind === 'arguments' ? table(field) : renderField(field))),
       preview?.(typed),
       failure && h('p', { class: 'failure', role: 'alert', 'data-testid': 'form-error' }, failure),
       submit &&
@@ -95,14 +94,14 @@ export function form({ id, fields, submit, send, keep = false, danger = false, c
   }
 
   /** @param {Field} field */
-  function one(field) {
+  function renderField(field) {
     const at = `${unique}-${field.name}`;
     const kind = field.kind ?? 'text';
     /** @param {Event} event */
     const oninput = (event) => {
       const input = /** @type {HTMLInputElement} */ (event.target);
       typed[field.name] = kind === 'check' ? input.checked : kind === 'file' ? input.files?.[0] : input.value;
-      delete wrong[field.name];
+      delete errors[field.name];
       if (field.suggest) {
         field.suggest(input.value).then(
           (names) => {
@@ -114,13 +113,13 @@ export function form({ id, fields, submit, send, keep = false, danger = false, c
       }
       draw();
     };
-    const described = [field.hint && `${at}-hint`, wrong[field.name] && `${at}-wrong`].filter(Boolean).join(' ');
+    const described = [field.hint && `${at}-hint`, errors[field.name] && `${at}-wrong`].filter(Boolean).join(' ');
     const props = {
       id: at,
       name: field.name,
       'data-testid': `field-${field.name}`,
       'aria-describedby': described || undefined,
-      'aria-invalid': wrong[field.name] ? 'true' : undefined,
+      'aria-invalid': errors[field.name] ? 'true' : undefined,
       'aria-required': field.required ? 'true' : undefined,
       oninput,
     };
@@ -155,7 +154,7 @@ export function form({ id, fields, submit, send, keep = false, danger = false, c
           (suggested[field.name] ?? []).map((name) => h('option', { key: name, value: name })),
         ),
       field.hint && h('p', { class: 'hint', id: `${at}-hint` }, field.hint),
-      wrong[field.name] && h('p', { class: 'failure', id: `${at}-wrong` }, wrong[field.name]),
+      errors[field.name] && h('p', { class: 'failure', id: `${at}-wrong` }, errors[field.name]),
     );
   }
 
@@ -167,7 +166,7 @@ export function form({ id, fields, submit, send, keep = false, danger = false, c
     /** @param {Row} row @param {keyof Row} part */
     const changed = (row, part) => (/** @type {Event} */ event) => {
       row[part] = /** @type {HTMLInputElement} */ (event.target).value;
-      delete wrong[field.name];
+      delete errors[field.name];
       draw();
     };
     /** @param {Argument} hint */
@@ -221,33 +220,33 @@ export function form({ id, fields, submit, send, keep = false, danger = false, c
           ),
         ),
       field.hint && h('p', { class: 'hint' }, field.hint),
-      wrong[field.name] && h('p', { class: 'failure' }, wrong[field.name]),
+      errors[field.name] && h('p', { class: 'failure' }, errors[field.name]),
     );
   }
 
   /** @param {Event} event */
-  async function sent(event) {
+  async function onSubmit(event) {
     event.preventDefault();
     if (busy) return;
-    wrong = {};
+    errors = {};
     failure = '';
     /** @type {Values} */
     const values = {};
-    for (const field of shown()) {
+    for (const field of visibleFields()) {
       try {
-        values[field.name] = read(field, typed[field.name]);
-        const said = field.check?.(values[field.name], values);
-        if (said) throw new Error(said);
+        values[field.name] = parseField(field, typed[field.name]);
+        const problem = field.check?.(values[field.name], values);
+        if (problem) throw new Error(problem);
       } catch (error) {
-        wrong[field.name] = /** @type {Error} */ (error).message;
+        errors[field.name] = /** @type {Error} */ (error).message;
       }
     }
-    if (Object.keys(wrong).length === 0) {
+    if (Object.keys(errors).length === 0) {
       busy = true;
       draw();
       try {
-        const said = await send(values);
-        if (said) toast(said);
+        const successMessage = await send(values);
+        if (successMessage) toast(successMessage);
         if (!keep) reset();
       } catch (error) {
         failure = /** @type {Error} */ (error).message;
@@ -271,7 +270,7 @@ const options = (list) =>
   });
 
 /** @param {Field} field */
-function first(field) {
+function defaultValue(field) {
   const option = field.options?.[0];
   return field.kind === 'check' ? false : option === undefined ? '' : typeof option === 'string' ? option : option[0];
 }
@@ -284,7 +283,7 @@ const rowsOf = (table = {}) =>
   });
 
 /** Validates a field's input and converts it to a typed value. @param {Field} field @param {any} value */
-function read(field, value) {
+function parseField(field, value) {
   if (field.kind === 'arguments') {
     const rows = /** @type {Row[]} */ (value).filter((row) => row.key !== '');
     return Object.fromEntries(rows.map((row) => [row.key, typedValue(row)]));

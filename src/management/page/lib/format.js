@@ -1,29 +1,29 @@
 // Formats numbers and times for display. Times use the browser's time zone.
 
-const whole = new Intl.NumberFormat('en');
+const integers = new Intl.NumberFormat('en');
 const short = new Intl.NumberFormat('en', { maximumFractionDigits: 1 });
 const tenths = new Intl.NumberFormat('en', { minimumFractionDigits: 1, maximumFractionDigits: 1 });
 const hundredths = new Intl.NumberFormat('en', { maximumFractionDigits: 2 });
 const clock = new Intl.DateTimeFormat(undefined, { hour: '2-digit', minute: '2-digit', second: '2-digit' });
 const minutes = new Intl.DateTimeFormat(undefined, { day: 'numeric', month: 'short', hour: '2-digit', minute: '2-digit' });
-const moment = new Intl.DateTimeFormat(undefined, { dateStyle: 'medium', timeStyle: 'medium' });
+const dateTime = new Intl.DateTimeFormat(undefined, { dateStyle: 'medium', timeStyle: 'medium' });
 
 /** @param {unknown} value Anything but a finite number is shown as a dash. */
-const none = (value) => typeof value !== 'number' || !Number.isFinite(value);
+const isMissing = (value) => typeof value !== 'number' || !Number.isFinite(value);
 
 /** 12,345 @param {any} value */
-export const number = (value) => (none(value) ? '–' : whole.format(value));
+export const number = (value) => (isMissing(value) ? '–' : integers.format(value));
 
 /** 1,204/s; 56.8/s; 0.25/s @param {any} value per second */
 export function rate(value) {
-  if (none(value)) return '–';
-  const digits = value >= 100 ? whole.format(Math.round(value)) : value >= 1 ? tenths.format(value) : hundredths.format(value);
+  if (isMissing(value)) return '–';
+  const digits = value >= 100 ? integers.format(Math.round(value)) : value >= 1 ? tenths.format(value) : hundredths.format(value);
   return `${digits}/s`;
 }
 
 /** 1.4 MiB @param {any} value */
 export function bytes(value) {
-  if (none(value)) return '–';
+  if (isMissing(value)) return '–';
   let unit = 0;
   while (Math.abs(value) >= 1024 && unit < 5) {
     value /= 1024;
@@ -34,7 +34,7 @@ export function bytes(value) {
 
 /** 3 d 4 h; 12 s; 40 ms @param {any} ms */
 export function age(ms) {
-  if (none(ms)) return '–';
+  if (isMissing(ms)) return '–';
   if (ms < 1000) return `${Math.round(ms)} ms`;
   const parts = [
     [Math.floor(ms / 86_400_000), 'd'],
@@ -56,7 +56,7 @@ export const day = (ms) => minutes.format(ms);
 /** The local date and time, to the second. @param {any} when ms since 1970, or RFC 3339 */
 export function date(when) {
   const parsed = new Date(when);
-  return when === null || when === undefined || Number.isNaN(parsed.getTime()) ? '–' : moment.format(parsed);
+  return when === null || when === undefined || Number.isNaN(parsed.getTime()) ? '–' : dateTime.format(parsed);
 }
 
 /** Explanations of the message counts of a queue, a virtual host or the cluster. */
@@ -68,7 +68,7 @@ export const COUNT_HELP = {
 };
 
 /** Every message that deleting this queue would lose. @param {any} queue */
-export const stored = (queue) => (queue.messages ?? 0) + (queue.messages_delayed ?? 0);
+export const storedMessages = (queue) => (queue.messages ?? 0) + (queue.messages_delayed ?? 0);
 
 /** “3 messages”, “1 message” @param {number} count @param {string} one @param {string} [many] */
 export const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;

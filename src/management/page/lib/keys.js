@@ -3,8 +3,8 @@ import { open } from './dialog.js';
 import { h } from './dom.js';
 
 /** @param {() => import('./page.js').Nav[]} menu returns the menu entries that the user can see */
-export function listen(menu) {
-  let going = 0;
+export function installShortcuts(menu) {
+  let chordDeadline = 0;
   document.addEventListener('keydown', (event) => {
     const target = /** @type {HTMLElement} */ (event.target);
     if (event.ctrlKey || event.metaKey || event.altKey || document.querySelector('dialog[open]')) return;
@@ -12,24 +12,24 @@ export function listen(menu) {
       if (event.key === 'Escape') target.blur();
       return;
     }
-    if (event.timeStamp < going) {
-      going = 0;
+    if (event.timeStamp < chordDeadline) {
+      chordDeadline = 0;
       const to = menu().find((one) => one.key === event.key);
       if (to) location.hash = to.href;
     } else if (event.key === 'g') {
-      going = event.timeStamp + 1500;
+      chordDeadline = event.timeStamp + 1500;
     } else if (event.key === '/') {
       const search = /** @type {HTMLElement | null} */ (document.querySelector('main input[type=search]'));
       search?.focus();
       if (search) event.preventDefault();
     } else if (event.key === '?') {
-      help(menu());
+      showShortcuts(menu());
     }
   });
 }
 
 /** @param {import('./page.js').Nav[]} menu */
-export function help(menu) {
+export function showShortcuts(menu) {
   const rows = [
     ['/', 'Search the list'],
     ['?', 'Show keyboard shortcuts'],
@@ -42,14 +42,14 @@ export function help(menu) {
     h(
       'dl',
       { class: 'keys' },
-      rows.map(([keys, what]) =>
+      rows.map(([keys, description]) =>
         h(
           'div',
           h(
             'dt',
             keys.split(' ').map((key) => h('kbd', key)),
           ),
-          h('dd', what),
+          h('dd', description),
         ),
       ),
     ),

@@ -18,7 +18,7 @@ export const LIMITS = {
 };
 
 /** Summarises the limits. A negative value means no limit. @param {Kind} kind @param {Record<string, number>} [values] */
-export const limited = (kind, values = {}) =>
+export const describeLimits = (kind, values = {}) =>
   LIMITS[kind]
     .filter(([key]) => values[key] >= 0)
     .map(([key, label]) => `${label} ${number(values[key])}`)
@@ -32,7 +32,7 @@ export const limited = (kind, values = {}) =>
  * @param {Record<string, number>} [values]
  * @param {() => void} [done] closes the dialog that contains the form
  */
-export const limits = (page, kind, name, values = {}, done) =>
+export const limitsForm = (page, kind, name, values = {}, done) =>
   form({
     id: `${kind}-limits`,
     submit: 'Set limits',

@@ -4,8 +4,8 @@ import { toast } from './dialog.js';
 import { h } from './dom.js';
 import { form } from './form.js';
 import { bytes } from './format.js';
-import { args, badge, facts } from './parts.js';
-import { base64, bytesOf, packed, pretty, textOf, unpacked } from './payload.js';
+import { args, badge, facts } from './components.js';
+import { base64, bytesOf, gzip, pretty, textOf, gunzip } from './payload.js';
 import { templates } from './templates.js';
 
 /**
@@ -14,7 +14,7 @@ import { templates } from './templates.js';
  */
 
 /** Shows a message of `POST …/get` or of `leveret/…/messages`. @param {Message} message @param {number | string} key */
-export function shown(message, key) {
+export function messageCard(message, key) {
   const { headers, ...properties } = Array.isArray(message.properties) ? { headers: {} } : (message.properties ?? {});
   return h(
     'article',
@@ -57,26 +57,26 @@ const PROPERTIES = [
 export const without = (object, ...keys) => Object.fromEntries(Object.entries(object).filter(([key]) => !keys.includes(key)));
 
 /** Headers that the broker adds when it dead-letters or redelivers a message. */
-const SAID = /^x-(death|first-death-.*|last-death-.*|delivery-count|acquired-count)$/;
+const BROKER_HEADERS = /^x-(death|first-death-.*|last-death-.*|delivery-count|acquired-count)$/;
 
 /** The headers that a message was published with. @param {Record<string, any>} [headers] */
-export const own = (headers = {}) => Object.fromEntries(Object.entries(headers).filter(([key]) => !SAID.test(key)));
+export const publishedHeaders = (headers = {}) => Object.fromEntries(Object.entries(headers).filter(([key]) => !BROKER_HEADERS.test(key)));
 
 /**
  * Converts a message to initial values for the publish form.
  * @param {Message} message
  * @returns {Promise<Record<string, any>>}
  */
-export async function draft(message) {
+export async function toFormValues(message) {
   const { headers = {}, delivery_mode = 1, ...properties } = message.properties ?? {};
   const raw = bytesOf(message);
-  const plain = await unpacked(raw);
-  const text = textOf(plain ?? raw);
+  const decompressed = await gunzip(raw);
+  const text = textOf(decompressed ?? raw);
   return {
     payload: text ?? base64(raw),
-    payload_encoding: text === null ? 'base64' : plain ? 'gzip' : 'string',
+    payload_encoding: text === null ? 'base64' : decompressed ? 'gzip' : 'string',
     delivery_mode: String(delivery_mode),
-    headers: own(headers),
+    headers: publishedHeaders(headers),
     properties: without(properties, 'user_id'),
   };
 }
@@ -85,13 +85,13 @@ export async function draft(message) {
  * The publish form. It publishes to an exchange, to `queue` if that is set, or to the user's choice of `targets` (exchange, routing key,
  * label).
  * @param {import('./page.js').Page} page
- * @param {{ vhost: string, exchange?: string, queue?: string, targets?: [string, string, string][], begin?: Record<string, any>, done?: ()
- *   => void, replaced?: () => Promise<unknown> }} to `initial` holds the initial values; `done` closes the enclosing dialog;
+ * @param {{ vhost: string, exchange?: string, queue?: string, targets?: [string, string, string][], initial?: Record<string, any>, done?: ()
+ *   => void, deleteOriginal?: () => Promise<unknown> }} to `initial` holds the initial values; `done` closes the enclosing dialog;
  *   `deleteOriginal` deletes the message that the new one replaces
  */
-export function publisher(page, { vhost, exchange = 'amq.default', queue, targets, begin = {}, done, replaced }) {
+export function publishForm(page, { vhost, exchange = 'amq.default', queue, targets, initial = {}, done, deleteOriginal }) {
   /** @param {import('./form.js').Values} values */
-  const elsewhere = (values) => values.target === '';
+  const isOtherExchange = (values) => values.target === '';
   const hints = PROPERTIES.map(([key, help, type]) => ({ key, label: key, help, type }));
   return form({
     id: 'publish',
@@ -108,8 +108,8 @@ export function publisher(page, { vhost, exchange = 'amq.default', queue, target
               kind: 'select',
               options: [...targets.map(([to, key, label]) => [JSON.stringify([to, key]), label]), ['', 'Another exchange…']],
             },
-            { name: 'exchange', label: 'Exchange', hint: 'Leave empty for the default exchange.', when: elsewhere },
-            { name: 'routing_key', label: 'Routing key', when: elsewhere },
+            { name: 'exchange', label: 'Exchange', hint: 'Leave empty for the default exchange.', when: isOtherExchange },
+            { name: 'routing_key', label: 'Routing key', when: isOtherExchange },
           ])
         : queue === undefined
           ? [{ name: 'routing_key', label: 'Routing key' }]
@@ -118,27 +118,27 @@ export function publisher(page, { vhost, exchange = 'amq.default', queue, target
         name: 'delivery_mode',
         label: 'Delivery mode',
         kind: 'select',
-        value: begin.delivery_mode ?? '2',
+        value: initial.delivery_mode ?? '2',
         options: [
           ['2', 'Persistent'],
           ['1', 'Non-persistent'],
         ],
       },
-      { name: 'payload', label: 'Payload', kind: 'area', value: begin.payload },
+      { name: 'payload', label: 'Payload', kind: 'area', value: initial.payload },
       {
         name: 'payload_encoding',
         label: 'Payload encoding',
         kind: 'select',
-        value: begin.payload_encoding,
+        value: initial.payload_encoding,
         options: [
           ['string', 'String (default)'],
           ['base64', 'Base64'],
           ['gzip', 'String, compressed with gzip'],
         ],
       },
-      { name: 'headers', label: 'Headers', kind: 'arguments', value: begin.headers },
-      { name: 'properties', label: 'Properties', kind: 'arguments', value: begin.properties, hints: () => hints },
-      ...(replaced
+      { name: 'headers', label: 'Headers', kind: 'arguments', value: initial.headers },
+      { name: 'properties', label: 'Properties', kind: 'arguments', value: initial.properties, hints: () => hints },
+      ...(deleteOriginal
         ? /** @type {import('./form.js').Field[]} */ ([
             {
               name: 'old',
@@ -155,15 +155,15 @@ export function publisher(page, { vhost, exchange = 'amq.default', queue, target
     send: async (values) => {
       const { delivery_mode, headers, properties } = values;
       const [to, routing_key] = values.target ? JSON.parse(values.target) : [values.exchange ?? exchange, values.routing_key ?? queue];
-      const gzip = values.payload_encoding === 'gzip';
+      const compress = values.payload_encoding === 'gzip';
       const body = {
         routing_key,
-        payload: gzip ? base64(await packed(values.payload)) : values.payload,
-        payload_encoding: gzip ? 'base64' : values.payload_encoding,
+        payload: compress ? base64(await gzip(values.payload)) : values.payload,
+        payload_encoding: compress ? 'base64' : values.payload_encoding,
         properties: { ...properties, delivery_mode: Number(delivery_mode), headers },
       };
       const { routed } = await page.api.post(path`exchanges/${vhost}/${to || 'amq.default'}/publish`, body);
-      if (routed && values.old === 'goes') await replaced?.();
+      if (routed && values.old === 'goes') await deleteOriginal?.();
       done?.();
       page.refresh();
       if (routed) return 'Message published.';

@@ -4,11 +4,11 @@ import { open } from './dialog.js';
 import { h } from './dom.js';
 import { form } from './form.js';
 import { plural } from './format.js';
-import { counting, journey, leaving } from './journey.js';
-import { another, exists, mayPublish } from './queue.js';
+import { moveCounterField, trackTransfer, shovelDefaults } from './transfer.js';
+import { destinationField, requireQueue, mayPublish } from './queue.js';
 
 /** Maps the message browser's filter names to the keys of a shovel filter. @type {Record<string, string>} */
-const KEYS = {
+const SHOVEL_FILTER_KEYS = {
   routing_key: 'routing-key',
   header: 'header',
   message_id: 'message-id',
@@ -22,19 +22,21 @@ const KEYS = {
  * @param {{ vhost: string, name: string, filters: Record<string, string>, count: () => Promise<string> }} from `count` returns the number
  *   of matches as text
  */
-export function moves(page, { vhost, name, filters, count }) {
-  const travel = journey(page, vhost, `move ${name}`);
-  const chosen = Object.entries(filters);
+export function filteredMove(page, { vhost, name, filters, count }) {
+  const transfer = trackTransfer(page, vhost, `move ${name}`);
+  const activeFilters = Object.entries(filters);
 
-  async function ask() {
-    const some = await count();
+  async function openDialog() {
+    const countText = await count();
     await open('Move messages', (close) => [
       h(
         'p',
-        h('strong', some),
-        chosen.length > 0 ? ' matching the filter will be moved. Other messages keep their order.' : ' will be moved out of this queue.',
+        h('strong', countText),
+        activeFilters.length > 0
+          ? ' matching the filter will be moved. Other messages keep their order.'
+          : ' will be moved out of this queue.',
       ),
-      chosen.length > 0 && h('p', { class: 'hint' }, 'Consumers do not receive scanned messages until the scan has finished.'),
+      activeFilters.length > 0 && h('p', { class: 'hint' }, 'Consumers do not receive scanned messages until the scan has finished.'),
       form({
         id: 'move',
         submit: 'Move',
@@ -50,7 +52,7 @@ export function moves(page, { vhost, name, filters, count }) {
               ['home', 'Back to their source queues (redrive)'],
             ],
           },
-          another(page, vhost, name, { when: ({ where }) => where === 'queue' }),
+          destinationField(page, vhost, name, { when: ({ where }) => where === 'queue' }),
           {
             name: 'rate',
             label: 'Messages per second',
@@ -58,14 +60,16 @@ export function moves(page, { vhost, name, filters, count }) {
             hint: 'Maximum rate. Leave empty for no limit.',
             check: (rate) => (rate !== '' && rate < 1 ? 'The rate must be at least 1 message per second.' : undefined),
           },
-          counting(page),
+          moveCounterField(page),
         ],
         send: async ({ where, to, rate, counted }) => {
-          if (where === 'queue') await exists(page, vhost, to);
-          await travel.begin({
-            ...leaving(vhost, name),
+          if (where === 'queue') await requireQueue(page, vhost, to);
+          await transfer.start({
+            ...shovelDefaults(vhost, name),
             ...(where === 'queue' ? { 'dest-queue': to } : { 'dest-home': true }),
-            ...(chosen.length > 0 ? { filter: Object.fromEntries(chosen.map(([key, value]) => [KEYS[key], value])) } : {}),
+            ...(activeFilters.length > 0
+              ? { filter: Object.fromEntries(activeFilters.map(([key, value]) => [SHOVEL_FILTER_KEYS[key], value])) }
+              : {}),
             ...(rate === '' ? {} : { rate }),
             ...(counted ? { 'dest-add-count-header': true } : {}),
           });
@@ -76,12 +80,12 @@ export function moves(page, { vhost, name, filters, count }) {
   }
 
   return {
-    ask,
-    look: travel.look,
+    openDialog,
+    poll: transfer.poll,
     /** Whether the user can move these messages. A shovel cannot filter by time. */
-    can: page.user.can('policymaker') && mayPublish(page, vhost) && chosen.every(([key]) => key in KEYS),
+    can: page.user.can('policymaker') && mayPublish(page, vhost) && activeFilters.every(([key]) => key in SHOVEL_FILTER_KEYS),
   };
 }
 
-/** “3 messages”, or “At least 3 messages” if the count is incomplete. @param {number} found @param {boolean} all */
-export const told = (found, all) => (all ? plural(found, 'message') : `At least ${plural(found, 'message')}`);
+/** “3 messages”, or “At least 3 messages” if the count is incomplete. @param {number} found @param {boolean} complete */
+export const describeCount = (found, complete) => (complete ? plural(found, 'message') : `At least ${plural(found, 'message')}`);

@@ -1,7 +1,7 @@
 // The outage banner: nodes that are down, and broker sets that have no leader.
 import { h } from './dom.js';
 import { plural } from './format.js';
-import { badge, link, to } from './parts.js';
+import { badge, link, to } from './components.js';
 
 /** A follower still names a leader that has just become unreachable. @param {any} set */
 export const leaderless = (set) =>
@@ -20,15 +20,22 @@ function consequence(set) {
  * @param {any[] | null} [sets] the response of `leveret/sets`
  */
 export function outage(nodes = [], sets) {
-  const lost = (sets ?? []).filter(leaderless);
+  const withoutLeader = (sets ?? []).filter(leaderless);
   // Either response is enough to name the nodes.
-  const away = (sets ?? []).flatMap((set) => set.members).filter((member) => member.state === 'away' && member.node);
-  const down = [...new Set([...nodes.filter((node) => !node.running).map((node) => node.name), ...away.map((member) => member.node)])];
-  if (lost.length === 0 && down.length === 0) return false;
+  const unreachable = (sets ?? []).flatMap((set) => set.members).filter((member) => member.state === 'away' && member.node);
+  const down = [
+    ...new Set([...nodes.filter((node) => !node.running).map((node) => node.name), ...unreachable.map((member) => member.node)]),
+  ];
+  if (withoutLeader.length === 0 && down.length === 0) return false;
   return h(
     'section',
     { class: 'attention outage', 'aria-label': 'Outage', 'data-testid': 'outage' },
-    h('h2', lost.length > 0 ? `Outage: ${plural(lost.length, 'broker set has', 'broker sets have')} no leader` : 'The cluster is degraded'),
+    h(
+      'h2',
+      withoutLeader.length > 0
+        ? `Outage: ${plural(withoutLeader.length, 'broker set has', 'broker sets have')} no leader`
+        : 'The cluster is degraded',
+    ),
     down.length > 0 &&
       h(
         'p',
@@ -36,11 +43,11 @@ export function outage(nodes = [], sets) {
         `${plural(down.length, 'node is', 'nodes are')} down or unreachable: `,
         down.map((name, at) => [at > 0 && ', ', link(to.node(name), name)]),
       ),
-    lost.length > 0 && [
+    withoutLeader.length > 0 && [
       h(
         'ul',
         { class: 'findings' },
-        lost.map((set) =>
+        withoutLeader.map((set) =>
           h(
             'li',
             { key: set.id, 'data-testid': `leaderless-${set.id}` },

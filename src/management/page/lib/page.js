@@ -73,15 +73,15 @@
  */
 
 /** @type {Record<string, string[]>} */
-const INCLUDED = {
+const GRANTED_BY = {
   management: ['management', 'policymaker', 'monitoring', 'administrator'],
   policymaker: ['policymaker', 'administrator'],
   monitoring: ['monitoring', 'administrator'],
   administrator: ['administrator'],
 };
 
-/** @param {{ name: string, tags: string[] | string }} who @returns {User} */
-export function userOf(who) {
-  const tags = Array.isArray(who.tags) ? who.tags : who.tags.split(',');
-  return { name: who.name, tags, can: (tag) => tags.some((one) => INCLUDED[tag].includes(one)) };
+/** @param {{ name: string, tags: string[] | string }} identity @returns {User} */
+export function userOf(identity) {
+  const tags = Array.isArray(identity.tags) ? identity.tags : identity.tags.split(',');
+  return { name: identity.name, tags, can: (tag) => tags.some((one) => GRANTED_BY[tag].includes(one)) };
 }

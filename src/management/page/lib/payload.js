@@ -2,22 +2,22 @@
 import { element, h, render } from './dom.js';
 import { bytes as size } from './format.js';
 
-/** @typedef {{ payload: string, payload_encoding: string }} Carried as the API returns it */
+/** @typedef {{ payload: string, payload_encoding: string }} EncodedPayload as the API returns it */
 
 /** Limits the decompressed size, because a small input can expand enormously. */
-const UNPACKED_MAX = 32 << 20;
+const DECOMPRESSED_MAX = 32 << 20;
 /** More text than this makes browsers slow. */
 const TEXT_MAX = 1 << 20;
 const HEX_MAX = 64 << 10;
 /** @type {[string, string][]} */
-const KINDS = [
+const FORMATS = [
   ['json', 'JSON'],
   ['text', 'Text'],
   ['hex', 'Hex'],
   ['base64', 'Base64'],
 ];
 
-/** @param {Carried} message @returns {Uint8Array<ArrayBuffer>} */
+/** @param {EncodedPayload} message @returns {Uint8Array<ArrayBuffer>} */
 export const bytesOf = ({ payload, payload_encoding: encoding }) =>
   encoding === 'base64' ? Uint8Array.from(atob(payload), (char) => char.charCodeAt(0)) : new TextEncoder().encode(payload);
 
@@ -39,12 +39,12 @@ export function textOf(bytes) {
 }
 
 /** Decompresses gzip data. Returns null for any other data. @param {Uint8Array<ArrayBuffer>} bytes */
-export async function unpacked(bytes) {
+export async function gunzip(bytes) {
   if (bytes[0] !== 0x1f || bytes[1] !== 0x8b) return null;
   const reader = new Blob([bytes]).stream().pipeThrough(new DecompressionStream('gzip')).getReader();
   const parts = [];
   try {
-    for (let length = 0; length < UNPACKED_MAX;) {
+    for (let length = 0; length < DECOMPRESSED_MAX;) {
       const { done, value } = await reader.read();
       if (done) break;
       parts.push(value);
@@ -59,7 +59,7 @@ export async function unpacked(bytes) {
 }
 
 /** @param {string} text */
-export async function packed(text) {
+export async function gzip(text) {
   const stream = new Blob([text]).stream().pipeThrough(new CompressionStream('gzip'));
   return new Uint8Array(await new Response(stream).arrayBuffer());
 }
@@ -101,26 +101,26 @@ export function hex(bytes) {
 }
 
 /** The format that the user last chose. */
-let wish = '';
+let preferredFormat = '';
 
 /**
  * Shows a payload in the most suitable format, unless the user has chosen another.
- * @param {Carried} message
+ * @param {EncodedPayload} message
  * @param {import('./dom.js').Child} tools
  */
-export async function viewed(message, tools) {
+export async function payloadView(message, tools) {
   const raw = bytesOf(message);
-  const plain = await unpacked(raw);
-  let whole = plain ?? raw;
+  const decompressed = await gunzip(raw);
+  let shownBytes = decompressed ?? raw;
   const root = element(h('div', { class: 'payload', 'data-testid': 'payload' }));
 
   function draw() {
-    const text = textOf(whole);
+    const text = textOf(shownBytes);
     const json = text === null ? null : pretty(text);
-    const usual = json !== null ? 'json' : text !== null ? 'text' : 'hex';
-    const kind = wish && (wish !== 'json' || json !== null) ? wish : usual;
-    const most = kind === 'hex' ? HEX_MAX : TEXT_MAX;
-    const part = whole.subarray(0, most);
+    const defaultFormat = json !== null ? 'json' : text !== null ? 'text' : 'hex';
+    const kind = preferredFormat && (preferredFormat !== 'json' || json !== null) ? preferredFormat : defaultFormat;
+    const limit = kind === 'hex' ? HEX_MAX : TEXT_MAX;
+    const part = shownBytes.subarray(0, limit);
     const content = kind === 'json' ? json : kind === 'hex' ? hex(part) : kind === 'base64' ? base64(part) : new TextDecoder().decode(part);
     render(
       root,
@@ -130,7 +130,7 @@ export async function viewed(message, tools) {
         h(
           'div',
           { class: 'tabs', role: 'group', 'aria-label': 'Payload format' },
-          KINDS.filter(([id]) => id !== 'json' || json !== null).map(([id, label]) =>
+          FORMATS.filter(([id]) => id !== 'json' || json !== null).map(([id, label]) =>
             h(
               'button',
               {
@@ -138,7 +138,7 @@ export async function viewed(message, tools) {
                 type: 'button',
                 'aria-pressed': kind === id,
                 onclick: () => {
-                  wish = id === usual ? '' : id;
+                  preferredFormat = id === defaultFormat ? '' : id;
                   draw();
                 },
               },
@@ -146,27 +146,27 @@ export async function viewed(message, tools) {
             ),
           ),
         ),
-        plain &&
+        decompressed &&
           h(
             'label',
             { class: 'check' },
             h('input', {
               type: 'checkbox',
-              checked: whole === plain,
+              checked: shownBytes === decompressed,
               onchange: (/** @type {Event} */ event) => {
-                whole = /** @type {HTMLInputElement} */ (event.target).checked ? plain : raw;
+                shownBytes = /** @type {HTMLInputElement} */ (event.target).checked ? decompressed : raw;
                 draw();
               },
             }),
-            ` Decompress gzip (${size(raw.length)} → ${size(plain.length)})`,
+            ` Decompress gzip (${size(raw.length)} → ${size(decompressed.length)})`,
           ),
         h('span', { class: 'tools' }, tools),
       ),
-      whole.length === 0
+      shownBytes.length === 0
         ? h('p', { class: 'hint' }, 'The payload is empty.')
         : h('pre', { class: kind === 'hex' ? 'hex' : '', tabindex: 0 }, (content ?? '').slice(0, 4 * TEXT_MAX)),
-      whole.length > most &&
-        h('p', { class: 'hint' }, `Showing the first ${size(most)} of ${size(whole.length)}. Download the payload to see all of it.`),
+      shownBytes.length > limit &&
+        h('p', { class: 'hint' }, `Showing the first ${size(limit)} of ${size(shownBytes.length)}. Download the payload to see all of it.`),
     );
   }
   draw();

@@ -2,8 +2,8 @@
 import { recall, remember } from './store.js';
 
 /**
- * @typedef {{ label: string, path: string, counted?: boolean, title?: string }} Figure a path in the API response, without `_details`
- * @typedef {import('./chart.js').About & { id: string, title: string, figures: Figure[] }} Pin
+ * @typedef {{ label: string, path: string, counted?: boolean, title?: string }} Metric a path in the API response, without `_details`
+ * @typedef {import('./chart.js').ChartSubject & { id: string, title: string, figures: Metric[] }} Pin
  */
 
 /** More pins would make the overview slow. */

@@ -1,7 +1,7 @@
 // Helpers shared by the pages of a single queue.
 import { path } from './api.js';
 import { h } from './dom.js';
-import { link, to } from './parts.js';
+import { link, to } from './components.js';
 
 /** @typedef {import('./page.js').Page} Page */
 
@@ -9,22 +9,22 @@ import { link, to } from './parts.js';
  * The route of one of a queue's tabs.
  * @param {string} vhost
  * @param {string} name
- * @param {string} [part]
+ * @param {string} [tab]
  * @param {Record<string, any>} [query]
  */
-export function part(vhost, name, part = '', query = {}) {
-  const given = Object.entries(query).filter(([, value]) => value !== undefined && value !== '');
-  const search = new URLSearchParams(given.map(([key, value]) => [key, String(value)])).toString();
-  return `${to.queue(vhost, name)}${part && `/${part}`}${search && `?${search}`}`;
+export function queueTabHref(vhost, name, tab = '', query = {}) {
+  const parameters = Object.entries(query).filter(([, value]) => value !== undefined && value !== '');
+  const search = new URLSearchParams(parameters.map(([key, value]) => [key, String(value)])).toString();
+  return `${to.queue(vhost, name)}${tab && `/${tab}`}${search && `?${search}`}`;
 }
 
 /**
  * The tabs of a queue. They are shown only for Leveret, because RabbitMQ has a single page per queue.
  * @param {Page} page
  * @param {{ vhost: string, name: string, type?: string }} queue
- * @param {string} [here]
+ * @param {string} [currentTab]
  */
-export function parts(page, { vhost, name, type }, here = '') {
+export function queueTabs(page, { vhost, name, type }, currentTab = '') {
   if (!page.leveret) return false;
   const reads = page.may('read', vhost, name);
   const all = [
@@ -36,7 +36,9 @@ export function parts(page, { vhost, name, type }, here = '') {
   return h(
     'div',
     { class: 'tabs', role: 'navigation', 'aria-label': 'This queue', 'data-testid': 'queue-parts' },
-    all.map(([id, label]) => h('a', { key: id, href: part(vhost, name, id), 'aria-current': id === here ? 'page' : undefined }, label)),
+    all.map(([id, label]) =>
+      h('a', { key: id, href: queueTabHref(vhost, name, id), 'aria-current': id === currentTab ? 'page' : undefined }, label),
+    ),
   );
 }
 
@@ -44,10 +46,10 @@ export function parts(page, { vhost, name, type }, here = '') {
  * The breadcrumbs, title and tabs of a queue's page.
  * @param {Page} page
  * @param {{ vhost: string, name: string, type?: string }} queue
- * @param {string} here
+ * @param {string} currentTab
  * @param {string} title
  */
-export const head = (page, queue, here, title) => [
+export const queueHeader = (page, queue, currentTab, title) => [
   h(
     'p',
     { class: 'crumbs' },
@@ -57,7 +59,7 @@ export const head = (page, queue, here, title) => [
     link(to.queue(queue.vhost, queue.name), queue.name),
   ),
   h('h1', title),
-  parts(page, queue, here),
+  queueTabs(page, queue, currentTab),
 ];
 
 /**
@@ -65,10 +67,10 @@ export const head = (page, queue, here, title) => [
  * @param {Page} page
  * @param {string} vhost
  * @param {string} name the source queue
- * @param {Partial<import('./form.js').Field>} [more]
+ * @param {Partial<import('./form.js').Field>} [overrides]
  * @returns {import('./form.js').Field}
  */
-export const another = (page, vhost, name, more) => ({
+export const destinationField = (page, vhost, name, overrides) => ({
   name: 'to',
   label: 'Destination queue',
   required: true,
@@ -77,14 +79,14 @@ export const another = (page, vhost, name, more) => ({
     (await page.api.get(path`queues/${vhost}`, { page: 1, page_size: 20, name: text, columns: 'name' })).items.map(
       (/** @type {any} */ one) => one.name,
     ),
-  ...more,
+  ...overrides,
 });
 
 /** Whether the user can publish to queues by name. @param {Page} page @param {string} vhost */
 export const mayPublish = (page, vhost) => page.may('write', vhost, 'amq.default');
 
 /** Throws a readable error if the queue does not exist. @param {Page} page @param {string} vhost @param {string} name */
-export const exists = (page, vhost, name) =>
+export const requireQueue = (page, vhost, name) =>
   page.api.get(path`queues/${vhost}/${name}`, { columns: 'name' }).catch((error) => {
     throw error.status === 404
       ? new Error(`Queue ${name} does not exist in virtual host ${vhost}. Check the name, or declare the queue first.`)

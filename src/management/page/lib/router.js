@@ -21,12 +21,12 @@ const split = (address) => address.replace(/^#?\/?/, '').split('/');
 export function find(address) {
   const [where, search = ''] = address.split('?');
   const parts = split(where);
-  const fits = routes
+  const match = routes
     .filter((one) => one.parts.length === parts.length && one.parts.every((part, at) => part.startsWith(':') || part === parts[at]))
     .sort((a, b) => dynamic(a.parts) - dynamic(b.parts))[0];
-  if (!fits) return null;
-  const named = fits.parts.flatMap((part, at) => (part.startsWith(':') ? [[part.slice(1), decode(parts[at])]] : []));
-  return { visit: fits.visit, params: Object.fromEntries(named), query: new URLSearchParams(search) };
+  if (!match) return null;
+  const named = match.parts.flatMap((part, at) => (part.startsWith(':') ? [[part.slice(1), decode(parts[at])]] : []));
+  return { visit: match.visit, params: Object.fromEntries(named), query: new URLSearchParams(search) };
 }
 
 /** @param {string[]} parts */

@@ -9,21 +9,21 @@ import { argument, plural } from './format.js';
  *   Binding
  * @typedef {{ type: string, arguments?: Record<string, unknown>, bindings: Binding[], alternate?: string }} Exchange
  *
- * @typedef {object} Verdict the result for one binding
+ * @typedef {object} BindingResult the result for one binding
  * @property {Binding} binding
- * @property {boolean | 'one'} fits `one` means that exactly one of the bindings with this result gets the message
- * @property {string} why
+ * @property {boolean | 'one'} matches `one` means that exactly one of the bindings with this result gets the message
+ * @property {string} reason
  *
  * @typedef {object} Step the result for one exchange
  * @property {string} name
  * @property {string} type `missing` if the exchange does not exist
- * @property {boolean} sure whether the message is certain to reach this exchange
- * @property {Verdict[]} verdicts
+ * @property {boolean} isCertain whether the message is certain to reach this exchange
+ * @property {BindingResult[]} results
  * @property {string | undefined} alternate the alternate exchange that gets the message because no binding matches
  */
 
 /** Exchanges that choose one of their bindings. @type {Record<string, string>} */
-const PICKS = {
+const SINGLE_BINDING_TYPES = {
   'x-consistent-hash': 'by a hash of the routing key, or of the configured header or property',
   'x-modulus-hash': 'by a hash of the routing key',
   'x-random': 'at random',
@@ -37,62 +37,64 @@ const PICKS = {
  * @param {(exchange: string) => Promise<Exchange | null>} read
  * @returns {Promise<{ steps: Step[], queues: Map<string, boolean> }>} the queues, and whether each gets it for certain
  */
-export async function follow(first, message, read) {
+export async function traceRoute(first, message, read) {
   /** @type {Step[]} */
   const steps = [];
   /** @type {Map<string, boolean>} */
   const queues = new Map();
-  const waiting = [{ name: first, sure: true }];
+  const waiting = [{ name: first, isCertain: true }];
   while (waiting.length > 0) {
     // Visit certain routes first, so that a merely possible route to the same exchange does not mark it as uncertain.
-    const [{ name, sure }] = waiting.splice(
+    const [{ name, isCertain }] = waiting.splice(
       Math.max(
         0,
-        waiting.findIndex((one) => one.sure),
+        waiting.findIndex((one) => one.isCertain),
       ),
       1,
     );
     if (steps.some((step) => step.name === name)) continue;
     const exchange = await read(name);
-    const verdicts = exchange ? judge(exchange, message) : [];
-    const taken = verdicts.filter(({ fits }) => fits);
-    const alternate = exchange && taken.length === 0 ? exchange.alternate : undefined;
-    steps.push({ name, type: exchange?.type ?? 'missing', sure, verdicts, alternate });
-    if (alternate !== undefined) waiting.push({ name: alternate, sure });
-    for (const { binding, fits } of taken) {
-      const certain = sure && (fits === true || taken.length === 1);
+    const results = exchange ? matchBindings(exchange, message) : [];
+    const matched = results.filter(({ matches }) => matches);
+    const alternate = exchange && matched.length === 0 ? exchange.alternate : undefined;
+    steps.push({ name, type: exchange?.type ?? 'missing', isCertain, results, alternate });
+    if (alternate !== undefined) waiting.push({ name: alternate, isCertain });
+    for (const { binding, matches } of matched) {
+      const certain = isCertain && (matches === true || matched.length === 1);
       if (binding.destination_type === 'queue') queues.set(binding.destination, certain || (queues.get(binding.destination) ?? false));
-      else waiting.push({ name: binding.destination, sure: certain });
+      else waiting.push({ name: binding.destination, isCertain: certain });
     }
   }
   return { steps, queues };
 }
 
-/** @param {Exchange} exchange @param {Message} message @returns {Verdict[]} */
-export function judge(exchange, message) {
+/** @param {Exchange} exchange @param {Message} message @returns {BindingResult[]} */
+export function matchBindings(exchange, message) {
   const type = exchange.type === 'x-delayed-message' ? String(exchange.arguments?.['x-delayed-type']) : exchange.type;
   // The CC and BCC headers add routing keys (sender-selected distribution).
   const keys = [message.key, ...texts(message.headers.CC), ...texts(message.headers.BCC)];
-  return exchange.bindings.map((binding) => ({ binding, ...verdict(type, binding, keys, message.headers) }));
+  return exchange.bindings.map((binding) => ({ binding, ...matchBinding(type, binding, keys, message.headers) }));
 }
 
 /**
  * @param {string} type @param {Binding} binding @param {string[]} keys @param {Record<string, unknown>} headers
- * @returns {{ fits: boolean | 'one', why: string }}
+ * @returns {{ matches: boolean | 'one', reason: string }}
  */
-function verdict(type, binding, keys, headers) {
-  const wanted = binding.routing_key;
-  if (type in PICKS) return { fits: 'one', why: `one binding is chosen ${PICKS[type]}` };
-  if (type === 'fanout' || type === 'x-recent-history') return { fits: true, why: 'this exchange type routes every message' };
-  if (type === 'headers') return byHeaders(binding.arguments, headers);
+function matchBinding(type, binding, keys, headers) {
+  const bindingKey = binding.routing_key;
+  if (type in SINGLE_BINDING_TYPES) return { matches: 'one', reason: `one binding is chosen ${SINGLE_BINDING_TYPES[type]}` };
+  if (type === 'fanout' || type === 'x-recent-history') return { matches: true, reason: 'this exchange type routes every message' };
+  if (type === 'headers') return matchHeaders(binding.arguments, headers);
   if (type === 'direct') {
-    return keys.includes(wanted) ? { fits: true, why: 'the routing key matches' } : { fits: false, why: 'the routing key differs' };
+    return keys.includes(bindingKey)
+      ? { matches: true, reason: 'the routing key matches' }
+      : { matches: false, reason: 'the routing key differs' };
   }
   if (type === 'topic') {
-    const reasons = keys.map((key) => misfit(words(wanted), words(key)));
-    return reasons.includes('') ? { fits: true, why: 'the routing key matches the pattern' } : { fits: false, why: reasons[0] };
+    const reasons = keys.map((key) => topicMismatch(words(bindingKey), words(key)));
+    return reasons.includes('') ? { matches: true, reason: 'the routing key matches the pattern' } : { matches: false, reason: reasons[0] };
   }
-  return { fits: 'one', why: `routing cannot be previewed for exchanges of type ${type}` };
+  return { matches: 'one', reason: `routing cannot be previewed for exchanges of type ${type}` };
 }
 
 /** @param {unknown} list */
@@ -102,7 +104,7 @@ const texts = (list) => (Array.isArray(list) ? list.filter((one) => typeof one =
 const words = (key) => (key === '' ? [] : key.split('.'));
 
 /** Explains why a routing key does not match a topic pattern. Returns '' if it matches. @param {string[]} pattern @param {string[]} key */
-function misfit(pattern, key) {
+function topicMismatch(pattern, key) {
   // Track the lengths of the pattern prefixes that match the words so far. A # can match zero words.
   /** @param {Set<number>} ends */
   const skip = (ends) => {
@@ -126,24 +128,27 @@ function misfit(pattern, key) {
   return `word ${at + 1} is “${key[at]}”, not “${pattern[at]}”`;
 }
 
-/** @param {Record<string, unknown>} wanted @param {Record<string, unknown>} headers */
-function byHeaders(wanted, headers) {
-  const match = String(wanted['x-match'] ?? 'all');
-  const counted = Object.entries(wanted).filter(([name]) => name !== 'x-match' && (match.endsWith('-with-x') || !name.startsWith('x-')));
+/** @param {Record<string, unknown>} bindingArguments @param {Record<string, unknown>} headers */
+function matchHeaders(bindingArguments, headers) {
+  const match = String(bindingArguments['x-match'] ?? 'all');
+  const required = Object.entries(bindingArguments).filter(
+    ([name]) => name !== 'x-match' && (match.endsWith('-with-x') || !name.startsWith('x-')),
+  );
   // A binding argument without a value only requires the header to be present.
-  const fits = counted.filter(
+  const matches = required.filter(
     ([name, value]) => name in headers && (value === null || JSON.stringify(value) === JSON.stringify(headers[name])),
   );
-  const others = counted.filter((one) => !fits.includes(one));
+  const unmatched = required.filter((one) => !matches.includes(one));
   if (match.startsWith('any')) {
-    return fits.length > 0
-      ? { fits: true, why: `header ${fits[0][0]} matches, and x-match is any` }
-      : { fits: false, why: counted.length > 0 ? 'no header matches' : 'x-match is any, but the binding lists no headers' };
+    return matches.length > 0
+      ? { matches: true, reason: `header ${matches[0][0]} matches, and x-match is any` }
+      : { matches: false, reason: required.length > 0 ? 'no header matches' : 'x-match is any, but the binding lists no headers' };
   }
-  if (others.length === 0) return { fits: true, why: counted.length > 0 ? 'all headers match' : 'the binding requires no headers' };
-  const [name, value] = others[0];
+  if (unmatched.length === 0)
+    return { matches: true, reason: required.length > 0 ? 'all headers match' : 'the binding requires no headers' };
+  const [name, value] = unmatched[0];
   return {
-    fits: false,
-    why: name in headers ? `${name} is ${argument(headers[name])}, not ${argument(value)}` : `header ${name} is missing`,
+    matches: false,
+    reason: name in headers ? `${name} is ${argument(headers[name])}, not ${argument(value)}` : `header ${name} is missing`,
   };
 }

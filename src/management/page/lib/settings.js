@@ -4,8 +4,8 @@ import { open } from './dialog.js';
 import { h } from './dom.js';
 import { form } from './form.js';
 import { age, number } from './format.js';
-import { facts, link, section, to } from './parts.js';
-import { another, exists } from './queue.js';
+import { facts, link, section, to } from './components.js';
+import { destinationField, requireQueue } from './queue.js';
 
 /** @typedef {import('./page.js').Page} Page */
 
@@ -83,7 +83,7 @@ function deadLetters(queue) {
 /** The section on a queue's page. Streams, and queues of other brokers, have none. @param {Page} page @param {any} queue */
 export function settings(page, queue) {
   if (!queue.settings || queue.type === 'stream') return false;
-  /** @type {import('./parts.js').Fact[]} */
+  /** @type {import('./components.js').Fact[]} */
   const rows = NUMBERS.map((setting) => {
     const found = effective(queue, setting);
     const text = found && [(setting.count ? number : age)(found.value), h('span', { class: 'hint' }, ` (${found.origin})`)];
@@ -113,7 +113,7 @@ function edit(page, { vhost, name, settings: before }) {
           value: String(before[key] ?? ''),
           hint: help,
         })),
-        another(page, vhost, name, {
+        destinationField(page, vhost, name, {
           name: DEAD_LETTER_QUEUE,
           label: 'Dead-letter queue',
           required: false,
@@ -125,7 +125,7 @@ function edit(page, { vhost, name, settings: before }) {
         // Only changed fields are sent, so that another user's change to the rest stays.
         const changed = Object.entries(values).filter(([key, value]) => value !== (before[key] ?? ''));
         const next = Object.fromEntries(changed.map(([key, value]) => [key, value === '' ? null : value]));
-        if (next[DEAD_LETTER_QUEUE]) await exists(page, vhost, next[DEAD_LETTER_QUEUE]);
+        if (next[DEAD_LETTER_QUEUE]) await requireQueue(page, vhost, next[DEAD_LETTER_QUEUE]);
         if (changed.length > 0) await page.api.put(path`leveret/queues/${vhost}/${name}/settings`, { settings: next });
         close();
         page.refresh();

@@ -7,15 +7,15 @@ const PREFIX = 'leveret.';
 /**
  * @template T
  * @param {string} name
- * @param {T} otherwise
+ * @param {T} defaultValue
  * @returns {T}
  */
-export function recall(name, otherwise) {
+export function recall(name, defaultValue) {
   try {
     const text = localStorage.getItem(PREFIX + name) ?? fallback.get(name);
-    return text === null || text === undefined ? otherwise : JSON.parse(text);
+    return text === null || text === undefined ? defaultValue : JSON.parse(text);
   } catch {
-    return otherwise;
+    return defaultValue;
   }
 }
 

@@ -3,12 +3,12 @@
 // Rows come from `path`, sorted and filtered by the server if it can, or from `show(rows)`. The sort order, columns and search pattern are
 // remembered under `id`. Every table can export all of its rows as CSV.
 import { exportCsv } from './csv.js';
-import { glossary } from './parts.js';
+import { glossary } from './components.js';
 import { open, toast } from './dialog.js';
 import { element, h, render } from './dom.js';
 import { filter } from './filter.js';
 import { number, pick, plural, singular, text } from './format.js';
-import { compare, matcher } from './order.js';
+import { compare, matcher } from './sorting.js';
 import { recall, remember } from './store.js';
 import { choose as chooseView } from './views.js';
 
@@ -48,13 +48,13 @@ import { choose as chooseView } from './views.js';
  * @property {string[]} [narrow] the columns that a phone shows by default
  * @property {boolean} [search] false hides the search field
  * @property {import('./filter.js').Fields} [fields] the fields that search conditions can use, as in `ready>1000`
- * @property {import('./views.js').Kept[]} [views] built-in views, offered alongside the user's saved views
+ * @property {import('./views.js').SavedView[]} [views] built-in views, offered alongside the user's saved views
  */
 
-const PAGE = 100;
+const PAGE_SIZE = 100;
 /** Tables with up to this many rows are rendered in full, and their rows can differ in height. */
-const WHOLE = 100;
-const AHEAD = 12;
+const MAX_UNVIRTUALISED = 100;
+const OVERSCAN = 12;
 const PHONE = matchMedia('(max-width: 760px)');
 
 /**
@@ -67,7 +67,7 @@ export function table(page, options) {
   const keyOf = options.key ?? ((row) => `${row.vhost ?? ''}/${row.name}`);
   let { sort, reverse } = recall(`table.${id}.sort`, { sort: '', reverse: false });
   /** @type {Record<string, boolean>} */
-  const chosen = recall(`table.${id}.columns`, {});
+  const columnChoices = recall(`table.${id}.columns`, {});
   let pattern = recall(`table.${id}.pattern`, '');
   let regex = recall(`table.${id}.regex`, false);
   /** Rows by index. For a paginated list, only the loaded pages are filled. @type {any[]} */
@@ -75,13 +75,13 @@ export function table(page, options) {
   /** All rows, if the whole list is held in the browser. @type {any[] | null} */
   let local = null;
   /** Whether all rows were loaded because the server cannot evaluate the search conditions. */
-  let whole = false;
+  let filteredLocally = false;
   let count = 0;
   let total = 0;
   let rowHeight = 34;
   let generation = 0;
   /** @type {Set<number>} */
-  const reading = new Set();
+  const loadingPages = new Set();
   /** @type {Map<string, any>} */
   const selected = new Map();
   let timer = 0;
@@ -108,8 +108,8 @@ export function table(page, options) {
 
   /** @param {Column} column */
   function isShown(column) {
-    const fits = !options.narrow || !PHONE.matches || options.narrow.includes(column.id);
-    return chosen[column.id] ?? (!column.hidden && fits && (!column.sparse || rows.some((row) => valueOf(column, row))));
+    const fitsScreen = !options.narrow || !PHONE.matches || options.narrow.includes(column.id);
+    return columnChoices[column.id] ?? (!column.hidden && fitsScreen && (!column.sparse || rows.some((row) => valueOf(column, row))));
   }
   const visible = () => columns.filter(isShown);
   /** @param {Column} column @param {any} row */
@@ -118,79 +118,79 @@ export function table(page, options) {
   /** The conditions in the search, if there are any. */
   const conditions = () => (options.fields && !regex ? filter(pattern, options.fields) : null);
 
-  /** Fetches all rows, with only the fields that are shown or used in conditions. @param {import('./filter.js').Filter} asked */
-  const askAll = (asked) =>
+  /** Fetches all rows, with only the fields that are shown or used in conditions. @param {import('./filter.js').Filter} parsed */
+  const fetchAll = (parsed) =>
     page.api.get(/** @type {() => string} */ (options.path)(), {
       ...options.query?.(),
-      columns: [...new Set(['vhost', 'name', 'messages', ...visible().map((column) => column.id), ...asked.paths])].join(),
+      columns: [...new Set(['vhost', 'name', 'messages', ...visible().map((column) => column.id), ...parsed.paths])].join(),
     });
 
   /** @param {number} at first page is 1 @param {number} [size] */
-  const ask = (at, size = PAGE) => {
-    const asked = conditions();
+  const fetchPage = (at, size = PAGE_SIZE) => {
+    const parsed = conditions();
     return page.api.get(/** @type {() => string} */ (options.path)(), {
       ...options.query?.(),
       page: at,
       page_size: size,
-      name: asked ? '' : pattern,
-      filter: asked?.text,
+      name: parsed ? '' : pattern,
+      filter: parsed?.text,
       use_regex: regex && pattern !== '' ? true : undefined,
       sort,
       sort_reverse: sort && reverse ? true : undefined,
     });
   };
 
-  /** @param {number} from @param {any} answer */
-  function take(from, answer) {
-    if (Array.isArray(answer)) return void (local = answer);
+  /** @param {number} from @param {any} response */
+  function storePage(from, response) {
+    if (Array.isArray(response)) return void (local = response);
     local = null;
-    total = answer.total_count;
-    count = answer.filtered_count;
-    answer.items.forEach((/** @type {any} */ row, /** @type {number} */ at) => (rows[from + at] = row));
+    total = response.total_count;
+    count = response.filtered_count;
+    response.items.forEach((/** @type {any} */ row, /** @type {number} */ at) => (rows[from + at] = row));
     rows.length = count;
   }
 
   /** The index range of the visible rows. */
-  function span() {
-    if (count <= WHOLE) return [0, count];
-    const first = Math.max(0, Math.floor(scroller.scrollTop / rowHeight) - AHEAD);
-    return [first, Math.min(count, first + Math.ceil((scroller.clientHeight || 600) / rowHeight) + 2 * AHEAD)];
+  function visibleRange() {
+    if (count <= MAX_UNVIRTUALISED) return [0, count];
+    const first = Math.max(0, Math.floor(scroller.scrollTop / rowHeight) - OVERSCAN);
+    return [first, Math.min(count, first + Math.ceil((scroller.clientHeight || 600) / rowHeight) + 2 * OVERSCAN)];
   }
 
   /** Loads or reloads the visible rows. */
   async function load() {
-    const mine = (generation += 1);
-    const asked = conditions();
-    if (asked && !page.leveret) {
-      const all = await askAll(asked);
-      if (mine !== generation) return root;
-      [local, whole] = [all, true];
+    const startedAs = (generation += 1);
+    const parsed = conditions();
+    if (parsed && !page.leveret) {
+      const all = await fetchAll(parsed);
+      if (startedAs !== generation) return root;
+      [local, filteredLocally] = [all, true];
       arrange();
       draw();
       return root;
     }
-    if (whole) [local, whole] = [null, false];
-    const [first, last] = span();
-    const from = Math.floor(first / PAGE);
-    const to = Math.floor(Math.max(first, last - 1) / PAGE);
+    if (filteredLocally) [local, filteredLocally] = [null, false];
+    const [first, last] = visibleRange();
+    const from = Math.floor(first / PAGE_SIZE);
+    const to = Math.floor(Math.max(first, last - 1) / PAGE_SIZE);
     const wanted = local ? [0] : Array.from({ length: to - from + 1 }, (_, at) => from + at);
-    const answers = await Promise.all(
+    const responses = await Promise.all(
       wanted.map((at) =>
-        ask(at + 1).catch((error) => {
+        fetchPage(at + 1).catch((error) => {
           // The list has shrunk, and now ends before the scroll position.
-          if (error.kind === 'page_out_of_range') return ask(1).then((answer) => ({ ...answer, items: [] }));
+          if (error.kind === 'page_out_of_range') return fetchPage(1).then((response) => ({ ...response, items: [] }));
           throw error;
         }),
       ),
     );
-    if (mine !== generation) return root;
+    if (startedAs !== generation) return root;
     rows = [];
-    reading.clear();
-    answers.forEach((answer, at) => take(wanted[at] * PAGE, answer));
+    loadingPages.clear();
+    responses.forEach((response, at) => storePage(wanted[at] * PAGE_SIZE, response));
     if (local) arrange();
     draw();
     // The user may have scrolled during the request.
-    ahead();
+    loadNearby();
     return root;
   }
 
@@ -198,10 +198,14 @@ export function table(page, options) {
   function arrange() {
     const all = local ?? [];
     const by = columns.find((column) => column.id === sort);
-    const asked = conditions();
-    const fits = matcher(pattern, regex);
+    const parsed = conditions();
+    const matches = matcher(pattern, regex);
     const texts = columns.filter((column) => !column.number);
-    rows = asked ? all.filter(asked.fits) : fits ? all.filter((row) => texts.some((column) => fits(text(valueOf(column, row))))) : [...all];
+    rows = parsed
+      ? all.filter(parsed.matches)
+      : matches
+        ? all.filter((row) => texts.some((column) => matches(text(valueOf(column, row)))))
+        : [...all];
     if (by) rows.sort((a, b) => compare(valueOf(by, a), valueOf(by, b)) * (reverse ? -1 : 1));
     total = all.length;
     count = rows.length;
@@ -216,12 +220,12 @@ export function table(page, options) {
   }
 
   /** Saves and applies a new sort order or search pattern. */
-  async function again() {
+  async function applyQuery() {
     remember(`table.${id}.sort`, { sort, reverse });
     remember(`table.${id}.pattern`, pattern);
     remember(`table.${id}.regex`, regex);
     scroller.scrollTop = 0;
-    if (options.path && (!local || whole || conditions())) {
+    if (options.path && (!local || filteredLocally || conditions())) {
       try {
         await load();
       } catch (error) {
@@ -234,33 +238,33 @@ export function table(page, options) {
   }
 
   function scrolled() {
-    if (count <= WHOLE) return;
+    if (count <= MAX_UNVIRTUALISED) return;
     body();
     // Throttle requests during scrolling.
     if (!local)
       timer ||= setTimeout(() => {
         timer = 0;
-        ahead();
+        loadNearby();
       }, 50);
   }
 
   /** Loads the missing pages in and near the visible range. */
-  function ahead() {
-    if (local || count <= WHOLE) return;
-    const [first, last] = span();
-    const from = Math.floor(Math.max(0, first - PAGE / 2) / PAGE);
-    for (let at = from; at * PAGE < Math.min(count, last + PAGE / 2); at += 1)
-      if (!reading.has(at) && rows[at * PAGE] === undefined) more(at);
+  function loadNearby() {
+    if (local || count <= MAX_UNVIRTUALISED) return;
+    const [first, last] = visibleRange();
+    const from = Math.floor(Math.max(0, first - PAGE_SIZE / 2) / PAGE_SIZE);
+    for (let at = from; at * PAGE_SIZE < Math.min(count, last + PAGE_SIZE / 2); at += 1)
+      if (!loadingPages.has(at) && rows[at * PAGE_SIZE] === undefined) loadPage(at);
   }
 
   /** Loads one page of rows. @param {number} at */
-  async function more(at) {
-    const mine = generation;
-    reading.add(at);
-    const answer = await ask(at + 1).catch(() => null);
-    reading.delete(at);
-    if (mine !== generation || !answer) return;
-    take(at * PAGE, answer);
+  async function loadPage(at) {
+    const startedAs = generation;
+    loadingPages.add(at);
+    const response = await fetchPage(at + 1).catch(() => null);
+    loadingPages.delete(at);
+    if (startedAs !== generation || !response) return;
+    storePage(at * PAGE_SIZE, response);
     body();
   }
 
@@ -270,23 +274,23 @@ export function table(page, options) {
     /** @type {any[]} */
     const found = [];
     for (let at = 1; ; at += 1) {
-      const answer = await ask(at, 500);
-      found.push(...answer.items);
-      if (at >= answer.page_count) return found;
+      const response = await fetchPage(at, 500);
+      found.push(...response.items);
+      if (at >= response.page_count) return found;
     }
   }
 
   const csv = async () => exportCsv(id, visible(), await all(), valueOf);
 
-  function choose() {
+  function chooseColumns() {
     /** @param {Column} column */
     const toggle = (column) => (/** @type {Event} */ event) => {
-      chosen[column.id] = /** @type {HTMLInputElement} */ (event.target).checked;
-      remember(`table.${id}.columns`, chosen);
+      columnChoices[column.id] = /** @type {HTMLInputElement} */ (event.target).checked;
+      remember(`table.${id}.columns`, columnChoices);
       widths.clear();
       draw();
       // Rows loaded for filtering in the browser contain only the columns that were shown.
-      if (whole) page.refresh();
+      if (filteredLocally) page.refresh();
     };
     open('Columns', (close) => [
       h(
@@ -314,23 +318,23 @@ export function table(page, options) {
   }
 
   const views = () => {
-    const now = { pattern, regex, sort, reverse, columns: { ...chosen } };
+    const now = { pattern, regex, sort, reverse, columns: { ...columnChoices } };
     chooseView(id, now, options.views ?? [], (view) => {
       ({ pattern, regex, sort, reverse } = { pattern: '', regex: false, sort, reverse, ...view });
       if (view.columns) {
-        for (const key of Object.keys(chosen)) delete chosen[key];
-        remember(`table.${id}.columns`, Object.assign(chosen, view.columns));
+        for (const key of Object.keys(columnChoices)) delete columnChoices[key];
+        remember(`table.${id}.columns`, Object.assign(columnChoices, view.columns));
         widths.clear();
       }
-      again();
+      applyQuery();
     });
   };
 
   /** @param {Column} column */
-  const order = (column) => () => {
+  const sortBy = (column) => () => {
     reverse = sort === column.id ? !reverse : Boolean(column.number);
     sort = column.id;
-    again();
+    applyQuery();
   };
 
   function toolbar() {
@@ -353,7 +357,7 @@ export function table(page, options) {
             oninput: (/** @type {Event} */ event) => {
               pattern = /** @type {HTMLInputElement} */ (event.target).value;
               clearTimeout(typing);
-              typing = setTimeout(again, 200);
+              typing = setTimeout(applyQuery, 200);
             },
           }),
           h(
@@ -364,7 +368,7 @@ export function table(page, options) {
               checked: regex,
               onchange: (/** @type {Event} */ event) => {
                 regex = /** @type {HTMLInputElement} */ (event.target).checked;
-                again();
+                applyQuery();
               },
             }),
             ' Regex',
@@ -405,7 +409,7 @@ export function table(page, options) {
         'span',
         { class: 'tools' },
         options.views && h('button', { class: 'quiet', onclick: views, 'data-testid': `views-${id}` }, 'Views'),
-        h('button', { class: 'quiet', onclick: choose, 'data-testid': `columns-${id}` }, 'Columns'),
+        h('button', { class: 'quiet', onclick: chooseColumns, 'data-testid': `columns-${id}` }, 'Columns'),
         h(
           'button',
           { class: 'quiet', 'data-testid': `csv-${id}`, onclick: () => csv().catch((error) => toast(error.message, 'bad')) },
@@ -481,7 +485,7 @@ export function table(page, options) {
               'aria-sort': sort === column.id ? (reverse ? 'descending' : 'ascending') : undefined,
               style: widths.has(column.id) ? { 'min-width': `${widths.get(column.id)}px` } : undefined,
             },
-            column.fixed === false ? column.label : h('button', { onclick: order(column) }, column.label),
+            column.fixed === false ? column.label : h('button', { onclick: sortBy(column) }, column.label),
           ),
         ),
       ),
@@ -491,18 +495,24 @@ export function table(page, options) {
   function body() {
     if (count === 0) return;
     const shown = visible();
-    const [first, last] = span();
-    const long = count > WHOLE;
-    const span_ = shown.length + (actions.length > 0 ? 1 : 0);
+    const [first, last] = visibleRange();
+    const long = count > MAX_UNVIRTUALISED;
+    const columnCount = shown.length + (actions.length > 0 ? 1 : 0);
     /** @param {string} key @param {number} missing */
     const gap = (key, missing) =>
       missing > 0 &&
-      h('tr', { class: 'gap', key, 'aria-hidden': 'true' }, h('td', { colspan: span_, style: { height: `${missing * rowHeight}px` } }));
+      h(
+        'tr',
+        { class: 'gap', key, 'aria-hidden': 'true' },
+        h('td', { colspan: columnCount, style: { height: `${missing * rowHeight}px` } }),
+      );
     const lines = [];
     for (let at = first; at < last; at += 1) {
       const row = rows[at];
       lines.push(
-        row === undefined ? h('tr', { key: `?${at}` }, h('td', { colspan: span_, class: 'waiting' }, '…')) : line(row, shown, at, long),
+        row === undefined
+          ? h('tr', { key: `?${at}` }, h('td', { colspan: columnCount, class: 'waiting' }, '…'))
+          : line(row, shown, at, long),
       );
     }
     render(

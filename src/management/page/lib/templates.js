@@ -18,13 +18,13 @@ const all = () => recall('templates', []);
  * @param {(values: import('./form.js').Values) => void} change fills in the form
  */
 export function templates(typed, change) {
-  const kept = all();
+  const saved = all();
   /** @param {Event} event */
   const use = (event) => {
-    const found = kept.find(({ name }) => name === /** @type {HTMLSelectElement} */ (event.target).value);
+    const found = saved.find(({ name }) => name === /** @type {HTMLSelectElement} */ (event.target).value);
     if (found) change({ ...structuredClone(found.typed), template: found.name });
   };
-  const keep = () =>
+  const save = () =>
     open('Save as template', (close) =>
       form({
         id: 'template',
@@ -41,7 +41,7 @@ export function templates(typed, change) {
         ],
         send: async ({ name }) => {
           const values = Object.fromEntries(FIELDS.map((key) => [key, typed[key]]));
-          const others = kept.filter((one) => one.name !== name);
+          const others = saved.filter((one) => one.name !== name);
           remember(
             'templates',
             [...others, { name, typed: structuredClone(values) }].sort((a, b) => a.name.localeCompare(b.name)),
@@ -51,25 +51,25 @@ export function templates(typed, change) {
         },
       }),
     );
-  const forget = () => {
+  const remove = () => {
     remember(
       'templates',
-      kept.filter(({ name }) => name !== typed.template),
+      saved.filter(({ name }) => name !== typed.template),
     );
     change({ template: '' });
   };
-  const chosen = kept.some(({ name }) => name === typed.template) ? typed.template : '';
+  const chosen = saved.some(({ name }) => name === typed.template) ? typed.template : '';
   return h(
     'div',
     { class: 'toolbar', key: 'templates' },
-    kept.length > 0 &&
+    saved.length > 0 &&
       h(
         'select',
         { 'aria-label': 'Template', 'data-testid': 'template', value: chosen, onchange: use },
         h('option', { value: '', key: '' }, 'Template…'),
-        kept.map(({ name }) => h('option', { key: `/${name}`, value: name }, name)),
+        saved.map(({ name }) => h('option', { key: `/${name}`, value: name }, name)),
       ),
-    h('button', { type: 'button', class: 'quiet', 'data-testid': 'keep-template', onclick: keep }, 'Save as template…'),
-    chosen && h('button', { type: 'button', class: 'quiet', 'data-testid': 'forget-template', onclick: forget }, 'Delete template'),
+    h('button', { type: 'button', class: 'quiet', 'data-testid': 'keep-template', onclick: save }, 'Save as template…'),
+    chosen && h('button', { type: 'button', class: 'quiet', 'data-testid': 'forget-template', onclick: remove }, 'Delete template'),
   );
 }

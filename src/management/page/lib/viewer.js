@@ -3,9 +3,9 @@ import { path } from './api.js';
 import { act, open } from './dialog.js';
 import { element, h, render } from './dom.js';
 import { age, bytes, date, number, plural } from './format.js';
-import { draft, own, publisher, without } from './message.js';
-import { args, badge, copy, download, facts, link, to } from './parts.js';
-import { bytesOf, viewed } from './payload.js';
+import { toFormValues, publishedHeaders, publishForm, without } from './message.js';
+import { args, badge, copy, download, facts, link, to } from './components.js';
+import { bytesOf, payloadView } from './payload.js';
 
 /** @typedef {import('./page.js').Page} Page */
 
@@ -19,7 +19,7 @@ export const consumerOf = ({ consumer }) =>
     : (consumer?.consumer_tag ?? 'disconnected');
 
 /** The entries of a message's x-death header, most recent first. @param {any} message @returns {any[]} */
-export const deaths = (message) => {
+export const deathHistory = (message) => {
   const list = headersOf(message)['x-death'];
   return Array.isArray(list) ? list.filter((one) => one && typeof one === 'object') : [];
 };
@@ -27,12 +27,12 @@ export const deaths = (message) => {
 /**
  * Opens the viewer at `item`. The user can step through `items`.
  * @param {Page} page
- * @param {{ vhost: string, name: string, whole: (item: any) => Promise<any>, replaced?: (item: any) => Promise<unknown> }} here
+ * @param {{ vhost: string, name: string, loadFull: (item: any) => Promise<any>, deleteOriginal?: (item: any) => Promise<unknown> }} context
  *   `deleteOriginal` deletes a message after its edited copy is published, if the broker supports that
  * @param {any[]} items
  * @param {any} item
  */
-export function viewer(page, { vhost, name, whole, replaced }, items, item) {
+export function viewer(page, { vhost, name, loadFull, deleteOriginal }, items, item) {
   let at = Math.max(0, items.indexOf(item));
   let close = () => {};
   /** @param {KeyboardEvent} event */
@@ -44,12 +44,12 @@ export function viewer(page, { vhost, name, whole, replaced }, items, item) {
   /** @param {number} next */
   const show = async (next) => {
     at = next;
-    const cut = items[at];
+    const truncated = items[at];
     /** @type {any} */
-    let message = cut;
+    let message = truncated;
     let failure = '';
     try {
-      message = await whole(cut);
+      message = await loadFull(truncated);
     } catch (error) {
       failure = `${/** @type {Error} */ (error).message} The payload below is truncated.`;
     }
@@ -59,17 +59,17 @@ export function viewer(page, { vhost, name, whole, replaced }, items, item) {
         {
           class: 'quiet',
           'data-testid': 'copy-command',
-          onclick: () => act(() => copy(command(vhost, message, page.user.name)), 'Copied the curl command.'),
+          onclick: () => act(() => copy(curlCommand(vhost, message, page.user.name)), 'Copied the curl command.'),
         },
         'Copy as curl',
       ),
       h('button', { class: 'quiet', 'data-testid': 'download', onclick: () => save(message) }, 'Download'),
     ];
-    const payload = await viewed(message, failure === '' && tools);
+    const payload = await payloadView(message, failure === '' && tools);
     // The user may have moved to another message while this one loaded.
     if (at !== next) return;
     const { headers = {}, ...properties } = message.properties;
-    const died = deaths(message);
+    const history = deathHistory(message);
     /** @param {number} step @param {string} label @param {string} title the keyboard shortcut */
     const go = (step, label, title) =>
       h('button', { disabled: !items[at + step], title, onclick: () => show(at + step), 'data-testid': `step${step}` }, label);
@@ -103,13 +103,13 @@ export function viewer(page, { vhost, name, whole, replaced }, items, item) {
         ]),
         facts([
           ['Properties', args(properties)],
-          ['Headers', args(died.length > 0 ? own(headers) : headers)],
+          ['Headers', args(history.length > 0 ? publishedHeaders(headers) : headers)],
           [
             'Dead-letter history',
-            died.length > 0 &&
+            history.length > 0 &&
               h(
                 'ul',
-                died.map((one, key) =>
+                history.map((one, key) =>
                   h(
                     'li',
                     { key },
@@ -136,9 +136,9 @@ export function viewer(page, { vhost, name, whole, replaced }, items, item) {
             {
               'data-testid': 'edit',
               onclick: async () => {
-                const begin = await draft(message);
+                const initial = await toFormValues(message);
                 close();
-                edit(page, { vhost, name, replaced }, message, begin);
+                edit(page, { vhost, name, deleteOriginal }, message, initial);
               },
             },
             'Edit and republish…',
@@ -158,33 +158,35 @@ export function viewer(page, { vhost, name, whole, replaced }, items, item) {
 
 /**
  * @param {Page} page
- * @param {{ vhost: string, name: string, replaced?: (item: any) => Promise<unknown> }} here
+ * @param {{ vhost: string, name: string, deleteOriginal?: (item: any) => Promise<unknown> }} context
  * @param {any} message
- * @param {Record<string, any>} begin
+ * @param {Record<string, any>} initial
  */
-function edit(page, { vhost, name, replaced }, message, begin) {
-  const home = deaths(message)[0]?.queue;
+function edit(page, { vhost, name, deleteOriginal }, message, initial) {
+  const sourceQueue = deathHistory(message)[0]?.queue;
   /** @type {[string, string, string][]} */
   const targets = [
-    ...(home && home !== name ? /** @type {[string, string, string][]} */ ([['', home, `${home} (source queue)`]]) : []),
+    ...(sourceQueue && sourceQueue !== name
+      ? /** @type {[string, string, string][]} */ ([['', sourceQueue, `${sourceQueue} (source queue)`]])
+      : []),
     ['', name, `${name} (this queue)`],
     ...(message.exchange
       ? /** @type {[string, string, string][]} */ ([[message.exchange, message.routing_key, `${message.exchange} (original exchange)`]])
       : []),
   ];
   open('Edit and republish', (close) => [
-    !replaced && h('p', { class: 'hint' }, 'This publishes a new message. The original is not changed.'),
-    publisher(page, { vhost, targets, begin, done: close, replaced: replaced && (() => replaced(message)) }),
+    !deleteOriginal && h('p', { class: 'hint' }, 'This publishes a new message. The original is not changed.'),
+    publishForm(page, { vhost, targets, initial, done: close, deleteOriginal: deleteOriginal && (() => deleteOriginal(message)) }),
   ]);
 }
 
 /** @param {any} message */
 function save(message) {
   const type = message.properties.content_type ?? 'application/octet-stream';
-  const packed = message.properties.content_encoding === 'gzip' ? '.gz' : '';
-  const ending = type.includes('json') ? 'json' : type.includes('xml') ? 'xml' : type.startsWith('text/') ? 'txt' : 'bin';
+  const gzipSuffix = message.properties.content_encoding === 'gzip' ? '.gz' : '';
+  const extension = type.includes('json') ? 'json' : type.includes('xml') ? 'xml' : type.startsWith('text/') ? 'txt' : 'bin';
   const name = String(message.properties.message_id ?? message.position).replace(/[^\w.-]+/g, '_');
-  download(`${name}.${ending}${packed}`, bytesOf(message), 'application/octet-stream');
+  download(`${name}.${extension}${gzipSuffix}`, bytesOf(message), 'application/octet-stream');
 }
 
 /**
@@ -193,7 +195,7 @@ function save(message) {
  * @param {any} message
  * @param {string} user
  */
-function command(vhost, message, user) {
+function curlCommand(vhost, message, user) {
   const { payload, payload_encoding, routing_key, properties } = message;
   const url = new URL(path`api/exchanges/${vhost}/${message.exchange || 'amq.default'}/publish`, document.baseURI);
   const body = JSON.stringify({ routing_key, payload, payload_encoding, properties: without(properties, 'user_id') });

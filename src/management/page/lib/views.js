@@ -6,28 +6,28 @@ import { recall, remember } from './store.js';
 
 /**
  * @typedef {{ pattern: string, regex: boolean, sort: string, reverse: boolean, columns: Record<string, boolean> }} View
- * @typedef {{ name: string, view: Partial<View> }} Kept
+ * @typedef {{ name: string, view: Partial<View> }} SavedView
  */
 
 /**
  * Opens the dialog that selects, saves and deletes views.
  * @param {string} id the table's ID
- * @param {View} now the current view
- * @param {Kept[]} offered the built-in views
+ * @param {View} current the current view
+ * @param {SavedView[]} builtIn the built-in views
  * @param {(view: Partial<View>) => void} show
  */
-export function choose(id, now, offered, show) {
-  const place = `table.${id}.views`;
-  /** @type {Kept[]} */
-  let kept = recall(place, []);
+export function choose(id, current, builtIn, show) {
+  const storageKey = `table.${id}.views`;
+  /** @type {SavedView[]} */
+  let saved = recall(storageKey, []);
   open('Views', (close) => {
     const root = element(h('div', { class: 'views' }));
-    /** @param {Kept[]} all */
-    const keep = (all) => {
-      remember(place, (kept = all));
+    /** @param {SavedView[]} all */
+    const store = (all) => {
+      remember(storageKey, (saved = all));
       draw();
     };
-    /** @param {Kept} one @param {boolean} own */
+    /** @param {SavedView} one @param {boolean} own */
     const row = (one, own) =>
       h(
         'li',
@@ -48,7 +48,7 @@ export function choose(id, now, offered, show) {
         own &&
           h(
             'button',
-            { class: 'quiet', 'aria-label': `Delete ${one.name}`, onclick: () => keep(kept.filter((other) => other !== one)) },
+            { class: 'quiet', 'aria-label': `Delete ${one.name}`, onclick: () => store(saved.filter((other) => other !== one)) },
             'Delete',
           ),
       );
@@ -65,7 +65,7 @@ export function choose(id, now, offered, show) {
         },
       ],
       send: async ({ name }) => {
-        keep([...kept.filter((one) => one.name !== name), { name, view: now }].sort((a, b) => a.name.localeCompare(b.name)));
+        store([...saved.filter((one) => one.name !== name), { name, view: current }].sort((a, b) => a.name.localeCompare(b.name)));
       },
     });
     const draw = () =>
@@ -73,8 +73,8 @@ export function choose(id, now, offered, show) {
         root,
         h(
           'ul',
-          kept.map((one) => row(one, true)),
-          offered.map((one) => row(one, false)),
+          saved.map((one) => row(one, true)),
+          builtIn.map((one) => row(one, false)),
         ),
         save,
       );

@@ -3,10 +3,10 @@
 import { path } from '../lib/api.js';
 import { h } from '../lib/dom.js';
 import { bytes, rate } from '../lib/format.js';
-import { empty, link, section, to } from '../lib/parts.js';
+import { empty, link, section, to } from '../lib/components.js';
 import { notLoaded } from '../lib/secondary.js';
 import { table } from '../lib/table.js';
-import { ends } from './channels.js';
+import { wrappedName } from './channels.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
 /** @typedef {import('../lib/table.js').Column} Column */
@@ -21,10 +21,10 @@ export default {
 const SHOWN = 10;
 
 /** @param {any} value bytes per second */
-const flow = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '–');
+const byteRate = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '–');
 
 /** @param {string} id @param {string} label @param {(value: any) => string} [format] @returns {Column} */
-const figure = (id, label, format) => ({ id, label, number: true, format });
+const numberColumn = (id, label, format) => ({ id, label, number: true, format });
 
 /** @type {Column} */
 const QUEUE = { id: 'name', label: 'Queue', show: (queue) => link(to.queue(queue.vhost, queue.name), queue.name) };
@@ -32,7 +32,7 @@ const QUEUE = { id: 'name', label: 'Queue', show: (queue) => link(to.queue(queue
 const CONNECTION = {
   id: 'name',
   label: 'Connection',
-  show: (one) => link(to.connection(one.name), one.user_provided_name || ends(one.name)),
+  show: (one) => link(to.connection(one.name), one.user_provided_name || wrappedName(one.name)),
 };
 
 /** The top lists, each with its sort key. @type {{ id: string, title: string, list: string, sort: string, columns: Column[] }[]} */
@@ -42,35 +42,35 @@ const LISTS = [
     title: 'Queues by publish rate',
     list: 'queues',
     sort: 'message_stats.publish_details.rate',
-    columns: [QUEUE, figure('message_stats.publish_details.rate', 'Incoming', rate), figure('messages', 'Messages')],
+    columns: [QUEUE, numberColumn('message_stats.publish_details.rate', 'Incoming', rate), numberColumn('messages', 'Messages')],
   },
   {
     id: 'outgoing',
     title: 'Queues by delivery rate',
     list: 'queues',
     sort: 'message_stats.deliver_get_details.rate',
-    columns: [QUEUE, figure('message_stats.deliver_get_details.rate', 'Deliver / get', rate), figure('consumers', 'Consumers')],
+    columns: [QUEUE, numberColumn('message_stats.deliver_get_details.rate', 'Deliver / get', rate), numberColumn('consumers', 'Consumers')],
   },
   {
     id: 'largest',
     title: 'Queues by size',
     list: 'queues',
     sort: 'message_bytes',
-    columns: [QUEUE, figure('message_bytes', 'Bytes', bytes), figure('messages', 'Messages')],
+    columns: [QUEUE, numberColumn('message_bytes', 'Bytes', bytes), numberColumn('messages', 'Messages')],
   },
   {
     id: 'received',
     title: 'Connections by incoming traffic',
     list: 'connections',
     sort: 'recv_oct_details.rate',
-    columns: [CONNECTION, { id: 'user', label: 'User name' }, figure('recv_oct_details.rate', 'From client', flow)],
+    columns: [CONNECTION, { id: 'user', label: 'User name' }, numberColumn('recv_oct_details.rate', 'From client', byteRate)],
   },
   {
     id: 'sent',
     title: 'Connections by outgoing traffic',
     list: 'connections',
     sort: 'send_oct_details.rate',
-    columns: [CONNECTION, { id: 'user', label: 'User name' }, figure('send_oct_details.rate', 'To client', flow)],
+    columns: [CONNECTION, { id: 'user', label: 'User name' }, numberColumn('send_oct_details.rate', 'To client', byteRate)],
   },
 ];
 
@@ -82,7 +82,7 @@ function busiest(page) {
   /** @param {string} list */
   const where = (list) => (list === 'connections' && page.vhost ? path`vhosts/${page.vhost}/connections` : page.within(list));
   return async () => {
-    const answers = await Promise.all(
+    const responses = await Promise.all(
       LISTS.map(({ title, list, sort }) =>
         page.secondary(title.toLowerCase(), () => page.api.get(where(list), { page: 1, page_size: SHOWN, sort, sort_reverse: true })),
       ),
@@ -99,7 +99,7 @@ function busiest(page) {
         '.',
       ),
       LISTS.map(({ id, title, sort }, at) => {
-        const rows = answers[at]?.items.filter((/** @type {any} */ row) => Number(valueAt(row, sort)) > 0);
+        const rows = responses[at]?.items.filter((/** @type {any} */ row) => Number(valueAt(row, sort)) > 0);
         return section(`busiest-${id}`, title, rows ? tables[at].show(rows) : notLoaded());
       }),
     ];

@@ -1,10 +1,10 @@
 // Channels: the list, and one channel with its consumers.
 import { path } from '../lib/api.js';
-import { charts, flows } from '../lib/chart.js';
-import { lag } from '../lib/consumers.js';
+import { charts, counterSeries } from '../lib/chart.js';
+import { lagColumns } from '../lib/consumers.js';
 import { h } from '../lib/dom.js';
 import { date, number, rate } from '../lib/format.js';
-import { args, badge, empty, facts, link, section, to } from '../lib/parts.js';
+import { args, badge, empty, facts, link, section, to } from '../lib/components.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -12,11 +12,11 @@ import { table } from '../lib/table.js';
 /** @type {import('../lib/page.js').PageModule} */
 export default {
   nav: [{ label: 'Channels', href: '#/channels', order: 20, key: 'h' }],
-  routes: { '#/channels': list, '#/channels/:name': one },
+  routes: { '#/channels': list, '#/channels/:name': channelPage },
 };
 
 /** Renders a name such as “10.0.0.1:51740 -> 10.0.0.2:5672 (1)” so that it wraps only at the arrow. @param {string} name */
-export const ends = (name) =>
+export const wrappedName = (name) =>
   name.split(/(?<=->) /).map((end, at) => [at > 0 && ' ', h('span', { key: at, style: { 'white-space': 'nowrap' } }, end)]);
 
 /** @param {string} state */
@@ -50,7 +50,7 @@ const FIELDS = {
 };
 
 /** @param {string} id @param {string} label @param {boolean} [hidden] @returns {import('../lib/table.js').Column} */
-const figure = (id, label, hidden) => ({
+const rateColumn = (id, label, hidden) => ({
   id: `message_stats.${id}_details.rate`,
   label,
   group: 'Message rates',
@@ -61,7 +61,7 @@ const figure = (id, label, hidden) => ({
 
 /** The columns of a channel table. The connection page uses them too. @returns {import('../lib/table.js').Column[]} */
 export const columns = () => [
-  { id: 'name', label: 'Channel', show: (channel) => link(to.channel(channel.name), ends(channel.name)) },
+  { id: 'name', label: 'Channel', show: (channel) => link(to.channel(channel.name), wrappedName(channel.name)) },
   { id: 'node', label: 'Node', hidden: true },
   { id: 'vhost', label: 'Virtual host', hidden: true },
   { id: 'user', label: 'User name' },
@@ -72,13 +72,13 @@ export const columns = () => [
   { id: 'prefetch_count', label: 'Prefetch', group: 'Messages', number: true, show: prefetch },
   { id: 'messages_unacknowledged', label: 'Unacked', group: 'Messages', number: true },
   { id: 'messages_uncommitted', label: 'Uncommitted', group: 'Messages', number: true, hidden: true },
-  figure('publish', 'Publish'),
-  figure('confirm', 'Confirm'),
-  figure('return_unroutable', 'Unroutable (return)', true),
-  figure('drop_unroutable', 'Unroutable (drop)', true),
-  figure('deliver_get', 'Deliver / get'),
-  figure('redeliver', 'Redelivered', true),
-  figure('ack', 'Ack'),
+  rateColumn('publish', 'Publish'),
+  rateColumn('confirm', 'Confirm'),
+  rateColumn('return_unroutable', 'Unroutable (return)', true),
+  rateColumn('drop_unroutable', 'Unroutable (drop)', true),
+  rateColumn('deliver_get', 'Deliver / get'),
+  rateColumn('redeliver', 'Redelivered', true),
+  rateColumn('ack', 'Ack'),
 ];
 
 /** @param {Page} page */
@@ -97,7 +97,7 @@ function list(page) {
   return async () => [h('h1', 'Channels'), await channels.load()];
 }
 
-const RATES = flows(
+const RATES = counterSeries(
   'publish',
   'confirm',
   'return_unroutable',
@@ -112,17 +112,17 @@ const RATES = flows(
 );
 
 /** @param {Page} page */
-function one(page) {
+function channelPage(page) {
   const { name } = page.params;
   const chart = charts(page, 'basic');
   const consumers = consumerTable(page);
-  const publishes = neighbours(page, 'exchange');
-  const deliveries = neighbours(page, 'queue');
+  const publishes = rateTable(page, 'exchange');
+  const deliveries = rateTable(page, 'queue');
   return async () => {
     const channel = await page.api.get(path`channels/${name}`, chart.query('msg_rates'));
     const stats = channel.message_stats ?? {};
     const connection = channel.connection_details?.name;
-    const held = channel.consumer_details ?? [];
+    const consumerDetails = channel.consumer_details ?? [];
     return [
       h('p', { class: 'crumbs' }, link('#/channels', 'Channels'), connection && [' › ', link(to.connection(connection), connection)]),
       h('div', { class: 'title' }, h('h1', `Channel ${channel.number ?? name}`), stateOf(channel.state), mode(channel), chart.selector()),
@@ -152,7 +152,7 @@ function one(page) {
           ]),
         ),
       ),
-      section('channel-consumers', 'Consumers', consumers.show(held), { count: held.length }),
+      section('channel-consumers', 'Consumers', consumers.show(consumerDetails), { count: consumerDetails.length }),
       // With `rates_mode = detailed` only.
       channel.publishes?.length > 0 && section('channel-publishes', 'Publishes by exchange', publishes.show(channel.publishes)),
       channel.deliveries?.length > 0 && section('channel-deliveries', 'Deliveries by queue', deliveries.show(channel.deliveries)),
@@ -173,7 +173,7 @@ const consumerTable = (page) =>
       { id: 'ack_required', label: 'Ack required', show: (consumer) => (consumer.ack_required ? 'yes' : 'no') },
       { id: 'exclusive', label: 'Exclusive', show: (consumer) => (consumer.exclusive ? 'yes' : 'no') },
       { id: 'prefetch_count', label: 'Prefetch', number: true },
-      ...lag(page),
+      ...lagColumns(page),
       {
         id: 'active',
         label: 'Active',
@@ -185,7 +185,7 @@ const consumerTable = (page) =>
   });
 
 /** @param {Page} page @param {'exchange' | 'queue'} kind */
-const neighbours = (page, kind) =>
+const rateTable = (page, kind) =>
   table(page, {
     id: `channel-${kind}s`,
     label: `${kind}s`,

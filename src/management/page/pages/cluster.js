@@ -2,7 +2,7 @@
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { age, bytes, number, plural } from '../lib/format.js';
-import { args, badge, facts, link, section, to } from '../lib/parts.js';
+import { args, badge, facts, link, section, to } from '../lib/components.js';
 import { notLoaded } from '../lib/secondary.js';
 import { table } from '../lib/table.js';
 
@@ -56,7 +56,7 @@ function cluster(page) {
     const members = loaded ?? [];
     const running = members.filter((/** @type {any} */ node) => node.running).length;
     const versions = [...new Set(members.map(version).filter(Boolean))];
-    rename ??= page.user.can('administrator') ? naming(page, name) : undefined;
+    rename ??= page.user.can('administrator') ? renameForm(page, name) : undefined;
     return [
       h(
         'div',
@@ -100,8 +100,8 @@ function cluster(page) {
   };
 }
 
-/** @param {Page} page @param {string} now */
-const naming = (page, now) =>
+/** @param {Page} page @param {string} currentName */
+const renameForm = (page, currentName) =>
   form({
     id: 'cluster-name',
     submit: 'Change name',
@@ -110,7 +110,7 @@ const naming = (page, now) =>
       {
         name: 'name',
         label: 'Name',
-        value: now,
+        value: currentName,
         required: true,
         hint: 'Identifies this cluster to clients when they connect.',
       },

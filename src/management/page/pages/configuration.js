@@ -1,7 +1,7 @@
 // A node's effective configuration, with the source of each value.
 import { h } from '../lib/dom.js';
 import { plural } from '../lib/format.js';
-import { badge, empty } from '../lib/parts.js';
+import { badge, empty } from '../lib/components.js';
 import { recall, remember } from '../lib/store.js';
 import { table } from '../lib/table.js';
 
@@ -30,13 +30,13 @@ const SOURCES = { default: 'default', file: 'file', environment: 'environment', 
 const source = (key) => [SOURCES[key.source] ?? key.source, key.place].filter(Boolean).join(': ');
 
 /** @param {any} key */
-const waits = (key) => key.after_restart !== null && key.after_restart !== undefined;
+const awaitsRestart = (key) => key.after_restart !== null && key.after_restart !== undefined;
 
 /** @param {Page} page */
 function configuration(page) {
   const nodes = [...new Set((page.overview.listeners ?? []).map((/** @type {any} */ one) => one.node))];
   const node = page.query.get('node') ?? '';
-  let said = recall('configuration.said', true);
+  let configuredOnly = recall('configuration.said', true);
   const keys = table(page, {
     id: 'configuration',
     label: 'keys',
@@ -49,7 +49,7 @@ function configuration(page) {
         show: (key) => [
           h('code', key.value),
           ' ',
-          waits(key) &&
+          awaitsRestart(key) &&
             badge(
               `${key.after_restart || 'empty'} after a restart`,
               'warn',
@@ -66,16 +66,16 @@ function configuration(page) {
     empty: empty('All keys have their default values.', h('p', { class: 'hint' }, 'Select “Show defaults” to list them.')),
   });
   /** @param {Event} event */
-  const whole = (event) => {
-    remember('configuration.said', (said = !(/** @type {HTMLInputElement} */ (event.target).checked)));
+  const toggleDefaults = (event) => {
+    remember('configuration.said', (configuredOnly = !(/** @type {HTMLInputElement} */ (event.target).checked)));
     page.refresh();
   };
   /** @param {Event} event */
-  const other = (event) =>
+  const selectNode = (event) =>
     page.go(`#/configuration?${new URLSearchParams({ node: /** @type {HTMLSelectElement} */ (event.target).value })}`);
   return async () => {
     const all = await page.api.get('leveret/configuration', { node });
-    const waiting = all.filter(waits).length;
+    const waiting = all.filter(awaitsRestart).length;
     return [
       h(
         'div',
@@ -84,7 +84,7 @@ function configuration(page) {
         h(
           'label',
           { class: 'check' },
-          h('input', { type: 'checkbox', checked: !said, onchange: whole, 'data-testid': 'all-keys' }),
+          h('input', { type: 'checkbox', checked: !configuredOnly, onchange: toggleDefaults, 'data-testid': 'all-keys' }),
           ' Show defaults',
         ),
         nodes.length > 1 &&
@@ -95,7 +95,7 @@ function configuration(page) {
               'aria-label': 'Node',
               'data-testid': 'configuration-node',
               value: node || page.overview.node,
-              onchange: other,
+              onchange: selectNode,
             },
             nodes.map((name) => h('option', { key: name, value: name }, name)),
           ),
@@ -110,7 +110,7 @@ function configuration(page) {
             ' The configuration file was reloaded after the node started.',
           ),
         ),
-      keys.show(said ? all.filter((/** @type {any} */ key) => key.source !== 'default' || waits(key)) : all),
+      keys.show(configuredOnly ? all.filter((/** @type {any} */ key) => key.source !== 'default' || awaitsRestart(key)) : all),
     ];
   };
 }

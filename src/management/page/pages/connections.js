@@ -4,17 +4,17 @@ import { charts } from '../lib/chart.js';
 import { act, actEach, confirm, toast } from '../lib/dialog.js';
 import { element, h } from '../lib/dom.js';
 import { age, argument, bytes, date, number, plural } from '../lib/format.js';
-import { badge, empty, facts, link, section, to } from '../lib/parts.js';
+import { badge, empty, facts, link, section, to } from '../lib/components.js';
 import { notLoaded } from '../lib/secondary.js';
 import { table } from '../lib/table.js';
-import { columns as channelColumns, ends } from './channels.js';
+import { columns as channelColumns, wrappedName } from './channels.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
 
 /** @type {import('../lib/page.js').PageModule} */
 export default {
   nav: [{ label: 'Connections', href: '#/connections', order: 10, key: 'c' }],
-  routes: { '#/connections': list, '#/connections/:name': one },
+  routes: { '#/connections': list, '#/connections/:name': connectionPage },
 };
 
 /** @param {string} state */
@@ -22,10 +22,10 @@ const stateOf = (state) =>
   state && badge(state, state === 'running' ? '' : ['flow', 'blocking', 'blocked'].includes(state) ? 'warn' : 'bad');
 
 /** The badge for a connection on which an operator has blocked publishing. @param {any} one */
-const heldBack = (one) => one.held && badge('publishing blocked', 'warn', one.held);
+const blockedBadge = (one) => one.held && badge('publishing blocked', 'warn', one.held);
 
 /** 1.4 KiB/s @param {any} value bytes per second */
-const flow = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '–');
+const byteRate = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '–');
 
 /** @param {any} connection */
 const product = ({ client_properties: client = {} }) => [client.product, client.version].filter(Boolean).join(' ');
@@ -34,11 +34,11 @@ const product = ({ client_properties: client = {} }) => [client.product, client.
  * Derives an application name by masking numbers and hashes: worker-1 and worker-2 match, as do orders-7f9c4 and orders-b21d0.
  * @param {any} connection
  */
-export const application = ({ user_provided_name: name }) => (name ?? '').replace(/(?=[a-f]*\d)[0-9a-f]{5,}|\d+/gi, '*');
+export const applicationName = ({ user_provided_name: name }) => (name ?? '').replace(/(?=[a-f]*\d)[0-9a-f]{5,}|\d+/gi, '*');
 
 /** The attributes by which connections can be grouped. @type {Record<string, { label: string, of: (connection: any) => string }>} */
 const GROUPS = {
-  name: { label: 'Client name', of: application },
+  name: { label: 'Client name', of: applicationName },
   product: { label: 'Product', of: product },
   user: { label: 'User name', of: ({ user }) => user },
   host: { label: 'Host', of: ({ peer_host: host }) => host },
@@ -46,13 +46,13 @@ const GROUPS = {
 
 /** @returns {import('../lib/table.js').Column[]} */
 const columns = () => [
-  { id: 'name', label: 'Name', show: (one) => link(to.connection(one.name), ends(one.name)) },
+  { id: 'name', label: 'Name', show: (one) => link(to.connection(one.name), wrappedName(one.name)) },
   { id: 'user_provided_name', label: 'Client name' },
   { id: 'container_id', label: 'Container ID', hidden: true },
   { id: 'vhost', label: 'Virtual host', hidden: true },
   { id: 'node', label: 'Node', hidden: true },
   { id: 'user', label: 'User name' },
-  { id: 'state', label: 'State', show: (one) => [stateOf(one.state), ' ', heldBack(one)] },
+  { id: 'state', label: 'State', show: (one) => [stateOf(one.state), ' ', blockedBadge(one)] },
   { id: 'held', label: 'Block reason', title: 'The reason given when publishing was blocked', hidden: true },
   { id: 'ssl', label: 'TLS', group: 'Details', value: (one) => (one.ssl ? 'yes' : 'no') },
   {
@@ -73,8 +73,8 @@ const columns = () => [
   { id: 'frame_max', label: 'Frame max', group: 'Details', number: true, hidden: true },
   { id: 'auth_mechanism', label: 'Auth mechanism', group: 'Details', hidden: true },
   { id: 'client_properties.product', label: 'Client', group: 'Details', hidden: true, value: product },
-  { id: 'recv_oct_details.rate', label: 'From client', group: 'Network', number: true, format: flow },
-  { id: 'send_oct_details.rate', label: 'To client', group: 'Network', number: true, format: flow },
+  { id: 'recv_oct_details.rate', label: 'From client', group: 'Network', number: true, format: byteRate },
+  { id: 'send_oct_details.rate', label: 'To client', group: 'Network', number: true, format: byteRate },
   {
     id: 'timeout',
     label: 'Heartbeat',
@@ -102,16 +102,16 @@ const FIELDS = {
   received: 'recv_oct_details.rate',
   sent: 'send_oct_details.rate',
 };
-/** @type {import('../lib/views.js').Kept[]} */
+/** @type {import('../lib/views.js').SavedView[]} */
 const VIEWS = [
   { name: 'All connections', view: { pattern: '', sort: '', reverse: false } },
   { name: 'Publishing blocked', view: { pattern: 'held!=' } },
   { name: 'Without a channel', view: { pattern: 'channels=0', sort: 'connected_at' } },
 ];
 /** The maximum number of connections in one bulk request. */
-const AT_ONCE = 10_000;
+const BATCH_SIZE = 10_000;
 
-const NOBODY = () =>
+const noConnections = () =>
   empty(
     'No connections.',
     h('p', { class: 'hint' }, 'The listening ports are on the ', link('#/', 'overview'), ', under “Ports and contexts”.'),
@@ -136,14 +136,14 @@ function list(page) {
       ? [
           ...(page.leveret
             ? [
-                { label: 'Block publishing…', id: 'hold', run: (/** @type {any[]} */ rows) => hold(page, rows) },
-                { label: 'Unblock', id: 'let-go', run: (/** @type {any[]} */ rows) => letGo(page, rows) },
+                { label: 'Block publishing…', id: 'hold', run: (/** @type {any[]} */ rows) => block(page, rows) },
+                { label: 'Unblock', id: 'let-go', run: (/** @type {any[]} */ rows) => unblock(page, rows) },
               ]
             : []),
           { label: 'Force close', danger: true, run: (rows) => close(page, rows) },
         ]
       : [],
-    empty: NOBODY(),
+    empty: noConnections(),
   });
   const grouped = by && groupTable(page, by.label);
   const choice = h(
@@ -232,10 +232,10 @@ const groupTable = (page, label) =>
       { id: 'channels', label: 'Channels', number: true },
       { id: 'hosts', label: 'Hosts', number: true, value: ({ hosts }) => hosts.size },
       { id: 'users', label: 'User names', value: ({ users }) => [...users].sort().join(', ') },
-      { id: 'received', label: 'From client', group: 'Network', number: true, format: flow },
-      { id: 'sent', label: 'To client', group: 'Network', number: true, format: flow },
+      { id: 'received', label: 'From client', group: 'Network', number: true, format: byteRate },
+      { id: 'sent', label: 'To client', group: 'Network', number: true, format: byteRate },
     ],
-    empty: NOBODY(),
+    empty: noConnections(),
   });
 
 /** The input for the reason that the client receives. It must fit in an HTTP header or an AMQP short string. */
@@ -254,43 +254,44 @@ const reasonField = () =>
   );
 
 /** @param {HTMLElement} field */
-const asked = (field) => h('label', { class: 'field' }, h('span', 'Reason (sent to the client)'), field);
+const reasonLabel = (field) => h('label', { class: 'field' }, h('span', 'Reason (sent to the client)'), field);
 
 /** @param {any[]} connections */
-const titled = (connections) =>
+const describeConnections = (connections) =>
   connections.length === 1 ? (connections[0].user_provided_name ?? connections[0].name) : plural(connections.length, 'connection');
 
 /**
  * Applies an action to many connections with bulk requests.
  * @param {Page} page
  * @param {any[]} connections
- * @param {{ action: 'close' | 'block' | 'unblock', reason?: string }} what
+ * @param {{ action: 'close' | 'block' | 'unblock', reason?: string }} request
  * @param {string} done
  */
-const together = (page, connections, what, done) =>
+const bulkAction = (page, connections, request, done) =>
   act(async () => {
     let count = 0;
-    for (let at = 0; at < connections.length; at += AT_ONCE) {
-      const names = connections.slice(at, at + AT_ONCE).map((one) => one.name);
-      count += (await page.api.post('leveret/connections', { ...what, connections: names })).done;
+    for (let at = 0; at < connections.length; at += BATCH_SIZE) {
+      const names = connections.slice(at, at + BATCH_SIZE).map((one) => one.name);
+      count += (await page.api.post('leveret/connections', { ...request, connections: names })).done;
     }
     toast(`${number(count)} ${done}.`);
     page.refresh();
   });
 
 /** Prompts for a reason, then blocks publishing on the connections. @param {Page} page @param {any[]} connections */
-async function hold(page, connections) {
+async function block(page, connections) {
   const reason = reasonField();
   const text = [
     h('p', 'Publishing is blocked until you unblock it, as during a resource alarm. Consumers keep receiving messages.'),
-    asked(reason),
+    reasonLabel(reason),
   ];
-  if (!(await confirm({ title: `Block publishing on ${titled(connections)}?`, text, action: 'Block publishing' }))) return false;
-  return together(page, connections, { action: 'block', reason: reason.value.trim() }, 'blocked');
+  if (!(await confirm({ title: `Block publishing on ${describeConnections(connections)}?`, text, action: 'Block publishing' })))
+    return false;
+  return bulkAction(page, connections, { action: 'block', reason: reason.value.trim() }, 'blocked');
 }
 
 /** @param {Page} page @param {any[]} connections */
-const letGo = (page, connections) => together(page, connections, { action: 'unblock' }, 'unblocked');
+const unblock = (page, connections) => bulkAction(page, connections, { action: 'unblock' }, 'unblocked');
 
 /**
  * Prompts for a reason, then closes the connections.
@@ -312,11 +313,11 @@ async function close(page, connections, unacked) {
         : unacked > 0 && `${plural(unacked, 'unacknowledged message')} will be requeued.`,
     ),
     h('p', 'Most clients reconnect automatically.'),
-    asked(reason),
+    reasonLabel(reason),
   ];
   if (
     !(await confirm({
-      title: `Close ${titled(connections)}?`,
+      title: `Close ${describeConnections(connections)}?`,
       text,
       action: 'Force close',
       type: connections.length > 20 ? String(connections.length) : undefined,
@@ -324,7 +325,7 @@ async function close(page, connections, unacked) {
   )
     return false;
   if (page.leveret && connections.length > 1)
-    return together(page, connections, { action: 'close', reason: reason.value.trim() }, 'closed');
+    return bulkAction(page, connections, { action: 'close', reason: reason.value.trim() }, 'closed');
   /** @type {Record<string, string>} */
   const headers = reason.value.trim() ? { 'x-reason': reason.value.trim() } : {};
   return actEach(
@@ -335,7 +336,7 @@ async function close(page, connections, unacked) {
 }
 
 /** @param {Page} page */
-function one(page) {
+function connectionPage(page) {
   const at = path`connections/${page.params.name}`;
   const chart = charts(page, 'basic');
   const channels = table(page, {
@@ -354,10 +355,13 @@ function one(page) {
       page.api.get(at, chart.query('data_rates')),
       page.secondary('channels', () => page.api.get(`${at}/channels`)),
     ]);
-    const { connection_name: given, capabilities, ...client } = connection.client_properties ?? {};
-    const held = open?.reduce((/** @type {number} */ sum, /** @type {any} */ channel) => sum + (channel.messages_unacknowledged ?? 0), 0);
+    const { connection_name: clientName, capabilities, ...client } = connection.client_properties ?? {};
+    const unackedCount = open?.reduce(
+      (/** @type {number} */ sum, /** @type {any} */ channel) => sum + (channel.messages_unacknowledged ?? 0),
+      0,
+    );
     const mayClose = page.user.can('administrator') || connection.user === page.user.name;
-    const name = connection.user_provided_name ?? given;
+    const name = connection.user_provided_name ?? clientName;
     return [
       h('p', { class: 'crumbs' }, link('#/connections', 'Connections')),
       h(
@@ -365,7 +369,7 @@ function one(page) {
         { class: 'title' },
         h('h1', name || connection.name),
         stateOf(connection.state),
-        heldBack(connection),
+        blockedBadge(connection),
         connection.ssl && badge('TLS', 'good'),
         chart.selector(),
       ),
@@ -419,15 +423,16 @@ function one(page) {
             { class: 'buttons' },
             page.leveret &&
               (connection.held
-                ? h('button', { 'data-testid': 'let-go', onclick: () => letGo(page, [connection]) }, 'Unblock')
-                : h('button', { 'data-testid': 'hold', onclick: () => hold(page, [connection]) }, 'Block publishing…')),
+                ? h('button', { 'data-testid': 'let-go', onclick: () => unblock(page, [connection]) }, 'Unblock')
+                : h('button', { 'data-testid': 'hold', onclick: () => block(page, [connection]) }, 'Block publishing…')),
             h(
               'button',
               {
                 class: 'danger',
                 'data-testid': 'close',
                 onclick: async () => {
-                  if (await close(page, [{ ...connection, channels: open?.length ?? connection.channels }], held)) page.go('#/connections');
+                  if (await close(page, [{ ...connection, channels: open?.length ?? connection.channels }], unackedCount))
+                    page.go('#/connections');
                 },
               },
               'Force close',

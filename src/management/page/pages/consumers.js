@@ -1,9 +1,9 @@
 // The consumers of all queues, with the arguments and filters that they subscribed with.
-import { lag } from '../lib/consumers.js';
+import { lagColumns } from '../lib/consumers.js';
 import { h } from '../lib/dom.js';
-import { args, badge, empty, link, to } from '../lib/parts.js';
+import { args, badge, empty, link, to } from '../lib/components.js';
 import { table } from '../lib/table.js';
-import { ends } from './channels.js';
+import { wrappedName } from './channels.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
 
@@ -45,7 +45,7 @@ function list(page) {
       {
         id: 'channel_details.name',
         label: 'Channel',
-        show: ({ channel_details: channel }) => channel?.name && link(to.channel(channel.name), ends(channel.name)),
+        show: ({ channel_details: channel }) => channel?.name && link(to.channel(channel.name), wrappedName(channel.name)),
       },
       { id: 'channel_details.user', label: 'User name' },
       { id: 'channel_details.node', label: 'Node', hidden: true },
@@ -53,7 +53,7 @@ function list(page) {
       { id: 'ack_required', label: 'Ack required', hidden: true, show: (one) => (one.ack_required ? 'yes' : 'no') },
       { id: 'exclusive', label: 'Exclusive', hidden: true, show: (one) => (one.exclusive ? 'yes' : 'no') },
       { id: 'prefetch_count', label: 'Prefetch', number: true },
-      ...lag(page),
+      ...lagColumns(page),
       { id: 'arguments', label: 'Arguments', fixed: false, show: (one) => args(one.arguments) },
     ],
     empty: empty(

@@ -4,7 +4,7 @@ import { act, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { argument, number, plural, singular } from '../lib/format.js';
-import { badge, download, empty, section } from '../lib/parts.js';
+import { badge, download, empty, section } from '../lib/components.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -18,42 +18,42 @@ export default {
 /**
  * @typedef {object} Kind One list in a definitions file.
  * @property {string} label
- * @property {string[]} names the fields that identify a row
+ * @property {string[]} keyFields the fields that identify a row
  * @property {string[]} fields the fields that are compared
  * @property {boolean} [stays] an import does not change existing objects of this kind
  */
 
 /** The lists in dependency order. @type {Record<string, Kind>} */
 const KINDS = {
-  users: { label: 'user', names: ['name'], fields: ['password_hash', 'tags', 'limits'] },
-  vhosts: { label: 'virtual host', names: ['name'], fields: ['description', 'tags', 'default_queue_type', 'limits'] },
-  permissions: { label: 'permission', names: ['user', 'vhost'], fields: ['configure', 'write', 'read'] },
+  users: { label: 'user', keyFields: ['name'], fields: ['password_hash', 'tags', 'limits'] },
+  vhosts: { label: 'virtual host', keyFields: ['name'], fields: ['description', 'tags', 'default_queue_type', 'limits'] },
+  permissions: { label: 'permission', keyFields: ['user', 'vhost'], fields: ['configure', 'write', 'read'] },
   exchanges: {
     label: 'exchange',
-    names: ['vhost', 'name'],
+    keyFields: ['vhost', 'name'],
     fields: ['type', 'durable', 'auto_delete', 'internal', 'arguments'],
     stays: true,
   },
-  topic_permissions: { label: 'topic permission', names: ['user', 'vhost', 'exchange'], fields: ['write', 'read'] },
-  global_parameters: { label: 'global parameter', names: ['name'], fields: ['value'] },
-  policies: { label: 'policy', names: ['vhost', 'name'], fields: ['pattern', 'apply-to', 'definition', 'priority'] },
-  parameters: { label: 'parameter', names: ['component', 'vhost', 'name'], fields: ['value'] },
-  queues: { label: 'queue', names: ['vhost', 'name'], fields: ['type', 'durable', 'auto_delete', 'arguments'], stays: true },
+  topic_permissions: { label: 'topic permission', keyFields: ['user', 'vhost', 'exchange'], fields: ['write', 'read'] },
+  global_parameters: { label: 'global parameter', keyFields: ['name'], fields: ['value'] },
+  policies: { label: 'policy', keyFields: ['vhost', 'name'], fields: ['pattern', 'apply-to', 'definition', 'priority'] },
+  parameters: { label: 'parameter', keyFields: ['component', 'vhost', 'name'], fields: ['value'] },
+  queues: { label: 'queue', keyFields: ['vhost', 'name'], fields: ['type', 'durable', 'auto_delete', 'arguments'], stays: true },
   bindings: {
     label: 'binding',
-    names: ['vhost', 'source', 'destination_type', 'destination', 'routing_key', 'arguments'],
+    keyFields: ['vhost', 'source', 'destination_type', 'destination', 'routing_key', 'arguments'],
     fields: [],
   },
 };
 /** The maximum number of rows per request, because brokers reject large requests. */
-const AT_ONCE = 10_000;
+const BATCH_SIZE = 10_000;
 
 /**
  * @typedef {'new' | 'differs' | 'stays' | 'same'} State
  * @typedef {{ key: string, list: string, kind: string, vhost: string, name: string, state: State, differences: [string, string, string][], row: any }} Change
  */
 
-/** @type {Record<State, [string, import('../lib/parts.js').Tone, string]>} */
+/** @type {Record<State, [string, import('../lib/components.js').Tone, string]>} */
 const STATES = {
   new: ['new', 'good', 'Does not exist yet. The import creates it.'],
   differs: ['differs', 'warn', 'Exists with different values. The import replaces it.'],
@@ -66,12 +66,12 @@ const STATES = {
  * @param {any} value
  * @returns {string}
  */
-function plain(value) {
+function canonical(value) {
   if (value === null || value === undefined || value === '') return '';
   if (typeof value !== 'object') return String(value);
-  if (Array.isArray(value)) return value.length > 0 ? JSON.stringify(value.map(plain)) : '';
+  if (Array.isArray(value)) return value.length > 0 ? JSON.stringify(value.map(canonical)) : '';
   const keys = Object.keys(value).sort();
-  return keys.length > 0 ? JSON.stringify(keys.map((key) => [key, plain(value[key])])) : '';
+  return keys.length > 0 ? JSON.stringify(keys.map((key) => [key, canonical(value[key])])) : '';
 }
 
 /** @param {any} row @param {string} field */
@@ -87,46 +87,46 @@ function valueOf(row, field) {
 }
 
 /** @param {any} value */
-const said = (value) => (plain(value) === '' ? 'none' : argument(value));
+const displayValue = (value) => (canonical(value) === '' ? 'none' : argument(value));
 
 /** @param {string} list @param {any} row */
-const keyOf = (list, row) => JSON.stringify([list, ...KINDS[list].names.map((name) => plain(row[name]))]);
+const keyOf = (list, row) => JSON.stringify([list, ...KINDS[list].keyFields.map((name) => canonical(row[name]))]);
 
 /**
  * Computes the changes that importing a file would make.
  * @param {any} file
- * @param {any} there
+ * @param {any} existing
  * @param {string} [vhost] the virtual host that the whole file is imported into
  * @returns {Change[]}
  */
-function compare(file, there, vhost) {
+function compare(file, existing, vhost) {
   /** @param {any} row */
-  const placed = (row) => (vhost === undefined ? row : { ...row, vhost });
+  const inTargetVhost = (row) => (vhost === undefined ? row : { ...row, vhost });
   return Object.entries(KINDS).flatMap(([list, kind]) => {
-    if (vhost !== undefined && !kind.names.includes('vhost')) return [];
-    if (vhost !== undefined && kind.names.includes('user')) return [];
-    const known = new Map((there[list] ?? []).map((/** @type {any} */ row) => [keyOf(list, placed(row)), row]));
+    if (vhost !== undefined && !kind.keyFields.includes('vhost')) return [];
+    if (vhost !== undefined && kind.keyFields.includes('user')) return [];
+    const known = new Map((existing[list] ?? []).map((/** @type {any} */ row) => [keyOf(list, inTargetVhost(row)), row]));
     return (file[list] ?? [])
       .filter((/** @type {any} */ row) => list !== 'global_parameters' || !row.name.startsWith('internal'))
       .map((/** @type {any} */ row) => {
-        const own = placed(row);
-        const key = keyOf(list, own);
+        const targetRow = inTargetVhost(row);
+        const key = keyOf(list, targetRow);
         const now = known.get(key);
         /** @type {[string, string, string][]} */
         const differences = now
           ? kind.fields
-              .filter((field) => valueOf(row, field) !== undefined && plain(valueOf(row, field)) !== plain(valueOf(now, field)))
+              .filter((field) => valueOf(row, field) !== undefined && canonical(valueOf(row, field)) !== canonical(valueOf(now, field)))
               .map((field) =>
                 field === 'password_hash'
                   ? ['password', 'current', 'different']
-                  : [field, said(valueOf(now, field)), said(valueOf(row, field))],
+                  : [field, displayValue(valueOf(now, field)), displayValue(valueOf(row, field))],
               )
           : [];
         return {
           key,
           list,
           kind: kind.label,
-          vhost: own.vhost ?? '',
+          vhost: targetRow.vhost ?? '',
           name: nameOf(list, row),
           state: !now ? 'new' : differences.length === 0 ? 'same' : kind.stays ? 'stays' : 'differs',
           differences,
@@ -146,13 +146,13 @@ function nameOf(list, row) {
 
 /** @param {Page} page */
 function definitions(page) {
-  const out = exporting(page);
-  const into = importing(page);
+  const out = exportForm(page);
+  const into = importPanel(page);
   return () => [h('h1', 'Definitions'), section('export', 'Export definitions', out), section('import', 'Import definitions', into.show())];
 }
 
 /** @param {Page} page */
-function exporting(page) {
+function exportForm(page) {
   const name = `${page.overview.cluster_name ?? 'broker'}_${new Date().toISOString().slice(0, 10)}`.replace(/[^\w.-]+/g, '_');
   return form({
     id: 'export',
@@ -180,14 +180,14 @@ function exporting(page) {
       const all = await page.api.get(vhost ? path`definitions/${vhost}` : 'definitions');
       if (open) for (const list of ['users', 'permissions', 'topic_permissions']) delete all[list];
       /** @param {string} _ @param {any} value */
-      const bare = (_, value) => (typeof value === 'string' ? value.replace(/^(amqps?:\/\/)[^@/]*@/, '$1') : value);
-      download(file, JSON.stringify(all, open ? bare : undefined, 2), 'application/json');
+      const stripCredentials = (_, value) => (typeof value === 'string' ? value.replace(/^(amqps?:\/\/)[^@/]*@/, '$1') : value);
+      download(file, JSON.stringify(all, open ? stripCredentials : undefined, 2), 'application/json');
     },
   });
 }
 
 /** @param {Page} page */
-function importing(page) {
+function importPanel(page) {
   /** @type {{ name: string, content: any, vhost?: string } | null} */
   let file = null;
   /** @type {Change[]} */
@@ -222,7 +222,7 @@ function importing(page) {
   });
 
   /** Compares the file with the current definitions, and selects the rows that an import would change. */
-  async function look() {
+  async function compareWithBroker() {
     if (!file) return;
     const { content, vhost } = file;
     changes = compare(content, await page.api.get(vhost === undefined ? 'definitions' : path`definitions/${vhost}`), vhost);
@@ -250,18 +250,18 @@ function importing(page) {
     ];
     if (!(await confirm({ title: 'Import definitions?', text, action: `Import ${plural(chosen.length, 'definition')}` }))) return false;
     // Send the file's metadata with each batch. The broker needs the version to interpret old password hashes.
-    const head = Object.fromEntries(Object.entries(content).filter(([, value]) => typeof value === 'string'));
-    const rows = Object.keys(KINDS).flatMap((list_) => chosen.filter((change) => change.list === list_));
+    const metadata = Object.fromEntries(Object.entries(content).filter(([, value]) => typeof value === 'string'));
+    const rows = Object.keys(KINDS).flatMap((listName) => chosen.filter((change) => change.list === listName));
     const done = await act(async () => {
-      for (let at = 0; at < rows.length; at += AT_ONCE) {
+      for (let at = 0; at < rows.length; at += BATCH_SIZE) {
         /** @type {Record<string, any[]>} */
         const part = {};
-        for (const change of rows.slice(at, at + AT_ONCE)) (part[change.list] ??= []).push(change.row);
-        await page.api.post(vhost === undefined ? 'definitions' : path`definitions/${vhost}`, { ...head, ...part });
+        for (const change of rows.slice(at, at + BATCH_SIZE)) (part[change.list] ??= []).push(change.row);
+        await page.api.post(vhost === undefined ? 'definitions' : path`definitions/${vhost}`, { ...metadata, ...part });
       }
     }, 'Definitions imported.');
     // Compare again even after an error, because the definitions before the invalid one were imported.
-    await act(look);
+    await act(compareWithBroker);
     if (!done) page.refresh();
     return done;
   }
@@ -286,10 +286,10 @@ function importing(page) {
       },
     ],
     send: async ({ file: chosen, vhost }) => {
-      const content = parsed(await chosen.text(), chosen.name);
-      file = { name: chosen.name, content, vhost: target(content, vhost, page.vhosts) };
+      const content = parseDefinitions(await chosen.text(), chosen.name);
+      file = { name: chosen.name, content, vhost: targetVhost(content, vhost, page.vhosts) };
       only = '';
-      await look();
+      await compareWithBroker();
       page.refresh();
     },
   });
@@ -339,7 +339,7 @@ function importing(page) {
   return { show };
 }
 
-/** @param {State} state @returns {[import('../lib/parts.js').Tone, string]} */
+/** @param {State} state @returns {[import('../lib/components.js').Tone, string]} */
 const toneOf = (state) => [STATES[state][1], STATES[state][2]];
 
 /** “2 queues, 1 policy” @param {Change[]} chosen */
@@ -352,15 +352,15 @@ function count(chosen) {
 }
 
 /** @param {string} text @param {string} name */
-function parsed(text, name) {
+function parseDefinitions(text, name) {
   let content;
   try {
     content = JSON.parse(text.replace(/^\uFEFF/, ''));
   } catch (error) {
     throw new Error(`${name} is not valid JSON: ${/** @type {Error} */ (error).message}`, { cause: error });
   }
-  const wrong = Object.keys(KINDS).find((list) => content?.[list] !== undefined && !isRows(content[list]));
-  if (wrong) throw new Error(`“${wrong}” in ${name} must be a list of ${singular(wrong)} definitions.`);
+  const invalidList = Object.keys(KINDS).find((list) => content?.[list] !== undefined && !isRows(content[list]));
+  if (invalidList) throw new Error(`“${invalidList}” in ${name} must be a list of ${singular(invalidList)} definitions.`);
   if (!Object.keys(KINDS).some((list) => content?.[list])) throw new Error(`${name} contains no broker definitions.`);
   return content;
 }
@@ -374,8 +374,8 @@ const isRows = (value) => Array.isArray(value) && value.every((row) => row !== n
  * @param {string} chosen
  * @param {string[]} known
  */
-function target(content, chosen, known) {
-  const rows = Object.entries(KINDS).flatMap(([list, kind]) => (kind.names.includes('vhost') ? (content[list] ?? []) : []));
+function targetVhost(content, chosen, known) {
+  const rows = Object.entries(KINDS).flatMap(([list, kind]) => (kind.keyFields.includes('vhost') ? (content[list] ?? []) : []));
   const named = new Set(rows.map((row) => row.vhost));
   const single = named.has(undefined) || content.rabbitmq_definition_format === 'single_virtual_host';
   // Older brokers omit the virtual host from some lists but not from others.
@@ -386,7 +386,7 @@ function target(content, chosen, known) {
     return chosen;
   }
   if (!single) return undefined;
-  const own = content.original_vhost_name ?? [...named][0];
-  if (known.includes(own)) return own;
+  const fileVhost = content.original_vhost_name ?? [...named][0];
+  if (known.includes(fileVhost)) return fileVhost;
   throw new Error('The file does not name an existing virtual host. Choose the virtual host to import into.');
 }

@@ -6,9 +6,9 @@ import { act, actEach, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { number, plural, rate } from '../lib/format.js';
-import { publisher } from '../lib/message.js';
-import { args, badge, facts, link, section, to } from '../lib/parts.js';
-import { follow } from '../lib/routing.js';
+import { publishForm } from '../lib/message.js';
+import { args, badge, facts, link, section, to } from '../lib/components.js';
+import { traceRoute } from '../lib/routing.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -16,7 +16,7 @@ import { table } from '../lib/table.js';
 /** @type {import('../lib/page.js').PageModule} */
 export default {
   nav: [{ label: 'Exchanges', href: '#/exchanges', order: 30, key: 'e' }],
-  routes: { '#/exchanges': list, '#/exchanges/:vhost/:name': one },
+  routes: { '#/exchanges': list, '#/exchanges/:vhost/:name': exchangePage },
 };
 
 const DEFAULT = '(AMQP default)';
@@ -49,24 +49,24 @@ const features = (exchange) => [
 function list(page) {
   /** @param {any[]} rows */
   const remove = async (rows) => {
-    const own = rows.filter(({ name }) => !predeclared(name));
-    const what = plural(own.length, 'exchange');
-    const busy = own.filter((row) => row.message_stats?.publish_in_details?.rate > 0);
+    const deletable = rows.filter(({ name }) => !predeclared(name));
+    const what = plural(deletable.length, 'exchange');
+    const busy = deletable.filter((row) => row.message_stats?.publish_in_details?.rate > 0);
     const text = [
-      own.length < rows.length && h('p', 'Predeclared exchanges cannot be deleted and are skipped.'),
+      deletable.length < rows.length && h('p', 'Predeclared exchanges cannot be deleted and are skipped.'),
       h(
         'p',
-        own
+        deletable
           .slice(0, 8)
           .map(({ name }) => name)
-          .join(', ') + (own.length > 8 ? ` and ${number(own.length - 8)} more` : ''),
+          .join(', ') + (deletable.length > 8 ? ` and ${number(deletable.length - 8)} more` : ''),
       ),
       h('p', 'Their bindings will be deleted, and publishing to them will fail. Queued messages are not affected.'),
       busy.length > 0 && h('p', h('strong', `Clients are publishing to ${number(busy.length)} of them right now.`)),
     ];
-    if (own.length === 0 || !(await confirm({ title: `Delete ${what}?`, text, action: `Delete ${what}` }))) return false;
+    if (deletable.length === 0 || !(await confirm({ title: `Delete ${what}?`, text, action: `Delete ${what}` }))) return false;
     return actEach(
-      own,
+      deletable,
       (row) => page.api.delete(path`exchanges/${row.vhost}/${row.name}`),
       (count) => `${count} deleted.`,
     );
@@ -87,7 +87,7 @@ function list(page) {
     ],
     actions: [{ label: 'Delete', danger: true, run: remove, allowed: ({ vhost, name }) => page.may('configure', vhost, name) }],
   });
-  const add = addition(page);
+  const add = addExchangeForm(page);
   return async () => [
     h('h1', 'Exchanges'),
     await exchanges.load(),
@@ -123,7 +123,7 @@ const ARGUMENTS = [
 ];
 
 /** @param {Page} page */
-function addition(page) {
+function addExchangeForm(page) {
   const types = (page.overview.exchange_types ?? []).map((/** @type {any} */ one) => one.name);
   /** @type {[string, string][]} */
   const no = [
@@ -183,13 +183,13 @@ function addition(page) {
         hints: ({ type }) => ARGUMENTS.filter(([of]) => of === '' || of === type).map(([, argument]) => argument),
       },
     ],
-    send: async ({ vhost, name, type, durable, auto_delete, internal, arguments: given }) => {
+    send: async ({ vhost, name, type, durable, auto_delete, internal, arguments: declaredArguments }) => {
       await page.api.put(path`exchanges/${vhost}/${name}`, {
         type,
         durable: durable === 'true',
         auto_delete: auto_delete === 'true',
         internal: internal === 'true',
-        arguments: given,
+        arguments: declaredArguments,
       });
       page.refresh();
       return ['Exchange ', link(to.exchange(vhost, name), name), ' added. Next, bind a queue to it.'];
@@ -198,25 +198,25 @@ function addition(page) {
 }
 
 /** @param {Page} page */
-function one(page) {
+function exchangePage(page) {
   const { vhost } = page.params;
   const name = page.params.name === 'amq.default' ? '' : page.params.name;
   const at = path`exchanges/${vhost}/${page.params.name}`;
   const chart = charts(page, 'basic');
   const incoming = bindings(page, { vhost, name, kind: 'exchange', end: 'destination' });
   const outgoing = bindings(page, { vhost, name, kind: 'exchange', end: 'source' });
-  const publish = publisher(page, { vhost, exchange: page.params.name });
-  const routing = explainer(page, vhost, name);
+  const publish = publishForm(page, { vhost, exchange: page.params.name });
+  const routing = routingTest(page, vhost, name);
 
   const remove = async () => {
-    const [exchange, leaving, coming] = await Promise.all([
+    const [exchange, outbound, inbound] = await Promise.all([
       page.api.get(at),
       page.api.get(`${at}/bindings/source`),
       page.api.get(`${at}/bindings/destination`),
     ]);
     const now = exchange.message_stats?.publish_in_details?.rate;
     const text = [
-      h('p', h('strong', plural(leaving.length + coming.length, 'binding')), ' will also be deleted. Queued messages are not affected.'),
+      h('p', h('strong', plural(outbound.length + inbound.length, 'binding')), ' will also be deleted. Queued messages are not affected.'),
       h(
         'p',
         now > 0 ? h('strong', `Clients are publishing to this exchange at ${rate(now)}. `) : 'This exchange is idle. ',
@@ -232,7 +232,7 @@ function one(page) {
 
   return async () => {
     // Skip the bindings of the default exchange. Every queue is bound to it, so the list is uninformative and may be long.
-    const [exchange, leaving, coming] = await Promise.all([
+    const [exchange, outbound, inbound] = await Promise.all([
       page.api.get(at, chart.query('msg_rates')),
       name && page.api.get(`${at}/bindings/source`),
       name && page.api.get(`${at}/bindings/destination`),
@@ -271,8 +271,8 @@ function one(page) {
             ),
           )
         : [
-            section('exchange-source', 'Bindings from this exchange', outgoing.show(leaving), { count: leaving.length }),
-            section('exchange-destination', 'Bindings to this exchange', incoming.show(coming), { open: false, count: coming.length }),
+            section('exchange-source', 'Bindings from this exchange', outgoing.show(outbound), { count: outbound.length }),
+            section('exchange-destination', 'Bindings to this exchange', incoming.show(inbound), { open: false, count: inbound.length }),
           ],
       section('exchange-routing', 'Test routing', routing.show(), { open: false }),
       page.may('write', vhost, name) &&
@@ -299,11 +299,11 @@ function one(page) {
 }
 
 /** The maximum number of non-matching bindings to show. */
-const MISSES = 50;
+const MAX_MISSES = 50;
 
 /** The routing test. It is a dry run and publishes nothing. @param {Page} page @param {string} vhost @param {string} name */
-function explainer(page, vhost, name) {
-  /** @type {Awaited<ReturnType<typeof follow>> | null} */
+function routingTest(page, vhost, name) {
+  /** @type {Awaited<ReturnType<typeof traceRoute>> | null} */
   let found = null;
 
   /** Finds an exchange or queue by its exact name. @param {string} list @param {string} of @param {string} [columns] */
@@ -333,7 +333,7 @@ function explainer(page, vhost, name) {
     return { ...exchange, alternate, bindings: await page.api.get(path`exchanges/${vhost}/${of}/bindings/source`) };
   }
 
-  const ask = form({
+  const testForm = form({
     id: 'route',
     submit: 'Test routing',
     keep: true,
@@ -343,72 +343,72 @@ function explainer(page, vhost, name) {
     ],
     send: async ({ key, headers }) => {
       const keys = [key, ...[headers.CC, headers.BCC].flat().filter((one) => typeof one === 'string')];
-      found = await follow(name, { key, headers }, (of) => read(of, keys));
+      found = await traceRoute(name, { key, headers }, (of) => read(of, keys));
       page.refresh();
     },
   });
 
   /** @param {string} type @param {string} at */
-  const place = (type, at) => link(type === 'queue' ? to.queue(vhost, at) : to.exchange(vhost, at), at || DEFAULT);
+  const linkTo = (type, at) => link(type === 'queue' ? to.queue(vhost, at) : to.exchange(vhost, at), at || DEFAULT);
 
-  /** @param {import('../lib/routing.js').Verdict} verdict @param {number} at */
-  const line = ({ binding, fits, why }, at) =>
+  /** @param {import('../lib/routing.js').BindingResult} verdict @param {number} at */
+  const line = ({ binding, matches, reason }, at) =>
     h(
       'li',
       { key: at },
-      fits === true ? badge('match', 'good') : fits ? badge('possible match', 'warn') : badge('no match'),
+      matches === true ? badge('match', 'good') : matches ? badge('possible match', 'warn') : badge('no match'),
       h(
         'div',
         `${binding.destination_type} `,
-        place(binding.destination_type, binding.destination),
+        linkTo(binding.destination_type, binding.destination),
         binding.routing_key && [' with key ', h('code', binding.routing_key)],
-        `: ${why}`,
+        `: ${reason}`,
       ),
     );
 
   /** @param {import('../lib/routing.js').Step} step */
-  const shown = ({ name: of, type, verdicts, alternate }) => {
-    const taken = verdicts.filter(({ fits }) => fits);
-    const missed = verdicts.filter(({ fits }) => !fits);
+  const renderStep = ({ name: of, type, results, alternate }) => {
+    const matched = results.filter(({ matches }) => matches);
+    const missed = results.filter(({ matches }) => !matches);
     return h(
       'div',
       { key: of, class: 'message', 'data-testid': 'step' },
       type === 'missing'
         ? h('p', h('strong', of), ' does not exist, so the message is dropped.')
-        : h('p', 'Exchange ', h('strong', place('exchange', of)), ` (${type}):`, taken.length === 0 && ' no binding matches.'),
+        : h('p', 'Exchange ', h('strong', linkTo('exchange', of)), ` (${type}):`, matched.length === 0 && ' no binding matches.'),
       h(
         'ul',
         { class: 'findings' },
-        taken.map(line),
-        missed.slice(0, MISSES).map((one, at) => line(one, taken.length + at)),
+        matched.map(line),
+        missed.slice(0, MAX_MISSES).map((one, at) => line(one, matched.length + at)),
       ),
-      missed.length > MISSES &&
+      missed.length > MAX_MISSES &&
         h(
           'p',
           { class: 'hint' },
-          `${plural(missed.length - MISSES, 'more binding')} ${missed.length - MISSES === 1 ? 'does' : 'do'} not match.`,
+          `${plural(missed.length - MAX_MISSES, 'more binding')} ${missed.length - MAX_MISSES === 1 ? 'does' : 'do'} not match.`,
         ),
-      alternate !== undefined && h('p', 'The message is passed to the alternate exchange ', place('exchange', alternate), '.'),
+      alternate !== undefined && h('p', 'The message is passed to the alternate exchange ', linkTo('exchange', alternate), '.'),
     );
   };
 
   const result = () => {
     if (!found) return null;
     const { steps, queues } = found;
-    const goes = [...queues].map(([queue, sure], at) => [at > 0 && ', ', place('queue', queue), !sure && ' (possibly)']);
+    const queueLinks = [...queues].map(([queue, isCertain], at) => [at > 0 && ', ', linkTo('queue', queue), !isCertain && ' (possibly)']);
     return [
       h(
         'p',
         { 'data-testid': 'route' },
         queues.size > 0
-          ? [badge('routed', 'good'), ` The message is routed to ${plural(queues.size, 'queue')}: `, goes]
+          ? [badge('routed', 'good'), ` The message is routed to ${plural(queues.size, 'queue')}: `, queueLinks]
           : [
               badge('unroutable', 'bad'),
               ' The message reaches no queue. It is dropped, or returned to the publisher if the mandatory flag is set.',
             ],
       ),
-      steps.map(shown),
+      steps.map(renderStep),
     ];
   };
-  return { show: () => [ask, result()] };
+  return { show: () => [testForm, result()] };
 }

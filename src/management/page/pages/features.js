@@ -3,11 +3,11 @@ import { path } from '../lib/api.js';
 import { act, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { plural } from '../lib/format.js';
-import { badge, empty, link } from '../lib/parts.js';
+import { badge, empty, link } from '../lib/components.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
-/** @typedef {import('../lib/parts.js').Tone} Tone */
+/** @typedef {import('../lib/components.js').Tone} Tone */
 
 /** @type {import('../lib/page.js').PageModule} */
 export default {
@@ -19,11 +19,11 @@ export default {
 };
 
 /** Links to a feature's documentation, if the broker provides a URL. @param {any} feature */
-const more = ({ doc_url: url }) =>
+const docsLink = ({ doc_url: url }) =>
   /^https?:/.test(url ?? '') && h('a', { href: url, target: '_blank', rel: 'noreferrer' }, 'Documentation');
 
 /** @param {any} flag */
-const waits = (flag) => flag.state === 'disabled';
+const isDisabled = (flag) => flag.state === 'disabled';
 
 /** @param {Page} page */
 function flags(page) {
@@ -45,14 +45,14 @@ function flags(page) {
         show: (flag) => (flag.stability === 'experimental' ? badge('experimental', 'warn') : flag.stability),
       },
       { id: 'provided_by', label: 'Provided by', hidden: true },
-      { id: 'desc', label: 'Description', show: (flag) => h('p', flag.desc, ' ', more(flag)) },
+      { id: 'desc', label: 'Description', show: (flag) => h('p', flag.desc, ' ', docsLink(flag)) },
       {
         id: 'enable',
         label: '',
         title: 'Enable',
         fixed: false,
         value: () => '',
-        show: (flag) => waits(flag) && h('button', { 'data-testid': 'enable', onclick: () => enable([flag]) }, 'Enable'),
+        show: (flag) => isDisabled(flag) && h('button', { 'data-testid': 'enable', onclick: () => enable([flag]) }, 'Enable'),
       },
     ],
   });
@@ -75,7 +75,7 @@ function flags(page) {
 
   return async () => {
     const all = await page.api.get('feature-flags');
-    const stable = all.filter((/** @type {any} */ flag) => waits(flag) && flag.stability !== 'experimental');
+    const stable = all.filter((/** @type {any} */ flag) => isDisabled(flag) && flag.stability !== 'experimental');
     return [
       h('h1', 'Feature Flags'),
       stable.length > 0
@@ -95,7 +95,7 @@ function flags(page) {
           )
         : h('p', { class: 'hint' }, 'All stable feature flags are enabled. New flags may appear after an upgrade.'),
       // Disabled flags come first.
-      list.show([...all].sort((a, b) => Number(waits(b)) - Number(waits(a)))),
+      list.show([...all].sort((a, b) => Number(isDisabled(b)) - Number(isDisabled(a)))),
     ];
   };
 }
@@ -130,7 +130,7 @@ function deprecated(page) {
         show: (feature) => badge(...(PHASES[feature.deprecation_phase] ?? /** @type {[string, Tone]} */ ([feature.deprecation_phase, '']))),
       },
       { id: 'state', label: 'State', hidden: true },
-      { id: 'desc', label: 'Description', show: (feature) => h('p', feature.desc, ' ', more(feature)) },
+      { id: 'desc', label: 'Description', show: (feature) => h('p', feature.desc, ' ', docsLink(feature)) },
     ],
     empty: empty('This broker reports no deprecated features.'),
   });

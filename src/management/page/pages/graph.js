@@ -5,8 +5,8 @@
 import { path } from '../lib/api.js';
 import { element, h, render } from '../lib/dom.js';
 import { number, plural, rate } from '../lib/format.js';
-import { empty, link, to } from '../lib/parts.js';
-import { application } from './connections.js';
+import { empty, link, to } from '../lib/components.js';
+import { applicationName } from './connections.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
 
@@ -17,7 +17,7 @@ export default {
 };
 
 /**
- * @typedef {object} Spot
+ * @typedef {object} Vertex
  * @property {string} id
  * @property {'exchange' | 'queue' | 'client'} kind
  * @property {string} name
@@ -25,7 +25,7 @@ export default {
  * @property {'' | 'warn' | 'bad'} tone anything but '' marks a dead end
  * @property {string} [href]
  * @property {number} column
- * @property {Spot[]} [members] the queues that a collapsed box represents
+ * @property {Vertex[]} [members] the queues that a collapsed box represents
  * @property {number} x
  * @property {number} y
  *
@@ -36,36 +36,36 @@ export default {
  * @property {string[]} keys
  * @property {number} flow an upper bound in messages per second: the lower of the source's outgoing rate and the target's incoming rate
  *
- * @typedef {{ spots: Spot[], edges: Edge[] }} Graph
+ * @typedef {{ vertices: Vertex[], edges: Edge[] }} Graph
  */
 
 /** The maximum number of queues to draw. If there are more, the search selects among them. */
-const MOST = 500;
+const MAX_QUEUES = 500;
 /** Graphs with up to this many boxes have room for routing keys. */
-const ROOMY = 40;
+const SMALL_GRAPH = 40;
 /** The minimum number of similar queues that collapse into one box. */
-const ALIKE = 3;
+const MIN_GROUP = 3;
 /** The space around the graph for the focus outline. */
 const MARGIN = 4;
 /** The space above the columns for their headings. */
 const TOP = 28;
 /** Long lists are cached for this many ms, instead of being loaded on every refresh. */
-const LASTS = 30_000;
+const CACHE_MS = 30_000;
 
 /** @param {Page} page */
 function graph(page) {
   /** @type {Graph} */
-  let all = { spots: [], edges: [] };
+  let all = { vertices: [], edges: [] };
   let total = 0;
   let pattern = '';
-  let marked = false;
+  let deadEndsOnly = false;
   let typing = 0;
   /** The ID of the hovered or focused box. */
-  let under = '';
+  let hovered = '';
   /** The groups that the user has expanded. @type {Set<string>} */
   const opened = new Set();
   /** @type {Map<string, { at: number, rows: any[] }>} */
-  const kept = new Map();
+  const cache = new Map();
   const root = element(h('div', { class: 'graph', 'data-testid': 'graph' }));
   const resized = new ResizeObserver(() => draw());
   resized.observe(root);
@@ -73,83 +73,83 @@ function graph(page) {
 
   /** @param {string} where @param {string} columns */
   async function read(where, columns) {
-    const before = kept.get(where);
-    if (before && before.rows.length > 2000 && Date.now() - before.at < LASTS) return before.rows;
+    const before = cache.get(where);
+    if (before && before.rows.length > 2000 && Date.now() - before.at < CACHE_MS) return before.rows;
     const rows = await page.api.get(where, { columns });
-    kept.set(where, { at: Date.now(), rows });
+    cache.set(where, { at: Date.now(), rows });
     return rows;
   }
 
   function draw() {
     const wanted = pattern.toLowerCase();
-    const chosen = all.spots.filter((spot) => (!marked || spot.tone) && (!wanted || spot.name.toLowerCase().includes(wanted)));
+    const chosen = all.vertices.filter(({ tone, name }) => (!deadEndsOnly || tone) && (!wanted || name.toLowerCase().includes(wanted)));
     const near =
-      marked || wanted
+      deadEndsOnly || wanted
         ? reach(
             all.edges,
             chosen.map(({ id }) => id),
           )
         : null;
-    const seen = near ? all.spots.filter(({ id }) => near.has(id)) : all.spots;
-    const { spots, edges } = joined(seen, all.edges, opened);
-    const size = place(spots, edges, (root.clientWidth || 960) - 2 * MARGIN);
-    const lit = under && spots.some(({ id }) => id === under) ? reach(edges, [under]) : null;
-    const roomy = spots.length <= ROOMY;
+    const seen = near ? all.vertices.filter(({ id }) => near.has(id)) : all.vertices;
+    const { vertices, edges } = collapse(seen, all.edges, opened);
+    const size = layout(vertices, edges, (root.clientWidth || 960) - 2 * MARGIN);
+    const lit = hovered && vertices.some(({ id }) => id === hovered) ? reach(edges, [hovered]) : null;
+    const small = vertices.length <= SMALL_GRAPH;
     render(
       root,
-      spots.length === 0
+      vertices.length === 0
         ? empty(
-            all.spots.length > 0 ? 'Nothing matches the filter.' : 'There are no queues yet.',
-            all.spots.length === 0 && link('#/queues', 'Add a queue'),
+            all.vertices.length > 0 ? 'Nothing matches the filter.' : 'There are no queues yet.',
+            all.vertices.length === 0 && link('#/queues', 'Add a queue'),
           )
         : h(
             'div',
-            { class: roomy ? 'plane roomy' : 'plane', style: { width: `${size.width}px`, height: `${size.height}px` } },
+            { class: small ? 'plane roomy' : 'plane', style: { width: `${size.width}px`, height: `${size.height}px` } },
             h(
               'svg',
               { width: size.width, height: size.height, 'aria-hidden': 'true' },
               size.lines.map((one) => line(one, size, lit)),
-              roomy && size.lines.map((one) => keysOf(one, size, lit)),
+              small && size.lines.map((one) => keysOf(one, size, lit)),
             ),
             size.heads.map(({ x, text }) => text && h('h2', { key: x, style: { left: `${x}px` } }, text)),
             // Render in reading order, which is also the tab order.
-            spots.sort((a, b) => a.column - b.column || a.y - b.y).map((spot) => box(spot, size, lit)),
+            vertices.sort((a, b) => a.column - b.column || a.y - b.y).map((vertex) => box(vertex, size, lit)),
           ),
     );
   }
 
-  /** @param {Spot} spot @param {Size} size @param {Set<string> | null} lit */
-  function box(spot, size, lit) {
-    const { id, members } = spot;
+  /** @param {Vertex} vertex @param {Size} size @param {Set<string> | null} lit */
+  function box(vertex, size, lit) {
+    const { id, members } = vertex;
     const toggle = () => {
       if (!opened.delete(id)) opened.add(id);
       draw();
     };
     /** @param {string} where */
     const point = (where) => () => {
-      if (under === where) return;
-      under = where;
+      if (hovered === where) return;
+      hovered = where;
       draw();
     };
     return h(
       members ? 'button' : 'a',
       {
         key: id,
-        href: members ? undefined : spot.href,
+        href: members ? undefined : vertex.href,
         'aria-expanded': members && opened.has(id),
-        class: ['spot', spot.kind, spot.tone, members && 'many', lit && !lit.has(id) && 'dim'].filter(Boolean).join(' '),
-        title: `${spot.name}\n${spot.note}`,
-        style: { left: `${spot.x}px`, top: `${spot.y}px`, width: `${size.box}px`, height: `${size.tall}px` },
+        class: ['spot', vertex.kind, vertex.tone, members && 'many', lit && !lit.has(id) && 'dim'].filter(Boolean).join(' '),
+        title: `${vertex.name}\n${vertex.note}`,
+        style: { left: `${vertex.x}px`, top: `${vertex.y}px`, width: `${size.box}px`, height: `${size.tall}px` },
         onclick: members ? toggle : undefined,
         onpointerenter: point(id),
         onpointerleave: point(''),
         onfocus: point(id),
         onblur: point(''),
-        'data-testid': `spot-${spot.kind}`,
+        'data-testid': `spot-${vertex.kind}`,
       },
-      h('b', spot.name),
+      h('b', vertex.name),
       ' ',
-      h('span', spot.note),
+      h('span', vertex.note),
     );
   }
 
@@ -158,15 +158,15 @@ function graph(page) {
     pattern = /** @type {HTMLInputElement} */ (event.target).value;
     clearTimeout(typing);
     // If there are more queues than can be drawn, the broker runs the search.
-    typing = setTimeout(() => (total > MOST ? page.refresh() : draw()), 200);
+    typing = setTimeout(() => (total > MAX_QUEUES ? page.refresh() : draw()), 200);
   };
 
   return async () => {
     const [queues, exchanges, bindings, consumers = [], connections = []] = await Promise.all([
       page.api.get(page.within('queues'), {
         page: 1,
-        page_size: MOST,
-        name: total > MOST ? pattern : '',
+        page_size: MAX_QUEUES,
+        name: total > MAX_QUEUES ? pattern : '',
         columns:
           'vhost,name,type,messages,consumers,arguments,effective_policy_definition,message_stats.publish_details.rate,message_stats.deliver_get_details.rate',
       }),
@@ -182,7 +182,7 @@ function graph(page) {
     ]);
     total = queues.total_count;
     all = model(queues.items, exchanges, bindings, consumers, connections);
-    const ends = all.spots.filter(({ tone }) => tone).length;
+    const ends = all.vertices.filter(({ tone }) => tone).length;
     draw();
     return [
       h('h1', 'Topology'),
@@ -194,7 +194,7 @@ function graph(page) {
           { class: 'toolbar' },
           h('input', {
             type: 'search',
-            placeholder: total > MOST ? 'Search queues' : 'Search by name',
+            placeholder: total > MAX_QUEUES ? 'Search queues' : 'Search by name',
             'aria-label': 'Search the graph',
             'data-testid': 'search-graph',
             spellcheck: 'false',
@@ -207,14 +207,14 @@ function graph(page) {
               type: 'checkbox',
               'data-testid': 'dead-ends',
               onchange: (/** @type {Event} */ event) => {
-                marked = /** @type {HTMLInputElement} */ (event.target).checked;
+                deadEndsOnly = /** @type {HTMLInputElement} */ (event.target).checked;
                 draw();
               },
             }),
             ` Only dead ends (${number(ends)})`,
           ),
-          queues.filtered_count > MOST &&
-            h('span', { class: 'total' }, `Showing ${MOST} of ${plural(queues.filtered_count, 'queue')}. Search to find others.`),
+          queues.filtered_count > MAX_QUEUES &&
+            h('span', { class: 'total' }, `Showing ${MAX_QUEUES} of ${plural(queues.filtered_count, 'queue')}. Search to find others.`),
           h('span', { class: 'total tools' }, '━ thicker: higher rate ╌╌ dead letters, alternate exchanges'),
         ),
         root,
@@ -250,21 +250,21 @@ function model(queues, exchanges, bindings, consumers, connections) {
     if (known.has(from)) connect(from, client, '');
     return known.has(from);
   });
-  /** @type {Spot[]} */
-  const spots = queues.map((queue) => {
+  /** @type {Vertex[]} */
+  const vertices = queues.map((queue) => {
     const id = idOf('queue', queue.vhost, queue.name);
     // Every queue is bound to the default exchange. Draw that binding only if the queue has no other.
     if (!bound.has(id)) connect(idOf('exchange', queue.vhost, ''), id, '');
     const dead = queue.arguments?.['x-dead-letter-exchange'] ?? queue.effective_policy_definition?.['dead-letter-exchange'];
     if (dead !== undefined) connect(id, idOf('exchange', queue.vhost, dead), 'dead');
-    const waits = !queue.consumers && queue.messages > 0 && queue.type !== 'stream';
-    const count = waits ? `${number(queue.messages)} waiting` : queue.messages > 0 ? plural(queue.messages, 'message') : 'empty';
-    return spot(
+    const deserted = !queue.consumers && queue.messages > 0 && queue.type !== 'stream';
+    const count = deserted ? `${number(queue.messages)} waiting` : queue.messages > 0 ? plural(queue.messages, 'message') : 'empty';
+    return vertex(
       id,
       'queue',
       queue.name,
       queue.consumers ? count : `${count}, no consumers`,
-      waits ? 'warn' : '',
+      deserted ? 'warn' : '',
       to.queue(queue.vhost, queue.name),
     );
   });
@@ -286,30 +286,30 @@ function model(queues, exchanges, bindings, consumers, connections) {
     const lost = into > 0 && out === 0;
     const nowhere = !leaves.has(id) && name !== '';
     const note = lost ? `${rate(into)} unroutable` : nowhere ? 'no bindings' : into > 0 ? `${type}, ${rate(into)}` : type;
-    spots.push(spot(id, 'exchange', name || '(AMQP default)', note, lost ? 'bad' : nowhere ? 'warn' : '', to.exchange(vhost, name)));
+    vertices.push(vertex(id, 'exchange', name || '(AMQP default)', note, lost ? 'bad' : nowhere ? 'warn' : '', to.exchange(vhost, name)));
   }
-  nameHosts(spots);
-  spots.push(...clients);
-  const there = new Set(spots.map(({ id }) => id));
+  addVhostLabels(vertices);
+  vertices.push(...clients);
+  const ids = new Set(vertices.map(({ id }) => id));
   // A dead letter exchange may not exist, in which case its messages are dropped.
   for (const edge of edges.values()) {
-    if (there.has(edge.to)) continue;
+    if (ids.has(edge.to)) continue;
     const [, vhost, name] = JSON.parse(edge.to);
-    there.add(edge.to);
-    spots.push(spot(edge.to, 'exchange', name, 'missing: messages are dropped', 'bad', to.exchange(vhost, name)));
+    ids.add(edge.to);
+    vertices.push(vertex(edge.to, 'exchange', name, 'missing: messages are dropped', 'bad', to.exchange(vhost, name)));
   }
-  measure(edges.values(), queues, exchanges);
-  return { spots, edges: [...edges.values()].filter(({ from }) => there.has(from)) };
+  setRates(edges.values(), queues, exchanges);
+  return { vertices, edges: [...edges.values()].filter(({ from }) => ids.has(from)) };
 }
 
-/** Adds the virtual host to boxes with the same name, such as the default exchanges. @param {Spot[]} spots */
-function nameHosts(spots) {
-  for (const same of Map.groupBy(spots, (one) => `${one.kind} ${one.name}`).values())
+/** Adds the virtual host to boxes with the same name, such as the default exchanges. @param {Vertex[]} vertices */
+function addVhostLabels(vertices) {
+  for (const same of Map.groupBy(vertices, (one) => `${one.kind} ${one.name}`).values())
     if (same.length > 1) for (const one of same) one.note += ` · ${JSON.parse(one.id)[1]}`;
 }
 
 /** Sets the message rate of each edge. @param {Iterable<Edge>} edges @param {any[]} queues @param {any[]} exchanges */
-function measure(edges, queues, exchanges) {
+function setRates(edges, queues, exchanges) {
   /** The incoming and outgoing rate of each vertex. @type {Map<string, [number, number]>} */
   const flows = new Map();
   /** @param {string} kind @param {any[]} rows @param {string} into @param {string} out */
@@ -322,8 +322,8 @@ function measure(edges, queues, exchanges) {
   for (const edge of edges) if (edge.kind === '') edge.flow = Math.min(flows.get(edge.from)?.[1] ?? 0, flows.get(edge.to)?.[0] ?? Infinity);
 }
 
-/** @param {string} id @param {Spot['kind']} kind @param {string} name @param {string} note @param {Spot['tone']} tone @param {string} href @returns {Spot} */
-const spot = (id, kind, name, note, tone, href) => ({ id, kind, name, note, tone, href, column: 0, x: 0, y: 0 });
+/** @param {string} id @param {Vertex['kind']} kind @param {string} name @param {string} note @param {Vertex['tone']} tone @param {string} href @returns {Vertex} */
+const vertex = (id, kind, name, note, tone, href) => ({ id, kind, name, note, tone, href, column: 0, x: 0, y: 0 });
 
 /**
  * Groups consumers into clients: by application name, or by user and host if the connection has no name.
@@ -332,16 +332,16 @@ const spot = (id, kind, name, note, tone, href) => ({ id, kind, name, note, tone
  * @param {(vhost: string, queue: string, client: string) => boolean} connect returns false if the queue is not drawn
  */
 function clientsOf(consumers, connections, connect) {
-  const named = new Map(connections.map((one) => [one.name, application(one)]));
+  const named = new Map(connections.map((one) => [one.name, applicationName(one)]));
   /** @type {Map<string, { name: string, count: number, connections: Set<string>, by: Record<string, string> }>} */
   const found = new Map();
   for (const { queue, channel_details: channel } of consumers) {
     const { user = 'unknown user', peer_host: host = '', connection_name: connection = '' } = channel ?? {};
-    const given = named.get(connection);
-    const name = given || `${user} at ${host || 'unknown host'}`;
+    const appName = named.get(connection);
+    const name = appName || `${user} at ${host || 'unknown host'}`;
     const id = JSON.stringify(['client', '', name]);
     if (!queue?.name || !connect(queue.vhost, queue.name, id)) continue;
-    const by = given ? { by: 'name', of: given } : { by: 'host', of: host };
+    const by = appName ? { by: 'name', of: appName } : { by: 'host', of: host };
     const client = found.get(id) ?? { name, count: 0, connections: new Set(), by };
     client.count += 1;
     client.connections.add(connection);
@@ -350,7 +350,7 @@ function clientsOf(consumers, connections, connect) {
   return [...found].map(([id, { name, count, connections: own, by }]) => {
     const [first] = own;
     const href = own.size === 1 && first ? to.connection(first) : `#/connections?${new URLSearchParams(by)}`;
-    return spot(id, 'client', name, plural(count, 'consumer'), '', href);
+    return vertex(id, 'client', name, plural(count, 'consumer'), '', href);
   });
 }
 
@@ -373,40 +373,40 @@ function reach(edges, ids) {
 
 /**
  * Collapses queues that have the same edges and the same tone.
- * @param {Spot[]} spots
+ * @param {Vertex[]} vertices
  * @param {Edge[]} edges
  * @param {Set<string>} opened
  * @returns {Graph}
  */
-function joined(spots, edges, opened) {
-  const there = new Set(spots.map(({ id }) => id));
-  const drawn = edges.filter(({ from, to: end }) => there.has(from) && there.has(end));
-  if (spots.length <= ROOMY) return { spots: spots.map((one) => ({ ...one })), edges: drawn };
+function collapse(vertices, edges, opened) {
+  const ids = new Set(vertices.map(({ id }) => id));
+  const drawn = edges.filter(({ from, to: end }) => ids.has(from) && ids.has(end));
+  if (vertices.length <= SMALL_GRAPH) return { vertices: vertices.map((one) => ({ ...one })), edges: drawn };
   /** @type {Map<string, string[]>} */
   const ends = new Map();
   for (const { from, to: end, kind } of drawn) {
     ends.set(from, [...(ends.get(from) ?? []), `>${kind}${end}`]);
     ends.set(end, [...(ends.get(end) ?? []), `<${kind}${from}`]);
   }
-  const alike = Map.groupBy(
-    spots.filter(({ kind }) => kind === 'queue'),
+  const similar = Map.groupBy(
+    vertices.filter(({ kind }) => kind === 'queue'),
     ({ id, tone }) => JSON.stringify([tone, ...(ends.get(id) ?? []).sort()]),
   );
   /** Maps each collapsed queue to its group's box. @type {Map<string, string>} */
   const inside = new Map();
-  const shown = spots.filter(({ kind }) => kind !== 'queue').map((one) => ({ ...one }));
-  for (const [key, members] of alike) {
+  const shown = vertices.filter(({ kind }) => kind !== 'queue').map((one) => ({ ...one }));
+  for (const [key, members] of similar) {
     const open = opened.has(key);
-    if (members.length < ALIKE || open) shown.push(...members.map((one) => ({ ...one })));
-    if (members.length < ALIKE) continue;
+    if (members.length < MIN_GROUP || open) shown.push(...members.map((one) => ({ ...one })));
+    if (members.length < MIN_GROUP) continue;
     const [first] = members;
     const names = members.map(({ name }) => name).sort();
-    const begin = shared(names[0], names[names.length - 1]).replace(/[.:_-]$/, '');
+    const prefix = commonPrefix(names[0], names[names.length - 1]).replace(/[.:_-]$/, '');
     shown.push({
       ...first,
       id: key,
       name: open ? `Collapse ${plural(members.length, 'queue')}` : plural(members.length, 'queue'),
-      note: open ? `${begin}…` : begin ? `${begin}…` : `${names[0]}, ${names[1]}…`,
+      note: open ? `${prefix}…` : prefix ? `${prefix}…` : `${names[0]}, ${names[1]}…`,
       members,
     });
     if (!open) for (const { id } of members) inside.set(id, key);
@@ -418,11 +418,11 @@ function joined(spots, edges, opened) {
     const key = JSON.stringify([from, end, edge.kind]);
     merged.set(key, { ...edge, from, to: end, flow: edge.flow + (merged.get(key)?.flow ?? 0) });
   }
-  return { spots: shown, edges: [...merged.values()] };
+  return { vertices: shown, edges: [...merged.values()] };
 }
 
 /** The common prefix of two strings. @param {string} a @param {string} b */
-function shared(a, b) {
+function commonPrefix(a, b) {
   let length = 0;
   while (length < a.length && a[length] === b[length]) length += 1;
   return a.slice(0, length);
@@ -431,83 +431,83 @@ function shared(a, b) {
 const HEADS = { exchange: 'Exchanges', queue: 'Queues', client: 'Clients' };
 
 /**
- * @typedef {{ edge: Edge, from: Spot, to: Spot, ways: Way[], share: number }} Line `share` is the end's position on the target box's side,
+ * @typedef {{ edge: Edge, from: Vertex, to: Vertex, slots: Slot[], share: number }} Line `share` is the end's position on the target box's side,
  *   0 to 1
  * @typedef {{ width: number, height: number, box: number, tall: number, heads: { x: number, text: string }[], lines: Line[] }} Size
  *
- * @typedef {{ x: number, y: number, high: number }} Way a position in a column, taken by a box or by lines that pass through
+ * @typedef {{ x: number, y: number, high: number }} Slot a position in a column, taken by a box or by lines that pass through
  */
 
-/** Lays out the graph, placing each vertex near its neighbours. @param {Spot[]} spots @param {Edge[]} edges @param {number} wide @returns {Size} */
-function place(spots, edges, wide) {
-  const lines = linesOf(spots, edges);
-  const last = Math.max(0, ...spots.map(({ column }) => column));
+/** Lays out the graph, placing each vertex near its neighbours. @param {Vertex[]} vertices @param {Edge[]} edges @param {number} width @returns {Size} */
+function layout(vertices, edges, width) {
+  const lines = linesOf(vertices, edges);
+  const last = Math.max(0, ...vertices.map(({ column }) => column));
   const between = Math.max(1, last);
-  const roomy = spots.length <= ROOMY;
-  const box = Math.max(150, Math.min(roomy ? 210 : 300, (wide - between * 80) / (last + 1)));
-  const gap = Math.max(80, Math.min(240, (wide - (last + 1) * box) / between));
-  const tall = roomy ? 46 : 28;
-  const space = roomy ? 16 : 6;
+  const small = vertices.length <= SMALL_GRAPH;
+  const box = Math.max(150, Math.min(small ? 210 : 300, (width - between * 80) / (last + 1)));
+  const gap = Math.max(80, Math.min(240, (width - (last + 1) * box) / between));
+  const tall = small ? 46 : 28;
+  const space = small ? 16 : 6;
 
-  /** The slots of each column, from top to bottom. @type {Way[][]} */
+  /** The slots of each column, from top to bottom. @type {Slot[][]} */
   const columns = Array.from({ length: last + 1 }, () => []);
-  /** @type {Map<Way, Way[]>} */
+  /** @type {Map<Slot, Slot[]>} */
   const near = new Map();
-  /** @type {Map<string, Way>} */
-  const ways = new Map();
-  /** @type {Map<Spot, Way>} */
+  /** @type {Map<string, Slot>} */
+  const slots = new Map();
+  /** @type {Map<Vertex, Slot>} */
   const own = new Map();
   /** @param {number} column @param {number} high */
   const put = (column, high) => {
-    const way = { x: column * (box + gap), y: columns[column].length * (tall + space), high };
-    columns[column].push(way);
-    near.set(way, []);
-    return way;
+    const slot = { x: column * (box + gap), y: columns[column].length * (tall + space), high };
+    columns[column].push(slot);
+    near.set(slot, []);
+    return slot;
   };
-  for (const spot_ of spots.toSorted((a, b) => a.name.localeCompare(b.name, undefined, { numeric: true })))
-    own.set(spot_, put(spot_.column, tall));
+  for (const item of vertices.toSorted((a, b) => a.name.localeCompare(b.name, undefined, { numeric: true })))
+    own.set(item, put(item.column, tall));
   for (const one of lines) {
     const { edge, from, to: end } = one;
     const step = Math.sign(end.column - from.column);
-    let before = /** @type {Way} */ (own.get(from));
+    let before = /** @type {Slot} */ (own.get(from));
     for (let column = from.column + step; step !== 0 && column !== end.column; column += step) {
       // Lines from the same exchange, or back to the same exchange, share a slot.
       const key = JSON.stringify([step > 0 ? edge.from : edge.to, step, column]);
-      const way = ways.get(key) ?? put(column, 4);
-      ways.set(key, way);
-      one.ways.push(way);
-      near.get(before)?.push(way);
-      near.get(way)?.push(before);
-      before = way;
+      const slot = slots.get(key) ?? put(column, 4);
+      slots.set(key, slot);
+      one.slots.push(slot);
+      near.get(before)?.push(slot);
+      near.get(slot)?.push(before);
+      before = slot;
     }
-    const target = /** @type {Way} */ (own.get(end));
-    if (step <= 0 && one.ways.length === 0) continue;
+    const target = /** @type {Slot} */ (own.get(end));
+    if (step <= 0 && one.slots.length === 0) continue;
     near.get(before)?.push(target);
     near.get(target)?.push(before);
   }
 
   const height = Math.max(...columns.map((members) => members.reduce((sum, { high }) => sum + high + space, 0)));
   for (let round = 0; round < 12; round += 1)
-    for (const members of round % 2 ? columns : columns.toReversed()) settle(members, near, height, space);
-  for (const [spot_, { x, y }] of own) [spot_.x, spot_.y] = [x, y + TOP];
-  for (const way of ways.values()) way.y += TOP;
-  apart(lines);
+    for (const members of round % 2 ? columns : columns.toReversed()) relax(members, near, height, space);
+  for (const [item, { x, y }] of own) [item.x, item.y] = [x, y + TOP];
+  for (const slot of slots.values()) slot.y += TOP;
+  spreadEnds(lines);
   const heads = columns.map((_, at) => {
     /** @param {number} column */
-    const kind = (column) => spots.find((one) => one.column === column)?.kind;
+    const kind = (column) => vertices.find((one) => one.column === column)?.kind;
     return { x: at * (box + gap), text: kind(at) === kind(at - 1) ? '' : HEADS[kind(at) ?? 'queue'] };
   });
   return { width: (last + 1) * (box + gap) - gap, height: height + TOP, box, tall, heads, lines };
 }
 
-/** Assigns each vertex to a column, and returns a line for each edge. @param {Spot[]} spots @param {Edge[]} edges @returns {Line[]} */
-function linesOf(spots, edges) {
-  const byId = new Map(spots.map((one) => [one.id, one]));
+/** Assigns each vertex to a column, and returns a line for each edge. @param {Vertex[]} vertices @param {Edge[]} edges @returns {Line[]} */
+function linesOf(vertices, edges) {
+  const byId = new Map(vertices.map((one) => [one.id, one]));
   const lines = edges.map((edge) => ({
     edge,
-    from: /** @type {Spot} */ (byId.get(edge.from)),
-    to: /** @type {Spot} */ (byId.get(edge.to)),
-    ways: [],
+    from: /** @type {Vertex} */ (byId.get(edge.from)),
+    to: /** @type {Vertex} */ (byId.get(edge.to)),
+    slots: [],
     share: 0.5,
   }));
   // Place each exchange to the right of the exchanges that route to it. The limit of four rounds ends cycles.
@@ -516,28 +516,28 @@ function linesOf(spots, edges) {
       if (edge.kind !== 'dead' && b.kind === 'exchange' && a !== b) b.column = Math.min(4, Math.max(b.column, a.column + 1));
     }
   }
-  const last = Math.max(-1, ...spots.map(({ kind, column }) => (kind === 'exchange' ? column : -1)));
-  for (const one of spots) if (one.kind !== 'exchange') one.column = last + (one.kind === 'queue' ? 1 : 2);
+  const last = Math.max(-1, ...vertices.map(({ kind, column }) => (kind === 'exchange' ? column : -1)));
+  for (const one of vertices) if (one.kind !== 'exchange') one.column = last + (one.kind === 'queue' ? 1 : 2);
   return lines;
 }
 
-/** Moves the slots of a column towards their neighbours. @param {Way[]} members @param {Map<Way, Way[]>} near @param {number} height @param {number} space */
-function settle(members, near, height, space) {
-  /** @param {Way} way */
+/** Moves the slots of a column towards their neighbours. @param {Slot[]} members @param {Map<Slot, Slot[]>} near @param {number} height @param {number} space */
+function relax(members, near, height, space) {
+  /** @param {Slot} slot */
   const middle = ({ y, high }) => y + high / 2;
-  const wishes = new Map(
+  const targets = new Map(
     members.map((one) => {
       const others = near.get(one) ?? [];
       return [one, others.length > 0 ? others.reduce((sum, other) => sum + middle(other), 0) / others.length : middle(one)];
     }),
   );
-  /** @param {Way} one */
-  const wish = (one) => wishes.get(one) ?? 0;
-  members.sort((a, b) => wish(a) - wish(b));
+  /** @param {Slot} one */
+  const target = (one) => targets.get(one) ?? 0;
+  members.sort((a, b) => target(a) - target(b));
   // Resolve overlaps downwards, then push back up from the bottom edge.
   let free = 0;
   for (const one of members) {
-    one.y = Math.max(free, wish(one) - one.high / 2);
+    one.y = Math.max(free, target(one) - one.high / 2);
     free = one.y + one.high + space;
   }
   free = height;
@@ -548,9 +548,9 @@ function settle(members, near, height, space) {
 }
 
 /** Spreads out the ends of lines that enter the same box. @param {Line[]} lines */
-function apart(lines) {
+function spreadEnds(lines) {
   /** @param {Line} line */
-  const before = ({ from, ways }) => (ways.at(-1) ?? from).y;
+  const before = ({ from, slots }) => (slots.at(-1) ?? from).y;
   for (const some of Map.groupBy(lines, ({ from, to: end }) => `${end.column > from.column} ${end.id}`).values()) {
     some.sort((a, b) => before(a) - before(b));
     some.forEach((one, at) => (one.share = (at + 1) / (some.length + 1)));
@@ -562,11 +562,11 @@ const classOf = ({ from, to: end, kind }, lit) =>
   [kind && 'dashed', lit && !(lit.has(from) && lit.has(end)) && 'dim'].filter(Boolean).join(' ');
 
 /** @param {Line} line @param {Size} size @param {Set<string> | null} lit */
-function line({ edge, from: a, to: b, ways, share }, { box, tall }, lit) {
+function line({ edge, from: a, to: b, slots, share }, { box, tall }, lit) {
   const back = b.column <= a.column;
   // A line that runs right to left leaves and enters boxes on the opposite sides.
   const [near, far] = back ? [box, 0] : [0, box];
-  const stops = [...ways.map(({ x, y, high }) => [x, y + high / 2]), [b.x, b.y + tall * share]];
+  const stops = [...slots.map(({ x, y, high }) => [x, y + high / 2]), [b.x, b.y + tall * share]];
   let [x, y] = [a.x + far, a.y + tall * (back ? 0.8 : 0.5)];
   let d = `M${x} ${y}`;
   for (const [left, level] of stops) {

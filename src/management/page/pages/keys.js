@@ -4,7 +4,7 @@ import { act, actEach, confirm, open } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { date, number, plural } from '../lib/format.js';
-import { copy, empty, facts, section } from '../lib/parts.js';
+import { copy, empty, facts, section } from '../lib/components.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -17,10 +17,10 @@ export default {
 
 /** @param {Page} page */
 function list(page) {
-  const everybody = page.user.can('administrator');
+  const isAdmin = page.user.can('administrator');
 
   /** @param {any[]} keys */
-  async function end(keys) {
+  async function remove(keys) {
     const names = keys.slice(0, 8).map((key) => h('p', h('code', key.id), ` of ${key.user}${key.note && `: ${key.note}`}`));
     const action = `Delete ${plural(keys.length, 'key')}`;
     const text = [
@@ -42,12 +42,12 @@ function list(page) {
     key: (key) => key.id,
     columns: [
       { id: 'id', label: 'Key ID', show: (key) => h('code', key.id) },
-      { id: 'user', label: 'User', hidden: !everybody },
+      { id: 'user', label: 'User', hidden: !isAdmin },
       { id: 'vhost', label: 'Virtual host' },
       { id: 'note', label: 'Note' },
       { id: 'created_at', label: 'Created', number: true, format: date },
     ],
-    actions: [{ label: 'Delete', danger: true, run: end }],
+    actions: [{ label: 'Delete', danger: true, run: remove }],
     empty: empty(
       'There are no access keys.',
       h('p', { class: 'hint' }, 'Clients of the SQS, SNS and CMQ APIs sign their requests with an access key. Create one below.'),
@@ -58,7 +58,7 @@ function list(page) {
     id: 'add-key',
     submit: 'Create key',
     fields: [
-      ...(everybody
+      ...(isAdmin
         ? [
             {
               name: 'user',
@@ -78,9 +78,9 @@ function list(page) {
       { name: 'note', label: 'Note', hint: 'Optional, for example the application that uses the key.' },
     ],
     send: async (values) => {
-      const made = await page.api.post('leveret/keys', values);
+      const created = await page.api.post('leveret/keys', values);
       page.refresh();
-      await told(made);
+      await showSecret(created);
     },
   });
 
@@ -91,20 +91,20 @@ function list(page) {
   ];
 }
 
-/** Shows a new key with its secret. @param {any} made */
-const told = (made) =>
+/** Shows a new key with its secret. @param {any} created */
+const showSecret = (created) =>
   open('Access key created', (close) => [
     h('p', h('strong', 'The secret is shown only once.'), ' Store it securely. If you lose it, create a new key.'),
     facts([
-      ['Key ID', h('code', { 'data-testid': 'key-id' }, made.id)],
-      ['Secret', h('code', { 'data-testid': 'key-secret' }, made.secret)],
-      ['User', made.user],
-      ['Virtual host', made.vhost],
+      ['Key ID', h('code', { 'data-testid': 'key-id' }, created.id)],
+      ['Secret', h('code', { 'data-testid': 'key-secret' }, created.secret)],
+      ['User', created.user],
+      ['Virtual host', created.vhost],
     ]),
     h(
       'div',
       { class: 'buttons' },
-      h('button', { 'data-testid': 'copy-secret', onclick: () => act(() => copy(made.secret), 'Secret copied.') }, 'Copy secret'),
+      h('button', { 'data-testid': 'copy-secret', onclick: () => act(() => copy(created.secret), 'Secret copied.') }, 'Copy secret'),
       h('button', { class: 'primary', onclick: close, 'data-testid': 'key-kept' }, 'Done'),
     ),
   ]);

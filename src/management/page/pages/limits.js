@@ -4,9 +4,9 @@ import { act, confirm, open } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { number } from '../lib/format.js';
-import { LIMITS, limited, limits } from '../lib/limits.js';
-import { empty, link, section } from '../lib/parts.js';
-import { names } from '../lib/rights.js';
+import { LIMITS, describeLimits, limitsForm } from '../lib/limits.js';
+import { empty, link, section } from '../lib/components.js';
+import { suggestNames } from '../lib/permissions.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -15,14 +15,14 @@ import { table } from '../lib/table.js';
 /** @type {import('../lib/page.js').PageModule} */
 export default {
   nav: [{ label: 'Limits', href: '#/limits', group: 'Admin', order: 40 }],
-  routes: { '#/limits': all },
+  routes: { '#/limits': limitsPage },
 };
 
 /** @param {Page} page */
-function all(page) {
+function limitsPage(page) {
   const admin = page.user.can('administrator');
-  const vhosts = one(page, 'vhost', 'Virtual host');
-  const users = one(page, 'user', 'User');
+  const vhosts = limitSection(page, 'vhost', 'Virtual host');
+  const users = limitSection(page, 'user', 'User');
   return async () => {
     const [ofVhosts, ofUsers] = await Promise.all([page.api.get(page.within('vhost-limits')), admin ? page.api.get('user-limits') : []]);
     return [
@@ -34,12 +34,12 @@ function all(page) {
 }
 
 /** The table and form for either virtual host limits or user limits. @param {Page} page @param {Kind} kind @param {string} label */
-function one(page, kind, label) {
+function limitSection(page, kind, label) {
   const admin = page.user.can('administrator');
-  const what = kind === 'vhost' ? 'virtual host' : 'user';
+  const noun = kind === 'vhost' ? 'virtual host' : 'user';
   /** @param {any} row */
   const clear = async (row) => {
-    const text = `These limits will be removed from ${row[kind]}: ${limited(kind, row.value)}.`;
+    const text = `These limits will be removed from ${row[kind]}: ${describeLimits(kind, row.value)}.`;
     if (!(await confirm({ title: `Clear the limits of ${row[kind]}?`, text, action: 'Clear limits' }))) return;
     await act(async () => {
       for (const key of Object.keys(row.value)) await page.api.delete(path`${`${kind}-limits`}/${row[kind]}/${key}`);
@@ -48,7 +48,7 @@ function one(page, kind, label) {
   };
   const list = table(page, {
     id: `${kind}-limits`,
-    label: `${what}s`,
+    label: `${noun}s`,
     search: false,
     key: (row) => row[kind],
     columns: [
@@ -73,7 +73,7 @@ function one(page, kind, label) {
                   { class: 'buttons' },
                   h(
                     'button',
-                    { onclick: () => open(`Limits of ${row[kind]}`, (close) => limits(page, kind, row[kind], row.value, close)) },
+                    { onclick: () => open(`Limits of ${row[kind]}`, (close) => limitsForm(page, kind, row[kind], row.value, close)) },
                     'Edit',
                   ),
                   h('button', { 'data-testid': `clear-${kind}`, onclick: () => clear(row) }, 'Clear'),
@@ -83,11 +83,11 @@ function one(page, kind, label) {
         : []),
     ],
     empty: empty(
-      `No ${what} has limits.`,
+      `No ${noun} has limits.`,
       admin && h('p', { class: 'hint' }, 'Limits stop a faulty client from exhausting the broker’s resources.'),
     ),
   });
-  const add = admin && addition(page, kind, label);
+  const add = admin && addLimitForm(page, kind, label);
   /** @param {any[]} rows */
   return (rows) => [
     list.show(rows),
@@ -102,14 +102,14 @@ function one(page, kind, label) {
 }
 
 /** @param {Page} page @param {Kind} kind @param {string} label */
-const addition = (page, kind, label) =>
+const addLimitForm = (page, kind, label) =>
   form({
     id: `set-${kind}-limit`,
     submit: 'Set limit',
     fields: [
       kind === 'vhost'
         ? { name: 'name', label, kind: 'select', options: page.vhosts, value: page.vhost || page.vhosts[0] }
-        : { name: 'name', label, required: true, suggest: names(page, 'users') },
+        : { name: 'name', label, required: true, suggest: suggestNames(page, 'users') },
       {
         name: 'limit',
         label: 'Limit',

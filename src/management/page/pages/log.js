@@ -3,7 +3,7 @@ import { Api } from '../lib/api.js';
 import { act } from '../lib/dialog.js';
 import { element, h, render } from '../lib/dom.js';
 import { date, number, plural } from '../lib/format.js';
-import { badge, download, empty } from '../lib/parts.js';
+import { badge, download, empty } from '../lib/components.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
 /** @typedef {{ id: number, time: number, level: string, text: string }} Line */
@@ -20,10 +20,10 @@ const LEVELS = ['debug', 'info', 'warning', 'error'];
 /** The page keeps this many lines and drops older ones. */
 const LINES_MAX = 2000;
 /** The long-poll timeout, in seconds. */
-const WAIT = 20;
-const AGAIN = 2000;
+const POLL_SECONDS = 20;
+const RETRY_DELAY = 2000;
 
-const pause = () => new Promise((resolve) => setTimeout(resolve, AGAIN));
+const pause = () => new Promise((resolve) => setTimeout(resolve, RETRY_DELAY));
 
 /** @param {Page} page */
 function log(page) {
@@ -32,21 +32,21 @@ function log(page) {
   const query = { node, level, text };
   /** @type {Line[]} */
   let lines = [];
-  let [next, count, missed, failure, begun, held] = ['', 0, 0, '', false, false];
+  let [next, count, missed, failure, started, paused] = ['', 0, 0, '', false, false];
   const list = element(h('ol'));
   const scroller = element(h('div', { class: 'log', tabindex: 0, role: 'log', 'aria-live': 'off', 'aria-label': 'Log lines' }, list));
 
-  /** @param {any} answer */
-  function take(answer) {
-    next = answer.next;
-    missed += answer.missed ?? 0;
-    lines = [...lines, ...answer.items.map((/** @type {any} */ line) => ({ ...line, id: (count += 1) }))].slice(-LINES_MAX);
+  /** @param {any} response */
+  function append(response) {
+    next = response.next;
+    missed += response.missed ?? 0;
+    lines = [...lines, ...response.items.map((/** @type {any} */ line) => ({ ...line, id: (count += 1) }))].slice(-LINES_MAX);
     failure = '';
   }
 
   /** Renders the lines. It scrolls to the end only if the user is already there. */
   function draw() {
-    const below = scroller.scrollHeight - scroller.scrollTop - scroller.clientHeight < 40;
+    const atBottom = scroller.scrollHeight - scroller.scrollTop - scroller.clientHeight < 40;
     render(
       list,
       lines.map((line) =>
@@ -59,21 +59,21 @@ function log(page) {
         ),
       ),
     );
-    if (below) scroller.scrollTop = scroller.scrollHeight;
+    if (atBottom) scroller.scrollTop = scroller.scrollHeight;
   }
 
   async function follow() {
     const api = new Api(page.leaving);
     while (!page.leaving.aborted) {
-      const asked = Date.now();
+      const requestedAt = Date.now();
       const before = lines.length;
       try {
-        const answer = await api.get('leveret/log', { ...query, after: next, wait: WAIT, count: 500 });
-        take(answer);
-        if (!held && answer.items.length > 0) draw();
+        const response = await api.get('leveret/log', { ...query, after: next, wait: POLL_SECONDS, count: 500 });
+        append(response);
+        if (!paused && response.items.length > 0) draw();
         if (before === 0 && lines.length > 0) page.refresh();
         // Avoid a busy loop if the broker does not support long polling.
-        if (answer.items.length === 0 && Date.now() - asked < AGAIN) await pause();
+        if (response.items.length === 0 && Date.now() - requestedAt < RETRY_DELAY) await pause();
       } catch (error) {
         if (page.leaving.aborted) return;
         failure = /** @type {Error} */ (error).message;
@@ -84,21 +84,22 @@ function log(page) {
   }
 
   /** @param {Record<string, string>} change */
-  const look = (change) => {
-    const given = Object.entries({ ...query, ...change }).filter(([, value]) => value !== '');
-    page.go(`#/log${given.length > 0 ? `?${new URLSearchParams(given)}` : ''}`);
+  const applyFilter = (change) => {
+    const parameters = Object.entries({ ...query, ...change }).filter(([, value]) => value !== '');
+    page.go(`#/log${parameters.length > 0 ? `?${new URLSearchParams(parameters)}` : ''}`);
   };
   /** @param {string} key */
-  const chosen = (key) => (/** @type {Event} */ event) => look({ [key]: /** @type {HTMLInputElement} */ (event.target).value });
-  const hold = () => {
-    held = !held;
-    if (!held) draw();
+  const onFilterChange = (key) => (/** @type {Event} */ event) =>
+    applyFilter({ [key]: /** @type {HTMLInputElement} */ (event.target).value });
+  const togglePause = () => {
+    paused = !paused;
+    if (!paused) draw();
     page.refresh();
   };
   const save = () =>
     download('log.txt', lines.map((line) => `${new Date(line.time).toISOString()} [${line.level}] ${line.text}\n`).join(''), 'text/plain');
   /** Sets the node's log level. @param {Event} event */
-  const write = (event) => {
+  const setLogLevel = (event) => {
     const select = /** @type {HTMLSelectElement} */ (event.target);
     const wanted = select.value;
     select.value = '';
@@ -109,9 +110,9 @@ function log(page) {
   };
 
   return async () => {
-    if (!begun) {
-      take(await page.api.get('leveret/log', { ...query, count: 500 }));
-      begun = true;
+    if (!started) {
+      append(await page.api.get('leveret/log', { ...query, count: 500 }));
+      started = true;
       draw();
       // The lines have no height until they are in the document.
       requestAnimationFrame(() => (scroller.scrollTop = scroller.scrollHeight));
@@ -131,14 +132,14 @@ function log(page) {
             placeholder: 'Search the log',
             'data-testid': 'log-text',
             value: text,
-            onchange: chosen('text'),
+            onchange: onFilterChange('text'),
           }),
           select(
             'level',
             'Level',
             level,
             [['', 'All levels'], ...LEVELS.slice(1).map((one) => [one, `${one} and above`])],
-            chosen('level'),
+            onFilterChange('level'),
           ),
           nodes.length > 1 &&
             select(
@@ -146,15 +147,19 @@ function log(page) {
               'Node',
               node || page.overview.node,
               /** @type {string[]} */ (nodes).map((one) => [one, one]),
-              chosen('node'),
+              onFilterChange('node'),
             ),
-          h('span', { class: 'total', role: 'status' }, held ? 'Paused. New lines are buffered.' : plural(lines.length, 'line')),
+          h('span', { class: 'total', role: 'status' }, paused ? 'Paused. New lines are buffered.' : plural(lines.length, 'line')),
           h(
             'span',
             { class: 'tools' },
             page.user.can('administrator') &&
-              select('write', 'Set the node’s log level', '', [['', 'Set log level…'], ...LEVELS.map((one) => [one, one])], write),
-            h('button', { class: 'quiet', 'data-testid': 'log-hold', 'aria-pressed': held, onclick: hold }, held ? 'Resume' : 'Pause'),
+              select('write', 'Set the node’s log level', '', [['', 'Set log level…'], ...LEVELS.map((one) => [one, one])], setLogLevel),
+            h(
+              'button',
+              { class: 'quiet', 'data-testid': 'log-hold', 'aria-pressed': paused, onclick: togglePause },
+              paused ? 'Resume' : 'Pause',
+            ),
             h('button', { class: 'quiet', 'data-testid': 'log-download', onclick: save }, 'Download'),
           ),
         ),
@@ -173,5 +178,5 @@ const select = (id, label, value, options, onchange) =>
   h(
     'select',
     { key: id, 'aria-label': label, 'data-testid': `log-${id}`, value, onchange },
-    options.map(([key, words]) => h('option', { key, value: key }, words)),
+    options.map(([key, optionLabel]) => h('option', { key, value: key }, optionLabel)),
   );

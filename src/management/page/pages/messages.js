@@ -1,21 +1,21 @@
 // Browses a queue's messages without consuming them. The filter is part of the URL, so users can bookmark and share it.
 import { path } from '../lib/api.js';
-import { copies } from '../lib/copies.js';
+import { messageCopier } from '../lib/copies.js';
 import { act } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { age, argument, bytes, date, number, plural, time } from '../lib/format.js';
-import { own, without } from '../lib/message.js';
-import { moves, told } from '../lib/moves.js';
-import { empty, link, to } from '../lib/parts.js';
+import { publishedHeaders, without } from '../lib/message.js';
+import { filteredMove, describeCount } from '../lib/moves.js';
+import { empty, link, to } from '../lib/components.js';
 import { bytesOf, textOf } from '../lib/payload.js';
-import { alone, picks } from '../lib/picks.js';
-import { head, part } from '../lib/queue.js';
+import { isAddressable, selectionActions } from '../lib/selection.js';
+import { queueHeader, queueTabHref } from '../lib/queue.js';
 import { notLoaded } from '../lib/secondary.js';
 import { recall } from '../lib/store.js';
 import { table } from '../lib/table.js';
-import { consumerOf, deaths, headersOf, viewer } from '../lib/viewer.js';
-import { HINT, moment, typed } from '../lib/when.js';
+import { consumerOf, deathHistory, headersOf, viewer } from '../lib/viewer.js';
+import { TIME_HINT, toApiTime, toInputText } from '../lib/time-input.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
 /** @typedef {import('../lib/table.js').Column} Column */
@@ -37,28 +37,28 @@ const STATES = [
 const TIMES = ['since', 'until'];
 const FILTERS = ['text', 'routing_key', 'message_id', 'correlation_id', 'header', ...TIMES];
 /** The list loads this many bytes of each body. */
-const CUT = 10_000;
+const TRUNCATE_AT = 10_000;
 /** The limits of “Copy all”. Larger sets need a shovel. */
 const COPIED_MAX = 10_000;
 const COPIED_BYTES_MAX = 64 << 20;
 const PROPERTIES = ['message_id', 'correlation_id', 'content_type', 'content_encoding', 'type', 'app_id', 'reply_to', 'priority'];
 
 /** Maps the URL of each page reached by “Next” to the URL of the previous page. @type {Map<string, string>} */
-const before = new Map();
+const previousPages = new Map();
 
 /** @param {Page} page */
 function browse(page) {
   const { vhost, name } = page.params;
   const at = path`queues/${vhost}/${name}`;
   const where = path`leveret/queues/${vhost}/${name}/messages`;
-  const given = Object.fromEntries(page.query);
-  const state = STATES.find(([id]) => id === given.state) ?? STATES[0];
-  const filters = Object.fromEntries(FILTERS.filter((key) => given[key]).map((key) => [key, given[key]]));
-  const count = Number(given.count) || 50;
+  const parameters = Object.fromEntries(page.query);
+  const state = STATES.find(([id]) => id === parameters.state) ?? STATES[0];
+  const filters = Object.fromEntries(FILTERS.filter((key) => parameters[key]).map((key) => [key, parameters[key]]));
+  const count = Number(parameters.count) || 50;
   const filtered = Object.keys(filters).length > 0;
   /**
    * The result of the last search. Automatic refreshes keep it, so that rows do not move while the user reads them.
-   * @type {{ items: any[], next: number | null, looked: number, at: number, unreadable: number } | null}
+   * @type {{ items: any[], next: number | null, scanned: number, at: number, unreadable: number } | null}
    */
   let found = null;
   /** Increases when `found` is discarded, so that a read that began earlier is discarded too. */
@@ -67,36 +67,36 @@ function browse(page) {
   let type = '';
 
   /** @param {Record<string, any>} change */
-  const address = (change) => part(vhost, name, 'messages', { ...given, ...change });
+  const address = (change) => queueTabHref(vhost, name, 'messages', { ...parameters, ...change });
 
-  async function look() {
-    const begun = Date.now();
-    const from = Number(given.skip) || 0;
+  async function search() {
+    const startedAt = Date.now();
+    const from = Number(parameters.skip) || 0;
     let [next, unreadable] = [from, 0];
     for (;;) {
-      const answer = await page.api.get(where, { state: state[0], ...filters, count, skip: next, truncate: CUT });
-      unreadable += answer.unreadable ?? 0;
+      const response = await page.api.get(where, { state: state[0], ...filters, count, skip: next, truncate: TRUNCATE_AT });
+      unreadable += response.unreadable ?? 0;
       // A request can scan many messages without a match, so continue for up to 3 seconds.
-      if (answer.items.length > 0 || answer.next === null || Date.now() - begun > 3000) {
-        const items = answer.items.map((/** @type {any} */ item) => ({ ...item, name: item.position }));
-        return { items, next: answer.next, looked: (answer.next ?? next) - from, at: Date.now(), unreadable };
+      if (response.items.length > 0 || response.next === null || Date.now() - startedAt > 3000) {
+        const items = response.items.map((/** @type {any} */ item) => ({ ...item, name: item.position }));
+        return { items, next: response.next, scanned: (response.next ?? next) - from, at: Date.now(), unreadable };
       }
-      next = answer.next;
+      next = response.next;
     }
   }
   async function load() {
-    const mine = generation;
-    const answer = await look();
-    if (mine === generation) found = answer;
+    const startedAs = generation;
+    const response = await search();
+    if (startedAs === generation) found = response;
   }
-  const again = () => {
+  const reload = () => {
     [found, generation] = [null, generation + 1];
     return page.refresh();
   };
 
   /** Loads a message with its full body. @param {any} item */
-  async function whole(item) {
-    if (item.whole || item.payload_bytes <= CUT) return item;
+  async function loadFull(item) {
+    if (item.isFull || item.payload_bytes <= TRUNCATE_AT) return item;
     const { published_at: since, position } = item;
     // Search by publish time. The message may be gone, so limit the number of pages.
     for (let [skip, pages] = [0, 0]; pages < 5; pages += 1) {
@@ -111,50 +111,56 @@ function browse(page) {
   }
 
   /** Loads all matching messages with their full bodies. */
-  async function all() {
+  async function loadAllMatches() {
     const items = [];
     let size = 0;
     for (let skip = 0; ;) {
-      const answer = await page.api.get(where, { state: state[0], ...filters, count: 1000, skip, truncate: COPIED_BYTES_MAX });
-      items.push(...answer.items.map((/** @type {any} */ item) => ({ ...item, whole: true })));
-      size += answer.items.reduce((/** @type {number} */ sum, /** @type {any} */ one) => sum + one.payload_bytes, 0);
+      const response = await page.api.get(where, { state: state[0], ...filters, count: 1000, skip, truncate: COPIED_BYTES_MAX });
+      items.push(...response.items.map((/** @type {any} */ item) => ({ ...item, isFull: true })));
+      size += response.items.reduce((/** @type {number} */ sum, /** @type {any} */ one) => sum + one.payload_bytes, 0);
       if (items.length > COPIED_MAX || size > COPIED_BYTES_MAX)
         throw new Error(
           `Cannot copy more than ${number(COPIED_MAX)} messages or ${bytes(COPIED_BYTES_MAX)} at once. ` +
             'Narrow the filter, or move the messages instead.',
         );
-      if (answer.next === null) return items;
-      skip = answer.next;
+      if (response.next === null) return items;
+      skip = response.next;
     }
   }
 
-  const copyTo = copies(page, { vhost, name, whole });
-  const move = moves(page, { vhost, name, filters, count: matching });
+  const copyTo = messageCopier(page, { vhost, name, loadFull });
+  const move = filteredMove(page, { vhost, name, filters, count: countMatches });
 
   /** Returns the number of matches as text. If counting takes too long, the number is a lower bound. */
-  async function matching() {
-    const begun = Date.now();
+  async function countMatches() {
+    const startedAt = Date.now();
     for (let [skip, sum] = [0, 0]; ;) {
       const { items, next } = await page.api.get(where, { ...filters, count: 1000, skip, truncate: 0 });
       sum += items.length;
-      if (next === null || Date.now() - begun > 3000) return told(sum, next === null);
+      if (next === null || Date.now() - startedAt > 3000) return describeCount(sum, next === null);
       skip = next;
     }
   }
 
-  const chosen = picks(page, { vhost, name, again });
+  const selection = selectionActions(page, { vhost, name, reload });
   /** Whether the broker can remove this message individually. Unacknowledged and consumed messages cannot be removed. @param {any} item */
-  const pickable = (item) => alone(item) && type !== 'stream' && ['ready', 'delayed'].includes(state[0]);
+  const isRemovable = (item) => isAddressable(item) && type !== 'stream' && ['ready', 'delayed'].includes(state[0]);
   /** @type {import('../lib/table.js').Action[]} */
   const actions = [{ label: 'Copy…', run: copyTo, allowed: () => page.may('write', vhost) }];
   const list = messageTable(page, state[0], () => found?.at ?? 0, {
-    show: (row) => viewer(page, { vhost, name, whole, replaced: pickable(row) ? chosen.replaced : undefined }, found?.items ?? [row], row),
+    show: (row) =>
+      viewer(
+        page,
+        { vhost, name, loadFull, deleteOriginal: isRemovable(row) ? selection.deleteOriginal : undefined },
+        found?.items ?? [row],
+        row,
+      ),
     actions,
   });
-  const ask = filterForm(given, (values) => {
-    const to_ = part(vhost, name, 'messages', { state: state[0] === 'ready' ? '' : state[0], ...values });
-    if (to_ === location.hash) again();
-    else page.go(to_);
+  const searchForm = filterForm(parameters, (values) => {
+    const target = queueTabHref(vhost, name, 'messages', { state: state[0] === 'ready' ? '' : state[0], ...values });
+    if (target === location.hash) reload();
+    else page.go(target);
   });
 
   const copyAll = async () => {
@@ -162,7 +168,7 @@ function browse(page) {
     page.refresh();
     /** @type {any[]} */
     let items = [];
-    await act(async () => (items = await all()));
+    await act(async () => (items = await loadAllMatches()));
     reading = false;
     page.refresh();
     if (items.length > 0) await copyTo(items);
@@ -172,8 +178,8 @@ function browse(page) {
     if (!found) return false;
     const here = location.hash;
     const next = found.next !== null && address({ skip: found.next });
-    if (next) before.set(next, here);
-    const back = before.get(here) ?? (given.skip && address({ skip: '' }));
+    if (next) previousPages.set(next, here);
+    const back = previousPages.get(here) ?? (parameters.skip && address({ skip: '' }));
     const some = found.items.length > 0;
     return h(
       'div',
@@ -183,7 +189,7 @@ function browse(page) {
         { class: 'total', 'data-testid': 'looked' },
         some && `${plural(found.items.length, 'message')} as of ${time(found.at)}. Browsing does not consume them.`,
       ),
-      back && link(back, before.has(here) ? '‹ Previous' : '‹ First'),
+      back && link(back, previousPages.has(here) ? '‹ Previous' : '‹ First'),
       next && h('a', { href: next, 'data-testid': 'next' }, some ? `Next ${number(count)} ›` : 'Continue search ›'),
       some &&
         h(
@@ -192,7 +198,7 @@ function browse(page) {
           movable() &&
             h(
               'button',
-              { class: 'quiet', 'data-testid': 'move-all', onclick: () => act(move.ask) },
+              { class: 'quiet', 'data-testid': 'move-all', onclick: () => act(move.openDialog) },
               filtered ? 'Move all matches…' : 'Move all…',
             ),
           page.may('write', vhost) &&
@@ -214,34 +220,34 @@ function browse(page) {
         h('h1', 'Messages'),
         empty('This broker cannot browse messages. Use “Get messages” on the queue’s page.', link(to.queue(vhost, name), name)),
       ];
-    const { runs, did, shown } = await move.look();
+    const { running, summary, shown } = await move.poll();
     // Reload the list after a move. A short move can finish between two polls, so check its summary too.
-    if ((moving && !runs) || did !== result) again();
-    [moving, result] = [runs, did];
+    if ((moving && !running) || summary !== result) reload();
+    [moving, result] = [running, summary];
     const [queue] = await Promise.all([
       page.api.get(at, { columns: 'name,vhost,type,messages_ready,messages_unacknowledged,messages_delayed,messages_dlx' }),
       found ?? page.secondary('messages', load),
     ]);
     type = queue.type;
-    if (actions.length === 1 && found?.items.some(pickable)) actions.push(...chosen.actions);
+    if (actions.length === 1 && found?.items.some(isRemovable)) actions.push(...selection.actions);
     const nothing = !found
       ? notLoaded()
       : found.next !== null
-        ? empty(`No match in the first ${number(found.looked)} messages.`)
+        ? empty(`No match in the first ${number(found.scanned)} messages.`)
         : filtered
-          ? empty('No messages match the filter.', link(part(vhost, name, 'messages', { state: state[0] }), 'Show all'))
+          ? empty('No messages match the filter.', link(queueTabHref(vhost, name, 'messages', { state: state[0] }), 'Show all'))
           : empty(state[2]);
     return [
-      head(page, queue, 'messages', `Messages in ${name}`),
+      queueHeader(page, queue, 'messages', `Messages in ${name}`),
       shown,
-      did && h('div', { class: 'attention fine', role: 'status', 'data-testid': 'moved' }, h('p', h('strong', did))),
+      summary && h('div', { class: 'attention fine', role: 'status', 'data-testid': 'moved' }, h('p', h('strong', summary))),
       h(
         'div',
         { class: 'card' },
         h(
           'div',
           { class: 'tabs', role: 'navigation', 'aria-label': 'State' },
-          STATES.filter(([id]) => queue.type !== 'stream' || id === 'ready').map(([id, label, , figure]) =>
+          STATES.filter(([id]) => queue.type !== 'stream' || id === 'ready').map(([id, label, , countField]) =>
             h(
               'a',
               {
@@ -251,11 +257,11 @@ function browse(page) {
                 'data-testid': `state-${id}`,
               },
               label,
-              figure && queue[figure] > 0 && h('span', { class: 'count' }, ` ${number(queue[figure])}`),
+              countField && queue[countField] > 0 && h('span', { class: 'count' }, ` ${number(queue[countField])}`),
             ),
           ),
         ),
-        ask,
+        searchForm,
         found && found.items.length > 0 ? list.show(found.items) : nothing,
         found && found.unreadable > 0 && h('p', { class: 'failure' }, `${plural(found.unreadable, 'message')} could not be read.`),
         pager(),
@@ -264,8 +270,8 @@ function browse(page) {
   };
 }
 
-/** @param {Record<string, string>} given @param {(values: Record<string, any>) => void} go */
-function filterForm(given, go) {
+/** @param {Record<string, string>} parameters @param {(values: Record<string, any>) => void} go */
+function filterForm(parameters, go) {
   /** @type {[string, string, string][]} */
   const texts = [
     ['text', 'Payload contains', ''],
@@ -284,20 +290,20 @@ function filterForm(given, go) {
       ...texts.map(([key, label]) => ({
         name: key,
         label,
-        value: TIMES.includes(key) ? typed(given[key] ?? '') : given[key],
+        value: TIMES.includes(key) ? toInputText(parameters[key] ?? '') : parameters[key],
         check: (/** @type {string} */ value) =>
           key === 'header' && value && !/[=:]/.test(value) ? 'Use the form name=value, such as tenant=t1.' : undefined,
       })),
-      { name: 'count', label: 'Page size', kind: 'select', value: given.count, options: ['50', '200', '1000'] },
+      { name: 'count', label: 'Page size', kind: 'select', value: parameters.count, options: ['50', '200', '1000'] },
     ],
     send: async (values) => {
-      const times = { since: moment(values.since), until: moment(values.until) };
+      const times = { since: toApiTime(values.since), until: toApiTime(values.until) };
       go({ ...values, ...times, count: values.count === '50' ? '' : values.count });
     },
   });
   root.classList.add('inline');
   for (const [key, , example] of texts) root.querySelector(`[name=${key}]`)?.setAttribute('placeholder', example);
-  for (const key of TIMES) root.querySelector(`[name=${key}]`)?.setAttribute('title', HINT);
+  for (const key of TIMES) root.querySelector(`[name=${key}]`)?.setAttribute('title', TIME_HINT);
   return root;
 }
 
@@ -309,7 +315,7 @@ function preview(message) {
 
 /**
  * @param {Page} page @param {string} state @param {() => number} now
- * @param {{ show: (row: any) => void, actions: import('../lib/table.js').Action[] }} what
+ * @param {{ show: (row: any) => void, actions: import('../lib/table.js').Action[] }} handlers
  */
 function messageTable(page, state, now, { show, actions }) {
   /** @param {string} name @returns {Column} */
@@ -327,7 +333,7 @@ function messageTable(page, state, now, { show, actions }) {
     label: 'Properties',
     fixed: false,
     value: (row) => without(row.properties, 'headers'),
-    show: (row) => h('span', { class: 'cut' }, pairs(telling(row))),
+    show: (row) => h('span', { class: 'cut' }, pairs(distinctiveProperties(row))),
   };
   /** @type {Column} */
   const headers = {
@@ -335,15 +341,15 @@ function messageTable(page, state, now, { show, actions }) {
     label: 'Headers',
     fixed: false,
     value: headersOf,
-    show: (row) => h('span', { class: 'cut' }, pairs(own(headersOf(row)))),
+    show: (row) => h('span', { class: 'cut' }, pairs(publishedHeaders(headersOf(row)))),
   };
   /** @type {Column} */
-  const died = {
+  const sourceQueue = {
     id: 'died',
     label: 'Source queue',
-    value: (row) => deaths(row)[0]?.queue,
+    value: (row) => deathHistory(row)[0]?.queue,
     show: (row) => {
-      const last = deaths(row)[0];
+      const last = deathHistory(row)[0];
       return last && h('span', { class: 'cut' }, `${last.queue} `, h('span', { class: 'hint' }, String(last.reason)));
     },
   };
@@ -386,7 +392,7 @@ function messageTable(page, state, now, { show, actions }) {
     { id: 'delivery_count', label: 'Failed', title: 'Failed deliveries', number: true, hidden: true },
     properties,
     headers,
-    died,
+    sourceQueue,
     { id: 'payload', label: 'Payload', fixed: false, value: preview, show: (row) => h('code', { class: 'cut' }, preview(row)) },
     ...PROPERTIES.map((key) => ({ id: `properties.${key}`, label: key, group: 'Properties', hidden: true })),
     // Header columns that the user selected stay even if no message has that header.
@@ -407,9 +413,9 @@ function messageTable(page, state, now, { show, actions }) {
     show(items) {
       const names = new Set(items.flatMap((item) => Object.keys(headersOf(item))));
       for (const name of [...names].sort()) if (!columns.some((column) => column.id === `header ${name}`)) columns.push(header(name));
-      properties.hidden = !items.some((item) => Object.keys(telling(item)).length > 0);
-      headers.hidden = !items.some((item) => Object.keys(own(headersOf(item))).length > 0);
-      died.hidden = !items.some((item) => deaths(item).length > 0);
+      properties.hidden = !items.some((item) => Object.keys(distinctiveProperties(item)).length > 0);
+      headers.hidden = !items.some((item) => Object.keys(publishedHeaders(headersOf(item))).length > 0);
+      sourceQueue.hidden = !items.some((item) => deathHistory(item).length > 0);
       return rows.show(items);
     },
   };
@@ -419,7 +425,7 @@ function messageTable(page, state, now, { show, actions }) {
  * The properties that distinguish messages, identifying ones first. Properties that most messages share are omitted.
  * @param {any} message
  */
-const telling = ({ properties }) => {
+const distinctiveProperties = ({ properties }) => {
   const { message_id, type, correlation_id, ...rest } = without(properties, 'headers', 'delivery_mode', 'content_type');
   return Object.fromEntries(Object.entries({ message_id, type, correlation_id, ...rest }).filter(([, value]) => value !== undefined));
 };

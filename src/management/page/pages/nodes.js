@@ -4,7 +4,7 @@ import { charts } from '../lib/chart.js';
 import { act, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { age, bytes, number, plural } from '../lib/format.js';
-import { badge, empty, facts, link, meter, section, to } from '../lib/parts.js';
+import { badge, empty, facts, link, meter, section, to } from '../lib/components.js';
 import { table } from '../lib/table.js';
 import { nodeTable } from './overview.js';
 
@@ -13,7 +13,7 @@ import { nodeTable } from './overview.js';
 /** @type {import('../lib/page.js').PageModule} */
 export default {
   nav: [{ label: 'Nodes', href: '#/nodes', group: 'Cluster', order: 10, tag: 'monitoring', key: 'n' }],
-  routes: { '#/nodes': list, '#/nodes/:name': one },
+  routes: { '#/nodes': list, '#/nodes/:name': nodePage },
 };
 
 /** @param {Page} page */
@@ -45,7 +45,7 @@ function list(page) {
  */
 
 /** The number of queues to sample, which is enough to find every group. */
-const LOOKED_AT = 500;
+const SAMPLE_SIZE = 500;
 
 /** @param {Page} page @param {string} [node] lists only the groups that have a replica on this node */
 function replicas(page, node) {
@@ -85,7 +85,7 @@ function replicas(page, node) {
   return async () => {
     const { items, total_count: total } = await page.api.get('queues', {
       page: 1,
-      page_size: LOOKED_AT,
+      page_size: SAMPLE_SIZE,
       columns: 'vhost,name,type,node,leader,members,online',
     });
     const all = await grouped(page, items);
@@ -93,7 +93,10 @@ function replicas(page, node) {
     return section(
       'replicas',
       'Queue replicas',
-      [groups.show(shown), total > LOOKED_AT && h('p', { class: 'hint' }, `Based on the first ${LOOKED_AT} of ${plural(total, 'queue')}.`)],
+      [
+        groups.show(shown),
+        total > SAMPLE_SIZE && h('p', { class: 'hint' }, `Based on the first ${SAMPLE_SIZE} of ${plural(total, 'queue')}.`),
+      ],
       { count: shown.length },
     );
   };
@@ -116,23 +119,23 @@ function behind({ leader, members }) {
 /** @param {Page} page @param {any[]} queues @returns {Promise<Group[]>} */
 async function grouped(page, queues) {
   /** @type {Map<string, any[]>} */
-  const alike = new Map();
+  const byPlacement = new Map();
   for (const queue of queues) {
     // Leveret also replicates durable classic queues, but reports their replicas only in the status of a single queue.
     if (!queue.members && !page.leveret) continue;
     const key = JSON.stringify([queue.leader ?? queue.node, queue.members?.toSorted()]);
-    alike.set(key, [...(alike.get(key) ?? []), queue]);
+    byPlacement.set(key, [...(byPlacement.get(key) ?? []), queue]);
   }
   /** @type {Map<string, Group>} */
   const found = new Map();
   await Promise.all(
-    [...alike.values()].map(async (some) => {
-      const [{ vhost, name, leader = null, members = [], online = [] }] = some;
+    [...byPlacement.values()].map(async (sameQueues) => {
+      const [{ vhost, name, leader = null, members = [], online = [] }] = sameQueues;
       /** @type {Group} */
       let group = {
         leader,
         members: members.map((/** @type {string} */ one) => ({ name: one, online: online.includes(one), last: null })),
-        queues: some.length,
+        queues: sameQueues.length,
       };
       const status = page.leveret && (await page.api.get(path`queues/quorum/${vhost}/${name}/status`).catch(() => null));
       if (status) {
@@ -158,7 +161,7 @@ async function grouped(page, queues) {
 }
 
 /** @param {Page} page */
-function one(page) {
+function nodePage(page) {
   const { name } = page.params;
   const at = path`nodes/${name}`;
   const chart = charts(page, 'global');
@@ -223,7 +226,7 @@ function one(page) {
           chart.chart('processes', 'Processes', [{ label: 'Used', now: node.proc_used, details: node.proc_used_details }]),
         ),
         section('node-details', 'Details', details(page, node)),
-        parts(memory, () => ((memory = null), page.refresh())),
+        memorySection(memory, () => ((memory = null), page.refresh())),
       ],
       shown,
       node.running && section('node-advanced', 'Plugins, mechanisms and statistics', advanced(page, node, reset), { open: false }),
@@ -279,7 +282,7 @@ const details = (page, node) =>
     facts([
       ['Uptime', age(node.uptime)],
       ['Cores', number(node.processors)],
-      ['RabbitMQ version', node.rabbitmq_version ?? node.applications?.find((/** @type {any} */ one) => one.name === 'rabbit')?.version],
+      ['RabbitMQ version', node.rabbitmq_version ?? node.applications?.find((/** @type {any} */ app) => app.name === 'rabbit')?.version],
       ['OS PID', node.os_pid],
       ['Type', node.type === 'ram' && 'RAM'],
       ['Network partition', node.partitions?.length > 0 && h('span', { class: 'bad' }, `cannot reach ${node.partitions.join(', ')}`)],
@@ -310,9 +313,9 @@ const lines = (texts) =>
 /**
  * The memory breakdown, if the broker reports more than one category.
  * @param {Record<string, any> | string | null} memory
- * @param {() => void} again
+ * @param {() => void} reload
  */
-function parts(memory, again) {
+function memorySection(memory, reload) {
   const used = Object.entries(typeof memory === 'object' ? (memory ?? {}) : {})
     .filter(([, value]) => typeof value === 'number' && value > 0)
     .sort(([, a], [, b]) => b - a);
@@ -323,7 +326,7 @@ function parts(memory, again) {
     'Memory details',
     [
       facts(used.map(([key, value]) => [key.replaceAll('_', ' '), meter(value, total, bytes(value), 'good', key)])),
-      h('div', { class: 'buttons' }, h('button', { onclick: again }, 'Update')),
+      h('div', { class: 'buttons' }, h('button', { onclick: reload }, 'Update')),
     ],
     { open: false },
   );
@@ -331,8 +334,8 @@ function parts(memory, again) {
 
 /** @param {Page} page @param {any} node @param {() => Promise<void>} reset */
 const advanced = (page, node, reset) => {
-  /** @param {any[] | undefined} some */
-  const enabled = (some) => (some ?? []).filter(({ enabled: on }) => on).map(({ name, description }) => badge(name, '', description));
+  /** @param {any[] | undefined} items */
+  const enabled = (items) => (items ?? []).filter(({ enabled: on }) => on).map(({ name, description }) => badge(name, '', description));
   return [
     facts([
       ['Plugins', (node.enabled_plugins ?? []).map((/** @type {string} */ plugin) => badge(plugin))],

@@ -1,13 +1,13 @@
 // The overview: current problems, followed by the contents of RabbitMQ's overview page.
 import { path } from '../lib/api.js';
-import { charts, flows, seriesOf } from '../lib/chart.js';
-import { slowest } from '../lib/consumers.js';
+import { charts, counterSeries, seriesOf } from '../lib/chart.js';
+import { slowestConsumers } from '../lib/consumers.js';
 import { confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { age, bytes, number, plural, rate, singular } from '../lib/format.js';
 import { outage } from '../lib/outage.js';
-import { badge, download, facts, link, meter, section, to } from '../lib/parts.js';
+import { badge, download, facts, link, meter, section, to } from '../lib/components.js';
 import { pin, pins } from '../lib/pins.js';
 import { notLoaded } from '../lib/secondary.js';
 import { table } from '../lib/table.js';
@@ -21,7 +21,7 @@ export default {
 };
 
 /** The order is the same as in RabbitMQ's UI. */
-const RATES = flows(
+const RATES = counterSeries(
   'publish',
   'confirm',
   'deliver',
@@ -71,7 +71,7 @@ const COUNTED = [
 
 /** @param {Page} page */
 function overview(page) {
-  const sees = page.user.can('monitoring');
+  const canMonitor = page.user.can('monitoring');
   const chart = charts(page, 'global');
   const nodes = nodeTable(page);
   const dead = deadLetters(page);
@@ -80,15 +80,15 @@ function overview(page) {
   return async () => {
     const [now, members, sets, doctor, watched, slow, pinned] = await Promise.all([
       page.api.get('overview', chart.query('lengths', 'msg_rates')),
-      sees ? page.secondary('nodes', () => page.api.get('nodes')) : [],
-      sees && page.leveret ? page.secondary('broker sets', () => page.api.maybe('leveret/sets')) : null,
-      sees && page.leveret ? page.secondary('health checks', () => page.api.maybe('leveret/doctor')) : null,
+      canMonitor ? page.secondary('nodes', () => page.api.get('nodes')) : [],
+      canMonitor && page.leveret ? page.secondary('broker sets', () => page.api.maybe('leveret/sets')) : null,
+      canMonitor && page.leveret ? page.secondary('health checks', () => page.api.maybe('leveret/doctor')) : null,
       page.secondary('queues', () => watchedQueues(page)),
-      page.leveret ? page.secondary('consumers', () => slowest(page)) : [],
+      page.leveret ? page.secondary('consumers', () => slowestConsumers(page)) : [],
       page.secondary('pinned charts', () => pinnedCharts(page, chart)),
     ]);
     // A broker that has `leveret/doctor` can also peek at messages.
-    if (doctor && watched) await page.secondary('dead letters', () => dead.look(watched.fullest.filter(deserted)));
+    if (doctor && watched) await page.secondary('dead letters', () => dead.check(watched.fullest.filter(lacksConsumers)));
     const down = outage(members, sets);
     const healthy = !down && ![members, sets, doctor, watched, slow].includes(undefined);
     const { queue_totals: totals = {}, message_stats: stats = {}, churn_rates: churn = {} } = now;
@@ -109,7 +109,7 @@ function overview(page) {
       ),
       h('div', { class: 'charts' }, chart.lengths(totals), chart.rates(stats, RATES)),
       pinned && pinned.length > 0 && section('pinned', 'Pinned charts', h('div', { class: 'charts' }, pinned), { count: pinned.length }),
-      sees && section('nodes', 'Nodes', members ? nodes.show(members) : notLoaded(), { count: members?.length }),
+      canMonitor && section('nodes', 'Nodes', members ? nodes.show(members) : notLoaded(), { count: members?.length }),
       section(
         'churn',
         'Churn statistics',
@@ -168,7 +168,7 @@ const pinnedCharts = (page, chart) =>
 
 /** The queues that may need attention. @param {Page} page */
 async function watchedQueues(page) {
-  const [fullest, growing, again, unavailable] = await Promise.all([
+  const [fullest, growing, redelivering, unavailable] = await Promise.all([
     // A stream keeps its messages after delivery, so its growth is normal.
     queuesBy(page, 'messages', page.leveret ? 'type!=stream' : undefined),
     // RabbitMQ fails to sort by a rate while a new queue has none.
@@ -176,7 +176,7 @@ async function watchedQueues(page) {
     page.leveret ? queuesBy(page, 'message_stats.redeliver_details.rate') : [],
     page.leveret ? queuesBy(page, 'messages', 'state!=running state!=idle state!=flow') : [],
   ]);
-  return { fullest, growing, again, unavailable };
+  return { fullest, growing, redelivering, unavailable };
 }
 
 /** The top five queues by a statistic. @param {Page} page @param {string} sort @param {string} [filter] */
@@ -193,7 +193,7 @@ const queuesBy = async (page, sort, filter) =>
   ).items;
 
 /** Whether a queue has ready messages but no consumers. @param {any} queue */
-const deserted = (queue) => queue.messages_ready > 0 && queue.consumers === 0 && queue.type !== 'stream';
+const lacksConsumers = (queue) => queue.messages_ready > 0 && queue.consumers === 0 && queue.type !== 'stream';
 
 /** Detects queues that hold dead letters by peeking at their first message, once per queue and visit. @param {Page} page */
 function deadLetters(page) {
@@ -202,15 +202,15 @@ function deadLetters(page) {
   /** @param {any} queue */
   const at = (queue) => path`leveret/queues/${queue.vhost}/${queue.name}/messages`;
   /** @param {any} queue */
-  const ask = async (queue) => {
+  const peek = async (queue) => {
     // A peek needs the leader of the queue's broker set.
     if (!['running', 'idle'].includes(queue.state) || !page.may('read', queue.vhost, queue.name)) return;
-    const answer = await page.api.maybe(at(queue), { count: 1, truncate: 1 }).catch(() => null);
-    known.set(at(queue), Boolean(answer?.items[0]?.properties?.headers?.['x-death']));
+    const response = await page.api.maybe(at(queue), { count: 1, truncate: 1 }).catch(() => null);
+    known.set(at(queue), Boolean(response?.items[0]?.properties?.headers?.['x-death']));
   };
   return {
     /** @param {any[]} queues */
-    look: (queues) => Promise.all(queues.filter((queue) => !known.has(at(queue))).map(ask)),
+    check: (queues) => Promise.all(queues.filter((queue) => !known.has(at(queue))).map(peek)),
     /** @param {any} queue */
     has: (queue) => known.get(at(queue)) ?? false,
   };
@@ -246,7 +246,7 @@ function alarms(nodes) {
 }
 
 /** Renders the subject of a finding, as a link if it is a queue or a node. @param {string} about @param {any[]} nodes */
-function place(about, nodes) {
+function subjectLink(about, nodes) {
   const queue = /^queue '(.*)' in vhost '(.*)'$/s.exec(about);
   if (queue) return link(to.queue(queue[2], queue[1]), queue[1]);
   return nodes.some((node) => node.name === about) ? link(to.node(about), about) : about;
@@ -254,30 +254,30 @@ function place(about, nodes) {
 
 /**
  * @param {any[]} findings
- * @param {Partial<Record<'fullest' | 'growing' | 'again' | 'unavailable' | 'slow', any[]>>} watched top queues and slow consumers
+ * @param {Partial<Record<'fullest' | 'growing' | 'redelivering' | 'unavailable' | 'slow', any[]>>} watched top queues and slow consumers
  * @param {any[]} nodes
  * @param {(queue: any) => boolean} isDead
  * @param {boolean} healthy whether every check has loaded and there is no outage
  */
-function attention(findings, { fullest = [], growing = [], again = [], unavailable = [], slow = [] }, nodes, isDead, healthy) {
-  /** @type {Map<string, { queue: any, why: string[] }>} */
+function attention(findings, { fullest = [], growing = [], redelivering = [], unavailable = [], slow = [] }, nodes, isDead, healthy) {
+  /** @type {Map<string, { queue: any, reasons: string[] }>} */
   const queues = new Map();
-  /** @param {any} queue @param {string} why */
-  const add = (queue, why) => {
+  /** @param {any} queue @param {string} reasons */
+  const add = (queue, reasons) => {
     const key = `${queue.vhost}/${queue.name}`;
-    const row = queues.get(key) ?? { queue, why: [] };
-    row.why.push(why);
+    const row = queues.get(key) ?? { queue, reasons: [] };
+    row.reasons.push(reasons);
     queues.set(key, row);
   };
   for (const queue of unavailable) add(queue, `unavailable (${queue.state})`);
   for (const queue of growing.length > 0 ? growing : fullest)
     if (queue.type !== 'stream' && queue.messages_details?.rate >= 1)
       add(queue, queue.consumers > 0 ? 'growing: consumers cannot keep up' : 'growing');
-  for (const queue of fullest) if (deserted(queue)) add(queue, isDead(queue) ? 'dead letters' : 'no consumers');
-  for (const queue of again)
+  for (const queue of fullest) if (lacksConsumers(queue)) add(queue, isDead(queue) ? 'dead letters' : 'no consumers');
+  for (const queue of redelivering)
     if (queue.message_stats?.redeliver_details?.rate >= 1) add(queue, `${rate(queue.message_stats.redeliver_details.rate)} redelivered`);
-  for (const { queue, consumer_tag: tag, oldest_unacknowledged_age: held } of slow)
-    add(queue, `${tag} has not acknowledged a message for ${age(held)}`);
+  for (const { queue, consumer_tag: tag, oldest_unacknowledged_age: unackedAge } of slow)
+    add(queue, `${tag} has not acknowledged a message for ${age(unackedAge)}`);
   const fine = findings.length === 0 && queues.size === 0;
   if (fine && !healthy) return false;
   return h(
@@ -294,7 +294,7 @@ function attention(findings, { fullest = [], growing = [], again = [], unavailab
             'li',
             { key: `${one.kind} ${one.about} ${at}`, 'data-testid': 'finding' },
             badge(one.severity, one.severity === 'critical' ? 'bad' : 'warn'),
-            h('div', h('p', h('strong', place(one.about, nodes)), ' ', one.what), one.next && h('p', { class: 'hint' }, one.next)),
+            h('div', h('p', h('strong', subjectLink(one.about, nodes)), ' ', one.what), one.next && h('p', { class: 'hint' }, one.next)),
           ),
         ),
       ),
@@ -302,7 +302,7 @@ function attention(findings, { fullest = [], growing = [], again = [], unavailab
       h(
         'ul',
         { class: 'watch' },
-        [...queues.entries()].map(([key, { queue, why }]) =>
+        [...queues.entries()].map(([key, { queue, reasons }]) =>
           h(
             'li',
             { key },
@@ -315,7 +315,7 @@ function attention(findings, { fullest = [], growing = [], again = [], unavailab
             ),
             h(
               'span',
-              why.map((word) => badge(word, 'warn')),
+              reasons.map((word) => badge(word, 'warn')),
             ),
           ),
         ),

@@ -2,9 +2,9 @@
 import { path } from '../lib/api.js';
 import { element, h, render } from '../lib/dom.js';
 import { form } from '../lib/form.js';
-import { badge, empty, link, section } from '../lib/parts.js';
+import { badge, empty, link, section } from '../lib/components.js';
 import { pattern } from '../lib/pattern.js';
-import { names } from '../lib/rights.js';
+import { suggestNames } from '../lib/permissions.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -16,15 +16,15 @@ export default {
 };
 
 /**
- * @typedef {'configure' | 'write' | 'read'} Right
+ * @typedef {'configure' | 'write' | 'read'} Permission
  *
  * @typedef {object} Operation
  * @property {string} id
  * @property {string} label
  * @property {string} name the label of the first resource
- * @property {Right[]} needs the permissions required on the first resource
+ * @property {Permission[]} needs the permissions required on the first resource
  * @property {string} [other] the label of the second resource
- * @property {Right} [needsOther]
+ * @property {Permission} [needsOther]
  * @property {'name' | 'other'} [topic] the resource whose topic permissions apply, checked for the last permission that it requires
  */
 
@@ -85,7 +85,7 @@ const operation = (id) => OPERATIONS.find((one) => one.id === id) ?? OPERATIONS[
 const matches = (source, name) => (source === '' ? name === '' : (pattern(source)?.test(name) ?? null));
 
 /** @param {string} text */
-const literally = (text) => text.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&');
+const escapeRegex = (text) => text.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&');
 
 /** @param {Page} page */
 function permissions(page) {
@@ -98,11 +98,11 @@ function permissions(page) {
   /** @type {import('../lib/form.js').Values} */
   let typed = {};
   const result = element(h('div', { class: 'notes', role: 'status', 'data-testid': 'verdict' }));
-  const judge = () => render(result, verdict());
+  const showVerdict = () => render(result, verdict());
   /** Suggests names of queues, exchanges or both, depending on the field's label. @param {string} label */
   const suggested = (label) => async (/** @type {string} */ text) => {
     const lists = label === ANY ? ['queues', 'exchanges'] : [/queue/i.test(label) ? 'queues' : 'exchanges'];
-    return [...new Set((await Promise.all(lists.map((list) => names(page, page.within(list))(text)))).flat())];
+    return [...new Set((await Promise.all(lists.map((list) => suggestNames(page, page.within(list))(text)))).flat())];
   };
 
   function verdict() {
@@ -119,26 +119,26 @@ function permissions(page) {
         `${user} has no permissions in ${vhost} and cannot connect to it. `,
         link(`#/${path`users/${user}`}`, 'Set permissions'),
       );
-    /** @type {{ right: string, of: string, by: string, fits: boolean | null }[]} */
+    /** @type {{ permission: string, of: string, by: string, matches: boolean | null }[]} */
     const checks = [
-      ...needs.map((right) => ({ right, of: name, by: row[right], fits: matches(row[right], name) })),
-      ...(needsOther ? [{ right: needsOther, of: other, by: row[needsOther], fits: matches(row[needsOther], other) }] : []),
+      ...needs.map((permission) => ({ permission, of: name, by: row[permission], matches: matches(row[permission], name) })),
+      ...(needsOther ? [{ permission: needsOther, of: other, by: row[needsOther], matches: matches(row[needsOther], other) }] : []),
     ];
     const exchange = topic && (topic === 'name' ? name : other);
     const topics = topicRows.find((one) => one.user === user && one.vhost === vhost && (one.exchange || 'amq.default') === exchange);
     if (topics) {
-      const right = topic === 'name' ? 'write' : 'read';
-      const by = topics[right];
-      const filled = by.replaceAll('{username}', literally(user)).replaceAll('{vhost}', literally(vhost));
-      checks.push({ right: `topic ${right}`, of: key || '(no routing key)', by, fits: matches(filled, key) });
+      const permission = topic === 'name' ? 'write' : 'read';
+      const by = topics[permission];
+      const filled = by.replaceAll('{username}', escapeRegex(user)).replaceAll('{vhost}', escapeRegex(vhost));
+      checks.push({ permission: `topic ${permission}`, of: key || '(no routing key)', by, matches: matches(filled, key) });
     }
-    const answers = checks.map((check) => check.fits);
+    const results = checks.map((check) => check.matches);
     const [word, tone] =
-      what === 'all' && answers.includes(true) && answers.includes(false)
+      what === 'all' && results.includes(true) && results.includes(false)
         ? ['Partly allowed', /** @type {const} */ ('warn')]
-        : answers.includes(false)
+        : results.includes(false)
           ? ['Denied', /** @type {const} */ ('bad')]
-          : answers.includes(null)
+          : results.includes(null)
             ? ['Unknown', /** @type {const} */ ('warn')]
             : ['Allowed', /** @type {const} */ ('good')];
     return [
@@ -158,14 +158,14 @@ function permissions(page) {
             h(
               'tr',
               { key: at },
-              h('td', check.right),
+              h('td', check.permission),
               h('td', check.of),
               h('td', h('code', check.by === '' ? '(none)' : check.by)),
               h(
                 'td',
-                check.fits === null
+                check.matches === null
                   ? 'The browser cannot evaluate this pattern.'
-                  : check.fits
+                  : check.matches
                     ? badge('matches', 'good')
                     : badge('does not match', 'bad'),
               ),
@@ -183,7 +183,7 @@ function permissions(page) {
       submit: '',
       keep: true,
       fields: [
-        { name: 'user', label: 'User', value: first, suggest: names(page, 'users') },
+        { name: 'user', label: 'User', value: first, suggest: suggestNames(page, 'users') },
         {
           name: 'vhost',
           label: 'Virtual host',
@@ -211,7 +211,7 @@ function permissions(page) {
       ],
       preview: (now) => {
         typed = now;
-        judge();
+        showVerdict();
         return result;
       },
       send: async () => {},
@@ -244,7 +244,7 @@ function permissions(page) {
     ]);
     [rows, topicRows, users] = [all, topics, new Set(known.map((/** @type {any} */ one) => one.name))];
     check ??= checker();
-    judge();
+    showVerdict();
     return [
       h('h1', 'Permissions'),
       section('check', 'Check a user’s access', check),

@@ -4,22 +4,22 @@ import { act, confirm } from '../lib/dialog.js';
 import { element, h, render } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { number, plural } from '../lib/format.js';
-import { args, empty, facts, link, section, to } from '../lib/parts.js';
+import { args, empty, facts, link, section, to } from '../lib/components.js';
 import { pattern } from '../lib/pattern.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
 /** @typedef {'policies' | 'operator-policies'} Scope */
-/** @typedef {{ kind: 'queue' | 'exchange', name: string, bit: number }} Thing a queue or exchange */
+/** @typedef {{ kind: 'queue' | 'exchange', name: string, bit: number }} Resource a queue or exchange */
 
 /** @type {import('../lib/page.js').PageModule} */
 export default {
   nav: [{ label: 'Policies', href: '#/policies', group: 'Admin', order: 30, key: 'p' }],
   routes: {
     '#/policies': list,
-    '#/policies/:vhost/:name': (page) => one(page, 'policies'),
+    '#/policies/:vhost/:name': (page) => policyPage(page, 'policies'),
     '#/operator-policies': list,
-    '#/operator-policies/:vhost/:name': (page) => one(page, 'operator-policies'),
+    '#/operator-policies/:vhost/:name': (page) => policyPage(page, 'operator-policies'),
   },
 };
 
@@ -102,7 +102,7 @@ const KEYS = [
   [EXCHANGE | ALL, false, { key: 'alternate-exchange', label: 'Alternate exchange', help: 'receives messages that match no binding' }],
 ];
 /** @type {typeof KEYS} */
-const OURS = [
+const LEVERET_KEYS = [
   [
     ALL,
     true,
@@ -131,31 +131,31 @@ const OURS = [
   ],
 ];
 
-const WORDS = {
+const LABELS = {
   policies: { one: 'policy', title: 'User policies', empty: 'There are no policies.' },
   'operator-policies': { one: 'operator policy', title: 'Operator policies', empty: 'There are no operator policies.' },
 };
 
 /** @param {string} id */
-const reach = (id) => APPLY.find(([known]) => known === id) ?? APPLY[0];
+const applyToEntry = (id) => APPLY.find(([known]) => known === id) ?? APPLY[0];
 
 /**
  * Whether a policy matches a queue or exchange. Returns null if the browser cannot evaluate the pattern.
  * @param {any} policy
- * @param {Thing} thing
+ * @param {Resource} resource
  */
-function fits(policy, thing) {
-  if (!(reach(policy['apply-to'])[2] & thing.bit)) return false;
+function policyMatches(policy, resource) {
+  if (!(applyToEntry(policy['apply-to'])[2] & resource.bit)) return false;
   // A policy does not apply to a queue whose type does not support one of its keys.
-  const known = (/** @type {string} */ key) => KEYS.find(([, , one_]) => one_.key === key)?.[0] ?? ALL;
-  if (thing.kind === 'queue' && !Object.keys(policy.definition).every((key) => known(key) & thing.bit)) return false;
-  return pattern(policy.pattern)?.test(thing.name) ?? null;
+  const known = (/** @type {string} */ key) => KEYS.find(([, , entry]) => entry.key === key)?.[0] ?? ALL;
+  if (resource.kind === 'queue' && !Object.keys(policy.definition).every((key) => known(key) & resource.bit)) return false;
+  return pattern(policy.pattern)?.test(resource.name) ?? null;
 }
 
 /** Lists the queues and exchanges of a virtual host. The list can be long, so it is cached for a minute. @param {Page} page */
 function inventory(page) {
-  /** @type {Map<string, { at: number, read: Promise<Thing[]> }>} */
-  const kept = new Map();
+  /** @type {Map<string, { at: number, read: Promise<Resource[]> }>} */
+  const cache = new Map();
   /** @param {string} vhost */
   const read = async (vhost) => {
     const [queues, exchanges] = await Promise.all([
@@ -163,10 +163,10 @@ function inventory(page) {
       page.api.get(path`exchanges/${vhost}`, { disable_stats: true, columns: 'name' }),
     ]);
     return [
-      ...queues.map((/** @type {any} */ { name, type, arguments: given }) => ({
+      ...queues.map((/** @type {any} */ { name, type, arguments: declaredArguments }) => ({
         kind: 'queue',
         name,
-        bit: TYPES[type ?? given?.['x-queue-type']] ?? CLASSIC,
+        bit: TYPES[type ?? declaredArguments?.['x-queue-type']] ?? CLASSIC,
       })),
       ...exchanges
         .filter((/** @type {any} */ { name }) => name !== '')
@@ -174,54 +174,54 @@ function inventory(page) {
     ];
   };
   return (/** @type {string} */ vhost) => {
-    const last = kept.get(vhost);
+    const last = cache.get(vhost);
     if (last && Date.now() - last.at < 60_000) return last.read;
     const next = { at: Date.now(), read: read(vhost) };
-    next.read.catch(() => kept.delete(vhost));
-    kept.set(vhost, next);
+    next.read.catch(() => cache.delete(vhost));
+    cache.set(vhost, next);
     return next.read;
   };
 }
 
-/** “12 queues and 3 exchanges” @param {Thing[]} some */
-function counted(some) {
-  const exchanges = some.filter((thing) => thing.kind === 'exchange').length;
-  const queues = some.length - exchanges;
+/** “12 queues and 3 exchanges” @param {Resource[]} resources */
+function describeCounts(resources) {
+  const exchanges = resources.filter((resource) => resource.kind === 'exchange').length;
+  const queues = resources.length - exchanges;
   return [queues > 0 && plural(queues, 'queue'), exchanges > 0 && plural(exchanges, 'exchange')].filter(Boolean).join(' and ');
 }
 
-/** Links to the first ten objects. @param {string} vhost @param {Thing[]} some */
-const shown = (vhost, some) => [
-  some.slice(0, 10).map((thing, at) => [at > 0 && ', ', link(to[thing.kind](vhost, thing.name), thing.name)]),
-  some.length > 10 && ` and ${number(some.length - 10)} more`,
+/** Links to the first ten objects. @param {string} vhost @param {Resource[]} resources */
+const resourceLinks = (vhost, resources) => [
+  resources.slice(0, 10).map((resource, at) => [at > 0 && ', ', link(to[resource.kind](vhost, resource.name), resource.name)]),
+  resources.length > 10 && ` and ${number(resources.length - 10)} more`,
 ];
 
 /**
  * Shows the objects that a policy matches, and the policies that compete with it.
  * @param {any} policy with its vhost and name
- * @param {Thing[]} all
+ * @param {Resource[]} all
  * @param {any[]} others the policies of the same scope
  */
 function effects(policy, all, others) {
   if (!pattern(policy.pattern)) return h('p', { class: 'hint' }, 'No preview: the browser cannot evaluate this pattern.');
-  const matched = all.filter((thing) => fits(policy, thing));
+  const matched = all.filter((resource) => policyMatches(policy, resource));
   if (matched.length === 0)
     return h('p', 'No existing queue or exchange matches. The policy will apply to matching ones that are declared later.');
-  const rivals = others
+  const competing = others
     .filter((other) => other.vhost === policy.vhost && other.name !== policy.name && other.priority >= policy.priority)
-    .map((other) => ({ ...other, shared: matched.filter((thing) => fits(other, thing)) }))
+    .map((other) => ({ ...other, shared: matched.filter((resource) => policyMatches(other, resource)) }))
     .filter((other) => other.shared.length > 0);
   return [
-    h('p', 'Matches ', h('strong', counted(matched)), ': ', shown(policy.vhost, matched)),
-    rivals.map((other) => {
+    h('p', 'Matches ', h('strong', describeCounts(matched)), ': ', resourceLinks(policy.vhost, matched)),
+    competing.map((other) => {
       const equal = other.priority === policy.priority;
       return h(
         'p',
         { key: other.name, class: equal ? 'failure' : 'hint', 'data-testid': equal ? 'equal' : 'higher' },
         equal
-          ? `${other.name} has the same priority, ${other.priority}, and also matches ${counted(other.shared)}. ` +
+          ? `${other.name} has the same priority, ${other.priority}, and also matches ${describeCounts(other.shared)}. ` +
               'Only one policy applies to each: give one of the two a higher priority.'
-          : `${other.name} has a higher priority, ${other.priority}, and applies to ${counted(other.shared)} of these instead.`,
+          : `${other.name} has a higher priority, ${other.priority}, and applies to ${describeCounts(other.shared)} of these instead.`,
       );
     }),
   ];
@@ -231,17 +231,17 @@ function effects(policy, all, others) {
  * The form that adds a policy or edits an existing one.
  * @param {Page} page
  * @param {Scope} scope
- * @param {(vhost: string) => Promise<Thing[]>} things
+ * @param {(vhost: string) => Promise<Resource[]>} loadResources
  * @param {any} [policy]
  */
-function edit(page, scope, things, policy) {
+function edit(page, scope, loadResources, policy) {
   const operator = scope === 'operator-policies';
   const result = element(h('div', { class: 'notes', role: 'status', 'data-testid': 'preview' }));
-  let wanted = '';
+  let previewKey = '';
   let timer = 0;
 
   /** Converts the form's input to a policy. @param {import('../lib/form.js').Values} typed @returns {any} */
-  const meant = ({ definition, priority, ...typed }) => ({
+  const toPolicy = ({ definition, priority, ...typed }) => ({
     vhost: policy?.vhost,
     name: policy?.name,
     ...typed,
@@ -251,23 +251,23 @@ function edit(page, scope, things, policy) {
     ),
   });
   /** @param {any} next */
-  const judge = async (next) => {
-    const mine = wanted;
+  const updatePreview = async (next) => {
+    const startedAs = previewKey;
     try {
-      const [all, others] = await Promise.all([things(next.vhost), page.api.get(path`${scope}/${next.vhost}`)]);
-      if (mine === wanted) render(result, effects(next, all, others));
+      const [all, others] = await Promise.all([loadResources(next.vhost), page.api.get(path`${scope}/${next.vhost}`)]);
+      if (startedAs === previewKey) render(result, effects(next, all, others));
     } catch (error) {
       if (!page.leaving.aborted) render(result, h('p', { class: 'hint' }, /** @type {Error} */ (error).message));
     }
   };
   /** @param {import('../lib/form.js').Values} typed */
   const preview = (typed) => {
-    const next = meant(typed);
+    const next = toPolicy(typed);
     const key = JSON.stringify(next);
-    if (key !== wanted) {
-      wanted = key;
+    if (key !== previewKey) {
+      previewKey = key;
       clearTimeout(timer);
-      if (next.pattern) timer = setTimeout(() => judge(next), 150);
+      if (next.pattern) timer = setTimeout(() => updatePreview(next), 150);
       else render(result);
     }
     return result;
@@ -275,7 +275,7 @@ function edit(page, scope, things, policy) {
 
   return form({
     id: `${policy ? 'edit' : 'add'}-${scope}`,
-    submit: policy ? `Update ${WORDS[scope].one}` : `Add / update ${WORDS[scope].one}`,
+    submit: policy ? `Update ${LABELS[scope].one}` : `Add / update ${LABELS[scope].one}`,
     keep: Boolean(policy),
     preview,
     fields: [
@@ -314,8 +314,8 @@ function edit(page, scope, things, policy) {
         kind: 'arguments',
         value: policy?.definition,
         hints: (typed) =>
-          [...KEYS, ...(page.leveret ? OURS : [])]
-            .filter(([kinds, allowed]) => kinds & reach(typed['apply-to'])[2] && (allowed || !operator))
+          [...KEYS, ...(page.leveret ? LEVERET_KEYS : [])]
+            .filter(([kinds, allowed]) => kinds & applyToEntry(typed['apply-to'])[2] && (allowed || !operator))
             .map(([, , argument]) => argument),
         check: (definition) => (Object.keys(definition).length === 0 ? 'Add at least one key to the definition.' : undefined),
       },
@@ -323,24 +323,24 @@ function edit(page, scope, things, policy) {
     send: async ({ vhost = policy?.vhost, name = policy?.name, priority, ...rest }) => {
       await page.api.put(path`${scope}/${vhost}/${name}`, { ...rest, priority: priority || 0 });
       page.refresh();
-      return [`The ${WORDS[scope].one} `, link(`#/${path`${scope}/${vhost}/${name}`}`, name), ' was saved.'];
+      return [`The ${LABELS[scope].one} `, link(`#/${path`${scope}/${vhost}/${name}`}`, name), ' was saved.'];
     },
   });
 }
 
 /** @param {Page} page */
 function list(page) {
-  const things = inventory(page);
+  const loadResources = inventory(page);
   const may = { policies: page.user.can('policymaker'), 'operator-policies': page.user.can('administrator') };
   const parts = /** @type {Scope[]} */ (['policies', 'operator-policies']).map((scope) => {
-    const words = WORDS[scope];
+    const labels = LABELS[scope];
     /** @param {any[]} chosen */
     const remove = async (chosen) => {
       const text = [
         h('p', chosen.map((policy) => policy.name).join(', ')),
         h('p', 'Their settings will no longer apply. Where another policy matches, it applies instead.'),
       ];
-      const action = `Delete ${plural(chosen.length, words.one, scope.replace('-', ' '))}`;
+      const action = `Delete ${plural(chosen.length, labels.one, scope.replace('-', ' '))}`;
       if (!(await confirm({ title: `${action}?`, text, action }))) return false;
       return act(async () => {
         for (const { vhost, name } of chosen) await page.api.delete(path`${scope}/${vhost}/${name}`);
@@ -353,7 +353,7 @@ function list(page) {
         { id: 'vhost', label: 'Virtual host', hidden: page.vhosts.length < 2 || page.vhost !== '' },
         { id: 'name', label: 'Name', show: ({ vhost, name }) => link(`#/${path`${scope}/${vhost}/${name}`}`, name) },
         { id: 'pattern', label: 'Pattern', show: (policy) => h('code', policy.pattern) },
-        { id: 'apply-to', label: 'Apply to', value: (policy) => reach(policy['apply-to'])[1] },
+        { id: 'apply-to', label: 'Apply to', value: (policy) => applyToEntry(policy['apply-to'])[1] },
         {
           id: 'definition',
           label: 'Definition',
@@ -364,7 +364,7 @@ function list(page) {
       ],
       actions: may[scope] ? [{ label: 'Delete', danger: true, run: remove }] : [],
       empty: empty(
-        words.empty,
+        labels.empty,
         h(
           'p',
           { class: 'hint' },
@@ -374,23 +374,23 @@ function list(page) {
         ),
       ),
     });
-    return { scope, words, policies, add: may[scope] && edit(page, scope, things) };
+    return { scope, words: labels, policies, add: may[scope] && edit(page, scope, loadResources) };
   });
   return async () => {
     const rows = await Promise.all(parts.map(({ scope }) => page.api.get(page.within(scope))));
     return [
       h('h1', 'Policies'),
-      parts.map(({ scope, words, policies, add }, at) =>
+      parts.map(({ scope, words: labels, policies, add }, at) =>
         section(
           scope,
-          words.title,
+          labels.title,
           [
             policies.show(rows[at]),
             add &&
               h(
                 'details',
                 { class: 'more', 'data-testid': `add-${scope}` },
-                h('summary', `Add / update ${scope === 'policies' ? 'a' : 'an'} ${words.one}`),
+                h('summary', `Add / update ${scope === 'policies' ? 'a' : 'an'} ${labels.one}`),
                 add,
               ),
           ],
@@ -402,29 +402,29 @@ function list(page) {
 }
 
 /** @param {Page} page @param {Scope} scope */
-function one(page, scope) {
+function policyPage(page, scope) {
   const { vhost, name } = page.params;
-  const words = WORDS[scope];
-  const things = inventory(page);
+  const labels = LABELS[scope];
+  const loadResources = inventory(page);
   const may = page.user.can(scope === 'policies' ? 'policymaker' : 'administrator');
   /** @type {HTMLElement | undefined} */
   let update;
 
   /** @param {any} policy @param {any[]} others */
   const remove = async (policy, others) => {
-    const matched = (await things(vhost)).filter((thing) => fits(policy, thing));
-    const next = matched.filter((thing) => others.some((other) => other.name !== name && fits(other, thing)));
+    const matched = (await loadResources(vhost)).filter((resource) => policyMatches(policy, resource));
+    const next = matched.filter((resource) => others.some((other) => other.name !== name && policyMatches(other, resource)));
     const text = [
       h(
         'p',
         matched.length > 0
-          ? ['Its settings will no longer apply to ', h('strong', counted(matched)), '.']
+          ? ['Its settings will no longer apply to ', h('strong', describeCounts(matched)), '.']
           : 'No existing queue or exchange matches this policy.',
       ),
-      next.length > 0 && h('p', `Another policy then applies to ${counted(next)} of these.`),
+      next.length > 0 && h('p', `Another policy then applies to ${describeCounts(next)} of these.`),
     ];
     if (
-      (await confirm({ title: `Delete ${name}?`, text, action: `Delete ${words.one}` })) &&
+      (await confirm({ title: `Delete ${name}?`, text, action: `Delete ${labels.one}` })) &&
       (await act(() => page.api.delete(path`${scope}/${vhost}/${name}`), `Policy ${name} deleted.`))
     )
       page.go('#/policies');
@@ -432,10 +432,10 @@ function one(page, scope) {
 
   return async () => {
     // Read the list, because the endpoint for a single policy requires permission to change it.
-    const [others, all] = await Promise.all([page.api.get(path`${scope}/${vhost}`), things(vhost)]);
-    const policy = others.find((/** @type {any} */ one_) => one_.name === name);
-    if (!policy) throw new ApiError(404, '', `The ${words.one} ${name} does not exist.`);
-    update ??= may ? edit(page, scope, things, policy) : undefined;
+    const [others, all] = await Promise.all([page.api.get(path`${scope}/${vhost}`), loadResources(vhost)]);
+    const policy = others.find((/** @type {any} */ entry) => entry.name === name);
+    if (!policy) throw new ApiError(404, '', `The ${labels.one} ${name} does not exist.`);
+    update ??= may ? edit(page, scope, loadResources, policy) : undefined;
     return [
       h('p', { class: 'crumbs' }, link('#/policies', 'Policies'), page.vhosts.length > 1 && ` › ${vhost}`),
       h('div', { class: 'title' }, h('h1', name)),
@@ -443,24 +443,24 @@ function one(page, scope) {
         facts([
           ['Virtual host', vhost],
           ['Pattern', h('code', policy.pattern)],
-          ['Apply to', reach(policy['apply-to'])[1]],
+          ['Apply to', applyToEntry(policy['apply-to'])[1]],
           ['Definition', args(policy.definition)],
           ['Priority', String(policy.priority)],
         ]),
         h('div', { class: 'notes', 'data-testid': 'effects' }, effects(policy, all, others)),
       ]),
-      update && section('policy-update', `Update this ${words.one}`, update, { open: false }),
+      update && section('policy-update', `Update this ${labels.one}`, update, { open: false }),
       may &&
         section(
           'policy-delete',
-          `Delete this ${words.one}`,
+          `Delete this ${labels.one}`,
           h(
             'div',
             { class: 'buttons' },
             h(
               'button',
               { class: 'danger', 'data-testid': 'delete', onclick: () => act(() => remove(policy, others)) },
-              `Delete ${words.one}`,
+              `Delete ${labels.one}`,
             ),
           ),
           { open: false },

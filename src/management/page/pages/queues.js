@@ -1,17 +1,17 @@
 // Queues and streams: the list, and one queue with its details and actions.
 import { path } from '../lib/api.js';
 import { bindings } from '../lib/bindings.js';
-import { charts, flows } from '../lib/chart.js';
-import { capacity, lag } from '../lib/consumers.js';
+import { charts, counterSeries } from '../lib/chart.js';
+import { capacity, lagColumns } from '../lib/consumers.js';
 import { addQueueForm } from '../lib/declare.js';
 import { act, actEach, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
-import { bytes, COUNT_HELP, date, number, plural, rate, stored } from '../lib/format.js';
-import { counting, journey } from '../lib/journey.js';
-import { publisher, shown } from '../lib/message.js';
-import { args, badge, empty, facts, link, section, to } from '../lib/parts.js';
-import { another, exists, mayPublish, parts } from '../lib/queue.js';
+import { bytes, COUNT_HELP, date, number, plural, rate, storedMessages } from '../lib/format.js';
+import { moveCounterField, trackTransfer } from '../lib/transfer.js';
+import { publishForm, messageCard } from '../lib/message.js';
+import { args, badge, empty, facts, link, section, to } from '../lib/components.js';
+import { destinationField, requireQueue, mayPublish, queueTabs } from '../lib/queue.js';
 import { notLoaded } from '../lib/secondary.js';
 import { settings } from '../lib/settings.js';
 import { table } from '../lib/table.js';
@@ -21,11 +21,11 @@ import { table } from '../lib/table.js';
 /** @type {import('../lib/page.js').PageModule} */
 export default {
   nav: [{ label: 'Queues and Streams', href: '#/queues', order: 40, key: 'q' }],
-  routes: { '#/queues': list, '#/queues/:vhost/:name': one },
+  routes: { '#/queues': list, '#/queues/:vhost/:name': queuePage },
 };
 
 /** The abbreviations of queue arguments in the Features column. @type {Record<string, string>} */
-const MARKS = {
+const ABBREVIATIONS = {
   'x-message-ttl': 'TTL',
   'x-expires': 'Exp',
   'x-max-length': 'Lim',
@@ -56,7 +56,7 @@ const FIELDS = {
   incoming: 'message_stats.publish_details.rate',
   redelivered: 'message_stats.redeliver_details.rate',
 };
-/** @type {import('../lib/views.js').Kept[]} */
+/** @type {import('../lib/views.js').SavedView[]} */
 const VIEWS = [
   { name: 'All queues', view: { pattern: '', sort: '', reverse: false } },
   { name: 'Ready messages, no consumers', view: { pattern: 'ready>0 consumers=0', sort: 'messages_ready', reverse: true } },
@@ -68,9 +68,9 @@ const VIEWS = [
 const stateOf = (state) => badge(state, ['running', 'idle'].includes(state) ? '' : ['flow', 'minority'].includes(state) ? 'warn' : 'bad');
 
 /** The arguments that have no abbreviation. @param {any} queue */
-const others = (queue) =>
+const otherArguments = (queue) =>
   Object.entries(queue.arguments ?? {})
-    .filter(([key]) => key !== 'x-queue-type' && !MARKS[key])
+    .filter(([key]) => key !== 'x-queue-type' && !ABBREVIATIONS[key])
     .map(([key, value]) => `${key}: ${value}`)
     .join(', ');
 
@@ -80,16 +80,16 @@ const features = (queue) => [
   queue.auto_delete && badge('AD', '', 'auto-delete'),
   queue.exclusive && badge('Excl', '', 'exclusive: owned by one connection'),
   Object.entries(queue.arguments ?? {})
-    .filter(([key]) => MARKS[key])
-    .map(([key, value]) => badge(MARKS[key], '', `${key}: ${value}`)),
-  others(queue) && badge('Args', '', others(queue)),
+    .filter(([key]) => ABBREVIATIONS[key])
+    .map(([key, value]) => badge(ABBREVIATIONS[key], '', `${key}: ${value}`)),
+  otherArguments(queue) && badge('Args', '', otherArguments(queue)),
 ];
 
 /** @param {Page} page */
 function list(page) {
   /** @param {string} title @param {(queue: any) => string} where @param {string} done */
   const bulk = (title, where, done) => async (/** @type {any[]} */ queues) => {
-    const messages = queues.reduce((sum, queue) => sum + stored(queue), 0);
+    const messages = queues.reduce((sum, queue) => sum + storedMessages(queue), 0);
     const names =
       queues
         .slice(0, 8)
@@ -210,17 +210,17 @@ function list(page) {
 /** @param {unknown} share */
 const percent = (share) => (typeof share === 'number' ? `${Math.round(share * 100)}%` : '–');
 
-const RATES = flows('publish', 'deliver', 'deliver_no_ack', 'ack', 'redeliver', 'get', 'get_no_ack', 'get_empty');
+const RATES = counterSeries('publish', 'deliver', 'deliver_no_ack', 'ack', 'redeliver', 'get', 'get_no_ack', 'get_empty');
 
 /** @param {Page} page */
-function one(page) {
+function queuePage(page) {
   const { vhost, name } = page.params;
   const at = path`queues/${vhost}/${name}`;
   const chart = charts(page, 'basic', { name, at, href: to.queue(vhost, name) });
   const bound = bindings(page, { vhost, name, kind: 'queue', end: 'destination' });
-  const publish = publisher(page, { vhost, queue: name });
-  const get = getter(page, at);
-  const move = page.user.can('policymaker') && mover(page, vhost, name);
+  const publish = publishForm(page, { vhost, queue: name });
+  const get = getMessagesPanel(page, at);
+  const move = page.user.can('policymaker') && movePanel(page, vhost, name);
   const consumers = consumerTable(page);
 
   const purge = async () => {
@@ -242,11 +242,11 @@ function one(page) {
   const remove = async () => {
     const queue = await page.api.get(at);
     const text = [
-      h('p', h('strong', plural(stored(queue), 'message')), ` in ${name} will be lost, and the queue’s bindings will be deleted.`),
+      h('p', h('strong', plural(storedMessages(queue), 'message')), ` in ${name} will be lost, and the queue’s bindings will be deleted.`),
       queue.consumers > 0 && h('p', `${plural(queue.consumers, 'consumer')} will be cancelled.`),
     ];
     if (
-      (await confirm({ title: `Delete ${name}?`, text, action: 'Delete queue', type: stored(queue) > 1000 ? name : undefined })) &&
+      (await confirm({ title: `Delete ${name}?`, text, action: 'Delete queue', type: storedMessages(queue) > 1000 ? name : undefined })) &&
       (await act(() => page.api.delete(at), `Queue ${name} deleted.`))
     )
       page.go('#/queues');
@@ -260,29 +260,29 @@ function one(page) {
     ]);
     const stats = queue.message_stats ?? {};
     const stream = queue.type === 'stream';
-    const takes = !stream && page.may('read', vhost, name);
-    const deletes = page.may('configure', vhost, name);
+    const canConsume = !stream && page.may('read', vhost, name);
+    const canDelete = page.may('configure', vhost, name);
     return [
       h('p', { class: 'crumbs' }, link('#/queues', 'Queues and Streams'), page.vhosts.length > 1 && ` › ${vhost}`),
       h('div', { class: 'title' }, h('h1', name), badge(queue.type), stateOf(queue.state), chart.selector()),
-      parts(page, queue),
+      queueTabs(page, queue),
       h('div', { class: 'charts' }, chart.lengths(queue), chart.rates(stats, RATES)),
       section('queue-details', 'Details', details(page, queue)),
       settings(page, queue),
       section('queue-consumers', 'Consumers', consumers.show(queue.consumer_details ?? []), { count: queue.consumer_details?.length ?? 0 }),
       section('queue-bindings', 'Bindings', binds ? bound.show(binds) : notLoaded(), { open: false, count: binds?.length }),
       mayPublish(page, vhost) && section('queue-publish', 'Publish message', publish, { open: false }),
-      takes && section('queue-get', 'Get messages', get.show(), { open: false }),
-      move && takes && mayPublish(page, vhost) && section('queue-move', 'Move messages', moving, { open: false }),
-      (takes || deletes) &&
+      canConsume && section('queue-get', 'Get messages', get.show(), { open: false }),
+      move && canConsume && mayPublish(page, vhost) && section('queue-move', 'Move messages', moving, { open: false }),
+      (canConsume || canDelete) &&
         section(
           'queue-delete',
-          !takes ? 'Delete' : deletes ? 'Purge and delete' : 'Purge',
+          !canConsume ? 'Delete' : canDelete ? 'Purge and delete' : 'Purge',
           h(
             'div',
             { class: 'buttons' },
-            takes && h('button', { 'data-testid': 'purge', onclick: () => act(purge) }, 'Purge messages'),
-            deletes && h('button', { class: 'danger', 'data-testid': 'delete', onclick: () => act(remove) }, 'Delete queue'),
+            canConsume && h('button', { 'data-testid': 'purge', onclick: () => act(purge) }, 'Purge messages'),
+            canDelete && h('button', { class: 'danger', 'data-testid': 'delete', onclick: () => act(remove) }, 'Delete queue'),
           ),
           { open: false },
         ),
@@ -363,7 +363,7 @@ const consumerTable = (page) =>
       { id: 'ack_required', label: 'Ack required', show: (one) => (one.ack_required ? 'yes' : 'no') },
       { id: 'exclusive', label: 'Exclusive', show: (one) => (one.exclusive ? 'yes' : 'no') },
       { id: 'prefetch_count', label: 'Prefetch', number: true },
-      ...lag(page),
+      ...lagColumns(page),
       { id: 'active', label: 'Active', show: (one) => (one.active ? badge('active', 'good') : badge(one.activity_status ?? 'waiting')) },
       { id: 'arguments', label: 'Arguments', fixed: false, show: (one) => args(one.arguments) },
     ],
@@ -374,10 +374,10 @@ const consumerTable = (page) =>
   });
 
 /** @param {Page} page @param {string} at */
-function getter(page, at) {
+function getMessagesPanel(page, at) {
   /** @type {any[] | null} */
-  let got = null;
-  const ask = form({
+  let fetched = null;
+  const getForm = form({
     id: 'get',
     submit: 'Get messages',
     keep: true,
@@ -414,9 +414,9 @@ function getter(page, at) {
       },
     ],
     send: async ({ ackmode, encoding, count }) => {
-      const takes = ackmode.endsWith('false');
+      const removes = ackmode.endsWith('false');
       if (
-        takes &&
+        removes &&
         !(await confirm({
           title: 'Remove messages from the queue?',
           text: `Up to ${plural(count, 'message')} will be permanently removed from the queue.`,
@@ -424,30 +424,30 @@ function getter(page, at) {
         }))
       )
         return;
-      got = await page.api.post(`${at}/get`, { ackmode, encoding, count, truncate: 50_000 });
+      fetched = await page.api.post(`${at}/get`, { ackmode, encoding, count, truncate: 50_000 });
       page.refresh();
     },
   });
-  return { show: () => [ask, got && (got.length === 0 ? empty('The queue is empty.') : got.map(shown))] };
+  return { show: () => [getForm, fetched && (fetched.length === 0 ? empty('The queue is empty.') : fetched.map(messageCard))] };
 }
 
 /** @param {Page} page @param {string} vhost @param {string} name */
-function mover(page, vhost, name) {
-  const travel = journey(page, vhost, `Move from ${name}`);
-  const ask = form({
+function movePanel(page, vhost, name) {
+  const transfer = trackTransfer(page, vhost, `Move from ${name}`);
+  const moveForm = form({
     id: 'move',
     submit: 'Move messages',
     fields: [
-      another(page, vhost, name, {
+      destinationField(page, vhost, name, {
         hint: 'A temporary shovel moves the messages that are ready now. Consumers may receive some of them first.',
       }),
-      counting(page),
+      moveCounterField(page),
     ],
     send: async ({ to: destination, counted }) => {
       // Check first, because a shovel would declare a queue with a mistyped name.
-      await exists(page, vhost, destination);
+      await requireQueue(page, vhost, destination);
       const uri = `amqp:///${encodeURIComponent(vhost)}`;
-      await travel.begin({
+      await transfer.start({
         'src-uri': uri,
         'src-queue': name,
         'src-protocol': 'amqp091',
@@ -465,7 +465,11 @@ function mover(page, vhost, name) {
   });
   return async () => {
     // Poll only after a move has started, because other brokers may not have the shovel plugin.
-    const { runs, did, shown: progress } = travel.began() ? await travel.look() : { runs: false, did: '', shown: false };
-    return [progress, did && h('p', { role: 'status', 'data-testid': 'moved' }, h('strong', did)), !runs && ask];
+    const {
+      running,
+      summary,
+      shown: progress,
+    } = transfer.wasStarted() ? await transfer.poll() : { running: false, summary: '', shown: false };
+    return [progress, summary && h('p', { role: 'status', 'data-testid': 'moved' }, h('strong', summary)), !running && moveForm];
   };
 }

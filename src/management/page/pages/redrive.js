@@ -4,82 +4,83 @@ import { confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { number, plural } from '../lib/format.js';
-import { journey, leaving } from '../lib/journey.js';
-import { badge, empty, link, to } from '../lib/parts.js';
-import { another, exists, head, mayPublish, part } from '../lib/queue.js';
-import { follow } from '../lib/routing.js';
+import { trackTransfer, shovelDefaults } from '../lib/transfer.js';
+import { badge, empty, link, to } from '../lib/components.js';
+import { destinationField, requireQueue, queueHeader, mayPublish, queueTabHref } from '../lib/queue.js';
+import { traceRoute } from '../lib/routing.js';
 import { notLoaded } from '../lib/secondary.js';
 import { deadLetterTarget } from '../lib/settings.js';
 import { table } from '../lib/table.js';
 
-/** @typedef {{ home: string, reasons: string, messages: number, there: boolean }} Home */
+/** @typedef {{ source: string, reasons: string, messages: number, exists: boolean }} SourceQueue */
 
 /** @type {import('../lib/page.js').PageModule} */
 export default { routes: { '#/queues/:vhost/:name/redrive': redrive } };
 
 /** The number of messages to sample for the list of source queues. */
-const LOOKED = 1000;
+const SAMPLE_SIZE = 1000;
 
 /** @param {import('../lib/page.js').Page} page */
 function redrive(page) {
   const { vhost, name } = page.params;
-  const travel = journey(page, vhost, `redrive ${name}`);
+  const transfer = trackTransfer(page, vhost, `redrive ${name}`);
   const ready = async () => (await page.api.get(path`queues/${vhost}/${name}`, { columns: 'messages_ready' })).messages_ready ?? 0;
-  /** The source queues of the sampled messages, or null until they are loaded. @type {Home[] | null} */
-  let homes = null;
-  let looked = 0;
+  /** The source queues of the sampled messages, or null until they are loaded. @type {SourceQueue[] | null} */
+  let sources = null;
+  let sampled = 0;
   /** This queue's own dead-letter queues. @type {string[] | undefined} */
   let targets;
-  /** Messages that returned to this queue, by a redrive or from a retry queue, are live again. @param {Home} row */
-  const isDead = ({ home, reasons }) => home !== '' && home !== name && !(reasons === 'expired' && targets?.includes(home));
+  /** Messages that returned to this queue, by a redrive or from a retry queue, are live again. @param {SourceQueue} row */
+  const isDead = ({ source, reasons }) => source !== '' && source !== name && !(reasons === 'expired' && targets?.includes(source));
 
-  async function survey() {
-    const { items } = await page.api.get(path`leveret/queues/${vhost}/${name}/messages`, { count: LOOKED, truncate: 0 });
+  async function loadSources() {
+    const { items } = await page.api.get(path`leveret/queues/${vhost}/${name}/messages`, { count: SAMPLE_SIZE, truncate: 0 });
     /** @type {Map<string, { reasons: Set<string>, messages: number }>} */
     const found = new Map();
     for (const { properties } of items) {
       const death = properties.headers?.['x-death']?.[0];
-      const home = typeof death?.queue === 'string' ? death.queue : '';
-      const one = found.get(home) ?? { reasons: new Set(), messages: 0 };
+      const source = typeof death?.queue === 'string' ? death.queue : '';
+      const one = found.get(source) ?? { reasons: new Set(), messages: 0 };
       if (death?.reason) one.reasons.add(death.reason);
       one.messages += 1;
-      found.set(home, one);
+      found.set(source, one);
     }
     const named = [...found.keys()].filter(Boolean).slice(0, 50);
     const pattern = `^(${named.map((one) => one.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&')).join('|')})$`;
     const query = { name: pattern, use_regex: true, columns: 'name', page: 1, page_size: 50 };
-    const there = named.length > 0 ? (await page.api.get(path`queues/${vhost}`, query)).items : [];
-    looked = items.length;
-    return [...found].map(([home, { reasons, messages }]) => ({
-      home,
+    const exists = named.length > 0 ? (await page.api.get(path`queues/${vhost}`, query)).items : [];
+    sampled = items.length;
+    return [...found].map(([source, { reasons, messages }]) => ({
+      source,
       reasons: [...reasons].join(', '),
       messages,
-      there: there.some((/** @type {any} */ one) => one.name === home),
+      exists: exists.some((/** @type {any} */ one) => one.name === source),
     }));
   }
 
-  const places = table(page, {
+  const sourceTable = table(page, {
     id: 'homes',
     label: 'queues',
     search: false,
-    key: (row) => row.home,
+    key: (row) => row.source,
     columns: [
       {
         id: 'home',
+        value: (row) => row.source,
         label: 'Source queue',
-        show: ({ home, there }) =>
-          home === ''
+        show: ({ source, exists }) =>
+          source === ''
             ? '(not dead-lettered)'
-            : there
-              ? link(to.queue(vhost, home), home)
-              : [home, ' ', badge('deleted', 'warn', 'This queue no longer exists, so a redrive leaves its messages here.')],
+            : exists
+              ? link(to.queue(vhost, source), source)
+              : [source, ' ', badge('deleted', 'warn', 'This queue no longer exists, so a redrive leaves its messages here.')],
       },
       { id: 'reasons', label: 'Reason' },
       { id: 'messages', label: 'Messages', number: true },
     ],
   });
 
-  const start = form({
+  const redriveForm = form({
     id: 'redrive',
     submit: 'Redrive…',
     keep: true,
@@ -93,7 +94,7 @@ function redrive(page) {
           ['queue', 'Another queue'],
         ],
       },
-      another(page, vhost, name, { when: ({ where }) => where === 'queue' }),
+      destinationField(page, vhost, name, { when: ({ where }) => where === 'queue' }),
       {
         name: 'rate',
         label: 'Messages per second',
@@ -103,9 +104,9 @@ function redrive(page) {
       },
     ],
     send: async ({ where, to: destination, rate }) => {
-      if (where === 'queue') await exists(page, vhost, destination);
+      if (where === 'queue') await requireQueue(page, vhost, destination);
       const count = await ready();
-      const live = (homes ?? []).filter((row) => !isDead(row)).reduce((sum, row) => sum + row.messages, 0);
+      const live = (sources ?? []).filter((row) => !isDead(row)).reduce((sum, row) => sum + row.messages, 0);
       if (count === 0) throw new Error('The queue has no ready messages.');
       const text =
         where === 'queue'
@@ -127,8 +128,8 @@ function redrive(page) {
         }))
       )
         return;
-      await travel.begin({
-        ...leaving(vhost, name),
+      await transfer.start({
+        ...shovelDefaults(vhost, name),
         ...(where === 'queue' ? { 'dest-queue': destination } : { 'dest-home': true }),
         ...(rate === '' ? {} : { rate }),
       });
@@ -137,12 +138,12 @@ function redrive(page) {
 
   /** @param {number} count the number of ready messages */
   function contents(count) {
-    if (!homes) return notLoaded();
-    const messages = link(part(vhost, name, 'messages'), plural(count, 'ready message'));
-    const scope = looked < count ? [`the first ${number(looked)} of `, messages] : ['its ', messages];
-    if (!homes.some(isDead))
+    if (!sources) return notLoaded();
+    const messages = link(queueTabHref(vhost, name, 'messages'), plural(count, 'ready message'));
+    const scope = sampled < count ? [`the first ${number(sampled)} of `, messages] : ['its ', messages];
+    if (!sources.some(isDead))
       return h('div', { class: 'empty', 'data-testid': 'no-dead-letters' }, h('p', 'This queue has no dead letters among ', scope, '.'));
-    return [h('p', { class: 'hint' }, 'Source queues of ', scope, ':'), places.show(homes), mayPublish(page, vhost) && start];
+    return [h('p', { class: 'hint' }, 'Source queues of ', scope, ':'), sourceTable.show(sources), mayPublish(page, vhost) && redriveForm];
   }
 
   return async () => {
@@ -152,30 +153,30 @@ function redrive(page) {
         empty('This broker does not support redrive.', link(to.queue(vhost, name), `Move messages from ${name}`)),
       ];
     if (!page.user.can('policymaker')) return [h('h1', 'Dead letters'), empty('Redrive requires the policymaker or administrator tag.')];
-    const [queue, { runs, ran, did, shown }] = await Promise.all([page.api.get(path`queues/${vhost}/${name}`), travel.look()]);
-    if (runs) homes = null;
-    const outdated = !homes || looked !== Math.min(queue.messages_ready, LOOKED);
+    const [queue, { running, ran, summary, shown }] = await Promise.all([page.api.get(path`queues/${vhost}/${name}`), transfer.poll()]);
+    if (running) sources = null;
+    const outdated = !sources || sampled !== Math.min(queue.messages_ready, SAMPLE_SIZE);
     [targets] = await Promise.all([
       page.secondary('dead-letter queues', () => deadLetterQueues(page, queue)),
-      !runs && outdated && page.secondary('dead letters', async () => (homes = await survey())),
+      !running && outdated && page.secondary('dead letters', async () => (sources = await loadSources())),
     ]);
     return [
-      head(page, queue, 'redrive', `Dead letters: ${name}`),
+      queueHeader(page, queue, 'redrive', `Dead letters: ${name}`),
       destination(queue, targets),
       shown,
-      !runs &&
+      !running &&
         ran &&
         h(
           'div',
           { class: 'attention fine', role: 'status', 'data-testid': 'done' },
           h(
             'p',
-            h('strong', did || 'Redrive finished.'),
+            h('strong', summary || 'Redrive finished.'),
             queue.messages_ready > 0 &&
               ` ${plural(queue.messages_ready, 'message')} remaining: new arrivals, or messages without a source queue.`,
           ),
         ),
-      !runs &&
+      !running &&
         h(
           'div',
           { class: 'card' },
@@ -194,7 +195,7 @@ async function deadLetterQueues(page, queue) {
   if (!target) return [];
   const { exchange, key } = target;
   if (exchange === '') return key ? [key] : [];
-  const { queues } = await follow(exchange, { key: key ?? '', headers: {} }, async (name) => {
+  const { queues } = await traceRoute(exchange, { key: key ?? '', headers: {} }, async (name) => {
     const at = path`exchanges/${queue.vhost}/${name}`;
     const found = await page.api.get(at).catch((error) => {
       if (error.status !== 404) throw error;
@@ -219,7 +220,7 @@ function destination(queue, targets) {
       ? h(
           'p',
           'This queue sends its dead letters to ',
-          targets.map((name, at) => [at > 0 && ', ', link(part(queue.vhost, name, 'redrive'), name)]),
+          targets.map((name, at) => [at > 0 && ', ', link(queueTabHref(queue.vhost, name, 'redrive'), name)]),
           '. Inspect and redrive them there.',
         )
       : h(

@@ -3,18 +3,18 @@ import { path } from '../lib/api.js';
 import { confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
-import { journey, leaving } from '../lib/journey.js';
-import { told } from '../lib/moves.js';
-import { empty } from '../lib/parts.js';
-import { another, exists, head } from '../lib/queue.js';
-import { names } from '../lib/rights.js';
-import { HINT, moment } from '../lib/when.js';
+import { trackTransfer, shovelDefaults } from '../lib/transfer.js';
+import { describeCount } from '../lib/moves.js';
+import { empty } from '../lib/components.js';
+import { destinationField, requireQueue, queueHeader } from '../lib/queue.js';
+import { suggestNames } from '../lib/permissions.js';
+import { TIME_HINT, toApiTime } from '../lib/time-input.js';
 
 /** @type {import('../lib/page.js').PageModule} */
 export default { routes: { '#/queues/:vhost/:name/replay': replay } };
 
 /** The time limit for counting matches before the confirmation dialog, ms. */
-const COUNTED_FOR = 3000;
+const COUNT_TIME_LIMIT = 3000;
 /** Each filter: its key in the message browser, its key in a shovel, its label and its hint. @type {[string, string, string, string][]} */
 const FILTERS = [
   ['routing_key', 'routing-key', 'Routing key', 'Optional filter: a pattern such as order.#'],
@@ -23,38 +23,38 @@ const FILTERS = [
 ];
 
 /** Converts a start time to seconds before now, for use as a stream offset. @param {string} since in the API's time format */
-function back(since) {
+function secondsAgo(since) {
   const units = { s: 1, m: 60, h: 3600, d: 86_400 };
   const ago = /^(?:\d+[smhd])+$/.test(since)
     ? [...since.matchAll(/(\d+)([smhd])/g)].reduce((sum, [, count, unit]) => sum + Number(count) * units[/** @type {'s'} */ (unit)], 0)
     : (Date.now() - Number(since)) / 1000;
-  if (!(ago >= 0)) throw new Error(`The start time must be in the past. ${HINT}`);
+  if (!(ago >= 0)) throw new Error(`The start time must be in the past. ${TIME_HINT}`);
   return Math.max(1, Math.ceil(ago));
 }
 
 /** @param {import('../lib/page.js').Page} page */
 function replay(page) {
   const { vhost, name } = page.params;
-  const travel = journey(page, vhost, `replay ${name}`);
+  const transfer = trackTransfer(page, vhost, `replay ${name}`);
 
   /** Returns the number of messages that would be replayed, as text. @param {Record<string, any>} filters */
-  async function matching(filters) {
-    const begun = Date.now();
+  async function countMatches(filters) {
+    const startedAt = Date.now();
     for (let [skip, sum] = [0, 0]; ;) {
       const query = { ...filters, count: 1000, skip, truncate: 0 };
       const { items, next } = await page.api.get(path`leveret/queues/${vhost}/${name}/messages`, query);
       sum += items.length;
-      if (next === null || Date.now() - begun > COUNTED_FOR) return told(sum, next === null);
+      if (next === null || Date.now() - startedAt > COUNT_TIME_LIMIT) return describeCount(sum, next === null);
       skip = next;
     }
   }
 
-  const ask = form({
+  const replayForm = form({
     id: 'replay',
     submit: 'Replay…',
     keep: true,
     fields: [
-      { name: 'since', label: 'Published since', value: '1h', hint: `${HINT} Leave empty to replay the whole stream.` },
+      { name: 'since', label: 'Published since', value: '1h', hint: `${TIME_HINT} Leave empty to replay the whole stream.` },
       {
         name: 'where',
         label: 'Send copies to',
@@ -64,12 +64,12 @@ function replay(page) {
           ['exchange', 'An exchange, keeping the routing keys'],
         ],
       },
-      another(page, vhost, name, { when: ({ where }) => where === 'queue' }),
+      destinationField(page, vhost, name, { when: ({ where }) => where === 'queue' }),
       {
         name: 'exchange',
         label: 'Exchange',
         required: true,
-        suggest: names(page, path`exchanges/${vhost}`),
+        suggest: suggestNames(page, path`exchanges/${vhost}`),
         when: ({ where }) => where === 'exchange',
       },
       ...FILTERS.map(([id, , label, hint]) => ({ name: id, label, hint })),
@@ -82,20 +82,20 @@ function replay(page) {
       },
     ],
     send: async ({ since, where, to, exchange, rate, ...typed }) => {
-      const from = since.trim() === '' ? undefined : moment(since);
-      const offset = from === undefined ? 'first' : `${back(from)}s`;
-      if (where === 'queue') await exists(page, vhost, to);
+      const from = since.trim() === '' ? undefined : toApiTime(since);
+      const offset = from === undefined ? 'first' : `${secondsAgo(from)}s`;
+      if (where === 'queue') await requireQueue(page, vhost, to);
       else await page.api.get(path`exchanges/${vhost}/${exchange}`, { columns: 'name' });
-      const chosen = FILTERS.filter(([id]) => typed[id]);
-      const some = await matching({ since: from, ...Object.fromEntries(chosen.map(([id]) => [id, typed[id]])) });
+      const activeFilters = FILTERS.filter(([id]) => typed[id]);
+      const countText = await countMatches({ since: from, ...Object.fromEntries(activeFilters.map(([id]) => [id, typed[id]])) });
       const target = where === 'queue' ? to : `the exchange ${exchange}`;
-      const text = [h('p', h('strong', some), ` will be copied to ${target}.`), h('p', `${name} is not changed.`)];
+      const text = [h('p', h('strong', countText), ` will be copied to ${target}.`), h('p', `${name} is not changed.`)];
       if (!(await confirm({ title: `Replay into ${target}?`, text, action: 'Replay' }))) return;
-      await travel.begin({
-        ...leaving(vhost, name),
+      await transfer.start({
+        ...shovelDefaults(vhost, name),
         'src-consumer-args': { 'x-stream-offset': offset },
         ...(where === 'queue' ? { 'dest-queue': to } : { 'dest-exchange': exchange }),
-        ...(chosen.length > 0 ? { filter: Object.fromEntries(chosen.map(([id, key]) => [key, typed[id]])) } : {}),
+        ...(activeFilters.length > 0 ? { filter: Object.fromEntries(activeFilters.map(([id, key]) => [key, typed[id]])) } : {}),
         ...(rate === '' ? {} : { rate }),
       });
     },
@@ -104,15 +104,15 @@ function replay(page) {
   return async () => {
     if (!page.leveret || !page.user.can('policymaker'))
       return [h('h1', 'Replay'), empty('Replay requires a Leveret broker and the policymaker or administrator tag.')];
-    const [queue, { runs, did, shown }] = await Promise.all([
+    const [queue, { running, summary, shown }] = await Promise.all([
       page.api.get(path`queues/${vhost}/${name}`, { columns: 'name,vhost,type,messages' }),
-      travel.look(),
+      transfer.poll(),
     ]);
     return [
-      head(page, queue, 'replay', `Replay ${name}`),
+      queueHeader(page, queue, 'replay', `Replay ${name}`),
       shown,
-      did && h('div', { class: 'attention fine', role: 'status', 'data-testid': 'replayed' }, h('p', h('strong', did))),
-      !runs && h('div', { class: 'card' }, queue.messages === 0 ? empty('The stream is empty.') : ask),
+      summary && h('div', { class: 'attention fine', role: 'status', 'data-testid': 'replayed' }, h('p', h('strong', summary))),
+      !running && h('div', { class: 'card' }, queue.messages === 0 ? empty('The stream is empty.') : replayForm),
     ];
   };
 }

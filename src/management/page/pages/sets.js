@@ -2,7 +2,7 @@
 import { h } from '../lib/dom.js';
 import { age, bytes, number } from '../lib/format.js';
 import { outage } from '../lib/outage.js';
-import { badge, empty, link, to } from '../lib/parts.js';
+import { badge, empty, link, to } from '../lib/components.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -16,19 +16,19 @@ export default {
 };
 
 /** A follower that lags by this many log entries is highlighted. */
-const FAR = 1000;
+const HIGH_LAG = 1000;
 
 /** The lag of the slowest reachable member. @param {any} set */
 const lag = (set) => Math.max(0, ...set.members.map((/** @type {any} */ one) => one.entries_behind ?? 0));
 
 /** @param {any} member */
-function member({ node, state, entries_behind: behind, silent_ms: silent }) {
+function member({ node, state, entries_behind: behind, silent_ms: unreachableMs }) {
   const bad = state === 'away';
-  const far = behind >= FAR;
+  const lagging = behind >= HIGH_LAG;
   const words = [
     state === 'leader' ? '' : bad ? 'down' : state,
     behind > 0 && `${number(behind)} behind`,
-    bad && silent > 0 && `unreachable for ${age(silent)}`,
+    bad && unreachableMs > 0 && `unreachable for ${age(unreachableMs)}`,
   ].filter(Boolean);
   return h(
     'li',
@@ -37,7 +37,7 @@ function member({ node, state, entries_behind: behind, silent_ms: silent }) {
     ' ',
     badge(
       state === 'leader' ? 'leader' : words.join(', '),
-      bad ? 'bad' : far || state !== 'follower' ? (state === 'leader' ? 'good' : 'warn') : '',
+      bad ? 'bad' : lagging || state !== 'follower' ? (state === 'leader' ? 'good' : 'warn') : '',
     ),
   );
 }

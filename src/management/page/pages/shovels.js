@@ -4,8 +4,8 @@ import { act, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { number, plural } from '../lib/format.js';
-import { args, badge, empty, facts, link, section, to } from '../lib/parts.js';
-import { names } from '../lib/rights.js';
+import { args, badge, empty, facts, link, section, to } from '../lib/components.js';
+import { suggestNames } from '../lib/permissions.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -18,14 +18,14 @@ export default {
     { label: 'Shovel Status', href: '#/shovels', group: 'Admin', order: 50, tag: 'monitoring' },
     { label: 'Shovel Management', href: '#/dynamic-shovels', group: 'Admin', order: 60, tag: 'policymaker' },
   ],
-  routes: { '#/shovels': status, '#/dynamic-shovels': management, '#/dynamic-shovels/:vhost/:name': one },
+  routes: { '#/shovels': status, '#/dynamic-shovels': management, '#/dynamic-shovels/:vhost/:name': shovelPage },
 };
 
 /** @param {string} vhost @param {string} name */
 const address = (vhost, name) => `#/${path`dynamic-shovels/${vhost}/${name}`}`;
 
 /** Removes the passwords from URIs. @param {unknown} uri one or a list */
-const masked = (uri) => [uri].flat().map((one_) => String(one_ ?? '').replace(/^(\w+:\/\/[^:/@]*):[^@/]*@/, '$1@'));
+const masked = (uri) => [uri].flat().map((entry) => String(entry ?? '').replace(/^(\w+:\/\/[^:/@]*):[^@/]*@/, '$1@'));
 
 /** @param {any} row */
 const stateOf = (row) =>
@@ -43,7 +43,7 @@ const problem = ({ reason, warning }) => (reason || warning) && h('p', { class: 
  * @param {'src' | 'dest'} end
  * @param {string} [vhost] the local virtual host to link to
  */
-function place(value, end, vhost) {
+function describeEndpoint(value, end, vhost) {
   if (!value) return '';
   /** @param {string} key */
   const of = (key) => value[`${end}-${key}`] ?? value[`${end}_${key}`];
@@ -61,7 +61,7 @@ function place(value, end, vhost) {
 }
 
 /** Returns the local virtual host that a URI refers to, or undefined if the URI names a host. @param {unknown} uri @param {string} own */
-function here(uri, own) {
+function localVhost(uri, own) {
   const first = String([uri].flat()[0] ?? '');
   const found = /^amqp:\/\/(?:\/(.*?))?(?:\?.*)?$/.exec(first);
   if (!found) return undefined;
@@ -74,7 +74,7 @@ function status(page) {
   /** @type {Map<string, any>} */
   let values = new Map();
   /** Falls back to the definition, because the status of a stopped shovel has no source or destination. @param {any} row */
-  const defined = (row) => (row.src_uri ? row : values.get(`${row.vhost}/${row.name}`));
+  const withEndpoints = (row) => (row.src_uri ? row : values.get(`${row.vhost}/${row.name}`));
   /** @param {any} row */
   const restart = async (row) => {
     await act(() => page.api.delete(path`shovels/vhost/${row.vhost}/${row.name}/restart`), `Restarting shovel ${row.name}.`);
@@ -92,8 +92,8 @@ function status(page) {
       },
       { id: 'node', label: 'Node', hidden: true },
       { id: 'state', label: 'State', show: (row) => [stateOf(row), problem(row)] },
-      { id: 'src', label: 'Source', value: (row) => text(place(defined(row), 'src')) },
-      { id: 'dest', label: 'Destination', value: (row) => text(place(defined(row), 'dest')) },
+      { id: 'src', label: 'Source', value: (row) => text(describeEndpoint(withEndpoints(row), 'src')) },
+      { id: 'dest', label: 'Destination', value: (row) => text(describeEndpoint(withEndpoints(row), 'dest')) },
       { id: 'src_uri', label: 'Source URI', hidden: true },
       { id: 'dest_uri', label: 'Destination URI', hidden: true },
       { id: 'forwarded', label: 'Forwarded', group: 'Messages', number: true },
@@ -120,7 +120,7 @@ function status(page) {
   });
   return async () => {
     const [rows, known] = await Promise.all([page.api.maybe(page.within('shovels')), may ? page.api.get('parameters/shovel') : []]);
-    values = new Map(known.map((/** @type {any} */ one_) => [`${one_.vhost}/${one_.name}`, one_.value]));
+    values = new Map(known.map((/** @type {any} */ entry) => [`${entry.vhost}/${entry.name}`, entry.value]));
     return [
       h('h1', 'Shovel Status'),
       rows ? list.show(rows) : empty('Shovel status is unavailable: the rabbitmq_shovel_management plugin is not enabled.'),
@@ -137,11 +137,11 @@ function management(page) {
   /** @param {any[]} chosen */
   const remove = async (chosen) => {
     const action = `Delete ${plural(chosen.length, 'shovel')}`;
-    const what = [
+    const message = [
       h('p', chosen.map((row) => row.name).join(', ')),
       h('p', 'The shovels will stop. Messages not yet moved stay at the source.'),
     ];
-    if (!(await confirm({ title: `${action}?`, text: what, action }))) return false;
+    if (!(await confirm({ title: `${action}?`, text: message, action }))) return false;
     return act(async () => {
       for (const { vhost, name } of chosen) await page.api.delete(path`parameters/shovel/${vhost}/${name}`);
     }, 'Shovels deleted.');
@@ -152,9 +152,19 @@ function management(page) {
     columns: [
       { id: 'vhost', label: 'Virtual host', hidden: page.vhosts.length < 2 || page.vhost !== '' },
       { id: 'name', label: 'Name', show: (row) => link(address(row.vhost, row.name), row.name) },
-      { id: 'src', label: 'Source', value: (row) => text(place(row.value, 'src')), show: (row) => place(row.value, 'src') },
+      {
+        id: 'src',
+        label: 'Source',
+        value: (row) => text(describeEndpoint(row.value, 'src')),
+        show: (row) => describeEndpoint(row.value, 'src'),
+      },
       { id: 'src-uri', label: 'Source URI', value: (row) => masked(row.value['src-uri']).join(' ') },
-      { id: 'dest', label: 'Destination', value: (row) => text(place(row.value, 'dest')), show: (row) => place(row.value, 'dest') },
+      {
+        id: 'dest',
+        label: 'Destination',
+        value: (row) => text(describeEndpoint(row.value, 'dest')),
+        show: (row) => describeEndpoint(row.value, 'dest'),
+      },
       { id: 'dest-uri', label: 'Destination URI', value: (row) => masked(row.value['dest-uri']).join(' ') },
       { id: 'value.reconnect-delay', label: 'Reconnect delay', number: true, hidden: true },
       { id: 'value.ack-mode', label: 'Ack mode', hidden: true },
@@ -175,22 +185,22 @@ function management(page) {
 }
 
 /** The form fields for a shovel's source or destination. @param {Page} page @param {'src' | 'dest'} end @returns {Field[]} */
-function ends(page, end) {
+function endpointFields(page, end) {
   const source = end === 'src';
-  const words = source ? 'Source' : 'Destination';
+  const side = source ? 'Source' : 'Destination';
   /** @param {string} kind */
   const is = (kind) => (/** @type {Values} */ typed) => typed[`${end}-kind`] === kind;
   return [
     {
       name: `${end}-uri`,
-      label: `${words} URI`,
+      label: `${side} URI`,
       required: true,
       value: 'amqp://',
       hint: source ? 'Use amqp:// for this broker, or amqp://user:password@host/vhost for a remote one (amqps:// for TLS).' : undefined,
     },
     {
       name: `${end}-kind`,
-      label: words,
+      label: side,
       kind: 'select',
       options: [
         ['queue', 'Queue'],
@@ -198,12 +208,12 @@ function ends(page, end) {
         ...(!source && page.leveret ? [/** @type {[string, string]} */ (['home', 'Each dead letter’s source queue (redrive)'])] : []),
       ],
     },
-    { name: `${end}-queue`, label: `${words} queue`, required: true, suggest: names(page, page.within('queues')), when: is('queue') },
+    { name: `${end}-queue`, label: `${side} queue`, required: true, suggest: suggestNames(page, page.within('queues')), when: is('queue') },
     {
       name: `${end}-exchange`,
-      label: `${words} exchange`,
+      label: `${side} exchange`,
       required: source,
-      suggest: names(page, page.within('exchanges')),
+      suggest: suggestNames(page, page.within('exchanges')),
       when: is('exchange'),
       hint: source ? undefined : 'Leave empty to use each message’s original exchange.',
     },
@@ -224,8 +234,8 @@ const edit = (page) =>
     fields: [
       { name: 'vhost', label: 'Virtual host', kind: 'select', options: page.vhosts, value: page.vhost || page.vhosts[0] },
       { name: 'name', label: 'Name', required: true },
-      ...ends(page, 'src'),
-      ...ends(page, 'dest'),
+      ...endpointFields(page, 'src'),
+      ...endpointFields(page, 'dest'),
       {
         name: 'src-delete-after',
         label: 'Auto-delete',
@@ -260,14 +270,14 @@ const edit = (page) =>
       { name: 'dest-add-forward-headers', label: 'Add forwarding headers', kind: 'check' },
     ],
     send: async ({ vhost, name, 'src-kind': from, 'dest-kind': where, ...typed }) => {
-      const there = await page.api.get(path`parameters/shovel/${vhost}/${name}`).catch((error) => {
+      const existing = await page.api.get(path`parameters/shovel/${vhost}/${name}`).catch((error) => {
         if (error.status !== 404) throw error;
       });
-      if (there) throw new Error(`Shovel ${name} already exists in ${vhost}.`);
+      if (existing) throw new Error(`Shovel ${name} already exists in ${vhost}.`);
       const value = {
         'src-protocol': 'amqp091',
         'dest-protocol': 'amqp091',
-        ...Object.fromEntries(Object.entries(typed).filter(([, one_]) => one_ !== '')),
+        ...Object.fromEntries(Object.entries(typed).filter(([, entry]) => entry !== '')),
         ...(where === 'home' ? { 'dest-home': true } : {}),
       };
       await page.api.put(path`parameters/shovel/${vhost}/${name}`, { component: 'shovel', vhost, name, value });
@@ -281,13 +291,13 @@ const edit = (page) =>
   });
 
 /** @param {Page} page */
-function one(page) {
+function shovelPage(page) {
   const { vhost, name } = page.params;
   const at = path`parameters/shovel/${vhost}/${name}`;
   const remove = async () => {
-    const what = 'The shovel will stop. Messages not yet moved stay at the source.';
+    const message = 'The shovel will stop. Messages not yet moved stay at the source.';
     if (
-      (await confirm({ title: `Delete ${name}?`, text: what, action: 'Delete shovel' })) &&
+      (await confirm({ title: `Delete ${name}?`, text: message, action: 'Delete shovel' })) &&
       (await act(() => page.api.delete(at), `Shovel ${name} deleted.`))
     )
       page.go('#/dynamic-shovels');
@@ -313,9 +323,9 @@ function one(page) {
           'div',
           { class: 'columns' },
           facts([
-            ['Source', place(value, 'src', here(value['src-uri'], vhost))],
+            ['Source', describeEndpoint(value, 'src', localVhost(value['src-uri'], vhost))],
             ['Source URI', masked(value['src-uri']).join(' ')],
-            ['Destination', place(value, 'dest', here(value['dest-uri'], vhost))],
+            ['Destination', describeEndpoint(value, 'dest', localVhost(value['dest-uri'], vhost))],
             ['Destination URI', masked(value['dest-uri']).join(' ')],
           ]),
           facts([

@@ -3,10 +3,10 @@ import { path } from '../lib/api.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { age, bytes, date } from '../lib/format.js';
-import { args, badge, empty, link, to } from '../lib/parts.js';
-import { own, without } from '../lib/message.js';
+import { args, badge, empty, link, to } from '../lib/components.js';
+import { publishedHeaders, without } from '../lib/message.js';
 import { table } from '../lib/table.js';
-import { HINT, moment, typed } from '../lib/when.js';
+import { TIME_HINT, toApiTime, toInputText } from '../lib/time-input.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
 /** @typedef {import('../lib/dom.js').Child} Child */
@@ -53,10 +53,10 @@ const clock = new Intl.DateTimeFormat(undefined, {
 
 /** @param {Page} page */
 function trace(page) {
-  const given = Object.fromEntries(page.query);
-  const vhost = given.vhost ?? (page.vhost || (page.vhosts.includes('/') ? '/' : (page.vhosts[0] ?? '/')));
+  const parameters = Object.fromEntries(page.query);
+  const vhost = parameters.vhost ?? (page.vhost || (page.vhosts.includes('/') ? '/' : (page.vhosts[0] ?? '/')));
   /** A search that identifies messages shows their full timelines. Any other search shows a list of events. */
-  const named = ['message_id', 'correlation_id', 'header', 'receipt', 'uid'].some((key) => given[key]);
+  const byMessage = ['message_id', 'correlation_id', 'header', 'receipt', 'uid'].some((key) => parameters[key]);
   /** The result of the last search. @type {{ items: Event[], next: number | null, incomplete?: boolean } | null} */
   let found = null;
 
@@ -75,10 +75,14 @@ function trace(page) {
             { name: 'vhost', label: 'Virtual host', kind: 'select', options: page.vhosts, value: vhost },
           ])
         : []),
-      ...FIELDS.map(([name, label]) => ({ name, label, value: TIMES.includes(name) ? typed(given[name] ?? '') : given[name] })),
+      ...FIELDS.map(([name, label]) => ({
+        name,
+        label,
+        value: TIMES.includes(name) ? toInputText(parameters[name] ?? '') : parameters[name],
+      })),
     ],
     send: async (values) => {
-      const next = address({ ...values, since: moment(values.since), until: moment(values.until) });
+      const next = address({ ...values, since: toApiTime(values.since), until: toApiTime(values.until) });
       if (next !== (location.hash || '#/trace')) return page.go(next);
       found = null;
       page.refresh();
@@ -86,19 +90,19 @@ function trace(page) {
   });
   search.classList.add('inline');
   for (const [name, , example] of FIELDS) search.querySelector(`[name=${name}]`)?.setAttribute('placeholder', example);
-  for (const name of TIMES) search.querySelector(`[name=${name}]`)?.setAttribute('title', HINT);
+  for (const name of TIMES) search.querySelector(`[name=${name}]`)?.setAttribute('title', TIME_HINT);
 
   const list = eventTable(page, vhost, (uid) => address({ vhost, uid }));
 
   return async () => {
     if (!found) {
       found = /** @type {NonNullable<typeof found>} */ (
-        page.leveret ? await page.api.maybe(path`leveret/trace/${vhost}`, without(given, 'vhost')) : null
+        page.leveret ? await page.api.maybe(path`leveret/trace/${vhost}`, without(parameters, 'vhost')) : null
       );
       if (!found) return [h('h1', 'Trace'), empty('This broker does not support message tracing.')];
     }
     const { items, next, incomplete } = found;
-    const lives = named ? grouped(items) : [];
+    const timelines = byMessage ? grouped(items) : [];
     return [
       h('h1', 'Trace'),
       h(
@@ -109,7 +113,7 @@ function trace(page) {
           ? next !== null
             ? empty('No events found so far. Continue the search to scan the rest of the trace.')
             : empty(
-                named ? 'No traced message matches.' : given.since ? 'No events in this period.' : 'No events in the last hour.',
+                byMessage ? 'No traced message matches.' : parameters.since ? 'No events in this period.' : 'No events in the last hour.',
                 h(
                   'p',
                   { class: 'hint' },
@@ -117,14 +121,14 @@ function trace(page) {
                     'true as a queue argument, exchange argument or message header, or apply a policy with the trace key.',
                 ),
               )
-          : !named && list.show(items),
+          : !byMessage && list.show(items),
       ),
-      lives.map(([uid, events]) => life(vhost, uid, events, address({ vhost, uid }))),
+      timelines.map(([uid, events]) => timeline(vhost, uid, events, address({ vhost, uid }))),
       incomplete && h('p', { class: 'hint' }, 'Some events are not shown. Open a message to see its full timeline.'),
       next !== null &&
         h(
           'p',
-          link(address({ ...given, vhost, since: next }), items.length === 0 ? 'Continue search ›' : 'Next ›'),
+          link(address({ ...parameters, vhost, since: next }), items.length === 0 ? 'Continue search ›' : 'Next ›'),
           h('span', { class: 'hint' }, ` from ${date(next)}`),
         ),
     ];
@@ -134,17 +138,17 @@ function trace(page) {
 /** Groups events by message, in publish order. @param {Event[]} events @returns {[string, Event[]][]} */
 function grouped(events) {
   /** @type {Map<string, Event[]>} */
-  const lives = new Map();
+  const timelines = new Map();
   for (const event of events) {
-    const known = lives.get(event.uid);
+    const known = timelines.get(event.uid);
     if (known) known.push(event);
-    else lives.set(event.uid, [event]);
+    else timelines.set(event.uid, [event]);
   }
-  return [...lives];
+  return [...timelines];
 }
 
 /** The current state of a message in each queue. @param {Event[]} events @returns {[string, string, 'good' | 'warn' | 'bad' | ''][]} */
-function places(events) {
+function queueStates(events) {
   /** @type {Map<string, [string, 'good' | 'warn' | 'bad' | '']>} */
   const at = new Map();
   for (const { event, queue = '', queues = [], lease, reason } of events) {
@@ -162,7 +166,7 @@ function places(events) {
 }
 
 /** @param {string} vhost @param {string} uid @param {Event[]} events @param {string} address the route of this message's own timeline */
-function life(vhost, uid, events, address) {
+function timeline(vhost, uid, events, address) {
   const first = events.find((event) => event.event === 'published') ?? events[0];
   const { headers, ...properties } = first.properties ?? {};
   return h(
@@ -176,21 +180,21 @@ function life(vhost, uid, events, address) {
       h(
         'span',
         { class: 'tools' },
-        places(events).map(([queue, state, tone]) => badge(`${queue} ${state}`, tone)),
+        queueStates(events).map(([queue, state, tone]) => badge(`${queue} ${state}`, tone)),
       ),
     ),
     h(
       'ol',
       { class: 'life' },
       events.map((event, at) => {
-        const [tone, text] = told(vhost, event);
+        const [tone, text] = describeEvent(vhost, event);
         const before = events[at - 1];
         return h(
           'li',
           { key: at, class: tone },
           h('time', { datetime: new Date(event.time).toISOString() }, clock.format(event.time)),
           h('span', { class: 'hint' }, before && event.time > before.time && `+${step(event.time - before.time)}`),
-          h('div', h('p', text), h('p', { class: 'hint' }, who(event))),
+          h('div', h('p', text), h('p', { class: 'hint' }, eventDetails(event))),
         );
       }),
     ),
@@ -199,53 +203,53 @@ function life(vhost, uid, events, address) {
         'details',
         { class: 'more' },
         h('summary', 'Properties and headers'),
-        h('div', { class: 'columns' }, args(properties) || h('p', { class: 'hint' }, 'No properties'), args(own(headers))),
+        h('div', { class: 'columns' }, args(properties) || h('p', { class: 'hint' }, 'No properties'), args(publishedHeaders(headers))),
       ),
   );
 }
 
 /** @param {string} vhost @param {string[]} queues @returns {Child} */
-const places_ = (vhost, queues) => queues.map((queue, at) => [at > 0 && ', ', link(to.queue(vhost, queue), queue)]);
+const queueLinks = (vhost, queues) => queues.map((queue, at) => [at > 0 && ', ', link(to.queue(vhost, queue), queue)]);
 
 /** @param {number} ms */
 const step = (ms) => (ms < 1000 || ms >= 60_000 ? age(ms) : `${(ms / 1000).toFixed(1)} s`);
 
 /** Returns the tone and description of an event. @param {string} vhost @param {Event} event @returns {[string, Child]} */
-function told(vhost, event) {
+function describeEvent(vhost, event) {
   const { queue = '', queues = [], exchange = '', routing_key: key = '', reason, consumer_tag: tag, leased_until: until } = event;
-  const here = queue && link(to.queue(vhost, queue), queue);
+  const queueLink = queue && link(to.queue(vhost, queue), queue);
   const route = [
     exchange ? ['exchange ', link(to.exchange(vhost, exchange), exchange)] : 'the default exchange',
     ' with routing key ',
     h('code', key),
-    queues.length > 0 ? [', routed to ', places_(vhost, queues)] : ', not routed to any queue',
+    queues.length > 0 ? [', routed to ', queueLinks(vhost, queues)] : ', not routed to any queue',
   ];
   /** @type {Record<string, [string, Child]>} */
   const texts = {
     published: [queues.length > 0 ? '' : 'bad', [h('strong', 'Published'), ' to ', route]],
     returned: ['bad', [h('strong', 'Returned'), ` to its publisher: ${reason}`]],
     refused: ['bad', [h('strong', 'Refused'), `: ${reason}`]],
-    delivered: ['', [h('strong', event.redelivered ? 'Redelivered' : 'Delivered'), ' from ', here, tag && [' to ', h('code', tag)]]],
+    delivered: ['', [h('strong', event.redelivered ? 'Redelivered' : 'Delivered'), ' from ', queueLink, tag && [' to ', h('code', tag)]]],
     extended: ['', [h('strong', 'Lease extended'), ' by its consumer', until && `, until ${clock.format(until)}`]],
-    acked: ['good', [h('strong', 'Acknowledged'), ' in ', here]],
-    settled: ['good', [h('strong', 'Settled'), ' by its receipt in ', here]],
-    requeued: ['warn', [h('strong', 'Requeued'), ' to ', here, ' by its consumer']],
-    rejected: ['bad', [h('strong', 'Rejected'), ' in ', here, ' by its consumer']],
-    released: ['warn', [h('strong', 'Requeued'), ' to ', here, ': its consumer disconnected']],
-    'lease-expired': ['warn', [h('strong', 'Requeued'), ' to ', here, ': the lease expired']],
-    'dead-lettered': ['bad', [h('strong', 'Dead-lettered'), ' in ', here, ` (${reason}) and republished to `, route]],
-    expired: ['bad', [h('strong', 'Expired'), ' in ', here]],
-    purged: ['bad', [h('strong', 'Purged'), ' from ', here]],
-    moved: ['', [h('strong', 'Moved'), ' with ', here, `, ${reason}`]],
-    rewound: ['', [h('strong', reason === 'undo' ? 'Rewind undone' : 'Rewound'), ' in ', here]],
-    read: ['', [h('strong', 'Read'), ' from the retained messages of ', here]],
+    acked: ['good', [h('strong', 'Acknowledged'), ' in ', queueLink]],
+    settled: ['good', [h('strong', 'Settled'), ' by its receipt in ', queueLink]],
+    requeued: ['warn', [h('strong', 'Requeued'), ' to ', queueLink, ' by its consumer']],
+    rejected: ['bad', [h('strong', 'Rejected'), ' in ', queueLink, ' by its consumer']],
+    released: ['warn', [h('strong', 'Requeued'), ' to ', queueLink, ': its consumer disconnected']],
+    'lease-expired': ['warn', [h('strong', 'Requeued'), ' to ', queueLink, ': the lease expired']],
+    'dead-lettered': ['bad', [h('strong', 'Dead-lettered'), ' in ', queueLink, ` (${reason}) and republished to `, route]],
+    expired: ['bad', [h('strong', 'Expired'), ' in ', queueLink]],
+    purged: ['bad', [h('strong', 'Purged'), ' from ', queueLink]],
+    moved: ['', [h('strong', 'Moved'), ' with ', queueLink, `, ${reason}`]],
+    rewound: ['', [h('strong', reason === 'undo' ? 'Rewind undone' : 'Rewound'), ' in ', queueLink]],
+    read: ['', [h('strong', 'Read'), ' from the retained messages of ', queueLink]],
   };
   // A newer broker may report event types that this UI does not know.
-  return texts[event.event] ?? ['', [h('strong', event.event), here && [' in ', here]]];
+  return texts[event.event] ?? ['', [h('strong', event.event), queueLink && [' in ', queueLink]]];
 }
 
 /** @param {Event} event */
-const who = ({ user, client, connection, payload_bytes: size, node, implied }) =>
+const eventDetails = ({ user, client, connection, payload_bytes: size, node, implied }) =>
   [user, client, connection, size !== undefined && bytes(size), node, implied && 'inferred from its deadline'].filter(Boolean).join(' · ');
 
 /** The table of events across messages. @param {Page} page @param {string} vhost @param {(uid: string) => string} address */
@@ -256,12 +260,12 @@ const eventTable = (page, vhost, address) =>
     key: (row) => `${row.time} ${row.uid} ${row.event} ${row.queue} ${row.lease} ${row.node}`,
     columns: [
       { id: 'time', label: 'Time', time: true, show: (row) => h('span', { title: date(row.time) }, clock.format(row.time)) },
-      { id: 'event', label: 'Event', show: (row) => badge(row.event, /** @type {any} */ (told(vhost, row)[0])) },
+      { id: 'event', label: 'Event', show: (row) => badge(row.event, /** @type {any} */ (describeEvent(vhost, row)[0])) },
       {
         id: 'queue',
         label: 'Queue',
         value: (row) => row.queue ?? row.queues?.join(', '),
-        show: (row) => places_(vhost, row.queue ? [row.queue] : (row.queues ?? [])),
+        show: (row) => queueLinks(vhost, row.queue ? [row.queue] : (row.queues ?? [])),
       },
       { id: 'exchange', label: 'Exchange' },
       { id: 'routing_key', label: 'Routing key', show: (row) => row.routing_key && h('code', row.routing_key) },

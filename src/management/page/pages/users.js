@@ -4,10 +4,10 @@ import { act, actEach, confirm, open } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { number, plural } from '../lib/format.js';
-import { limited, limits } from '../lib/limits.js';
-import { badge, copy, facts, link, section } from '../lib/parts.js';
+import { describeLimits, limitsForm } from '../lib/limits.js';
+import { badge, copy, facts, link, section } from '../lib/components.js';
 import { base64 } from '../lib/payload.js';
-import { rights } from '../lib/rights.js';
+import { permissionsEditor } from '../lib/permissions.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -16,7 +16,7 @@ import { table } from '../lib/table.js';
 /** @type {import('../lib/page.js').PageModule} */
 export default {
   nav: [{ label: 'Users', href: '#/users', group: 'Admin', order: 10, tag: 'administrator', key: 'u' }],
-  routes: { '#/users': list, '#/users/:name': one },
+  routes: { '#/users': list, '#/users/:name': userPage },
 };
 
 /** @type {[string, string][]} */
@@ -43,9 +43,9 @@ const hasPassword = (user) => (user.password_hash ? 'yes' : 'no');
 /** @param {Page} page */
 function list(page) {
   /** @type {Map<string, string[]>} */
-  let reach = new Map();
+  let vhostsByUser = new Map();
   /** @param {any} user */
-  const vhosts = (user) => reach.get(user.name) ?? [];
+  const vhosts = (user) => vhostsByUser.get(user.name) ?? [];
   const users = table(page, {
     id: 'users',
     label: 'users',
@@ -63,7 +63,7 @@ function list(page) {
           return all.length > 5 ? `${all.slice(0, 5).join(', ')} and ${number(all.length - 5)} more` : all.join(', ');
         },
       },
-      { id: 'limits', label: 'Limits', value: (user) => limited('user', user.limits), hidden: true },
+      { id: 'limits', label: 'Limits', value: (user) => describeLimits('user', user.limits), hidden: true },
       { id: 'password', label: 'Has password', value: hasPassword },
     ],
     actions: [{ label: 'Delete', danger: true, run: remove }],
@@ -86,7 +86,7 @@ function list(page) {
     );
   }
 
-  const hash = hashing(page);
+  const hash = hashForm(page);
   const add = form({
     id: 'add-user',
     submit: 'Add user',
@@ -100,11 +100,11 @@ function list(page) {
       tagField(''),
     ],
     send: async ({ name, tags, ...secret }) => {
-      const there = await page.api.get(path`users/${name}`).catch((error) => {
+      const existing = await page.api.get(path`users/${name}`).catch((error) => {
         if (error.status !== 404) throw error;
       });
       // A PUT would overwrite the existing user's password.
-      if (there) throw new Error(`User ${name} already exists.`);
+      if (existing) throw new Error(`User ${name} already exists.`);
       await page.api.put(path`users/${name}`, { tags, ...secretOf(secret) });
       page.refresh();
       return ['User ', link(address(name), name), ' added. Next, set a permission so that clients can connect.'];
@@ -113,8 +113,8 @@ function list(page) {
 
   return async () => {
     const [all, permissions] = await Promise.all([page.api.get('users'), page.api.get('permissions')]);
-    reach = new Map();
-    for (const { user, vhost } of permissions) reach.set(user, [...(reach.get(user) ?? []), vhost]);
+    vhostsByUser = new Map();
+    for (const { user, vhost } of permissions) vhostsByUser.set(user, [...(vhostsByUser.get(user) ?? []), vhost]);
     return [
       h('div', { class: 'title' }, h('h1', 'Users')),
       users.show(all),
@@ -134,7 +134,7 @@ async function hashOf(page, password) {
 }
 
 /** @param {Page} page */
-const hashing = (page) =>
+const hashForm = (page) =>
   form({
     id: 'hash',
     submit: 'Hash',
@@ -148,13 +148,13 @@ const hashing = (page) =>
       },
     ],
     send: async ({ password }) => {
-      const made = await hashOf(page, password);
+      const hash = await hashOf(page, password);
       await open('Password hash', (close) => [
-        h('p', h('code', { 'data-testid': 'hash' }, made)),
+        h('p', h('code', { 'data-testid': 'hash' }, hash)),
         h(
           'div',
           { class: 'buttons' },
-          h('button', { onclick: () => act(() => copy(made), 'Hash copied.') }, 'Copy'),
+          h('button', { onclick: () => act(() => copy(hash), 'Hash copied.') }, 'Copy'),
           h('button', { class: 'primary', onclick: close }, 'Close'),
         ),
       ]);
@@ -206,16 +206,16 @@ function toggle(event, tag) {
   const field = /** @type {HTMLElement} */ (event.target).closest('.field');
   const input = /** @type {HTMLInputElement} */ (field?.querySelector('input'));
   const tags = tagsOf({ tags: input.value.replaceAll(' ', '') });
-  input.value = (tags.includes(tag) ? tags.filter((one_) => one_ !== tag) : [...tags, tag]).join(', ');
+  input.value = (tags.includes(tag) ? tags.filter((entry) => entry !== tag) : [...tags, tag]).join(', ');
   input.dispatchEvent(new Event('input', { bubbles: true }));
 }
 
 /** @param {Page} page */
-function one(page) {
+function userPage(page) {
   const { name } = page.params;
   const at = path`users/${name}`;
-  const permissions = rights(page, { user: name });
-  const topics = rights(page, { user: name, topics: true });
+  const permissions = permissionsEditor(page, { user: name });
+  const topics = permissionsEditor(page, { user: name, topics: true });
   /** @type {HTMLElement | undefined} */
   let update;
   /** @type {HTMLElement | undefined} */
@@ -223,7 +223,7 @@ function one(page) {
 
   const remove = async () => {
     const open = await page.api.get('connections', { columns: 'user' });
-    const count = open.filter((/** @type {any} */ one_) => one_.user === name).length;
+    const count = open.filter((/** @type {any} */ entry) => entry.user === name).length;
     const text = [
       h('p', count > 0 ? [h('strong', plural(count, 'connection')), ' of this user will be closed.'] : 'This user has no connections.'),
       h('p', 'The queues and exchanges that this user declared are kept.'),
@@ -242,8 +242,8 @@ function one(page) {
       page.api.get(`${at}/permissions`),
       page.api.get(`${at}/topic-permissions`),
     ]);
-    update ??= updating(page, user);
-    limit ??= limits(page, 'user', name, user.limits);
+    update ??= updateForm(page, user);
+    limit ??= limitsForm(page, 'user', name, user.limits);
     return [
       h('p', { class: 'crumbs' }, link('#/users', 'Users')),
       h('div', { class: 'title' }, h('h1', name), tagBadges(user)),
@@ -253,7 +253,7 @@ function one(page) {
         facts([
           ['Tags', tagsOf(user).join(', ') || 'None: this user cannot log in to the management UI'],
           ['Can log in with password', hasPassword(user)],
-          ['Limits', limited('user', user.limits) || 'None'],
+          ['Limits', describeLimits('user', user.limits) || 'None'],
         ]),
       ),
       section(
@@ -283,7 +283,7 @@ function one(page) {
 }
 
 /** @param {Page} page @param {any} user */
-const updating = (page, user) =>
+const updateForm = (page, user) =>
   form({
     id: 'update-user',
     submit: 'Update user',

@@ -1,13 +1,13 @@
 // Virtual hosts: the list, and one virtual host with its permissions, limits and settings.
 import { path } from '../lib/api.js';
-import { charts, flows } from '../lib/chart.js';
+import { charts, counterSeries } from '../lib/chart.js';
 import { act, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
-import { bytes, number, plural, rate, stored } from '../lib/format.js';
-import { limited, limits } from '../lib/limits.js';
-import { badge, facts, link, section } from '../lib/parts.js';
-import { rights } from '../lib/rights.js';
+import { bytes, number, plural, rate, storedMessages } from '../lib/format.js';
+import { describeLimits, limitsForm } from '../lib/limits.js';
+import { badge, facts, link, section } from '../lib/components.js';
+import { permissionsEditor } from '../lib/permissions.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -16,7 +16,7 @@ import { table } from '../lib/table.js';
 /** @type {import('../lib/page.js').PageModule} */
 export default {
   nav: [{ label: 'Virtual Hosts', href: '#/vhosts', group: 'Admin', order: 20, tag: 'administrator', key: 'v' }],
-  routes: { '#/vhosts': list, '#/vhosts/:name': one },
+  routes: { '#/vhosts': list, '#/vhosts/:name': vhostPage },
 };
 
 /** @type {[string, string][]} */
@@ -30,14 +30,14 @@ const TYPES = [
 const address = (name) => `#/${path`vhosts/${name}`}`;
 
 /** The nodes on which the virtual host is not running. @param {any} vhost */
-const down = (vhost) =>
+const stoppedNodes = (vhost) =>
   Object.entries(vhost.cluster_state ?? {})
     .filter(([, state]) => state !== 'running')
     .map(([node]) => node);
 
 /** @param {any} vhost */
 const stateOf = (vhost) =>
-  down(vhost).length === 0 ? badge('running') : badge('stopped', 'bad', `Not running on ${down(vhost).join(', ')}`);
+  stoppedNodes(vhost).length === 0 ? badge('running') : badge('stopped', 'bad', `Not running on ${stoppedNodes(vhost).join(', ')}`);
 
 /** Older brokers have no default queue type. @param {any} vhost */
 const typeOf = (vhost) => (vhost.default_queue_type === 'undefined' ? '' : (vhost.default_queue_type ?? ''));
@@ -60,7 +60,7 @@ const settings = (vhost) => [
 ];
 
 /** @param {import('../lib/form.js').Values} values */
-const given = ({ description, tags, default_queue_type: type }) => ({
+const toRequestBody = ({ description, tags, default_queue_type: type }) => ({
   description,
   tags: tags.replaceAll(' ', ''),
   ...(type ? { default_queue_type: type } : {}),
@@ -90,7 +90,7 @@ function list(page) {
           return all.length > 3 ? `${all.slice(0, 3).join(', ')} and ${number(all.length - 3)} more` : all.join(', ');
         },
       },
-      { id: 'cluster_state', label: 'State', fixed: false, value: (vhost) => down(vhost).join(', ') || 'running', show: stateOf },
+      { id: 'cluster_state', label: 'State', fixed: false, value: (vhost) => stoppedNodes(vhost).join(', ') || 'running', show: stateOf },
       { id: 'default_queue_type', label: 'Default queue type', value: typeOf },
       { id: 'description', label: 'Description', hidden: true },
       { id: 'tags', label: 'Tags', value: (vhost) => tagsOf(vhost).join(', '), hidden: true },
@@ -98,8 +98,8 @@ function list(page) {
       { id: 'messages_ready', label: 'Ready', group: 'Messages', number: true },
       { id: 'messages_unacknowledged', label: 'Unacked', group: 'Messages', number: true },
       { id: 'messages', label: 'Total', group: 'Messages', number: true },
-      { id: 'recv_oct_details.rate', label: 'From client', group: 'Network', number: true, format: speed, hidden: true },
-      { id: 'send_oct_details.rate', label: 'To client', group: 'Network', number: true, format: speed, hidden: true },
+      { id: 'recv_oct_details.rate', label: 'From client', group: 'Network', number: true, format: byteRate, hidden: true },
+      { id: 'send_oct_details.rate', label: 'To client', group: 'Network', number: true, format: byteRate, hidden: true },
       { id: 'message_stats.publish_details.rate', label: 'Publish', group: 'Message rates', number: true, format: rate },
       { id: 'message_stats.deliver_get_details.rate', label: 'Deliver / get', group: 'Message rates', number: true, format: rate },
     ],
@@ -110,7 +110,7 @@ function list(page) {
     fields: [{ name: 'name', label: 'Name', required: true }, ...settings()],
     send: async ({ name, ...values }) => {
       if (page.vhosts.includes(name)) throw new Error(`Virtual host ${name} already exists.`);
-      await page.api.put(path`vhosts/${name}`, given(values));
+      await page.api.put(path`vhosts/${name}`, toRequestBody(values));
       page.go(address(name));
       return `Virtual host ${name} added.`;
     },
@@ -123,17 +123,17 @@ function list(page) {
 }
 
 /** @param {unknown} value bytes per second */
-const speed = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '–');
+const byteRate = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '–');
 
-const RATES = flows('publish', 'confirm', 'deliver', 'deliver_no_ack', 'ack', 'redeliver', 'get', 'get_no_ack');
+const RATES = counterSeries('publish', 'confirm', 'deliver', 'deliver_no_ack', 'ack', 'redeliver', 'get', 'get_no_ack');
 
 /** @param {Page} page */
-function one(page) {
+function vhostPage(page) {
   const { name } = page.params;
   const at = path`vhosts/${name}`;
   const chart = charts(page, 'basic', { name, at, href: `#/${at}` });
-  const permissions = rights(page, { vhost: name });
-  const topics = rights(page, { vhost: name, topics: true });
+  const permissions = permissionsEditor(page, { vhost: name });
+  const topics = permissionsEditor(page, { vhost: name, topics: true });
   /** @type {HTMLElement | undefined} */
   let update;
   /** @type {HTMLElement | undefined} */
@@ -145,7 +145,10 @@ function one(page) {
     if (on && !(await confirm({ title: `Trace ${name}?`, text, action: 'Start tracing' }))) return;
     // Send the current settings too, because some brokers clear the fields that a PUT omits.
     const vhost = await page.api.get(at);
-    await page.api.put(at, { ...given({ ...vhost, default_queue_type: typeOf(vhost), tags: tagsOf(vhost).join(',') }), tracing: on });
+    await page.api.put(at, {
+      ...toRequestBody({ ...vhost, default_queue_type: typeOf(vhost), tags: tagsOf(vhost).join(',') }),
+      tracing: on,
+    });
     page.refresh();
   };
   /** @param {boolean} on */
@@ -162,7 +165,7 @@ function one(page) {
     const text = [
       h(
         'p',
-        h('strong', plural(queues.total_count, 'queue'), ' with ', plural(stored(vhost), 'message')),
+        h('strong', plural(queues.total_count, 'queue'), ' with ', plural(storedMessages(vhost), 'message')),
         ' will be deleted, along with all exchanges, bindings, policies and permissions of this virtual host.',
       ),
       h('p', 'Its connections will be closed.'),
@@ -184,9 +187,9 @@ function one(page) {
     ]);
     const values = set[0]?.value;
     const stats = vhost.message_stats ?? {};
-    const kept = vhost.protected_from_deletion;
-    update ??= updating(page, vhost);
-    limit ??= limits(page, 'vhost', name, values);
+    const isProtected = vhost.protected_from_deletion;
+    update ??= updateForm(page, vhost);
+    limit ??= limitsForm(page, 'vhost', name, values);
     return [
       h('p', { class: 'crumbs' }, link('#/vhosts', 'Virtual Hosts')),
       h('div', { class: 'title' }, h('h1', name), stateOf(vhost), vhost.tracing && badge('tracing', 'warn'), chart.selector()),
@@ -198,7 +201,7 @@ function one(page) {
           ['Description', vhost.description],
           ['Tags', tagsOf(vhost).join(', ')],
           ['Default queue type', typeOf(vhost)],
-          ['Limits', limited('vhost', values) || 'None'],
+          ['Limits', describeLimits('vhost', values) || 'None'],
           [
             'Tracing',
             [
@@ -208,9 +211,13 @@ function one(page) {
           ],
           [
             'Protected from deletion',
-            kept !== undefined && [
-              kept ? 'yes ' : 'no ',
-              h('button', { 'data-testid': 'protect', onclick: () => act(() => protect(!kept)) }, kept ? 'Remove protection' : 'Protect'),
+            isProtected !== undefined && [
+              isProtected ? 'yes ' : 'no ',
+              h(
+                'button',
+                { 'data-testid': 'protect', onclick: () => act(() => protect(!isProtected)) },
+                isProtected ? 'Remove protection' : 'Protect',
+              ),
             ],
           ],
         ]),
@@ -228,8 +235,13 @@ function one(page) {
         h(
           'div',
           { class: 'buttons' },
-          h('button', { class: 'danger', disabled: kept, 'data-testid': 'delete', onclick: () => act(remove) }, 'Delete virtual host'),
-          kept && h('p', { class: 'hint' }, 'This virtual host is protected from deletion. Remove the protection under Details first.'),
+          h(
+            'button',
+            { class: 'danger', disabled: isProtected, 'data-testid': 'delete', onclick: () => act(remove) },
+            'Delete virtual host',
+          ),
+          isProtected &&
+            h('p', { class: 'hint' }, 'This virtual host is protected from deletion. Remove the protection under Details first.'),
         ),
         { open: false },
       ),
@@ -238,14 +250,14 @@ function one(page) {
 }
 
 /** @param {Page} page @param {any} vhost */
-const updating = (page, vhost) =>
+const updateForm = (page, vhost) =>
   form({
     id: 'update-vhost',
     submit: 'Update virtual host',
     keep: true,
     fields: settings(vhost),
     send: async (values) => {
-      await page.api.put(path`vhosts/${vhost.name}`, given(values));
+      await page.api.put(path`vhosts/${vhost.name}`, toRequestBody(values));
       page.refresh();
       return `Virtual host ${vhost.name} updated.`;
     },

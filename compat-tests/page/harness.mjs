@@ -28,58 +28,58 @@ export const url = new URL(PAGE_URL ?? `${BROKER_MANAGEMENT_URL}/`).href;
 const credentials = { name: process.env.PAGE_USER ?? 'guest', password: process.env.PAGE_PASSWORD ?? 'guest' };
 const axe = readFileSync(createRequire(import.meta.url).resolve('axe-core/axe.min.js'), 'utf8');
 /** The timeout of every wait, ms. It is long because a busy host is slow. PAGE_LIMIT overrides it. */
-const LIMIT = Number(process.env.PAGE_LIMIT ?? 300_000);
+const TIMEOUT = Number(process.env.PAGE_LIMIT ?? 300_000);
 /** The headless shell comes first, because it takes half the time of the full browser. */
-const NAMES = ['chromium-headless-shell', 'chromium', 'chromium-browser', 'google-chrome'];
+const BROWSER_NAMES = ['chromium-headless-shell', 'chromium', 'chromium-browser', 'google-chrome'];
 const WINDOW = { viewport: { width: 1280, height: 900 }, reducedMotion: 'reduce' };
 let count = 0;
 let browser;
 /** The tab that most tests share, and whether a test is using it. */
-let common;
-let taken = false;
+let sharedTab;
+let sharedTabInUse = false;
 /** The channel on which messages are published. */
-let sender;
+let publishChannel;
 
 after(async () => {
   await browser?.close();
-  await (await sender)?.connection.close();
+  await (await publishChannel)?.connection.close();
 });
 
 /** The cleanup functions of each test. */
-const ends = new WeakMap();
+const cleanups = new WeakMap();
 
 /** Registers a cleanup function. They run in reverse order, so the browser leaves a page before the page's objects are deleted. */
-export function later(t, what) {
-  if (!ends.has(t)) {
-    ends.set(t, []);
+export function onCleanup(t, cleanup) {
+  if (!cleanups.has(t)) {
+    cleanups.set(t, []);
     t.after(async () => {
       const failures = [];
-      for (const one of ends.get(t).reverse()) await (async () => one())().catch((error) => failures.push(error));
+      for (const one of cleanups.get(t).reverse()) await (async () => one())().catch((error) => failures.push(error));
       if (failures.length > 0) throw failures[0];
     });
   }
-  ends.get(t).push(what);
+  cleanups.get(t).push(cleanup);
 }
 
 /** A name that no other test uses. */
-export const unique = (about) => `page.${process.pid}.${(count += 1)}.${about}`;
+export const unique = (label) => `page.${process.pid}.${(count += 1)}.${label}`;
 
 /** path`queues/${vhost}/${name}` */
 export const path = (texts, ...parts) => String.raw({ raw: texts }, ...parts.map(encodeURIComponent));
 
 function executable() {
   if (process.env.CHROMIUM) return process.env.CHROMIUM;
-  for (const name of NAMES) {
-    for (const folder of (process.env.PATH ?? '').split(delimiter)) {
+  for (const name of BROWSER_NAMES) {
+    for (const directory of (process.env.PATH ?? '').split(delimiter)) {
       try {
-        accessSync(join(folder, name), constants.X_OK);
-        return join(folder, name);
+        accessSync(join(directory, name), constants.X_OK);
+        return join(directory, name);
       } catch {
         // Try the next directory.
       }
     }
   }
-  throw new Error(`none of ${NAMES.join(', ')} is on PATH; CHROMIUM may name one`);
+  throw new Error(`none of ${BROWSER_NAMES.join(', ')} is on PATH; set CHROMIUM to the path of a browser`);
 }
 
 /** Sends an API request. Returns null for 404. */
@@ -100,16 +100,16 @@ export async function api(method, where, body, user = credentials, base = url) {
 export const isLeveret = async () => /Leveret/i.test((await api('GET', 'overview')).erlang_full_version);
 
 /** Declares a queue with `messages` messages in it. It is deleted when the test ends. */
-export async function queue(t, about = 'queue', { messages = 0, ...options } = {}) {
-  const name = unique(about);
+export async function queue(t, label = 'queue', { messages = 0, ...options } = {}) {
+  const name = unique(label);
   await api('PUT', path`queues/${'/'}/${name}`, { durable: true, ...options });
-  later(t, () => api('DELETE', path`queues/${'/'}/${name}`));
+  onCleanup(t, () => api('DELETE', path`queues/${'/'}/${name}`));
   const all = Array.from({ length: messages }, (_, at) => JSON.stringify({ at: at + 1 }));
   await Promise.all(all.map((payload) => publish(name, payload, { content_type: 'application/json' })));
   return name;
 }
 
-async function connected(name, user) {
+async function openConnection(name, user) {
   const { listeners } = await api('GET', 'overview');
   const { port } = listeners.find(({ protocol }) => protocol === 'amqp');
   const connection = await amqp.connect(
@@ -125,7 +125,9 @@ async function connected(name, user) {
  * Properties use the API's names.
  */
 export async function publish(name, payload, properties = {}) {
-  const channel = await (sender ??= connected('page tests', credentials).then((connection) => connection.createConfirmChannel()));
+  const channel = await (publishChannel ??= openConnection('page tests', credentials).then((connection) =>
+    connection.createConfirmChannel(),
+  ));
   const options = Object.entries({ delivery_mode: 2, ...properties }).map(([key, value]) => [
     key.replace(/_(.)/g, (_, letter) => letter.toUpperCase()),
     value,
@@ -137,33 +139,33 @@ export async function publish(name, payload, properties = {}) {
 
 /** Opens an AMQP connection with this name. It is closed when the test ends. */
 export async function client(t, name, user = credentials) {
-  const connection = await connected(name, user);
-  later(t, () => connection.close().catch(() => {}));
+  const connection = await openConnection(name, user);
+  onCleanup(t, () => connection.close().catch(() => {}));
   return connection;
 }
 
 /** Creates a user with these tags and all permissions in `/`. It is deleted when the test ends. */
 export async function user(t, tags) {
-  const made = { name: unique('user'), password: unique('secret') };
-  await api('PUT', path`users/${made.name}`, { password: made.password, tags });
-  later(t, () => api('DELETE', path`users/${made.name}`));
-  await api('PUT', path`permissions/${'/'}/${made.name}`, { configure: '.*', write: '.*', read: '.*' });
-  return made;
+  const account = { name: unique('user'), password: unique('secret') };
+  await api('PUT', path`users/${account.name}`, { password: account.password, tags });
+  onCleanup(t, () => api('DELETE', path`users/${account.name}`));
+  await api('PUT', path`permissions/${'/'}/${account.name}`, { configure: '.*', write: '.*', read: '.*' });
+  return account;
 }
 
 /** Polls until a condition on the broker is true. */
-export async function until(what, told = what.toString()) {
-  for (const end = Date.now() + LIMIT; Date.now() < end;) {
-    if (await what()) return;
+export async function until(condition, description = condition.toString()) {
+  for (const end = Date.now() + TIMEOUT; Date.now() < end;) {
+    if (await condition()) return;
     await new Promise((resolve) => setTimeout(resolve, 50));
   }
-  assert.fail(`never came true: ${told}`);
+  assert.fail(`timed out waiting for: ${description}`);
 }
 
-async function launched() {
+async function launchBrowser() {
   return chromium.launch({
     executablePath: executable(),
-    timeout: LIMIT,
+    timeout: TIMEOUT,
     args: [
       '--disable-gpu',
       // Do not abort if the host stalls for a while.
@@ -181,18 +183,18 @@ async function launched() {
 }
 
 /** The URL of an idle tab. It runs no scripts, and gives access to the browser storage of the UI's origin. */
-const rest = (base) => new URL('icon.svg', base).href;
+const idleUrl = (base) => new URL('icon.svg', base).href;
 
 /** Opens a tab in a new browser context. */
-async function opened(options) {
+async function openTab(options) {
   const context = await browser.newContext({ ...WINDOW, ...options });
-  context.setDefaultTimeout(LIMIT);
+  context.setDefaultTimeout(TIMEOUT);
   // Record toasts for `waitForToast`, because they disappear after a few seconds.
   await context.addInitScript(() => {
-    globalThis.told = [];
+    globalThis.toasts = [];
     const watch = new MutationObserver((changes) => {
       for (const node of changes.flatMap((change) => [...change.addedNodes]))
-        if (node.dataset?.testid === 'toast-good') globalThis.told.push(node.textContent);
+        if (node.dataset?.testid === 'toast-good') globalThis.toasts.push(node.textContent);
     });
     watch.observe(document, { childList: true, subtree: true });
   });
@@ -200,23 +202,23 @@ async function opened(options) {
 }
 
 /** Waits until the page has shown a success toast with this text, at any time since it was loaded. */
-export const said = (page, text) => page.waitForFunction((part) => globalThis.told.some((one) => one.includes(part)), text);
+export const waitForToast = (page, text) => page.waitForFunction((part) => globalThis.toasts.some((one) => one.includes(part)), text);
 
 /**
  * Runs an action that leads to another view, and waits for that view. The old view stays visible and clickable until then, so use this when
  * the two look alike, such as the same page with another virtual host or search.
  */
-export async function turned(page, what) {
+export async function navigate(page, action) {
   const before = await page.locator('.page > div').elementHandle();
-  await what();
+  await action();
   await page.waitForFunction((view) => !view.isConnected, before);
 }
 
 /** Resets the shared tab for the next test. */
-async function left(page) {
+async function resetTab(page) {
   const [, ...tabs] = page.context().pages();
   await Promise.all(tabs.map((tab) => tab.close()));
-  await page.goto(rest(url));
+  await page.goto(idleUrl(url));
   await page.unrouteAll({ behavior: 'ignoreErrors' });
 }
 
@@ -229,35 +231,35 @@ async function left(page) {
  */
 export async function visit(t, address = '#/', { as = credentials, expected = [], refresh = 5, base = url, ...options } = {}) {
   // Relaunch a crashed browser, so that a crash fails only one test.
-  if (!browser?.isConnected()) [browser, common, taken] = [await launched(), undefined, false];
-  const own = Object.keys(options).length > 0 || base !== url || taken;
-  const page = own ? await opened(options) : (common ??= await opened());
-  if (!own) taken = true;
+  if (!browser?.isConnected()) [browser, sharedTab, sharedTabInUse] = [await launchBrowser(), undefined, false];
+  const own = Object.keys(options).length > 0 || base !== url || sharedTabInUse;
+  const page = own ? await openTab(options) : (sharedTab ??= await openTab());
+  if (!own) sharedTabInUse = true;
   const errors = [];
-  const note = (text) => !expected.some((part) => text.includes(part)) && errors.push(text);
-  const heard = (message) => {
+  const record = (text) => !expected.some((part) => text.includes(part)) && errors.push(text);
+  const onConsole = (message) => {
     const from = message.location().url;
     // Ignore 404s for endpoints that older brokers or RabbitMQ lack, and for the favicon that the browser requests by itself.
-    const asked = (from.includes('/api/leveret/') || from.endsWith('/favicon.ico')) && message.text().includes('404');
-    if (message.type() === 'error' && !asked) note(`${message.text()} ${from}`);
+    const harmless = (from.includes('/api/leveret/') || from.endsWith('/favicon.ico')) && message.text().includes('404');
+    if (message.type() === 'error' && !harmless) record(`${message.text()} ${from}`);
   };
-  const failed = (error) => note(String(error.stack));
-  page.on('console', heard).on('pageerror', failed);
-  later(t, async () => {
+  const onPageError = (error) => record(String(error.stack));
+  page.on('console', onConsole).on('pageerror', onPageError);
+  onCleanup(t, async () => {
     if (!browser.isConnected()) return;
     if (own) {
       await page.unrouteAll({ behavior: 'ignoreErrors' });
       await page.context().close();
     } else {
-      await left(page);
-      page.off('console', heard).off('pageerror', failed);
-      taken = false;
+      await resetTab(page);
+      page.off('console', onConsole).off('pageerror', onPageError);
+      sharedTabInUse = false;
     }
     assert.deepEqual(errors, [], 'errors in the console');
   });
   const authorization = as && `Basic ${Buffer.from(`${as.name}:${as.password}`).toString('base64')}`;
   const login = [`leveret.login ${new URL(base).pathname}`, authorization];
-  if (page.url() !== rest(base)) await page.goto(rest(base));
+  if (page.url() !== idleUrl(base)) await page.goto(idleUrl(base));
   await page.evaluate(
     ([seconds, [key, value]]) => {
       localStorage.clear();
@@ -273,7 +275,7 @@ export async function visit(t, address = '#/', { as = credentials, expected = []
 }
 
 /** Fails on serious accessibility violations, in both themes. */
-export async function accessible(page) {
+export async function assertAccessible(page) {
   if (!(await page.evaluate(() => Boolean(globalThis.axe)))) await page.evaluate(axe);
   for (const theme of ['light', 'dark']) {
     await page.getByTestId('theme').selectOption(theme);

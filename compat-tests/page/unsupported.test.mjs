@@ -1,7 +1,7 @@
 // pages/unsupported.js: bookmarks of RabbitMQ's plugin pages.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, isLeveret, user, visit } from './stage.mjs';
+import { assertAccessible, isLeveret, user, visit } from './harness.mjs';
 
 test('the route of an unsupported plugin page links to an alternative', async (t) => {
   const leveret = await isLeveret();
@@ -18,7 +18,7 @@ test('the route of an unsupported plugin page links to an alternative', async (t
     await page.getByRole('heading', { name: title }).waitFor();
     await page.locator(`main a[href="${instead}"]`).waitFor();
   }
-  await accessible(page);
+  await assertAccessible(page);
 });
 
 test('alternatives that the user cannot access are not linked', async (t) => {

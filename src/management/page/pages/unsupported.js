@@ -1,7 +1,7 @@
 // Routes of RabbitMQ plugin pages that Leveret does not have. A user who follows a bookmark is pointed to the alternative. Federation links
 // are listed if the broker has any, as RabbitMQ may.
 import { h } from '../lib/dom.js';
-import { badge, empty, link } from '../lib/parts.js';
+import { badge, empty, link } from '../lib/components.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -26,8 +26,11 @@ export default {
   },
 };
 
-/** @param {string} title @param {string} why @param {...Child} instead */
-const told = (title, why, ...instead) => [h('h1', title), h('div', { class: 'card' }, empty(why, ...instead.map((one) => h('p', one))))];
+/** @param {string} title @param {string} explanation @param {...Child} alternatives */
+const unsupportedPage = (title, explanation, ...alternatives) => [
+  h('h1', title),
+  h('div', { class: 'card' }, empty(explanation, ...alternatives.map((one) => h('p', one)))),
+];
 
 /** @param {Page} page */
 function federation(page) {
@@ -47,7 +50,7 @@ function federation(page) {
   return async () => {
     const rows = page.leveret ? [] : ((await page.api.maybe(page.within('federation-links'))) ?? []);
     if (rows.length > 0) return [h('h1', 'Federation Status'), links.show(rows)];
-    return told(
+    return unsupportedPage(
       'Federation',
       page.leveret ? 'This broker does not support federation.' : 'No federation links are running.',
       [
@@ -63,7 +66,7 @@ function federation(page) {
 /** @param {Page} page */
 function traces(page) {
   return () =>
-    told(
+    unsupportedPage(
       'Trace files',
       'This broker does not write trace files.',
       page.leveret &&
@@ -82,7 +85,7 @@ function traces(page) {
 /** @param {Page} page */
 function streams(page) {
   return () =>
-    told(
+    unsupportedPage(
       'Stream connections',
       page.leveret ? 'This broker does not support the stream protocol.' : 'This UI does not list stream protocol connections.',
       ['Clients that use streams over AMQP 0-9-1 are listed under ', link('#/connections', 'Connections'), '.'],
@@ -93,7 +96,7 @@ function streams(page) {
 /** @param {Page} page */
 function tables(page) {
   return () =>
-    told(
+    unsupportedPage(
       'Processes and tables',
       'This broker has no Erlang processes or ETS tables.',
       page.user.can('monitoring') && [link('#/top', 'Busiest'), ' lists the queues and connections with the highest load.'],

@@ -1,7 +1,7 @@
 // lib/transfer.js: the broker's count of moved messages, and the x-moved-count header.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { accessible, api, isLeveret, path, publish, queue, until, visit } from './stage.mjs';
+import { assertAccessible, api, isLeveret, path, publish, queue, until, visit } from './harness.mjs';
 
 const skip = (await isLeveret()) ? false : 'only Leveret counts moves';
 const at = (name) => path`queues/${'/'}/${name}`;
@@ -19,7 +19,7 @@ test('moving a queue reports the number of messages and sets their move counter'
   await part.getByTestId('moved').getByText('3 messages sent.').waitFor();
   await part.getByTestId('submit-move').waitFor();
   assert.deepEqual(await headers(to), [1, 1, 1]);
-  await accessible(page);
+  await assertAccessible(page);
 });
 
 test('a filtered move reports how many messages were moved and how many stayed', { skip }, async (t) => {

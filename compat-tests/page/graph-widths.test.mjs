@@ -1,24 +1,24 @@
 // pages/graph.js: the width of a line reflects its message rate.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { api, later, path, queue, unique, visit } from './stage.mjs';
+import { api, onCleanup, path, queue, unique, visit } from './harness.mjs';
 
 test('a line with a higher message rate is wider', async (t) => {
   const [busy, quiet, exchange] = [await queue(t, 'busy'), await queue(t, 'quiet'), unique('exchange')];
   await api('PUT', path`exchanges/${'/'}/${exchange}`, { type: 'fanout' });
-  later(t, () => api('DELETE', path`exchanges/${'/'}/${exchange}`));
+  onCleanup(t, () => api('DELETE', path`exchanges/${'/'}/${exchange}`));
   for (const name of [busy, quiet]) await api('POST', path`bindings/${'/'}/e/${exchange}/q/${name}`, {});
   const page = await visit(t, '#/queues');
   /** Mock a broker under load. */
-  const told = (list, name, stats) =>
+  const mockStats = (list, name, stats) =>
     page.route(`**/api/${list}?*`, async (route) => {
-      const answer = await (await route.fetch()).json();
-      const row = (answer.items ?? answer).find((one) => one.name === name);
+      const body = await (await route.fetch()).json();
+      const row = (body.items ?? body).find((one) => one.name === name);
       if (row) row.message_stats = stats;
-      await route.fulfill({ json: answer });
+      await route.fulfill({ json: body });
     });
-  await told('queues', busy, { publish_details: { rate: 990 } });
-  await told('exchanges', exchange, { publish_in_details: { rate: 990 }, publish_out_details: { rate: 990 } });
+  await mockStats('queues', busy, { publish_details: { rate: 990 } });
+  await mockStats('exchanges', exchange, { publish_in_details: { rate: 990 }, publish_out_details: { rate: 990 } });
   await page.evaluate(() => (location.hash = '#/graph'));
   await page.getByTestId('search-graph').fill(exchange);
   const widths = () =>

@@ -4,7 +4,7 @@ import { Api, ApiError, login, path } from './api.js';
 import { element, h, render } from './dom.js';
 import { form } from './form.js';
 import { time } from './format.js';
-import { help, listen } from './keys.js';
+import { showShortcuts, installShortcuts } from './keys.js';
 import { userOf } from './page.js';
 import { find } from './router.js';
 import { secondaryRequests } from './secondary.js';
@@ -29,14 +29,14 @@ const side = element(h('nav', { 'aria-label': 'Pages' }));
 /** @type {Nav[]} */
 let entries = [];
 /** @type {Set<Nav>} */
-const there = new Set();
+const available = new Set();
 /** @type {{ user: import('./page.js').User, overview: any, vhosts: string[], leveret: boolean } | null} */
 let session = null;
 /** @type {any[] | null} */
 let permissions = null;
 let vhost = recall('vhost', '');
 let period = recall('refresh', 5);
-let leaving = new AbortController();
+let currentVisit = new AbortController();
 /** Reloads and renders the current page. @type {() => Promise<void>} */
 let refresh = async () => {};
 let timer = 0;
@@ -44,23 +44,23 @@ let timer = 0;
 /** @param {Nav[]} nav the menu entries of all pages */
 export async function start(nav) {
   entries = nav.sort((a, b) => a.order - b.order);
-  theme(recall('theme', 'system'));
+  applyTheme(recall('theme', 'system'));
   main.append(refreshed, notice, content);
-  login.onRefused(leave);
+  login.onLoggedOut(endSession);
   window.addEventListener('hashchange', () => visit());
   document.addEventListener('visibilitychange', () => !document.hidden && period > 0 && refresh());
-  listen(menu);
-  await login.find(() => welcome());
-  await enter().catch((error) => welcome(error.status === 401 ? '' : error.message));
+  installShortcuts(menu);
+  await login.find(() => showLogin());
+  await startSession().catch((error) => showLogin(error.status === 401 ? '' : error.message));
 }
 
 /** Loads the user's identity and starts the session. Throws if the broker rejects the credentials. */
-async function enter() {
+async function startSession() {
   const api = new Api();
-  const who = await api.get('whoami');
+  const identity = await api.get('whoami');
   const [overview, vhosts] = await Promise.all([api.get('overview'), vhostNames(api)]);
   session = {
-    user: userOf(who),
+    user: userOf(identity),
     overview,
     vhosts: [],
     leveret: /Leveret/i.test(`${overview.product_name} ${overview.erlang_full_version}`),
@@ -88,22 +88,22 @@ function setVhosts(names) {
   if (vhost && !names.includes(vhost)) vhost = '';
 }
 
-/** @param {string} why */
-function leave(why) {
-  leaving.abort();
+/** @param {string} reason */
+function endSession(reason) {
+  currentVisit.abort();
   clearTimeout(timer);
   login.forget();
   session = null;
-  welcome(why);
+  showLogin(reason);
 }
 
-/** Shows the login form. @param {string} [why] */
-function welcome(why) {
+/** Shows the login form. @param {string} [reason] */
+function showLogin(reason) {
   const fields = /** @type {import('./form.js').Field[]} */ ([
     { name: 'username', label: 'Username', required: true },
     { name: 'password', label: 'Password', kind: 'password' },
   ]);
-  const enterForm = form({
+  const loginForm = form({
     id: 'login',
     fields,
     submit: 'Log in',
@@ -111,7 +111,7 @@ function welcome(why) {
     send: async ({ username, password }) => {
       login.as(username, password);
       try {
-        await enter();
+        await startSession();
       } catch (error) {
         login.forget();
         const known = error instanceof ApiError && error.status === 401;
@@ -119,54 +119,58 @@ function welcome(why) {
       }
     },
   });
-  enterForm.querySelector('[name=username]')?.setAttribute('autocomplete', 'username');
-  enterForm.querySelector('[name=password]')?.setAttribute('autocomplete', 'current-password');
+  loginForm.querySelector('[name=username]')?.setAttribute('autocomplete', 'username');
+  loginForm.querySelector('[name=password]')?.setAttribute('autocomplete', 'current-password');
   document.title = 'Log in';
   document.querySelectorAll('dialog, .toast').forEach((one) => one.remove());
   document.body.replaceChildren(
-    element(h('main', { class: 'login' }, logo(), h('h1', 'Log in'), why && h('p', { class: 'failure', role: 'alert' }, why), enterForm)),
+    element(
+      h('main', { class: 'login' }, logo(), h('h1', 'Log in'), reason && h('p', { class: 'failure', role: 'alert' }, reason), loginForm),
+    ),
   );
-  /** @type {HTMLElement | null} */ (enterForm.querySelector('[name=username]'))?.focus();
+  /** @type {HTMLElement | null} */ (loginForm.querySelector('[name=username]'))?.focus();
 }
 
 const logo = () => h('img', { class: 'logo', src: 'icon.svg', alt: '', width: 28, height: 28 });
 
 /** The menu entries that the user can see. */
-const menu = () => entries.filter((one) => allowed(one) && (!one.path || there.has(one)));
+const menu = () => entries.filter((one) => allowed(one) && (!one.path || available.has(one)));
 
 /** @param {Nav} one */
 const allowed = (one) => session !== null && (!one.tag || session.user.can(one.tag)) && (!one.leveret || session.leveret);
 
 /** Checks which menu entries have the API path that they require. @param {Api} api */
 function probe(api) {
-  there.clear();
+  available.clear();
   for (const one of entries.filter(allowed)) {
     if (!one.path) continue;
     api
       .maybe(one.path(session?.vhosts[0] ?? '/'))
       .then(
-        (answer) => answer !== null,
+        (response) => response !== null,
         // A path that fails during an outage exists, and its page shows the error.
         (error) => error.status === 0 || error.status >= 500,
       )
       .then((exists) => {
-        if (exists) there.add(one);
-        frame();
+        if (exists) available.add(one);
+        drawShell();
       });
   }
 }
 
-function frame() {
+function drawShell() {
   if (!session) return;
   const { user, overview, vhosts } = session;
   const here = location.hash.split('?')[0] || '#/';
-  const seen = menu();
-  const groups = [...new Set([...GROUPS, ...seen.map((one) => one.group ?? '')])].filter((group) =>
-    seen.some((one) => (one.group ?? '') === group),
+  const visibleEntries = menu();
+  const groups = [...new Set([...GROUPS, ...visibleEntries.map((one) => one.group ?? '')])].filter((group) =>
+    visibleEntries.some((one) => (one.group ?? '') === group),
   );
-  const best = seen.filter((one) => here === one.href || here.startsWith(`${one.href}/`)).sort((a, b) => b.href.length - a.href.length)[0];
-  /** @param {(value: string) => void} then */
-  const chosen = (then) => (/** @type {Event} */ event) => then(/** @type {HTMLSelectElement} */ (event.target).value);
+  const activeEntry = visibleEntries
+    .filter((one) => here === one.href || here.startsWith(`${one.href}/`))
+    .sort((a, b) => b.href.length - a.href.length)[0];
+  /** @param {(value: string) => void} handler */
+  const onSelect = (handler) => (/** @type {Event} */ event) => handler(/** @type {HTMLSelectElement} */ (event.target).value);
   render(
     top,
     h(
@@ -175,7 +179,7 @@ function frame() {
         class: 'quiet burger',
         'aria-label': 'Menu',
         'aria-expanded': side.classList.contains('open'),
-        onclick: () => fold(!side.classList.contains('open')),
+        onclick: () => toggleMenu(!side.classList.contains('open')),
       },
       '☰',
     ),
@@ -191,7 +195,7 @@ function frame() {
           {
             'data-testid': 'vhost',
             value: vhost,
-            onchange: chosen((value) => {
+            onchange: onSelect((value) => {
               remember('vhost', (vhost = value));
               visit();
             }),
@@ -208,7 +212,7 @@ function frame() {
           {
             'data-testid': 'refresh',
             value: period,
-            onchange: chosen((value) => {
+            onchange: onSelect((value) => {
               remember('refresh', (period = Number(value)));
               refresh();
             }),
@@ -224,15 +228,24 @@ function frame() {
           {
             'data-testid': 'theme',
             value: recall('theme', 'system'),
-            onchange: chosen((value) => {
+            onchange: onSelect((value) => {
               remember('theme', value);
-              theme(value);
+              applyTheme(value);
             }),
           },
           ['system', 'light', 'dark'].map((one) => h('option', { key: one, value: one }, one[0].toUpperCase() + one.slice(1))),
         ),
       ),
-      h('button', { class: 'quiet', 'aria-label': 'Keyboard shortcuts', title: 'Keyboard shortcuts (?)', onclick: () => help(seen) }, '?'),
+      h(
+        'button',
+        {
+          class: 'quiet',
+          'aria-label': 'Keyboard shortcuts',
+          title: 'Keyboard shortcuts (?)',
+          onclick: () => showShortcuts(visibleEntries),
+        },
+        '?',
+      ),
       h('span', { class: 'user', 'data-testid': 'user', title: user.tags.join(', ') }, user.name),
       h(
         'button',
@@ -241,7 +254,7 @@ function frame() {
           'data-testid': 'logout',
           onclick: () => {
             login.end();
-            leave('');
+            endSession('');
           },
         },
         'Log out',
@@ -257,13 +270,17 @@ function frame() {
         group && h('h2', group),
         h(
           'ul',
-          seen
+          visibleEntries
             .filter((one) => (one.group ?? '') === group)
             .map((one) =>
               h(
                 'li',
                 { key: one.href },
-                h('a', { href: one.href, 'aria-current': one === best ? 'page' : undefined, onclick: () => fold(false) }, one.label),
+                h(
+                  'a',
+                  { href: one.href, 'aria-current': one === activeEntry ? 'page' : undefined, onclick: () => toggleMenu(false) },
+                  one.label,
+                ),
               ),
             ),
         ),
@@ -278,39 +295,39 @@ function frame() {
 }
 
 /** @param {boolean} open whether the menu is open on narrow screens */
-function fold(open) {
+function toggleMenu(open) {
   side.classList.toggle('open', open);
-  frame();
+  drawShell();
 }
 
 /** @param {string} name */
-function theme(name) {
+function applyTheme(name) {
   document.documentElement.dataset.theme = name;
 }
 
 /** Shows the page for the current URL. */
 async function visit() {
   if (!session) return;
-  leaving.abort();
+  currentVisit.abort();
   clearTimeout(timer);
-  const mine = (leaving = new AbortController());
-  const api = new Api(mine.signal);
+  const controller = (currentVisit = new AbortController());
+  const api = new Api(controller.signal);
   const { user, overview, vhosts, leveret } = session;
   const found = find(location.hash || '#/');
-  frame();
+  drawShell();
   document.querySelectorAll('dialog').forEach((one) => one.close());
 
   let running = false;
-  let again = false;
-  let fresh = true;
-  let answered = Date.now();
+  let redrawPending = false;
+  let firstRender = true;
+  let lastRefreshed = Date.now();
   /** @type {import('./page.js').View} */
   let view = () => [
     h('h1', 'Page not found'),
     h('p', 'This address does not match any page of the management UI. ', h('a', { href: '#/' }, 'Go to the overview')),
   ];
 
-  const secondary = secondaryRequests(mine.signal, draw);
+  const secondary = secondaryRequests(controller.signal, draw);
   const retry = () => h('button', { onclick: () => refresh(), 'data-testid': 'retry' }, 'Retry now');
   render(refreshed, 'Loading…');
   refresh = () => {
@@ -320,9 +337,9 @@ async function visit() {
 
   /** @returns {Promise<void>} */
   async function draw() {
-    if (mine.signal.aborted) return;
+    if (controller.signal.aborted) return;
     if (running) {
-      again = true;
+      redrawPending = true;
       return;
     }
     running = true;
@@ -330,9 +347,9 @@ async function visit() {
     try {
       secondary.begin();
       const shown = await view();
-      if (mine.signal.aborted) return;
+      if (controller.signal.aborted) return;
       // The key prevents the reuse of elements from the previous page.
-      render(content, h('div', { key: visits }, shown));
+      render(content, h('div', { key: visitId }, shown));
       const [failures, pending] = [secondary.failures(), secondary.pending()];
       render(
         notice,
@@ -344,41 +361,41 @@ async function visit() {
           retry(),
         ],
       );
-      answered = Date.now();
-      render(refreshed, `Refreshed ${time(answered)}`, pending.length > 0 && ` · still loading ${pending.join(', ')}`);
-      if (fresh) arrived();
-      fresh = false;
+      lastRefreshed = Date.now();
+      render(refreshed, `Refreshed ${time(lastRefreshed)}`, pending.length > 0 && ` · still loading ${pending.join(', ')}`);
+      if (firstRender) onFirstRender();
+      firstRender = false;
     } catch (error) {
-      if (mine.signal.aborted) return;
-      failed(error);
+      if (controller.signal.aborted) return;
+      showError(error);
     } finally {
       running = false;
     }
-    if (again) {
-      again = false;
+    if (redrawPending) {
+      redrawPending = false;
       return draw();
     }
     if (period > 0) timer = setTimeout(() => !document.hidden && refresh(), period * 1000);
   }
 
   /** @param {any} error */
-  function failed(error) {
+  function showError(error) {
     if (!(error instanceof ApiError)) console.error(error);
     const gone = error.status === 404;
     const denied = error.status === 401 || error.status === 403;
     const text = gone ? 'This object does not exist. It may have been deleted.' : error.message;
-    const kept = !fresh && !gone && `The data below is from ${time(answered)}.`;
-    if (fresh) {
-      render(content, h('div', { key: visits }, h('h1', gone ? 'Not found' : denied ? 'Access denied' : 'Could not load this page')));
+    const staleNote = !firstRender && !gone && `The data below is from ${time(lastRefreshed)}.`;
+    if (firstRender) {
+      render(content, h('div', { key: visitId }, h('h1', gone ? 'Not found' : denied ? 'Access denied' : 'Could not load this page')));
       render(refreshed);
     }
     const next = denied
       ? ' Ask an administrator for the tag or permission that this page needs.'
       : period > 0 && !gone && ' Retrying automatically.';
-    render(notice, h('p', h('strong', text), ' ', kept, next), retry());
+    render(notice, h('p', h('strong', text), ' ', staleNote, next), retry());
   }
 
-  const visits = (visited += 1);
+  const visitId = (visitCount += 1);
   if (found) {
     view = found.visit({
       params: found.params,
@@ -389,7 +406,7 @@ async function visit() {
       vhosts,
       leveret,
       overview,
-      leaving: mine.signal,
+      leaving: controller.signal,
       secondary: secondary.read,
       may: (permission, where, name) => allows(permissions, permission, where, name),
       within: (list) => (vhost ? `${list}/${path`${vhost}`}` : list),
@@ -402,19 +419,19 @@ async function visit() {
   await refresh();
   vhostNames(api)
     .then(setVhosts)
-    .then(frame, () => {});
+    .then(drawShell, () => {});
   const latest = await ownPermissions(api, user, leveret).catch(() => permissions);
-  if (mine.signal.aborted || JSON.stringify(latest) === JSON.stringify(permissions)) return;
+  if (controller.signal.aborted || JSON.stringify(latest) === JSON.stringify(permissions)) return;
   permissions = latest;
   draw();
 }
 
-let visited = 0;
+let visitCount = 0;
 
 /** Runs after the first render of a visit. Sets the document title, and moves the focus for screen readers. */
-function arrived() {
+function onFirstRender() {
   const title = main.querySelector('h1');
   document.title = [title?.textContent, session?.overview.cluster_name].filter(Boolean).join(' · ');
   window.scrollTo(0, 0);
-  if (visited > 1) main.focus({ preventScroll: true });
+  if (visitCount > 1) main.focus({ preventScroll: true });
 }

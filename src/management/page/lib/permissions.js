@@ -3,7 +3,7 @@ import { path } from './api.js';
 import { act, confirm, open } from './dialog.js';
 import { h } from './dom.js';
 import { form } from './form.js';
-import { empty, link } from './parts.js';
+import { empty, link } from './components.js';
 import { table } from './table.js';
 
 /** @typedef {import('./form.js').Field} Field */
@@ -25,7 +25,7 @@ const TOPIC_PATTERNS = [
  * @param {import('./page.js').Page} page
  * @param {string} list
  */
-export const names = (page, list) => async (/** @type {string} */ text) => {
+export const suggestNames = (page, list) => async (/** @type {string} */ text) => {
   const found = await page.api.get(list, { page: 1, page_size: 20, name: text, columns: 'name' });
   return found.items.map((/** @type {any} */ one) => one.name).filter(Boolean);
 };
@@ -33,12 +33,12 @@ export const names = (page, list) => async (/** @type {string} */ text) => {
 /**
  * Create it once per visit. `show` takes the API's list of permissions.
  * @param {import('./page.js').Page} page
- * @param {{ user?: string, vhost?: string, topics?: boolean }} here the user or virtual host that the page shows
+ * @param {{ user?: string, vhost?: string, topics?: boolean }} target the user or virtual host that the page shows
  */
-export function rights(page, { user, vhost, topics = false }) {
+export function permissionsEditor(page, { user, vhost, topics = false }) {
   const kind = topics ? 'topic-permissions' : 'permissions';
   const patterns = topics ? TOPIC_PATTERNS : PATTERNS;
-  const whose = topics ? 'topic permission' : 'permission';
+  const label = topics ? 'topic permission' : 'permission';
 
   /**
    * The form that adds or edits one permission. It omits the fields that the page or the row already determines.
@@ -49,11 +49,11 @@ export function rights(page, { user, vhost, topics = false }) {
     form({
       id: `${row ? 'edit' : 'set'}-${kind}`,
       cancel: done,
-      submit: row ? 'Save' : `Set ${whose}`,
+      submit: row ? 'Save' : `Set ${label}`,
       fields: [
         ...(user !== undefined || row
           ? []
-          : [/** @type {Field} */ ({ name: 'user', label: 'User', required: true, suggest: names(page, 'users') })]),
+          : [/** @type {Field} */ ({ name: 'user', label: 'User', required: true, suggest: suggestNames(page, 'users') })]),
         ...(vhost !== undefined || row
           ? []
           : [
@@ -71,18 +71,18 @@ export function rights(page, { user, vhost, topics = false }) {
                 name: 'exchange',
                 label: 'Exchange',
                 required: true,
-                suggest: names(page, vhost === undefined ? 'exchanges' : path`exchanges/${vhost}`),
+                suggest: suggestNames(page, vhost === undefined ? 'exchanges' : path`exchanges/${vhost}`),
               }),
             ]
           : []),
         ...patterns.map(([name, label, hint]) => /** @type {Field} */ ({ name, label, hint, value: row ? row[name] : '.*' })),
       ],
       send: async (values) => {
-        const { user: who, vhost: where, ...rest } = { user, vhost, ...row, ...values };
-        await page.api.put(path`${kind}/${where}/${who}`, rest);
+        const { user: username, vhost: virtualHost, ...rest } = { user, vhost, ...row, ...values };
+        await page.api.put(path`${kind}/${virtualHost}/${username}`, rest);
         done?.();
         page.refresh();
-        return `Saved the ${whose} of ${who} in ${where}.`;
+        return `Saved the ${label} of ${username} in ${virtualHost}.`;
       },
     });
 
@@ -91,7 +91,7 @@ export function rights(page, { user, vhost, topics = false }) {
     const text = topics
       ? `${row.user} will be able to use any routing key of ${row.exchange || 'the default exchange'} in ${row.vhost}.`
       : `${row.user} will no longer be able to connect to ${row.vhost}.`;
-    if (!(await confirm({ title: `Clear ${whose}?`, text, action: `Clear ${whose}` }))) return;
+    if (!(await confirm({ title: `Clear ${label}?`, text, action: `Clear ${label}` }))) return;
     const one = path`${kind}/${row.vhost}/${row.user}`;
     await act(() => page.api.delete(topics ? `${one}/${encodeURIComponent(row.exchange || 'amq.default')}` : one), 'Permission cleared.');
     page.refresh();
@@ -99,7 +99,7 @@ export function rights(page, { user, vhost, topics = false }) {
 
   const list = table(page, {
     id: `${kind}-${user === undefined ? 'vhost' : 'user'}`,
-    label: `${whose}s`,
+    label: `${label}s`,
     search: user === undefined,
     key: (row) => JSON.stringify([row.user, row.vhost, row.exchange]),
     columns: [
@@ -141,7 +141,7 @@ export function rights(page, { user, vhost, topics = false }) {
   /** @param {any[]} rows */
   const show = (rows) => [
     list.show(rows),
-    h('details', { class: 'more', 'data-testid': `add-${kind}`, open: !topics && rows.length === 0 }, h('summary', `Set ${whose}`), add),
+    h('details', { class: 'more', 'data-testid': `add-${kind}`, open: !topics && rows.length === 0 }, h('summary', `Set ${label}`), add),
   ];
   return { show };
 }

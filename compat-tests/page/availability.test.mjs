@@ -1,21 +1,21 @@
 // The UI while nodes stop and restart.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { binary, over, three } from './cluster.mjs';
-import { later, path, unique, until, visit } from './stage.mjs';
+import { binary, stopCluster, startCluster } from './cluster.mjs';
+import { onCleanup, path, unique, until, visit } from './harness.mjs';
 
-const skip = binary ? false : 'LEVERET_BIN names no binary';
+const skip = binary ? false : 'LEVERET_BIN is not set';
 /** The browser logs this error for each request to a node that is down or still starting. */
 const expected = ['Failed to load resource'];
 
 test('when one of three nodes is killed, the UI shows it as down and the others keep working', { skip }, async (t) => {
-  const [node, , dead] = await three();
+  const [node, , dead] = await startCluster();
   const name = unique('survives');
   await node.api('PUT', path`queues/${'/'}/${name}`, { durable: true, arguments: { 'x-queue-type': 'quorum' } });
   const page = await visit(t, '#/nodes', { base: node.base, expected, refresh: 1 });
   const row = page.getByTestId('section-members').getByRole('row').filter({ hasText: dead.name });
   await row.getByText('running', { exact: true }).waitFor();
-  await dead.end('SIGKILL');
+  await dead.stop('SIGKILL');
   await row.getByText('not running').waitFor();
   await row.getByRole('link', { name: dead.name }).click();
   await page.getByText('This node is not responding.').waitFor();
@@ -27,15 +27,15 @@ test('when one of three nodes is killed, the UI shows it as down and the others 
   await page.locator('[data-testid=section-queue-publish] > summary').click();
   await page.getByTestId('field-payload').fill('two are enough');
   await page.getByTestId('submit-publish').click();
-  await until(async () => (await node.api('GET', path`queues/${'/'}/${name}`).catch(() => null))?.messages === 1, 'it is there');
+  await until(async () => (await node.api('GET', path`queues/${'/'}/${name}`).catch(() => null))?.messages === 1, 'the message is queued');
   dead.start();
   await page.evaluate(() => (location.hash = '#/nodes'));
   await row.getByText('running', { exact: true }).waitFor();
-  await node.sees(3);
+  await node.waitForNodes(3);
 });
 
 test('without quorum the overview names the nodes that are down and the broker sets without a leader', { skip }, async (t) => {
-  const [node, ...others] = await three();
+  const [node, ...others] = await startCluster();
   const name = unique('waits');
   await node.api('PUT', path`queues/${'/'}/${name}`, { durable: true });
   await node.api('POST', path`exchanges/${'/'}/amq.default/publish`, {
@@ -47,7 +47,7 @@ test('without quorum the overview names the nodes that are down and the broker s
   const voters = (set) => set.members.filter(({ state }) => state === 'leader' || state === 'follower').length;
   await until(async () => (await node.api('GET', 'leveret/sets')).every((set) => voters(set) === 3), 'every set has three voters');
   const sets = await node.api('GET', 'leveret/sets');
-  await Promise.all(others.map((other) => other.end('SIGKILL')));
+  await Promise.all(others.map((other) => other.stop('SIGKILL')));
   const page = await visit(t, '#/', { base: node.base, expected, refresh: 1 });
   for (const other of others) await page.getByTestId('nodes-down').getByRole('link', { name: other.name }).waitFor();
   for (const { id } of sets) await page.getByTestId(`leaderless-${id}`).getByText('1 of 3 replicas reachable').waitFor();
@@ -55,20 +55,20 @@ test('without quorum the overview names the nodes that are down and the broker s
   assert.ok(await page.getByTestId('chart-lengths').isVisible());
   for (const other of others) other.start();
   await page.getByTestId('outage').waitFor({ state: 'detached' });
-  await node.sees(3);
+  await node.waitForNodes(3);
 });
 
 test('an open page reports a broker restart and recovers automatically', { skip }, async (t) => {
-  const [node] = await three();
-  later(t, over);
+  const [node] = await startCluster();
+  onCleanup(t, stopCluster);
   const name = unique('stays');
   await node.api('PUT', path`queues/${'/'}/${name}`, { durable: true });
   const page = await visit(t, '#/queues', { base: node.base, expected, refresh: 1 });
   const link = page.getByTestId('table-queues').getByRole('link', { name });
   await link.waitFor();
-  await node.end();
+  await node.stop();
   await page.getByTestId('notice').getByText('Cannot reach the broker.').waitFor();
-  assert.ok(await link.isVisible(), 'what was read stays');
+  assert.ok(await link.isVisible(), 'the loaded data stays visible');
   node.start();
   await page.getByTestId('retry').waitFor({ state: 'detached' });
   await link.click();

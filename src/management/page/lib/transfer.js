@@ -3,17 +3,17 @@ import { path } from './api.js';
 import { act } from './dialog.js';
 import { h } from './dom.js';
 import { number, plural } from './format.js';
-import { badge, meter } from './parts.js';
+import { badge, meter } from './components.js';
 
 /** The refresh interval while a transfer runs, ms. */
-const OFTEN = 1000;
+const POLL_INTERVAL = 1000;
 
 /**
  * The checkbox that adds a move counter header to each message.
  * @param {import('./page.js').Page} page
  * @returns {import('./form.js').Field}
  */
-export const counting = (page) => ({
+export const moveCounterField = (page) => ({
   name: 'counted',
   label: 'Add a move counter',
   kind: 'check',
@@ -26,7 +26,7 @@ export const counting = (page) => ({
  * @param {string} vhost
  * @param {string} name the source queue
  */
-export function leaving(vhost, name) {
+export function shovelDefaults(vhost, name) {
   const uri = `amqp:///${encodeURIComponent(vhost)}`;
   return { 'src-uri': uri, 'dest-uri': uri, 'src-queue': name, 'src-delete-after': 'queue-length', 'src-predeclared': true };
 }
@@ -37,26 +37,26 @@ export function leaving(vhost, name) {
  * @param {string} vhost
  * @param {string} shovel the shovel's name
  */
-export function journey(page, vhost, shovel) {
-  let [ran, timer, did] = [false, 0, ''];
+export function trackTransfer(page, vhost, shovel) {
+  let [ran, timer, summary] = [false, 0, ''];
   const at = () => path`parameters/shovel/${vhost}/${shovel}`;
 
   /** @param {Record<string, any>} value */
-  async function begin(value) {
+  async function start(value) {
     // Otherwise the shovel would declare a destination queue that does not exist.
     if (value['dest-queue']) value = { ...value, 'dest-predeclared': true };
     await page.api.put(at(), { component: 'shovel', vhost, name: shovel, value });
-    [ran, did] = [true, ''];
+    [ran, summary] = [true, ''];
     page.refresh();
   }
 
   /** Returns a summary of the finished transfer. Only Leveret reports one, and only after the shovel is deleted. */
-  async function counted() {
-    if (did || !ran || !page.leveret) return did;
+  async function loadSummary() {
+    if (summary || !ran || !page.leveret) return summary;
     const ended = await page.secondary('shovel result', () => page.api.maybe(path`leveret/shovels/${vhost}`));
     const last = ended?.find((/** @type {any} */ one) => one.name === shovel);
-    if (last) did = `${plural(last.forwarded, 'message')} sent${last.stayed > 0 ? `; ${number(last.stayed)} left in the queue` : ''}.`;
-    return did;
+    if (last) summary = `${plural(last.forwarded, 'message')} sent${last.stayed > 0 ? `; ${number(last.stayed)} left in the queue` : ''}.`;
+    return summary;
   }
 
   async function stop() {
@@ -69,39 +69,40 @@ export function journey(page, vhost, shovel) {
    * Returns the transfer's status. `running` is true while the shovel exists, and `ran` stays true after it has finished. `summary` then
    * describes the result, if the broker reports it.
    */
-  async function look() {
-    if (!page.user.can('policymaker')) return { runs: false, ran: false, did, shown: /** @type {import('./dom.js').Child} */ (false) };
+  async function poll() {
+    if (!page.user.can('policymaker'))
+      return { running: false, ran: false, summary, shown: /** @type {import('./dom.js').Child} */ (false) };
     const [shovels, rows] = await Promise.all([
       page.api.get(path`parameters/shovel/${vhost}`),
       page.user.can('monitoring') ? page.secondary('shovel status', () => page.api.get(path`shovels/${vhost}`)) : [],
     ]);
     const found = shovels.find((/** @type {any} */ one) => one.name === shovel);
-    if (!found) return { runs: false, ran, did: await counted(), shown: false };
+    if (!found) return { running: false, ran, summary: await loadSummary(), shown: false };
     ran = true;
     clearTimeout(timer);
-    timer = setTimeout(() => page.leaving.aborted || page.refresh(), OFTEN);
+    timer = setTimeout(() => page.leaving.aborted || page.refresh(), POLL_INTERVAL);
     const row = rows?.find((/** @type {any} */ one) => one.name === shovel);
-    return { runs: true, ran, did: '', shown: shown(found.value, row, stop) };
+    return { running: true, ran, summary: '', shown: progressPanel(found.value, row, stop) };
   }
 
   return {
-    begin,
-    look,
+    start,
+    poll,
     /** Whether a transfer was started during this visit. */
-    began: () => ran,
+    wasStarted: () => ran,
     /** Tracks a shovel that the broker created. @param {string} name */
     follow: (name) => {
-      [shovel, ran, did] = [name, true, ''];
+      [shovel, ran, summary] = [name, true, ''];
       page.refresh();
     },
   };
 }
 
 /** @param {any} value what defines the shovel @param {any} row of `shovels`, which only some may read @param {() => Promise<void>} stop */
-function shown(value, row, stop) {
-  const { forwarded = 0, remaining = 0, looked_at: looked = forwarded } = row ?? {};
-  const all = looked + remaining;
-  const chosen = value.filter !== undefined;
+function progressPanel(value, row, stop) {
+  const { forwarded = 0, remaining = 0, looked_at: scanned = forwarded } = row ?? {};
+  const all = scanned + remaining;
+  const filtered = value.filter !== undefined;
   return h(
     'div',
     { class: 'attention fine', role: 'status', 'data-testid': 'progress' },
@@ -111,11 +112,11 @@ function shown(value, row, stop) {
           'p',
           h('strong', `Sending messages to ${value['dest-queue'] ?? value['dest-exchange'] ?? 'their source queues'}.`),
           row?.state === 'running' &&
-            (chosen
-              ? ` ${number(looked)} of ${number(all)} scanned, ${number(forwarded)} sent.`
+            (filtered
+              ? ` ${number(scanned)} of ${number(all)} scanned, ${number(forwarded)} sent.`
               : ` ${number(forwarded)} of ${number(all)} sent.`),
         ),
-    row?.state === 'running' && meter(looked, all, '', 'good', 'Messages sent'),
+    row?.state === 'running' && meter(scanned, all, '', 'good', 'Messages sent'),
     h(
       'div',
       { class: 'buttons' },
