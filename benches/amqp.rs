@@ -1,4 +1,4 @@
-//! F1: reading a publish of 1 KiB, writing a delivery.
+//! Benchmarks of the AMQP codec: decoding a 1 KiB publish, and encoding a delivery.
 
 use std::hint::black_box;
 
@@ -7,7 +7,7 @@ use criterion::{BatchSize, Criterion};
 use leveret::amqp::{FrameDecoder, Properties, RawProperties, encode};
 use leveret::base::ChannelId;
 
-/// Messages in one batch, so that the buffer's own allocation is shared as on a socket.
+/// Messages per batch, so that the buffer's allocation is amortised as it is for a socket.
 const MESSAGES: usize = 64;
 
 fn publishes(properties: &RawProperties) -> BytesMut {
@@ -19,7 +19,7 @@ fn publishes(properties: &RawProperties) -> BytesMut {
     out
 }
 
-/// The benches of this floor. Figures of `decode` are for 64 messages of 3 frames each.
+/// Registers the benchmarks. The `decode` results are for 64 messages of 3 frames each.
 pub fn bench(c: &mut Criterion) {
     let properties = Properties {
         delivery_mode: Some(2),

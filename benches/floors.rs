@@ -1,4 +1,4 @@
-//! Criterion benches of the floors: `cargo bench`, or one of them with `cargo bench -- decode`.
+//! Criterion benchmarks of individual layers. Run all with `cargo bench`, or one with `cargo bench -- decode`.
 
 mod amqp;
 mod route;
@@ -6,5 +6,5 @@ mod set;
 
 use criterion::{criterion_group, criterion_main};
 
-criterion_group!(floors, amqp::bench, route::bench, set::bench);
-criterion_main!(floors);
+criterion_group!(layers, amqp::bench, route::bench, set::bench);
+criterion_main!(layers);

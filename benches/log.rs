@@ -1,6 +1,6 @@
-//! What the log costs on the disk of the temporary folder: `cargo bench --bench log`, or one with `-- append`.
+//! Benchmarks of the log, on the disk of the temporary directory. Run all with `cargo bench --bench log`, or one with `-- append`.
 //!
-//! The faulty disk of the log's tests is not reachable from here, so there is no bench without a disk.
+//! The in-memory disk of the log's tests is not accessible from here, so every benchmark uses a real disk.
 
 #![allow(
     clippy::unwrap_used,
@@ -17,7 +17,7 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use leveret::log::{Log, LogOptions, OsDisk, Record};
 
 const RECORD_BYTES: usize = 64 * 1024;
-/// Purged and deleted from here on, so that an append bench does not fill the disk.
+/// Above this size the oldest segment is deleted, so that an append benchmark does not fill the disk.
 const LOG_BYTES_MAX: u64 = 256 << 20;
 
 fn open(dir: &Path, direct: bool) -> Log {
@@ -43,8 +43,8 @@ fn append(log: &Log, next: &mut u64, count: u64, payload: &Bytes) {
     durable.recv().unwrap().unwrap();
     *next += count;
     let segments = log.segments();
-    let whole = segments.iter().map(|one| one.bytes).sum::<u64>();
-    if whole > LOG_BYTES_MAX && segments[0].sealed {
+    let total_bytes = segments.iter().map(|one| one.bytes).sum::<u64>();
+    if total_bytes > LOG_BYTES_MAX && segments[0].sealed {
         log.purge(segments[0].last, Bytes::new()).unwrap();
         log.delete_segment(segments[0].first).unwrap();
     }
@@ -68,8 +68,8 @@ fn appends(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// A closed log of [`LOG_BYTES_MAX`], and its last index.
-fn filled(dir: &Path, record_bytes: usize) -> u64 {
+/// Writes a log of about [`LOG_BYTES_MAX`], closes it, and returns its last index.
+fn fill_log(dir: &Path, record_bytes: usize) -> u64 {
     let log = open(dir, true);
     let payload = Bytes::from(vec![7; record_bytes]);
     let (mut next, batch) = (1, (1024 * 1024 / record_bytes) as u64);
@@ -84,8 +84,8 @@ fn recoveries(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("log recovery");
     group.throughput(Throughput::Bytes(LOG_BYTES_MAX));
     let dir = tempfile::tempdir().unwrap();
-    let last = filled(dir.path(), RECORD_BYTES);
-    // Without hard state and purge mark every segment is read; with both, the newest.
+    let last = fill_log(dir.path(), RECORD_BYTES);
+    // Without a hard state and a purge mark, recovery reads every segment. With both, it reads only the newest.
     group.bench_function("256 MiB, read whole", |bencher| {
         bencher.iter(|| assert_eq!(open(dir.path(), true).last_index(), Some(last)));
     });
@@ -106,7 +106,7 @@ fn recoveries(criterion: &mut Criterion) {
 fn reads(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("log read");
     let dir = tempfile::tempdir().unwrap();
-    filled(dir.path(), 1024);
+    fill_log(dir.path(), 1024);
     let log = open(dir.path(), true);
     let sealed = log.segments().into_iter().find(|one| one.sealed).unwrap();
     let span = sealed.last - sealed.first;
@@ -114,7 +114,7 @@ fn reads(criterion: &mut Criterion) {
     group.throughput(Throughput::Elements(1));
     group.bench_function("1 KiB of a sealed segment", |bencher| {
         bencher.iter(|| {
-            // A stride that is prime and long: neither cache has it.
+            // A long prime stride, so that both caches miss.
             step = (step + 7919) % span;
             log.get(sealed.first + step).unwrap()
         });

@@ -1,4 +1,4 @@
-//! Routing: what one publish costs.
+//! Benchmarks of routing one publish.
 
 use std::hint::black_box;
 
@@ -59,7 +59,7 @@ fn topology() -> Topology {
     topology
 }
 
-/// One key through the default, a direct and a topic exchange, 1000 queues and bindings each.
+/// Routes one key through the default, a direct and a topic exchange, each with 1000 queues and bindings.
 pub fn bench(c: &mut Criterion) {
     let topology = topology();
     let properties = RawProperties::default();
@@ -78,7 +78,7 @@ pub fn bench(c: &mut Criterion) {
                     exchange: exchange.as_bytes(),
                     keys: &keys,
                     properties: &properties,
-                    dice: 0,
+                    random: 0,
                 };
                 assert!(topology.route(black_box(&input), &mut out).is_ok());
                 assert_eq!(out.len(), 1);

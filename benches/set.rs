@@ -1,4 +1,4 @@
-//! What a message costs in the queue machine: enqueue, deliver and acknowledge, in batches and singly.
+//! Benchmarks of the broker set state machine: enqueue, deliver and acknowledge, in batches and one at a time.
 
 use std::hint::black_box;
 
@@ -36,26 +36,26 @@ impl Load {
             channel: 1,
             no_ack: false,
             until_sent: false,
-            outlived: false,
-            reads: false,
+            keep_leases: false,
+            read_only: false,
             exclusive: false,
             priority: 0,
             credit: Credit::Prefetch(1024),
             visibility: None,
             start: StreamStart::Next,
-            overdue: None,
+            timeout_action: None,
         };
         let queue = QueueId(1);
         load.begin();
-        load.give(Command::OpenPipe, 1);
-        load.give(
+        load.apply(Command::OpenPipe, 1);
+        load.apply(
             Command::Create {
                 queue,
                 config: Box::new(config),
             },
             1,
         );
-        load.give(
+        load.apply(
             Command::Subscribe {
                 consumer: ConsumerId(1),
                 queue,
@@ -79,7 +79,7 @@ impl Load {
         );
     }
 
-    fn give(&mut self, command: Command, count: u64) {
+    fn apply(&mut self, command: Command, count: u64) {
         let pipe = PipeId {
             node: NodeId(1),
             incarnation: 1,
@@ -103,7 +103,7 @@ impl Load {
             delay: None,
             group: 0,
         };
-        self.give(Command::Enqueue(run), u64::from(count));
+        self.apply(Command::Enqueue(run), u64::from(count));
     }
 
     fn ack(&mut self, count: u64) {
@@ -112,7 +112,7 @@ impl Load {
         let last = self.settled;
         let outcome = Outcome::Ack;
         let consumer = ConsumerId(1);
-        self.give(
+        self.apply(
             Command::Settle {
                 consumer,
                 first,

@@ -2,13 +2,13 @@
 
 mod backup;
 mod cluster;
+mod config_show;
 pub mod ctl;
 pub mod doctor;
-mod in_force;
 mod keys;
 mod message;
 mod operator;
-mod past;
+mod peek_rewind;
 pub mod probe;
 pub mod process;
 mod redrive;
@@ -21,18 +21,20 @@ use std::path::PathBuf;
 
 pub use backup::{backup, restore};
 use clap::{Args, Parser, Subcommand};
-pub use cluster::{ClusterCommand, ask as ask_cluster};
-pub use in_force::{Show, show};
-pub use keys::{Keys, keys};
+pub use cluster::{ClusterCommand, run_cluster_command as ask_cluster};
+pub use config_show::{ConfigShowArgs, show};
+pub use keys::{KeysCommand, keys};
 use leveret::broker::tls;
-use leveret::config::{Config, Door, Loaded, LogLevel, Problems, Sources, load, value};
+use leveret::config::{
+    Config, ConfigErrors, ListenerOverride, Loaded, LogLevel, Sources, load, value,
+};
 use leveret::http::api::definition_files;
 pub use message::{get, publish};
-pub use past::{Back, Peek, peek, rewind};
-pub use redrive::{Redrive, redrive};
+pub use peek_rewind::{PeekArgs, RewindArgs, peek, rewind};
+pub use redrive::{RedriveArgs, redrive};
 pub use rescue::rescue;
-pub use settle::{Settle, settle};
-pub use trace::{Tracked, trace};
+pub use settle::{SettleArgs, settle};
+pub use trace::{TraceArgs, trace};
 
 /// A replicated message broker that RabbitMQ clients use unchanged.
 #[derive(Debug, Parser)]
@@ -58,14 +60,14 @@ pub struct Options {
     #[arg(long, global = true, value_name = "ADDR:PORT")]
     pub listen: Vec<SocketAddr>,
     /// Address of the management API and web UI, or `off` [default: 0.0.0.0:15672]
-    #[arg(long, global = true, value_name = "ADDR:PORT", value_parser = value::door)]
-    pub management: Option<Door>,
+    #[arg(long, global = true, value_name = "ADDR:PORT", value_parser = value::listener_override)]
+    pub management: Option<ListenerOverride>,
     /// Address of the Prometheus endpoint, or `off` [default: 0.0.0.0:15692]
-    #[arg(long, global = true, value_name = "ADDR:PORT", value_parser = value::door)]
-    pub prometheus: Option<Door>,
+    #[arg(long, global = true, value_name = "ADDR:PORT", value_parser = value::listener_override)]
+    pub prometheus: Option<ListenerOverride>,
     /// Address of the SQS, SNS and CMQ endpoint, or `off` [default: 0.0.0.0:9324]
-    #[arg(long, global = true, value_name = "ADDR:PORT", value_parser = value::door)]
-    pub http: Option<Door>,
+    #[arg(long, global = true, value_name = "ADDR:PORT", value_parser = value::listener_override)]
+    pub http: Option<ListenerOverride>,
     /// Log level: debug, info, warning, error or none [default: info]
     #[arg(long, global = true, value_name = "LEVEL", value_parser = value::level)]
     pub log_level: Option<LogLevel>,
@@ -119,20 +121,20 @@ pub enum Command {
         vhost: String,
     },
     /// Show a queue's messages without consuming them or changing their delivery counts
-    Peek(Peek),
+    Peek(PeekArgs),
     /// Deliver again the retained messages that were published since a given time (requires x-rewind)
-    Rewind(Back),
+    Rewind(RewindArgs),
     /// Acknowledge, requeue or reject a message by its receipt handle, even if its consumer has disconnected
-    Settle(Settle),
+    Settle(SettleArgs),
     /// Show the history of traced messages: who published, received and acknowledged them, and when
     #[command(after_help = trace::EXAMPLES)]
-    Trace(Tracked),
+    Trace(TraceArgs),
     /// Move dead-lettered messages back to their source queues, or to another queue
-    Redrive(Redrive),
+    Redrive(RedriveArgs),
     /// Manage the access keys with which SQS, SNS and CMQ clients sign their requests
     Keys {
         #[command(subcommand)]
-        command: Option<Keys>,
+        command: Option<KeysCommand>,
     },
     /// Back up the definitions, queues and messages of a running cluster
     Backup {
@@ -157,22 +159,22 @@ pub enum Command {
     Doctor(doctor::DoctorArgs),
     /// Run a command of rabbitmqctl; `leveret ctl help` lists them
     #[command(disable_help_flag = true)]
-    Ctl(Words),
+    Ctl(ToolArguments),
     /// Run a command of rabbitmq-diagnostics
     #[command(disable_help_flag = true)]
-    Diagnostics(Words),
+    Diagnostics(ToolArguments),
     /// Run a command of rabbitmq-queues
     #[command(disable_help_flag = true)]
-    Queues(Words),
+    Queues(ToolArguments),
     /// Run a command of rabbitmq-streams
     #[command(disable_help_flag = true)]
-    Streams(Words),
+    Streams(ToolArguments),
     /// Run a command of rabbitmq-plugins
     #[command(disable_help_flag = true)]
-    Plugins(Words),
+    Plugins(ToolArguments),
     /// Run a command of rabbitmq-upgrade
     #[command(disable_help_flag = true)]
-    Upgrade(Words),
+    Upgrade(ToolArguments),
     /// Print a shell completion script
     Completions {
         /// Shell to generate the script for
@@ -196,14 +198,14 @@ pub enum Command {
 
 /// The arguments that follow the name of a tool.
 #[derive(Debug, Args)]
-pub struct Words {
+pub struct ToolArguments {
     /// The command, its arguments and options
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     words: Vec<String>,
 }
 
 impl Command {
-    /// The tool that is called, and how.
+    /// Returns the RabbitMQ tool that this subcommand runs, and its command line.
     pub fn tool(&self) -> Option<(ctl::Tool, Vec<String>)> {
         let (tool, words) = match self {
             Self::Ctl(words) => (ctl::Tool::Ctl, words),
@@ -219,12 +221,12 @@ impl Command {
     }
 }
 
-/// A program's definition by its name; this one's if there is none of that name.
+/// Returns the clap definition of the named tool, or of `leveret` if there is no such tool.
 fn definition(name: &str) -> clap::Command {
-    ctl::Tool::named(name).map_or_else(<Cli as clap::CommandFactory>::command, ctl::command)
+    ctl::Tool::from_name(name).map_or_else(<Cli as clap::CommandFactory>::command, ctl::command)
 }
 
-/// What a shell needs to complete a program's commands.
+/// Generates the shell completion script for a program.
 pub fn completions(shell: clap_complete::Shell, name: &str) -> String {
     let mut command = definition(name);
     let name = command.get_name().to_owned();
@@ -233,15 +235,15 @@ pub fn completions(shell: clap_complete::Shell, name: &str) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// Writes the manual pages of every program.
+/// Writes the man pages of every program.
 ///
 /// # Errors
-/// The folder cannot be written.
-pub fn manuals(folder: &std::path::Path) -> std::io::Result<()> {
-    std::fs::create_dir_all(folder)?;
+/// The directory cannot be written.
+pub fn write_man_pages(directory: &std::path::Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(directory)?;
     let tools = ctl::Tool::ALL.into_iter().map(ctl::Tool::name);
     for name in std::iter::once("leveret").chain(tools) {
-        clap_mangen::generate_to(definition(name), folder)?;
+        clap_mangen::generate_to(definition(name), directory)?;
     }
     Ok(())
 }
@@ -255,17 +257,17 @@ pub enum ConfigCommand {
         file: PathBuf,
     },
     /// Show the local node's effective configuration, the source of each value, and changes that need a restart
-    Show(Show),
+    Show(ConfigShowArgs),
     /// Print the reference of all configuration keys and environment variables, as Markdown
     Docs,
 }
 
 impl Options {
-    /// The configuration of these options and the process's environment.
+    /// Loads the configuration from the files, the process environment and these options.
     ///
     /// # Errors
-    /// Everything that is wrong with it.
-    pub fn load(&self) -> Result<Loaded, Problems> {
+    /// All errors in the configuration.
+    pub fn load(&self) -> Result<Loaded, ConfigErrors> {
         self.load_in(self.config.clone(), &|name| std::env::var(name).ok())
     }
 
@@ -273,7 +275,7 @@ impl Options {
         &self,
         file: Option<PathBuf>,
         env: &dyn Fn(&str) -> Option<String>,
-    ) -> Result<Loaded, Problems> {
+    ) -> Result<Loaded, ConfigErrors> {
         load(&Sources {
             file,
             data_dir: self.data_dir.clone(),
@@ -287,7 +289,7 @@ impl Options {
     }
 }
 
-/// `config check`: the report, and whether the file can be used.
+/// Runs `config check`. Returns the report, and whether the file is usable.
 #[must_use]
 pub fn check(options: &Options, file: PathBuf) -> (String, bool) {
     let loaded = match options.load_in(Some(file), &|name| std::env::var(name).ok()) {
@@ -304,22 +306,23 @@ pub fn check(options: &Options, file: PathBuf) -> (String, bool) {
     for warning in &loaded.warnings {
         out.push_str(&format!("{warning}\n"));
     }
-    let unserved = unserved(&loaded.config);
-    for error in &unserved {
+    let file_errors = file_errors(&loaded.config);
+    for error in &file_errors {
         out.push_str(&format!("{error}\n"));
     }
-    if unserved.is_empty() {
+    if file_errors.is_empty() {
         out.push_str("the configuration is valid\n");
     }
-    (out, unserved.is_empty())
+    (out, file_errors.is_empty())
 }
 
-/// Files that are named and of no use: certificates, keys, definitions.
-fn unserved(config: &Config) -> Vec<String> {
-    let wrong = config.served();
-    let wrong = wrong.filter_map(|(what, options)| Some((what, tls::build(options).err()?)));
-    let mut all: Vec<String> = wrong
-        .map(|(what, error)| format!("{what}: {error}"))
+/// Checks the certificates, keys and definitions that the configuration refers to, and returns the errors.
+fn file_errors(config: &Config) -> Vec<String> {
+    let failures = config.served();
+    let failures =
+        failures.filter_map(|(prefix, options)| Some((prefix, tls::build(options).err()?)));
+    let mut all: Vec<String> = failures
+        .map(|(prefix, error)| format!("{prefix}: {error}"))
         .collect();
     if let Some(path) = &config.definitions
         && let Err(error) = definition_files(path)
@@ -335,7 +338,7 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_definition_is_sound() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
@@ -382,8 +385,8 @@ mod tests {
 
     #[test]
     fn check_prints_problems_and_keys_without_effect() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("x.conf");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("x.conf");
         for (text, usable, want) in [
             (
                 "queue_master_locator = min-masters",
@@ -428,8 +431,8 @@ mod tests {
             ("hartbeat = 1", false, "did you mean `heartbeat`?"),
         ] {
             std::fs::write(&file, text).unwrap();
-            let (out, good) = check(&Options::default(), file.clone());
-            assert_eq!(good, usable, "{out}");
+            let (out, valid) = check(&Options::default(), file.clone());
+            assert_eq!(valid, usable, "{out}");
             assert!(out.contains(want), "{out}");
         }
     }

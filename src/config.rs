@@ -1,12 +1,14 @@
-//! What the node is told: RabbitMQ's `key = value` files, then the environment, then the command line.
+//! The node's configuration, read from RabbitMQ's `key = value` files, then the environment, then the command line.
 //!
-//! Need: a folder of configuration written for RabbitMQ starts this broker unchanged, and a mistake in it is told with
-//! its key, file and line before anything listens. Shape: [`keys`] is one table of every key; [`file`] reads lines,
-//! [`mod@read`] files, [`value`] values; [`source`] puts the sources in order. Later sources win over earlier ones; within a
-//! file the last line wins. All problems are reported together, not only the first.
+//! A configuration directory written for RabbitMQ must start this broker unchanged. Every mistake is reported with its key, file and line
+//! before any listener opens, and all mistakes are reported together. Later sources override earlier ones, and within a file the last line
+//! wins.
 //!
-//! Invariants: a [`Config`] that was handed out has only values within the ranges said at its fields.
-//! Not here: applying anything. Nothing here opens a socket or creates a folder.
+//! [`keys`] is the table of all keys. [`file`] parses lines, [`mod@read`] reads files, [`value`] parses values, and [`source`] orders the
+//! sources.
+//!
+//! A loaded [`Config`] contains only values within the ranges documented on its fields. This module applies nothing: it opens no socket and
+//! creates no directory.
 
 pub mod classic;
 pub mod cluster;
@@ -29,32 +31,32 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use leveret_amqp::AMQPValue;
-use leveret_cluster::Patience;
+use leveret_cluster::FailureTimeouts;
 use leveret_core::alarm::total_memory_bytes;
-use leveret_core::{Access, ObjectLimits};
+use leveret_core::{AccessConfig, ObjectLimits};
 use leveret_management::{ApiOptions, MetricsOptions};
 use leveret_net::socket::SocketOptions;
 use leveret_net::tls::{NameFrom, TlsOptions};
-use leveret_pubsub::push::{Guard, MailOptions};
+use leveret_pubsub::push::{AddressGuard, MailOptions};
 use leveret_session::SessionConfig;
 use leveret_sqs::QueuesOptions;
 use leveret_topology::QueueDefaults;
-use leveret_trace::Endpoint;
+use leveret_trace::CollectorEndpoint;
 
-pub use file::{ConfigError, Place, Problems};
-pub use source::{Door, Loaded, Note, Sources, load};
+pub use file::{ConfigError, ConfigErrors, ConfigLocation};
+pub use source::{ListenerOverride, Loaded, Note, Sources, load};
 
-/// A bound that is a part of memory, or a number of bytes.
+/// A limit, either as a fraction of memory or in bytes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Threshold {
-    /// Part of the memory available, more than 0.
+    /// A fraction of the available memory, greater than 0.
     Relative(f64),
     /// Bytes.
     Absolute(u64),
 }
 
 impl Threshold {
-    /// The bound in bytes, on a machine with `memory_bytes`.
+    /// Returns the limit in bytes on a host with `memory_bytes` of memory.
     #[must_use]
     #[allow(
         clippy::cast_possible_truncation,
@@ -69,7 +71,7 @@ impl Threshold {
     }
 }
 
-/// Least severe line that is logged.
+/// The lowest severity that is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogLevel {
     /// Everything.
@@ -84,104 +86,105 @@ pub enum LogLevel {
     None,
 }
 
-/// How a log line is written.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// RabbitMQ's lines.
+    /// RabbitMQ's plain text format.
     Plain,
     /// One JSON object per line.
     Json,
 }
 
-/// A file that log lines go to.
+/// A log file and its rotation settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogFile {
-    /// Where.
+    /// Path of the file.
     pub path: PathBuf,
-    /// Bytes after which another is begun. Default none.
+    /// Size in bytes at which the file is rotated. Default none.
     pub size_max: Option<u64>,
-    /// How many of those that were full are kept. Default 5.
+    /// Number of rotated files to keep. Default 5.
     pub kept: u32,
 }
 
-/// Everything a node can be told, checked.
+/// The complete, validated configuration of a node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
-    /// Folder of all state. Default `./data`.
+    /// The data directory. Default `./data`.
     pub data_dir: PathBuf,
     /// AMQP listeners; empty = none. Default `[::]:5672`.
     pub listeners: Vec<SocketAddr>,
-    /// AMQP listeners under TLS. Default none.
+    /// AMQP listeners with TLS. Default none.
     pub tls_listeners: Vec<SocketAddr>,
-    /// Their TLS.
+    /// TLS options of `tls_listeners`.
     pub tls: TlsOptions,
-    /// Longest TLS handshake, milliseconds, from 1. Default 5000.
+    /// TLS handshake timeout in milliseconds, at least 1. Default 5000.
     pub tls_handshake_timeout_ms: u64,
-    /// AMQP connections begin with a PROXY header. Default no.
+    /// Whether AMQP connections begin with a PROXY protocol header. Default false.
     pub proxy_protocol: bool,
-    /// AMQP's sockets.
+    /// Socket options of AMQP connections.
     pub socket: SocketOptions,
-    /// Metrics listeners, plain and under TLS. Default `[::]:15692` and none.
+    /// Metrics listeners, without and with TLS. Default `[::]:15692` and none.
     pub prometheus: [Option<SocketAddr>; 2],
-    /// The TLS of the second.
+    /// TLS options of the metrics listener.
     pub prometheus_tls: TlsOptions,
-    /// Where they are, for whom, how long. Default `/metrics`, for everybody, without a line per object.
+    /// Path, authentication and level of detail of the metrics. Default `/metrics`, no authentication, no per-object metrics.
     pub prometheus_options: MetricsOptions,
-    /// Management API, plain and under TLS. Default `[::]:15672` and none.
+    /// Management API listeners, without and with TLS. Default `[::]:15672` and none.
     pub management: [Option<SocketAddr>; 2],
-    /// The TLS of the second.
+    /// TLS options of the management listener.
     pub management_tls: TlsOptions,
-    /// How it looks from outside, what new vhosts are given and new passwords must be like.
+    /// Management API options: HTTP settings, defaults for new vhosts, and password rules.
     pub api: ApiOptions,
-    /// Queues over HTTP, plain and under TLS. Default `[::]:9324` and none.
+    /// Listeners of the HTTP queue APIs, without and with TLS. Default `[::]:9324` and none.
     pub http: [Option<SocketAddr>; 2],
-    /// Somebody said where the first is; else the node starts without it if its port is taken. Default no.
+    /// Whether the plain `http` listener was configured explicitly. If not, the node starts without it when its port is taken. Default
+    /// false.
     pub http_named: bool,
-    /// The TLS of the second.
+    /// TLS options of the HTTP queue listener.
     pub http_tls: TlsOptions,
-    /// What their clients are told. Default region `us-east-1`, and the address that they came to.
+    /// The region and address that the HTTP queue APIs report to clients. Default `us-east-1`, and the address that the client used.
     pub queues_http: QueuesOptions,
-    /// Where topics may push messages. Default: to public addresses.
-    pub push: Guard,
-    /// Authorities that certificates of their endpoints may be from, beside those that the machine trusts. Default: none.
+    /// The addresses to which topics may push messages. Default public addresses only.
+    pub push: AddressGuard,
+    /// CA certificates for push endpoints, in addition to those that the host trusts. Default none.
     pub push_authorities: Option<PathBuf>,
-    /// Who carries e-mail of topics. Default: nobody.
+    /// The mail server for e-mail subscriptions. Default none.
     pub mail: MailOptions,
-    /// Definitions imported at the start. Default none.
+    /// Definitions to import at startup. Default none.
     pub definitions: Option<PathBuf>,
-    /// First user, made when the store is empty. Default `guest`.
+    /// The default user, created when the store is empty. Default `guest`.
     pub default_user: String,
-    /// Its password. Default `guest`.
+    /// The default user's password. Default `guest`.
     pub default_pass: String,
-    /// Its tags. Default `administrator`.
+    /// The default user's tags. Default `administrator`.
     pub default_user_tags: Vec<String>,
-    /// Its permissions: configure, write, read patterns. Default `.*` each.
+    /// The default user's configure, write and read patterns. Default `.*` each.
     pub default_permissions: [String; 3],
-    /// First vhost. Default `/`.
+    /// The default vhost. Default `/`.
     pub default_vhost: String,
     /// Users that may only log in over loopback. Default `guest`.
     pub loopback_users: Vec<String>,
     /// SASL mechanisms offered, in order; never empty. Default `PLAIN`, `AMQPLAIN`, `ANONYMOUS`.
     pub auth_mechanisms: Vec<String>,
-    /// Name and password of whoever logs in as ANONYMOUS. Default `guest`, `guest`.
+    /// User name and password for ANONYMOUS logins. Default `guest`, `guest`.
     pub anonymous: Option<(String, String)>,
-    /// What of a certificate names the user of EXTERNAL. Default its distinguished name.
+    /// The certificate field that holds the user name for EXTERNAL logins. Default the distinguished name.
     pub name_from: NameFrom,
-    /// Limits of connections and what the server says of itself. Which mechanisms it offers is said by [`Self::access`].
+    /// Connection limits and server properties. [`Self::access`] fills in the offered mechanisms.
     pub session: SessionConfig,
-    /// Connections of the node. Default none.
+    /// Maximum number of connections to this node. Default unlimited.
     pub max_connections: Option<u32>,
-    /// The longest lease of a delivery, and what counts towards the delivery limit.
+    /// The consumer timeout (the longest lease), and which returns count towards the delivery limit.
     pub queue_defaults: QueueDefaults,
-    /// How long silent nodes keep what they have. Default 60 s for leases, 10 minutes for replicas.
-    pub patience: Patience,
-    /// Memory at which publishers are blocked. Default 0.6 of memory.
+    /// Time after which an unreachable node loses its leases and its replicas. Default 60 seconds and 10 minutes.
+    pub patience: FailureTimeouts,
+    /// Memory use at which publishers are blocked. Default 0.6 of total memory.
     pub memory_high_watermark: Threshold,
-    /// Memory the node may count on, bytes, in place of what it finds. Default none.
+    /// Overrides the detected total memory, in bytes. Default none.
     pub total_memory_bytes: Option<u64>,
     /// Free disk below which publishers are blocked. Default 50 MB.
     pub disk_free_limit: Threshold,
-    /// What there may be of channels, queues and exchanges. Default any number.
+    /// Limits on the number of channels, queues and exchanges. Default unlimited.
     pub objects: ObjectLimits,
     /// Type of queues declared without `x-queue-type`: `classic`, `quorum` or `stream`. Default `classic`.
     pub default_queue_type: String,
@@ -189,36 +192,36 @@ pub struct Config {
     pub node_name: String,
     /// The cluster's name. Default: the name of its first node.
     pub cluster_name: Option<String>,
-    /// Shovels make no queues, unless their definitions say that they do. Default false.
+    /// Whether shovels by default expect their queues to exist instead of declaring them. Default false.
     pub shovels_predeclared: bool,
-    /// What the cluster and this node are called by: names and values. Default nothing.
+    /// Cluster tags and node tags, as names and values. Default none.
     pub tags: [Vec<(String, String)>; 2],
-    /// Its peers. Default none.
-    pub cluster: cluster::Cluster,
+    /// Clustering options. Default no peers.
+    pub cluster: cluster::ClusterConfig,
     /// Least severe line logged. Default info.
     pub log_level: LogLevel,
-    /// Other levels by category (`connection`, `channel`, `queue`…). Default none.
+    /// Log levels per category (`connection`, `channel`, `queue`…). Default none.
     pub log_categories: Vec<(String, LogLevel)>,
-    /// How log lines are written. Default plain.
+    /// The log format. Default plain.
     pub log_format: LogFormat,
-    /// Whether they go to standard output. Default yes.
+    /// Whether to log to standard output. Default true.
     pub log_console: bool,
-    /// And the file they go to. Default none.
+    /// The log file. Default none.
     pub log_file: Option<LogFile>,
-    /// Bytes of a log segment, 1 MiB to 1 GiB. Default 64 MiB.
+    /// Size of a Raft log segment in bytes, 1 MiB to 1 GiB. Default 64 MiB.
     pub segment_bytes: u64,
-    /// Log bytes after which a snapshot is taken, from 1 MiB. Default 256 MiB.
+    /// Bytes of Raft log between snapshots, at least 1 MiB. Default 256 MiB.
     pub snapshot_every_bytes: u64,
-    /// Most that traces take of the disk, bytes, 0 (none are kept) or from 1 MiB. Default 1 GiB.
+    /// Disk limit for message traces in bytes: 0 to keep none, or at least 1 MiB. Default 1 GiB.
     pub trace_bytes_max: u64,
-    /// How long they are kept, milliseconds, from a minute. Default 7 days.
+    /// Retention of message traces in milliseconds, at least a minute. Default 7 days.
     pub trace_age_max_ms: u64,
-    /// The collector that is told of traced messages. Default none.
-    pub otlp: Option<Endpoint>,
+    /// The OTLP collector that receives spans for traced messages. Default none.
+    pub otlp: Option<CollectorEndpoint>,
 }
 
 impl Config {
-    /// The TLS of each kind of listener that is under it, by the beginning of its keys.
+    /// Returns the key prefix and TLS options of each enabled TLS listener.
     pub fn served(&self) -> impl Iterator<Item = (&'static str, &TlsOptions)> {
         let all = [
             ("ssl_options", self.tls_listeners.is_empty(), &self.tls),
@@ -234,18 +237,18 @@ impl Config {
             ),
             ("leveret.http.ssl", self.http[1].is_none(), &self.http_tls),
         ];
-        let served = all.into_iter().filter(|(_, plain, _)| !plain);
+        let served = all.into_iter().filter(|(_, disabled, _)| !disabled);
         served.map(|(key, _, options)| (key, options))
     }
 
-    /// Resident memory and free disk space at which publishers are blocked, bytes.
+    /// Returns the resident memory and the free disk space, in bytes, at which publishers are blocked.
     #[must_use]
     pub fn watermarks(&self) -> [u64; 2] {
         let memory = self.total_memory_bytes.unwrap_or_else(total_memory_bytes);
         [self.memory_high_watermark, self.disk_free_limit].map(|limit| limit.bytes(memory))
     }
 
-    /// What clients are told of the server under `product` or `version`.
+    /// Returns the server property `key`, such as `product` or `version`, as advertised to clients.
     #[must_use]
     pub fn advertised(&self, key: &str) -> String {
         match self.session.server_properties.inner().get(key) {
@@ -254,9 +257,9 @@ impl Config {
         }
     }
 
-    /// Who may log in, and how.
+    /// Returns the login settings: mechanisms, loopback users and the connection limit.
     #[must_use]
-    pub fn access(&self) -> Access {
+    pub fn access(&self) -> AccessConfig {
         let offering = |mechanisms: Vec<&str>| {
             Arc::new(SessionConfig {
                 mechanisms: mechanisms.join(" "),
@@ -265,9 +268,9 @@ impl Config {
             })
         };
         let all = self.auth_mechanisms.iter().map(String::as_str);
-        // A certificate can only be shown under TLS.
+        // EXTERNAL needs a client certificate, so it is offered only with TLS.
         let plain = all.clone().filter(|name| *name != "EXTERNAL");
-        Access {
+        AccessConfig {
             session: offering(plain.collect()),
             session_tls: offering(all.collect()),
             loopback_users: self.loopback_users.clone(),
@@ -278,7 +281,7 @@ impl Config {
     }
 }
 
-/// Where listeners listen when only a port is given: everywhere, IPv4 included.
+/// The bind address when only a port is configured: all interfaces, including IPv4.
 pub const ANY: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 /// AMQP's port.
 pub const AMQP_PORT: u16 = 5672;
@@ -286,13 +289,13 @@ pub const AMQP_PORT: u16 = 5672;
 pub const PROMETHEUS_PORT: u16 = 15692;
 /// The management API's port.
 pub const MANAGEMENT_PORT: u16 = 15672;
-/// The port of queues over HTTP.
+/// The port of the HTTP queue APIs.
 pub const HTTP_PORT: u16 = 9324;
-/// The same under TLS.
+/// The TLS port of the HTTP queue APIs.
 pub const HTTP_TLS_PORT: u16 = 9325;
-/// The metrics port under TLS.
+/// The TLS port for metrics.
 pub const PROMETHEUS_TLS_PORT: u16 = 15691;
-/// The management API's port under TLS.
+/// The TLS port of the management API.
 pub const MANAGEMENT_TLS_PORT: u16 = 15671;
 
 impl Default for Config {
@@ -315,7 +318,7 @@ impl Default for Config {
             http_named: false,
             http_tls: TlsOptions::default(),
             queues_http: QueuesOptions::default(),
-            push: Guard::default(),
+            push: AddressGuard::default(),
             push_authorities: None,
             mail: MailOptions::default(),
             definitions: None,
@@ -333,7 +336,7 @@ impl Default for Config {
             session: SessionConfig::default(),
             max_connections: None,
             queue_defaults: QueueDefaults::default(),
-            patience: Patience::default(),
+            patience: FailureTimeouts::default(),
             memory_high_watermark: Threshold::Relative(0.6),
             total_memory_bytes: None,
             disk_free_limit: Threshold::Absolute(50_000_000),
@@ -343,7 +346,7 @@ impl Default for Config {
             cluster_name: None,
             shovels_predeclared: false,
             tags: [Vec::new(), Vec::new()],
-            cluster: cluster::Cluster::default(),
+            cluster: cluster::ClusterConfig::default(),
             log_level: LogLevel::Info,
             log_categories: Vec::new(),
             log_format: LogFormat::Plain,

@@ -31,7 +31,7 @@ pub mod broker {
 pub mod http {
     pub use leveret_http::{ClientAddress, TimeLimits, WebListener};
     pub use leveret_management::*;
-    pub use leveret_sqs::{Queues, QueuesOptions};
+    pub use leveret_sqs::{QueueApi, QueuesOptions};
 }
 
 /// Internal: the replicated state machines.

@@ -8,17 +8,17 @@ use std::sync::Arc;
 
 use clap::Parser;
 use leveret::config::{Config, Loaded, document};
-use leveret::http::Tail;
+use leveret::http::LogTail;
 use leveret::node::telemetry;
 
 use cli::{Cli, Command, ConfigCommand, Options, ctl, doctor, probe, process};
 
-/// Freed memory goes back to the system within seconds: the memory alarm measures what the process has.
+/// mimalloc returns freed memory to the system within seconds, which matters because the memory alarm measures resident memory.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    if let Some(code) = as_tool() {
+    if let Some(code) = run_as_rabbitmq_tool() {
         return code;
     }
     let cli = Cli::parse();
@@ -28,27 +28,27 @@ fn main() -> ExitCode {
     match cli.command {
         Some(Command::Config { command }) => match command {
             ConfigCommand::Check { file } => match cli::check(&cli.options, file) {
-                (text, true) => shown(&text),
+                (text, true) => print_output(&text),
                 (text, false) => {
                     drop(std::io::stdout().write_all(text.as_bytes()));
                     ExitCode::FAILURE
                 }
             },
-            ConfigCommand::Docs => shown(&document::markdown()),
-            ConfigCommand::Show(wanted) => {
-                told(&cli.options, |loaded| cli::show(&loaded.config, &wanted))
+            ConfigCommand::Docs => print_output(&document::markdown()),
+            ConfigCommand::Show(args) => {
+                run_with_config(&cli.options, |loaded| cli::show(&loaded.config, &args))
             }
         },
-        Some(Command::Cluster { node, command }) => told(&cli.options, |loaded| {
+        Some(Command::Cluster { node, command }) => run_with_config(&cli.options, |loaded| {
             cli::ask_cluster(&loaded.config, node, command)
         }),
         Some(Command::Rescue {
             others_are_lost,
             damage_is_lost,
-        }) => told(&cli.options, |loaded| {
+        }) => run_with_config(&cli.options, |loaded| {
             cli::rescue(&loaded.config, others_are_lost, damage_is_lost)
         }),
-        Some(Command::Publish { queue, text, vhost }) => told(&cli.options, |loaded| {
+        Some(Command::Publish { queue, text, vhost }) => run_with_config(&cli.options, |loaded| {
             cli::publish(&loaded.config, &vhost, &queue, text)
         }),
         Some(Command::Get {
@@ -56,53 +56,55 @@ fn main() -> ExitCode {
             count,
             keep,
             vhost,
-        }) => told(&cli.options, |loaded| {
+        }) => run_with_config(&cli.options, |loaded| {
             cli::get(&loaded.config, &vhost, &queue, count, keep)
         }),
-        Some(Command::Peek(wanted)) => {
-            told(&cli.options, |loaded| cli::peek(&loaded.config, &wanted))
+        Some(Command::Peek(args)) => {
+            run_with_config(&cli.options, |loaded| cli::peek(&loaded.config, &args))
         }
-        Some(Command::Rewind(back)) => {
-            told(&cli.options, |loaded| cli::rewind(&loaded.config, &back))
+        Some(Command::Rewind(args)) => {
+            run_with_config(&cli.options, |loaded| cli::rewind(&loaded.config, &args))
         }
-        Some(Command::Settle(wanted)) => {
-            told(&cli.options, |loaded| cli::settle(&loaded.config, &wanted))
+        Some(Command::Settle(args)) => {
+            run_with_config(&cli.options, |loaded| cli::settle(&loaded.config, &args))
         }
-        Some(Command::Trace(wanted)) => {
-            told(&cli.options, |loaded| cli::trace(&loaded.config, wanted))
+        Some(Command::Trace(args)) => {
+            run_with_config(&cli.options, |loaded| cli::trace(&loaded.config, args))
         }
-        Some(Command::Redrive(wanted)) => {
-            told(&cli.options, |loaded| cli::redrive(&loaded.config, &wanted))
+        Some(Command::Redrive(args)) => {
+            run_with_config(&cli.options, |loaded| cli::redrive(&loaded.config, &args))
         }
         Some(Command::Keys { command }) => {
-            told(&cli.options, |loaded| cli::keys(&loaded.config, command))
+            run_with_config(&cli.options, |loaded| cli::keys(&loaded.config, command))
         }
-        Some(Command::Backup { file, force }) => told(&cli.options, |loaded| {
+        Some(Command::Backup { file, force }) => run_with_config(&cli.options, |loaded| {
             cli::backup(&loaded.config, &file, force)
         }),
-        Some(Command::Restore { file }) => told(&cli.options, |loaded| cli::restore(loaded, &file)),
+        Some(Command::Restore { file }) => {
+            run_with_config(&cli.options, |loaded| cli::restore(loaded, &file))
+        }
         Some(Command::Check { ready }) => match cli.options.load() {
             Ok(loaded) => match check(&loaded.config, ready) {
                 Ok(()) => ExitCode::SUCCESS,
-                Err(why) => fail(&why),
+                Err(error) => fail(&error),
             },
             Err(problems) => fail(&problems),
         },
         Some(Command::Doctor(args)) => match cli.options.load() {
             Ok(loaded) => match doctor::doctor(&loaded.config.data_dir, &args) {
-                Ok((text, true)) => shown(&text),
+                Ok((text, true)) => print_output(&text),
                 Ok((text, false)) => match std::io::stdout().write_all(text.as_bytes()) {
-                    Ok(()) => ExitCode::from(doctor::WRONG),
+                    Ok(()) => ExitCode::from(doctor::EXIT_PROBLEMS_FOUND),
                     Err(_) => ExitCode::FAILURE,
                 },
-                Err(why) => fail(&why),
+                Err(error) => fail(&error),
             },
             Err(problems) => fail(&problems),
         },
-        Some(Command::Completions { shell, tool }) => shown(&cli::completions(shell, &tool)),
-        Some(Command::Man { folder }) => match cli::manuals(&folder) {
+        Some(Command::Completions { shell, tool }) => print_output(&cli::completions(shell, &tool)),
+        Some(Command::Man { folder }) => match cli::write_man_pages(&folder) {
             Ok(()) => ExitCode::SUCCESS,
-            Err(why) => fail(&why),
+            Err(error) => fail(&error),
         },
         _ => match cli.options.load() {
             Ok(loaded) => start(&cli.options, loaded),
@@ -111,21 +113,21 @@ fn main() -> ExitCode {
     }
 }
 
-/// The program under one of RabbitMQ's names.
-fn as_tool() -> Option<ExitCode> {
+/// Runs as a RabbitMQ program if the binary was invoked under one of their names.
+fn run_as_rabbitmq_tool() -> Option<ExitCode> {
     let args: Vec<String> = std::env::args_os()
         .map(|arg| arg.to_string_lossy().into_owned())
         .collect();
     let name = args.first()?.rsplit('/').next()?;
     let options = Options::default();
     if name == "rabbitmq-server" {
-        // Its one option, -detached, is for those who start it by hand.
+        // Its only option, `-detached`, is meant for manual starts and is ignored.
         return Some(match options.load() {
             Ok(loaded) => start(&options, loaded),
             Err(problems) => fail(&problems),
         });
     }
-    let tool = ctl::Tool::named(name)?;
+    let tool = ctl::Tool::from_name(name)?;
     Some(run_tool(tool, args, &options))
 }
 
@@ -136,36 +138,39 @@ fn run_tool(tool: ctl::Tool, args: Vec<String>, options: &Options) -> ExitCode {
     })
 }
 
-fn shown(text: &str) -> ExitCode {
+fn print_output(text: &str) -> ExitCode {
     match std::io::stdout().write_all(text.as_bytes()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }
 }
 
-/// Does something with the configuration: what there is to say of it, or why it was not done.
-fn told(options: &Options, work: impl FnOnce(&Loaded) -> Result<String, String>) -> ExitCode {
+/// Loads the configuration, runs `work`, and prints its output or error.
+fn run_with_config(
+    options: &Options,
+    work: impl FnOnce(&Loaded) -> Result<String, String>,
+) -> ExitCode {
     match options.load() {
         Ok(loaded) => match work(&loaded) {
-            Ok(text) => shown(&text),
-            Err(why) => fail(&why),
+            Ok(text) => print_output(&text),
+            Err(error) => fail(&error),
         },
         Err(problems) => fail(&problems),
     }
 }
 
-/// Whether the node of this configuration takes clients, and if that is asked, whether it can serve them.
+/// Checks that the local node accepts connections and, with `ready`, that it can serve them.
 fn check(config: &Config, ready: bool) -> Result<(), String> {
-    probe::probe(&doors(config)).map_err(|error| error.to_string())?;
+    probe::probe(&probe_targets(config)).map_err(|error| error.to_string())?;
     match ready {
         true => doctor::ready(&config.data_dir),
         false => Ok(()),
     }
 }
 
-/// Where the node of this configuration takes clients.
-fn doors(config: &Config) -> probe::Doors<'_> {
-    probe::Doors {
+/// Returns the AMQP listeners to probe.
+fn probe_targets(config: &Config) -> probe::ProbeTargets<'_> {
+    probe::ProbeTargets {
         plain: &config.listeners,
         tls: &config.tls_listeners,
         proxy: config.proxy_protocol,
@@ -178,7 +183,7 @@ fn fail(error: &dyn std::fmt::Display) -> ExitCode {
 }
 
 fn start(options: &Options, loaded: Loaded) -> ExitCode {
-    let tail = Arc::new(Tail::default());
+    let tail = Arc::new(LogTail::default());
     if let Err(error) = telemetry::start(&loaded.config, Arc::clone(&tail)) {
         return fail(&error);
     }
@@ -188,7 +193,7 @@ fn start(options: &Options, loaded: Loaded) -> ExitCode {
     match runtime {
         Ok(runtime) => {
             let code = runtime.block_on(process::serve(options, loaded, tail));
-            // What had to end has ended; the rest, such as a start that was refused half-way, need not be waited for.
+            // The node has already shut down. Do not wait for leftover tasks, such as those of an aborted startup.
             runtime.shutdown_background();
             code
         }

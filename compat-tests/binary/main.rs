@@ -1,13 +1,13 @@
-//! The binary as cargo builds it for tests of its own package.
+//! Makes cargo build the `leveret` binary for the other test suites.
 //!
-//! Need: `cargo test --workspace` builds a package's binaries only for a package with a test like this one. The suites beside it
-//! run that binary; without this file each would have the broker compiled again, with other features of its dependencies.
+//! `cargo test --workspace` builds a package's binaries only if the package has an integration test like this one. The suites in
+//! `compat-tests` run that binary. Without this file, each would compile the broker again, with different dependency features.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::process::Command;
 
 #[test]
-fn the_binary_tells_its_version() {
+fn binary_prints_its_version() {
     let output = Command::new(env!("CARGO_BIN_EXE_leveret"))
         .arg("--version")
         .output()

@@ -1,9 +1,7 @@
-//! One broker process.
+//! One broker process that a test can start, query, kill, and restart on the same data and ports.
 //!
-//! Need: start, ask, kill, start again on the same data and the same ports.
-//! Shape: [`Broker`] owns the child, its data folder and its captured log.
-//! Invariants: ready means that the process said so; a dropped broker is a dead process; a failing test shows the log.
-//! Limits: 120 s to get ready, 60 s to stop.
+//! [`Broker`] owns the child process, its data directory and its captured log. The broker counts as ready once it has logged the startup
+//! line. Dropping it kills the process, and prints the log if the test is failing. The process has 120 s to start and 60 s to stop.
 
 use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -15,25 +13,25 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::{build, eventually, foreign_url};
+use crate::{build, eventually, external_broker_url};
 
 const READY_LINE: &str = "Server startup complete";
-const READY_WITHIN: Duration = Duration::from_secs(120);
-const STOP_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Lines for the configuration file beyond ports and user, each `(key, value)`.
+/// Configuration lines in addition to the ports and the user, as `(key, value)`.
 pub type Settings<'a> = &'a [(&'a str, &'a str)];
 
-/// A process that ended before it was ready.
+/// A process that exited before it was ready.
 #[derive(Clone, Debug)]
-pub struct Refused {
-    /// How it ended.
+pub struct StartupFailure {
+    /// The exit status.
     pub status: ExitStatus,
-    /// What it wrote to its standard error.
+    /// The standard error output.
     pub stderr: String,
 }
 
-/// A broker for tests: ours, or the one that `COMPAT_AMQP_URL` names.
+/// The broker under test: a Leveret process, or the external broker named by `COMPAT_AMQP_URL`.
 pub struct Broker {
     url: String,
     data: tempfile::TempDir,
@@ -49,52 +47,55 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// Starts a broker with the default settings, or takes the foreign one.
+    /// Starts a broker with the default settings, or uses the external broker.
     #[must_use]
     pub fn start() -> Self {
         Self::start_with(&[])
     }
 
-    /// Starts a broker with more lines in its configuration.
+    /// Starts a broker with additional configuration lines.
     ///
     /// # Panics
-    /// When the process ends or stays silent instead of getting ready.
+    /// If the process exits or does not become ready in time.
     #[must_use]
     pub fn start_with(settings: Settings<'_>) -> Self {
-        let data = tempfile::tempdir().expect("a temporary folder");
-        let mut broker = Self::prepared(data, settings);
-        if foreign_url().is_none() {
+        let data = tempfile::tempdir().expect("a temporary directory");
+        let mut broker = Self::prepare(data, settings);
+        if external_broker_url().is_none() {
             broker.launch();
         }
         broker
     }
 
-    /// Starts a broker of ours with environment variables.
+    /// Starts a Leveret broker with environment variables.
     ///
     /// # Panics
     /// As [`Self::start_with`].
     #[must_use]
-    pub fn start_in(environment: &[(&str, &str)], settings: Settings<'_>) -> Self {
-        let data = tempfile::tempdir().expect("a temporary folder");
-        let mut broker = Self::prepared(data, settings);
+    pub fn start_with_env(environment: &[(&str, &str)], settings: Settings<'_>) -> Self {
+        let data = tempfile::tempdir().expect("a temporary directory");
+        let mut broker = Self::prepare(data, settings);
         let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
         broker.environment = environment.iter().map(owned).collect();
         broker.launch();
         broker
     }
 
-    /// Starts a broker of ours in a folder of the test's making; what it keeps is in `data` of that folder.
+    /// Starts a Leveret broker in a directory prepared by the test. The data directory is its `data` subdirectory.
     ///
     /// # Errors
-    /// [`Refused`] when the process ends instead of getting ready.
-    pub fn attempt(folder: tempfile::TempDir, settings: Settings<'_>) -> Result<Self, Refused> {
-        let mut broker = Self::prepared(folder, settings);
+    /// [`StartupFailure`] if the process exits before it is ready.
+    pub fn try_start_in_dir(
+        dir: tempfile::TempDir,
+        settings: Settings<'_>,
+    ) -> Result<Self, StartupFailure> {
+        let mut broker = Self::prepare(dir, settings);
         broker.try_launch().map(|()| broker)
     }
 
-    fn prepared(data: tempfile::TempDir, settings: Settings<'_>) -> Self {
+    fn prepare(data: tempfile::TempDir, settings: Settings<'_>) -> Self {
         let (amqp_port, metrics_port) = (free_port(), free_port());
-        let foreign = foreign_url();
+        let foreign = external_broker_url();
         let broker = Self {
             url: foreign
                 .clone()
@@ -122,7 +123,7 @@ impl Broker {
         &self.url
     }
 
-    /// Where a client of ours connects to a broker of ours.
+    /// The AMQP port of a Leveret broker.
     #[must_use]
     pub const fn amqp_port(&self) -> u16 {
         self.amqp_port
@@ -140,26 +141,26 @@ impl Broker {
         format!("http://127.0.0.1:{}", self.management_port)
     }
 
-    /// The address of queues over HTTP.
+    /// The URL of the HTTP queue APIs.
     #[must_use]
     pub fn http_url(&self) -> String {
         format!("http://127.0.0.1:{}", self.http_port)
     }
 
-    /// The folder with all that the broker keeps.
+    /// The directory that contains the broker's configuration file and data.
     #[must_use]
     pub fn data_dir(&self) -> &Path {
         self.data.path()
     }
 
-    /// The last megabyte of what the process wrote to both its outputs.
+    /// The last megabyte of the process's standard output and standard error.
     #[must_use]
     pub fn log(&self) -> String {
         self.log.lock().expect("log").clone()
     }
 
-    /// Prints the log, and nothing the second time: who has more to say about a failure does so after it, where it is found.
-    pub fn tell_log(&self) {
+    /// Prints and clears the log. Call this before printing failure details, so that they are not buried under the log.
+    pub fn print_log(&self) {
         let log = self.log.lock().map(|mut log| std::mem::take(&mut *log));
         let log = log.unwrap_or_default();
         if !log.is_empty() {
@@ -167,16 +168,16 @@ impl Broker {
         }
     }
 
-    /// How the process ended, if it did.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
-        let child = self.child.as_mut().expect("a broker of ours");
+    /// The exit status, if the process has exited.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
+        let child = self.child.as_mut().expect("a Leveret process");
         child.try_wait().expect("wait")
     }
 
-    /// The process id. Panics when no process of ours is running.
+    /// The process ID. Panics if no Leveret process is running.
     #[must_use]
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("a running broker of ours").id()
+        self.child.as_ref().expect("a running Leveret process").id()
     }
 
     /// How long the last start took, from exec to the ready line.
@@ -197,34 +198,34 @@ impl Broker {
         let kib: u64 = line
             .split_whitespace()
             .nth(1)
-            .expect("a figure")
+            .expect("a value")
             .parse()
             .expect("a number");
         kib * 1024
     }
 
-    /// The process ends at once, with no chance to write anything.
-    pub fn kill_dash_nine(&mut self) {
-        let mut child = self.child.take().expect("a running broker of ours");
+    /// Kills the process with SIGKILL, so that it cannot write anything more.
+    pub fn kill(&mut self) {
+        let mut child = self.child.take().expect("a running Leveret process");
         child.kill().expect("SIGKILL");
-        child.wait().expect("the dead process is collected");
+        child.wait().expect("the process is reaped");
     }
 
     /// Starts again on the same data and ports; kills first when still running.
     pub fn restart(&mut self) {
         if self.child.is_some() {
-            self.kill_dash_nine();
+            self.kill();
         }
         self.launch();
     }
 
-    /// Starts again on the same data and ports after the process ended.
+    /// Restarts on the same data and ports after the process has exited.
     ///
     /// # Errors
-    /// [`Refused`] when the process ends instead of getting ready.
-    pub fn try_restart(&mut self) -> Result<(), Refused> {
+    /// [`StartupFailure`] if the process exits before it is ready.
+    pub fn try_restart(&mut self) -> Result<(), StartupFailure> {
         assert!(
-            self.child.is_none() || self.ended().is_some(),
+            self.child.is_none() || self.exit_status().is_some(),
             "the process still runs"
         );
         self.try_launch()
@@ -233,14 +234,14 @@ impl Broker {
     /// Stops gracefully with SIGTERM.
     ///
     /// # Panics
-    /// When the process does not end within a minute, or not with 0.
+    /// If the process does not exit with status 0 within a minute.
     pub fn stop(&mut self) {
         self.terminate();
-        let status = self.wait_end();
+        let status = self.wait_for_exit();
         assert!(status.success(), "a graceful stop ended with {status}");
     }
 
-    /// Sends SIGTERM and returns at once, so a test can watch what clients see. [`Broker::wait_end`] comes next.
+    /// Sends SIGTERM and returns at once, so that a test can watch what clients see. Call [`Broker::wait_for_exit`] next.
     pub fn terminate(&self) {
         self.signal("TERM");
     }
@@ -254,10 +255,10 @@ impl Broker {
         assert!(status.success(), "SIG{name} was not sent");
     }
 
-    /// Waits for the end of a terminated process.
-    pub fn wait_end(&mut self) -> ExitStatus {
-        let mut child = self.child.take().expect("a running broker of ours");
-        eventually(STOP_WITHIN, || child.try_wait().expect("wait"))
+    /// Waits for a terminated process to exit.
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
+        let mut child = self.child.take().expect("a running Leveret process");
+        eventually(STOP_TIMEOUT, || child.try_wait().expect("wait"))
     }
 
     /// The text of `/metrics`, by a plain HTTP/1.1 request.
@@ -268,16 +269,16 @@ impl Broker {
         socket
             .write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
             .expect("request");
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).expect("answer");
+        let mut response = String::new();
+        socket.read_to_string(&mut response).expect("answer");
         assert!(
-            answer.starts_with("HTTP/1.1 200"),
-            "metrics answered: {answer}"
+            response.starts_with("HTTP/1.1 200"),
+            "metrics answered: {response}"
         );
-        answer
+        response
     }
 
-    /// Other settings, from the next start on.
+    /// Replaces the settings. They take effect at the next start.
     pub fn reconfigure(&self, settings: Settings<'_>) {
         self.write_config(settings);
     }
@@ -291,7 +292,7 @@ impl Broker {
             self.amqp_port, self.metrics_port, self.management_port, self.http_port
         );
         for (key, value) in settings {
-            writeln!(text, "{key} = {value}").expect("a string grows");
+            writeln!(text, "{key} = {value}").expect("writing to a string");
         }
         std::fs::write(self.data.path().join("test.conf"), text)
             .expect("the configuration is written");
@@ -305,7 +306,7 @@ impl Broker {
         );
     }
 
-    fn try_launch(&mut self) -> Result<(), Refused> {
+    fn try_launch(&mut self) -> Result<(), StartupFailure> {
         let begin = Instant::now();
         let mut child = Command::new(build::binary())
             .arg("--data-dir")
@@ -323,20 +324,24 @@ impl Broker {
         let (out, err) = (child.stdout.take(), child.stderr.take());
         let both = Arc::clone(&self.log);
         capture(out.expect("stdout"), vec![Arc::clone(&both)]);
-        let heard = capture(err.expect("stderr"), vec![both, Arc::clone(&self.stderr)]);
+        let stderr_reader = capture(err.expect("stderr"), vec![both, Arc::clone(&self.stderr)]);
         // From here on a panic drops `self`, and with it the process.
         let child = self.child.insert(child);
         let log = Arc::clone(&self.log);
-        let ended = eventually(READY_WITHIN, || {
+        let exit_status = eventually(READY_TIMEOUT, || {
             if log.lock().expect("log").contains(READY_LINE) {
                 return Some(None);
             }
             child.try_wait().expect("wait").map(Some)
         });
         self.startup = begin.elapsed();
-        let Some(status) = ended else { return Ok(()) };
-        heard.join().expect("its last words are read");
-        Err(Refused {
+        let Some(status) = exit_status else {
+            return Ok(());
+        };
+        stderr_reader
+            .join()
+            .expect("standard error is read to the end");
+        Err(StartupFailure {
             status,
             stderr: self.stderr.lock().expect("log").clone(),
         })
@@ -346,12 +351,12 @@ impl Broker {
 impl Drop for Broker {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // It may have ended by itself; either way it must be collected.
+            // The process may have exited already; it must be reaped either way.
             drop(child.kill());
             drop(child.wait());
         }
         if std::thread::panicking() {
-            self.tell_log();
+            self.print_log();
             self.data.disable_cleanup(true);
             println!("its data is kept in {}", self.data.path().display());
         }
@@ -382,11 +387,10 @@ fn append(log: &mut String, line: &str) {
     log.push('\n');
 }
 
-/// A port nobody listens on now. Below those the system gives to outgoing connections: one of those could take the
-/// port before the broker does.
+/// Returns a free port below the ephemeral range. An outgoing connection could take an ephemeral port before the broker binds it.
 ///
 /// # Panics
-/// When there is none.
+/// If no port is free.
 #[must_use]
 pub fn free_port() -> u16 {
     const FIRST: u32 = 12_000;

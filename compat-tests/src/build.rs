@@ -1,15 +1,13 @@
-//! Where the binary is, and how it comes to be there.
+//! Locates and builds the broker binary. The tests run the real binary, not a library.
 //!
-//! Need: the tests run the binary that people run, not a library.
-//! Shape: `LEVERET_BIN` names it, or one call of cargo per process makes it current.
-//! Invariants: the same target folder, profile and selection of packages as the test command, hence the same features, so that
-//! nothing is compiled twice.
+//! `LEVERET_BIN` names the binary. Otherwise each test process calls cargo once to update it. That call uses the same target directory,
+//! profile and package selection as the test command, and hence the same features, so that nothing is compiled twice.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// The folder of this suite.
+/// The directory of this suite.
 #[must_use]
 pub fn suite_dir() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
@@ -18,29 +16,29 @@ pub fn suite_dir() -> PathBuf {
 /// The root of the workspace.
 ///
 /// # Panics
-/// When the suite's folder has no parent, which a checkout cannot have.
+/// If the suite's directory has no parent, which cannot happen in a checkout.
 #[must_use]
 pub fn workspace_dir() -> PathBuf {
     suite_dir()
         .parent()
-        .expect("the suite lies in a workspace")
+        .expect("the suite is in a workspace")
         .to_path_buf()
 }
 
-/// Cargo, without what the cargo that runs this test told it of its package: that would be another environment to build
-/// scripts that look (ring's), and half the dependencies would be built anew.
+/// A cargo command without the package variables set by the cargo that runs this test. Some build scripts (ring's) watch those variables,
+/// so half the dependencies would be rebuilt.
 #[must_use]
 pub fn cargo() -> Command {
     let mut cargo = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()));
     for (name, _) in std::env::vars_os() {
-        let told = [
+        let prefixes = [
             "CARGO_PKG_",
             "CARGO_MANIFEST_",
             "CARGO_BIN_",
             "CARGO_CRATE_",
         ];
         let name = name.to_string_lossy().into_owned();
-        if told.iter().any(|told| name.starts_with(told)) {
+        if prefixes.iter().any(|prefixes| name.starts_with(prefixes)) {
             cargo.env_remove(name);
         }
     }
@@ -66,7 +64,7 @@ pub fn binary() -> &'static Path {
                 profile(),
                 "--workspace",
                 "--no-run",
-                // This test of the broker's own package is why its binary is built.
+                // Selecting this test of the broker's package makes cargo build the binary.
                 "--test",
                 "binary",
             ])
@@ -80,7 +78,7 @@ pub fn binary() -> &'static Path {
     })
 }
 
-/// What the broker is built with: `release` for tests that are built so, or else `quick`.
+/// The broker's build profile: `release` if the tests are a release build, otherwise `quick`.
 #[must_use]
 pub fn profile() -> &'static str {
     match std::env::current_exe() {
@@ -89,16 +87,16 @@ pub fn profile() -> &'static str {
     }
 }
 
-/// The target folder of the running test.
+/// The target directory of the running test.
 ///
 /// # Panics
-/// When the test does not lie in one.
+/// If the test binary is not in one.
 #[must_use]
 pub fn target_dir() -> PathBuf {
-    // `TARGET/PROFILE/deps/NAME-HASH`: three folders up.
+    // `TARGET/PROFILE/deps/NAME-HASH`: three directories up.
     let test = std::env::current_exe().expect("a running test has a path");
     test.ancestors()
         .nth(3)
-        .expect("a test lies in a target folder")
+        .expect("the test binary is in a target directory")
         .to_path_buf()
 }

@@ -1,7 +1,7 @@
-//! Certificates made for one test run: an authority, a server's, and clients'.
+//! Certificates generated for one test run: a CA, a server certificate and client certificates.
 //!
-//! Files are PEM in one temporary folder: `ca.pem`, `server.pem` and `.key` (for localhost and 127.0.0.1), and what
-//! [`Certificates::client`] and [`Certificates::stranger`] add.
+//! The PEM files are in one temporary directory: `ca.pem`, `server.pem` and `.key` (for localhost and 127.0.0.1), and those added by
+//! [`Certificates::client`] and [`Certificates::untrusted_client`].
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
@@ -12,9 +12,9 @@ use rcgen::{
     SanType, date_time_ymd,
 };
 
-/// See the module's head.
+/// A test CA and the directory that holds the certificates it has issued.
 pub struct Certificates {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     authority: CertifiedIssuer<'static, KeyPair>,
 }
 
@@ -40,28 +40,28 @@ impl Default for Certificates {
 }
 
 impl Certificates {
-    /// An authority and a server's certificate.
+    /// Creates a CA and a server certificate.
     #[must_use]
     pub fn new() -> Self {
-        let made = Self {
-            folder: tempfile::tempdir().expect("a temporary folder"),
+        let certificates = Self {
+            dir: tempfile::tempdir().expect("a temporary directory"),
             authority: authority("authority"),
         };
-        made.write("ca.pem", &made.authority.pem());
-        made.server(&made.authority);
-        made
+        certificates.write("ca.pem", &certificates.authority.pem());
+        certificates.server(&certificates.authority);
+        certificates
     }
 
-    /// The folder.
+    /// The directory that holds the files.
     #[must_use]
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
-    /// A file of it.
+    /// The path of a file in the directory.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     /// A client's certificate, `CN=name,O=compat-tests`, in `name.pem` and `name.key`.
@@ -69,8 +69,8 @@ impl Certificates {
         self.issue(name, subject(name), Vec::new(), &self.authority);
     }
 
-    /// A client's certificate by an authority nobody knows.
-    pub fn stranger(&self, name: &str) {
+    /// Issues a client certificate signed by an untrusted CA.
+    pub fn untrusted_client(&self, name: &str) {
         self.issue(
             name,
             subject(name),
@@ -79,8 +79,8 @@ impl Certificates {
         );
     }
 
-    /// A certificate for 127.0.0.1 that ends in so many days from now, or has ended, in `name.pem` and `name.key`.
-    pub fn ending(&self, name: &str, days: i64) {
+    /// Issues a certificate for 127.0.0.1 that expires in `days` days (negative: already expired), in `name.pem` and `name.key`.
+    pub fn expiring(&self, name: &str, days: i64) {
         let address = vec![SanType::IpAddress(IpAddr::V4(Ipv4Addr::LOCALHOST))];
         let since = SystemTime::UNIX_EPOCH.elapsed().expect("after 1970");
         let end = since.as_secs().checked_add_signed(days * 86_400);
@@ -90,14 +90,14 @@ impl Certificates {
         self.write_signed(name, params, subject(name), address, &self.authority);
     }
 
-    /// Another authority and another certificate of the server in the same files.
+    /// Replaces the CA and the server certificate in the same files.
     pub fn replace(&mut self) {
         self.authority = authority("the next authority");
         self.write("ca.pem", &self.authority.pem());
         self.server(&self.authority);
     }
 
-    /// What a broker's configuration says of them, with this prefix.
+    /// The broker configuration lines for these files, under the key prefix `prefix`.
     #[must_use]
     pub fn settings(&self, prefix: &str) -> Vec<(String, String)> {
         let files = [
@@ -149,10 +149,10 @@ impl Certificates {
         self.write(&format!("{file}.key"), &key.serialize_pem());
     }
 
-    /// Aside, then in place: whoever reads meanwhile finds the old or the new file.
+    /// Writes a temporary file and renames it, so that a concurrent reader sees either the old or the new file.
     fn write(&self, name: &str, text: &str) {
-        let aside = self.path(&format!("{name}.new"));
-        std::fs::write(&aside, text).expect("a file is written");
-        std::fs::rename(aside, self.path(name)).expect("a file is renamed");
+        let temporary = self.path(&format!("{name}.new"));
+        std::fs::write(&temporary, text).expect("a file is written");
+        std::fs::rename(temporary, self.path(name)).expect("a file is renamed");
     }
 }

@@ -1,12 +1,10 @@
-//! A cluster of real broker processes.
+//! A cluster of real broker processes, which tests can kill, pause and partition.
 //!
-//! Need: what a cluster promises is only worth what it keeps when its processes die, freeze or cannot hear each other.
-//! Shape: [`TestCluster`] owns the nodes, their data folders and their logs. A [`Net`] gives each node an address: a block
-//! of loopback addresses, or network namespaces on a bridge, whose links can be cut while clients still reach every node.
-//! Invariants: two clusters never share an address, so tests run side by side; a dropped cluster leaves no process, no
-//! namespace and no bridge; a failing test shows the end of every node's log.
-//! Limits: 120 s for a node to get ready, 60 s to stop.
-//! Not here: AMQP; faults drawn at random.
+//! [`TestCluster`] owns the nodes, their data directories and their logs. A [`Net`] gives each node an address: either in a block of
+//! loopback addresses, or in a network namespace on a bridge, where links can be cut while clients still reach every node.
+//!
+//! Two clusters never share an address, so tests can run in parallel. A dropped cluster leaves no process, namespace or bridge behind, and
+//! a failing test prints the end of every node's log. A node has 120 s to start and 60 s to stop.
 
 mod net;
 mod node;
@@ -21,100 +19,101 @@ pub use scrape::{SetView, Sets};
 use crate::eventually;
 use node::Node;
 
-/// The same in every cluster of the tests, unless a test says otherwise.
+/// The default cluster secret.
 const SECRET: &str = "a secret of the tests";
 const LOG_LINES_SHOWN: usize = 60;
 
-/// What the nodes of a cluster are started with.
-pub struct Shape<'a> {
-    /// How many.
+/// The startup settings of a cluster's nodes.
+pub struct ClusterSpec<'a> {
+    /// The number of nodes.
     pub nodes: usize,
-    /// What they share.
+    /// The shared cluster secret.
     pub secret: &'a str,
-    /// More lines for each configuration file.
+    /// Additional configuration lines for every node.
     pub settings: Vec<(&'a str, String)>,
-    /// More lines for the configuration file of one node, by number from 0.
-    pub own: Vec<Vec<(&'a str, String)>>,
-    /// Where each node keeps its data, by number from 0; default: folders of one temporary folder.
+    /// Additional configuration lines for each node, by node index.
+    pub node_settings: Vec<Vec<(&'a str, String)>>,
+    /// The data directory of each node, by node index. The default is a subdirectory of one temporary directory.
     pub data: Vec<PathBuf>,
 }
 
-impl Default for Shape<'_> {
+impl Default for ClusterSpec<'_> {
     fn default() -> Self {
         Self {
             nodes: 3,
             secret: SECRET,
             settings: Vec::new(),
-            own: Vec::new(),
+            node_settings: Vec::new(),
             data: Vec::new(),
         }
     }
 }
 
-/// Several broker processes told to form a cluster. Nodes are numbered from 0.
+/// Broker processes configured to form a cluster. Nodes are numbered from 0.
 pub struct TestCluster {
     nodes: Vec<Node>,
     net: Net,
-    folder: Option<tempfile::TempDir>,
-    /// Nodes that came later, those that left again among them.
-    grown: usize,
+    dir: Option<tempfile::TempDir>,
+    /// The number of nodes added later, including those removed since.
+    nodes_added: usize,
 }
 
 impl TestCluster {
     /// Nodes on loopback addresses, none started.
     #[must_use]
-    pub fn new(shape: &Shape<'_>) -> Self {
-        Self::on(Net::loopback(shape.nodes), shape)
+    pub fn new(spec: &ClusterSpec<'_>) -> Self {
+        Self::on(Net::loopback(spec.nodes), spec)
     }
 
     /// Nodes on `net`, none started.
     #[must_use]
-    pub fn on(net: Net, shape: &Shape<'_>) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let hosts: Vec<String> = (0..shape.nodes).map(|n| net.host(n)).collect();
-        let nodes = (0..shape.nodes)
+    pub fn on(net: Net, spec: &ClusterSpec<'_>) -> Self {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let hosts: Vec<String> = (0..spec.nodes).map(|n| net.host(n)).collect();
+        let nodes = (0..spec.nodes)
             .map(|n| {
-                let own = folder.path().join(format!("n{n}"));
-                std::fs::create_dir_all(&own).expect("a folder");
-                let data = shape.data.get(n).cloned();
-                Node::new(own, data, &hosts, n, shape)
+                let node_dir = dir.path().join(format!("n{n}"));
+                std::fs::create_dir_all(&node_dir).expect("a directory");
+                let data = spec.data.get(n).cloned();
+                Node::new(node_dir, data, &hosts, n, spec)
             })
             .collect();
         Self {
             nodes,
             net,
-            folder: Some(folder),
-            grown: 0,
+            dir: Some(dir),
+            nodes_added: 0,
         }
     }
 
-    /// One more node, not started, that will join the others; the net must have room for it. Its number.
-    pub fn grow(&mut self, shape: &Shape<'_>) -> usize {
+    /// Adds a node that will join the others once it is started, and returns its index. The network must have room for it.
+    pub fn add_node(&mut self, spec: &ClusterSpec<'_>) -> usize {
         let number = self.len();
         let hosts: Vec<String> = (0..=number).map(|node| self.net.host(node)).collect();
-        self.grown += 1;
-        let own = self.folder().join(format!("n{number}-{}", self.grown));
-        std::fs::create_dir_all(&own).expect("a folder");
-        self.nodes.push(Node::new(own, None, &hosts, number, shape));
+        self.nodes_added += 1;
+        let node_dir = self.dir().join(format!("n{number}-{}", self.nodes_added));
+        std::fs::create_dir_all(&node_dir).expect("a directory");
+        self.nodes
+            .push(Node::new(node_dir, None, &hosts, number, spec));
         number
     }
 
-    /// The last node is no part of the cluster any more; it ends if it runs.
-    pub fn shrink(&mut self) {
+    /// Removes the last node from the test cluster, and kills it if it is running.
+    pub fn remove_last_node(&mut self) {
         let mut last = self.nodes.pop().expect("a node");
-        last.end();
+        last.reap();
     }
 
-    /// Three nodes on loopback addresses, started, and each set led.
+    /// Starts three nodes on loopback addresses and waits until each leads a broker set.
     #[must_use]
     pub fn start() -> Self {
-        let mut cluster = Self::new(&Shape::default());
+        let mut cluster = Self::new(&ClusterSpec::default());
         cluster.start_all();
-        cluster.settled();
+        cluster.wait_balanced();
         cluster
     }
 
-    /// How many nodes.
+    /// The number of nodes.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.nodes.len()
@@ -126,7 +125,7 @@ impl TestCluster {
         self.nodes.is_empty()
     }
 
-    /// Where the nodes are, and the links between them.
+    /// The nodes' addresses and the links between them.
     pub const fn net(&mut self) -> &mut Net {
         &mut self.net
     }
@@ -149,117 +148,117 @@ impl TestCluster {
         format!("amqp://guest:guest@{}:5672/%2f", self.net.host(node))
     }
 
-    /// The process of a node begins; it may wait for others, so this does not wait for it.
+    /// Starts a node's process without waiting for it, because it may need its peers to become ready.
     pub fn spawn(&mut self, node: usize) {
         let prefix = self.net.command(node);
         self.nodes[node].spawn(&prefix);
     }
 
-    /// Waits until a spawned node says that clients may come.
-    pub fn ready(&mut self, node: usize) {
-        self.nodes[node].ready();
+    /// Waits until a spawned node is ready for clients.
+    pub fn wait_ready(&mut self, node: usize) {
+        self.nodes[node].wait_ready();
     }
 
-    /// Whether a spawned node has said that clients may come.
+    /// Whether a spawned node has logged that it is ready for clients.
     #[must_use]
     pub fn is_ready(&self, node: usize) -> bool {
         self.nodes[node].is_ready()
     }
 
-    /// Spawns the nodes that do not run and waits for all.
+    /// Spawns the nodes that are not running and waits until all are ready.
     pub fn start_all(&mut self) {
         for node in 0..self.len() {
-            if !self.runs(node) {
+            if !self.is_running(node) {
                 self.spawn(node);
             }
         }
         for node in 0..self.len() {
-            self.ready(node);
+            self.wait_ready(node);
         }
     }
 
     /// Whether the process of a node was started and not ended by the test.
     #[must_use]
-    pub fn runs(&self, node: usize) -> bool {
-        self.nodes[node].runs()
+    pub fn is_running(&self, node: usize) -> bool {
+        self.nodes[node].is_running()
     }
 
-    /// Ends a node at once.
+    /// Kills a node with SIGKILL.
     pub fn kill(&mut self, node: usize) {
         self.nodes[node].kill();
     }
 
-    /// Asks a node to end; [`TestCluster::wait_end`] comes next.
+    /// Sends SIGTERM to a node. Call [`TestCluster::wait_for_clean_exit`] next.
     pub fn terminate(&self, node: usize) {
         self.nodes[node].signal("TERM");
     }
 
-    /// Waits for a terminated node's end, and asserts that it was a clean one.
-    pub fn wait_end(&mut self, node: usize) {
-        let status = self.nodes[node].wait_end();
+    /// Waits for a terminated node to exit, and asserts that it succeeded.
+    pub fn wait_for_clean_exit(&mut self, node: usize) {
+        let status = self.nodes[node].wait_for_exit();
         assert!(status.success(), "node {node} ended with {status}");
     }
 
-    /// How a node ends by itself.
-    pub fn ends(&mut self, node: usize) -> std::process::ExitStatus {
-        self.nodes[node].wait_end()
+    /// Waits for a node to exit by itself and returns its status.
+    pub fn wait_for_exit(&mut self, node: usize) -> std::process::ExitStatus {
+        self.nodes[node].wait_for_exit()
     }
 
-    /// Whether the process of a node has ended by itself.
-    pub fn has_ended(&mut self, node: usize) -> bool {
-        self.nodes[node].has_ended()
+    /// Whether a node's process has exited by itself.
+    pub fn has_exited(&mut self, node: usize) -> bool {
+        self.nodes[node].has_exited()
     }
 
-    /// Takes note of a node's end, whatever it was, so that it can be started again.
-    pub fn collect(&mut self, node: usize) {
-        self.nodes[node].end();
+    /// Kills a node if it is still running and reaps it, so that it can be started again.
+    pub fn reap(&mut self, node: usize) {
+        self.nodes[node].reap();
     }
 
-    /// A node stands still, its sockets open.
+    /// Suspends a node with SIGSTOP. Its sockets stay open.
     pub fn pause(&self, node: usize) {
-        self.nodes[node].stand_still();
+        self.nodes[node].pause();
     }
 
-    /// A node that stood still goes on.
+    /// Resumes a paused node.
     pub fn unpause(&self, node: usize) {
         self.nodes[node].signal("CONT");
     }
 
-    /// The wall clock of a node is off by this much from now on, seconds; only after [`TestCluster::skewable`].
+    /// Sets the offset of a node's wall clock, in seconds. Requires [`TestCluster::enable_clock_skew`].
     pub fn skew(&self, node: usize, seconds: i64) {
         self.nodes[node].skew(seconds);
     }
 
-    /// From their next start on, the wall clocks of the nodes can be set; why not, if they cannot.
+    /// Makes the nodes' wall clocks adjustable from their next start.
     ///
     /// # Errors
-    /// There is no C compiler, or it says no.
-    pub fn skewable(&mut self) -> Result<(), String> {
-        let library = node::build_skew(self.folder())?;
+    /// There is no C compiler, or compilation fails.
+    pub fn enable_clock_skew(&mut self) -> Result<(), String> {
+        let library = node::build_skew(self.dir())?;
         for node in &mut self.nodes {
             node.preload(library.clone());
         }
         Ok(())
     }
 
-    /// The folder of all that the cluster keeps.
+    /// The directory that holds all of the cluster's files.
     ///
     /// # Panics
     /// Never before the cluster is dropped.
     #[must_use]
-    pub fn folder(&self) -> &Path {
-        self.folder.as_ref().expect("kept until the end").path()
+    pub fn dir(&self) -> &Path {
+        self.dir.as_ref().expect("kept until the end").path()
     }
 
-    /// The data folder of a node.
+    /// The data directory of a node.
     #[must_use]
     pub fn data_dir(&self, node: usize) -> &Path {
         self.nodes[node].data_dir()
     }
 
-    /// From its next start on, a node has the data of another folder.
-    pub fn set_data_dir(&mut self, node: usize, folder: PathBuf) {
-        self.nodes[node].set_data_dir(folder);
+    /// Sets the data directory for a node's next start.
+    pub fn set_data_dir(&mut self, node: usize, dir: PathBuf) {
+        self.nodes[node].set_data_dir(dir);
     }
 
     /// From its next start on, a node runs another build.
@@ -267,27 +266,27 @@ impl TestCluster {
         self.nodes[node].set_binary(binary);
     }
 
-    /// All that a node has logged, over all its lives.
+    /// A node's complete log, across restarts.
     #[must_use]
     pub fn log(&self, node: usize) -> String {
         self.nodes[node].log()
     }
 
-    /// What `leveret cluster …` answers when it is told `words` and asks `node`; what it says if it fails.
+    /// Runs `leveret cluster …` with `args` against `node` and returns its standard output.
     ///
     /// # Errors
-    /// It ended with another status than 0.
-    pub fn operate(&self, node: usize, words: &[&str]) -> Result<String, String> {
+    /// The standard error output, if the exit status is not 0.
+    pub fn run_cluster_command(&self, node: usize, args: &[&str]) -> Result<String, String> {
         let address = self.peer_address(node);
-        self.nodes[node].operate(&self.net.command(node), &address, words)
+        self.nodes[node].run_cluster_command(&self.net.command(node), &address, args)
     }
 
-    /// What a tool of RabbitMQ's names answers beside a node, `rabbitmqctl status`; its code and what it says if it fails.
+    /// Runs one of RabbitMQ's tools, such as `rabbitmqctl status`, on a node and returns its standard output.
     ///
     /// # Errors
-    /// It ended with another status than 0.
-    pub fn tool(&self, node: usize, line: &str) -> Result<String, String> {
-        self.nodes[node].tool(line)
+    /// The exit code and standard error output, if the code is not 0.
+    pub fn run_tool(&self, node: usize, line: &str) -> Result<String, String> {
+        self.nodes[node].run_tool(line)
     }
 
     /// The name of a node, `rabbit@host`.
@@ -296,25 +295,25 @@ impl TestCluster {
         self.nodes[node].name()
     }
 
-    /// What a node says of the sets it holds; `None` if it does not answer.
+    /// The state of a node's replicas, from its metrics; `None` if it does not respond.
     #[must_use]
     pub fn sets(&self, node: usize) -> Option<Sets> {
         scrape::sets(&self.net.host(node))
     }
 
-    /// The node that leads `set`: of those that say so, the one with the latest term.
+    /// The leader of `set`: among the nodes that claim leadership, the one with the highest term.
     #[must_use]
     pub fn leader(&self, set: u32) -> Option<usize> {
         let seen = |node: usize| Some((self.sets(node)?.get(&set)?.clone(), node));
         (0..self.len())
-            .filter(|node| self.runs(*node))
+            .filter(|node| self.is_running(*node))
             .filter_map(seen)
             .filter(|(view, _)| view.leading)
             .max_by_key(|(view, _)| view.term)
             .map(|(_, node)| node)
     }
 
-    /// The sets that `node` leads, as it says, the topology (0) among them.
+    /// The broker sets that `node` claims to lead, including the topology (0).
     #[must_use]
     pub fn led_by(&self, node: usize) -> Vec<u32> {
         let sets = self.sets(node).unwrap_or_default();
@@ -326,7 +325,7 @@ impl TestCluster {
     #[must_use]
     pub fn broker_sets(&self) -> Vec<u32> {
         let mut all: Vec<u32> = (0..self.len())
-            .filter(|node| self.runs(*node))
+            .filter(|node| self.is_running(*node))
             .filter_map(|node| self.sets(node))
             .flat_map(|sets| sets.into_keys().filter(|set| *set != 0))
             .collect();
@@ -335,8 +334,8 @@ impl TestCluster {
         all
     }
 
-    /// Waits until the leaderships are spread: each of the nodes leads one broker set. Returns the broker sets.
-    pub fn settled(&self) -> Vec<u32> {
+    /// Waits until leadership is balanced, with each node leading a broker set. Returns the broker sets.
+    pub fn wait_balanced(&self) -> Vec<u32> {
         eventually(Duration::from_secs(60), || {
             let sets = self.broker_sets();
             let mut leaders: Vec<usize> = sets.iter().filter_map(|set| self.leader(*set)).collect();
@@ -346,19 +345,18 @@ impl TestCluster {
         })
     }
 
-    /// Waits until every running replica of every set has applied what its leader had applied when this began. How long
-    /// it took.
-    pub fn caught_up(&self, within: Duration) -> Duration {
+    /// Waits until every running replica has applied what its leader had applied at the start of the wait. Returns the elapsed time.
+    pub fn wait_caught_up(&self, timeout: Duration) -> Duration {
         let begin = Instant::now();
         let mut sets = self.broker_sets();
         sets.push(0);
         for set in sets {
-            let goal = eventually(within, || {
+            let goal = eventually(timeout, || {
                 let leader = self.leader(set)?;
                 Some(self.sets(leader)?.get(&set)?.applied)
             });
-            for node in (0..self.len()).filter(|node| self.runs(*node)) {
-                eventually(within, || {
+            for node in (0..self.len()).filter(|node| self.is_running(*node)) {
+                eventually(timeout, || {
                     let view = self.sets(node)?.get(&set)?.clone();
                     (view.applied >= goal).then_some(())
                 });
@@ -371,7 +369,7 @@ impl TestCluster {
 impl Drop for TestCluster {
     fn drop(&mut self) {
         for node in &mut self.nodes {
-            node.end();
+            node.reap();
         }
         let failed = std::thread::panicking();
         if failed {
@@ -386,8 +384,8 @@ impl Drop for TestCluster {
             }
         }
         let keep = failed && std::env::var("COMPAT_KEEP").is_ok();
-        if let Some(folder) = self.folder.take().filter(|_| keep) {
-            println!("kept: {}", folder.keep().display());
+        if let Some(dir) = self.dir.take().filter(|_| keep) {
+            println!("kept: {}", dir.keep().display());
         }
     }
 }

@@ -1,8 +1,7 @@
-//! A disk of a few megabytes.
+//! A disk of a few megabytes that tests can fill without filling the host's disk.
 //!
-//! Need: a disk that can be full, without filling the machine's.
-//! Shape: a tmpfs mounted on a folder of its own; [`SmallDisk::fill`] takes room, [`SmallDisk::make_room`] gives it back.
-//! Invariants: unmounted when dropped. Limits: mounting needs root; without it a test is skipped, and says so.
+//! It is a tmpfs, which is unmounted on drop. [`SmallDisk::fill`] uses up space, and [`SmallDisk::free_space`] releases it. Mounting needs
+//! root; without it, the test is skipped with a message.
 
 use std::fs::File;
 use std::io::Write;
@@ -11,22 +10,22 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-/// See the module's head.
+/// A small tmpfs, mounted on a temporary directory.
 pub struct SmallDisk {
-    folder: TempDir,
+    mount_point: TempDir,
 }
 
 impl SmallDisk {
     /// Mounts a disk of `mebibytes`; `None`, with the reason printed, where that is not allowed.
     #[must_use]
     pub fn mount(mebibytes: u64) -> Option<Self> {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let mount_point = tempfile::tempdir().expect("a temporary directory");
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={mebibytes}m"), "tmpfs"])
-            .arg(folder.path())
+            .arg(mount_point.path())
             .output();
         let reason = match mounted {
-            Ok(output) if output.status.success() => return Some(Self { folder }),
+            Ok(output) if output.status.success() => return Some(Self { mount_point }),
             Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
             Err(error) => error.to_string(),
         };
@@ -34,10 +33,10 @@ impl SmallDisk {
         None
     }
 
-    /// A folder on the disk.
+    /// Creates a temporary directory on the disk.
     #[must_use]
-    pub fn folder(&self) -> TempDir {
-        TempDir::new_in(self.folder.path()).expect("a folder on the disk")
+    pub fn create_dir(&self) -> TempDir {
+        TempDir::new_in(self.mount_point.path()).expect("a directory on the disk")
     }
 
     /// Writes a file of `mebibytes`.
@@ -50,30 +49,30 @@ impl SmallDisk {
     }
 
     /// Writes a file until not a byte is left.
-    pub fn fill_up(&self) {
+    pub fn fill_completely(&self) {
         let mut file = File::create(self.ballast()).expect("a file on the disk");
         for block in [1 << 20, 4096, 1] {
             while file.write_all(&vec![1; block]).is_ok() {}
         }
     }
 
-    /// Removes that file.
-    pub fn make_room(&self) {
+    /// Removes the file that fills the disk.
+    pub fn free_space(&self) {
         std::fs::remove_file(self.ballast()).expect("the file is removed");
     }
 
     fn ballast(&self) -> PathBuf {
-        self.folder.path().join("ballast")
+        self.mount_point.path().join("ballast")
     }
 }
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazy: a process that is just dying may still hold a file.
+        // Unmount lazily, because an exiting process may still have a file open.
         drop(
             Command::new("umount")
                 .arg("-l")
-                .arg(self.folder.path())
+                .arg(self.mount_point.path())
                 .status(),
         );
     }

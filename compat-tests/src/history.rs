@@ -1,15 +1,13 @@
-//! What clients did and were told, and whether a queue may behave so.
+//! A history of client operations and their results, and a check that a queue may behave that way.
 //!
-//! Need: under faults no single answer is wrong by itself; only the whole story shows a lost, an invented or a doubled
-//! message, so the story is kept and judged at its end.
-//! Shape: [`History`] takes events from any task, in the order in which the clients came to know them; [`check`](mod@check)
-//! walks them once, with a small state per message, and gives a [`Report`].
+//! Under faults, only the complete history reveals a lost, invented or duplicated message, so it is checked at the end of the run.
+//! [`History`] takes events from any task, in the order in which clients observed them. [`check`](mod@check) makes one pass over them, with
+//! a small state per message, and returns a [`Report`].
 //!
-//! A *publisher* is one channel in one life: a new connection is a new publisher, since order holds per channel only. A
-//! *consumer* likewise. Messages are numbered by their publisher, from 1.
+//! A *publisher* is one channel on one connection. A reconnect makes a new publisher, because order holds only per channel. The same
+//! applies to a *consumer*. Each publisher numbers its messages from 1.
 //!
-//! Limits: 16 bytes per event, kept to the end; 16 million publishers, 65 thousand consumers, queues and nodes each.
-//! Not here: who publishes, who injects faults.
+//! Limits: 16 bytes per event, kept until the end; 16 million publishers; 65,000 each of consumers, queues and nodes.
 
 mod body;
 mod check;
@@ -20,14 +18,14 @@ mod report;
 mod test;
 
 pub use body::{body, parse};
-pub use check::{Rules, check};
-pub use record::{Event, EventKind, History, Mode};
-pub use report::{Report, Why};
+pub use check::{CheckRules, check};
+pub use record::{ConsumerMode, Event, EventKind, History};
+pub use report::{DuplicateCause, Report};
 
-/// A message: its publisher, and its number with that publisher, from 1.
+/// Identifies a message by its publisher and its sequence number, from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Message {
-    /// Who published it.
+    /// The publisher's ID.
     pub publisher: u32,
     /// Its number.
     pub number: u64,

@@ -1,12 +1,12 @@
-//! A record of what clients did with queues that have features, and a check of each feature's guarantee.
+//! Records client operations on queues with special features, and checks each feature's guarantee.
 //!
-//! [`crate::history`] checks leases and acknowledgements of plain queues. This module checks what purges, rewinds, moves and backups
-//! do to queues with deduplication, length limits, message groups, delays, a single active consumer and dead-lettering.
-//! Clients write to a [`Journal`] from any task. [`Journal::check`] applies the rules, which are listed in `journal/check.rs`.
+//! [`crate::history`] checks leases and acknowledgements of plain queues. This module checks what purges, rewinds, moves and backups do to
+//! queues with deduplication, length limits, message groups, delays, a single active consumer and dead-lettering. Clients write to a
+//! [`Journal`] from any task. [`Journal::check`] applies the rules, which are listed in `journal/check.rs`.
 //!
-//! Clients record a request before they send it, and a reply after they have read it. The rules rely on this and assume nothing about
-//! the speed of the machine. Each queue has one publisher at a time, so message ids rise in the order of publishing.
-//! Limits: about 80 bytes for a message and its delivery, kept until the end of the run.
+//! Clients record a request before they send it, and a reply after they have read it. The rules rely on this and assume nothing about the
+//! speed of the host. Each queue has one publisher at a time, so message IDs increase in the order of publishing. A message and its
+//! delivery take about 80 bytes, kept until the end of the run.
 
 mod check;
 #[cfg(test)]
@@ -66,7 +66,7 @@ pub enum Groups {
     InBatches,
 }
 
-/// What a publisher asks for with a message.
+/// The options that a publisher sets on a message.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Properties {
     /// Its message group. The number has no meaning in a queue without groups.
@@ -74,7 +74,7 @@ pub struct Properties {
     /// Its delay in milliseconds, or 0.
     pub delay: u16,
     /// The message expires or is rejected, and must arrive in the dead-letter queue.
-    pub dies: bool,
+    pub expect_dead_letter: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -142,7 +142,7 @@ struct Records {
     operations: Vec<Operation>,
     backups: Vec<Backup>,
     refusals: u64,
-    /// Descriptions of the first few deliveries of something that nobody published to that queue.
+    /// Descriptions of the first few deliveries of a body that was never published to that queue.
     invented: Vec<(QueueId, String)>,
     /// Added to the clock. The unit tests have no other clock.
     offset: Millis,
@@ -150,7 +150,7 @@ struct Records {
 
 const INVENTED_KEPT: usize = 100;
 
-/// See the module's documentation.
+/// A thread-safe record of the queues, messages, deliveries and operations of one test run.
 pub struct Journal {
     created: Option<Instant>,
     records: Mutex<Records>,
@@ -179,7 +179,7 @@ impl MessageId {
 
     /// The message that has exactly this body.
     #[must_use]
-    pub fn of_body(body: &[u8]) -> Option<Self> {
+    pub fn from_body(body: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(body).ok()?;
         let id = Self(text.split_once('-')?.0.parse().ok()?);
         (id.body() == text).then_some(id)
@@ -197,10 +197,10 @@ impl Records {
             let message = self.messages.get(id.index());
             message.is_some_and(|message| message.queue == queue)
         };
-        let id = MessageId::of_body(body).filter(published);
+        let id = MessageId::from_body(body).filter(published);
         if id.is_none() && self.invented.len() < INVENTED_KEPT {
             let (name, body) = (&self.queue(queue).name, String::from_utf8_lossy(body));
-            let text = format!("{name} delivered a body that nobody published to it: {body}");
+            let text = format!("{name} delivered a body that was never published to it: {body}");
             self.invented.push((queue, text));
         }
         id
@@ -290,7 +290,7 @@ impl Journal {
         records.messages[id.index()].deadline = Some(now);
     }
 
-    /// Records a delivery. Returns `None` if nobody published this body to the consumer's queue.
+    /// Records a delivery. Returns `None` if this body was never published to the consumer's queue.
     pub fn delivered(
         &self,
         consumer: ConsumerId,

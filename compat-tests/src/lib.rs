@@ -1,15 +1,12 @@
-//! The real broker binary, started and stopped by tests.
+//! A harness that starts and stops the real broker binary, so that tests can check every guarantee with a stock client over a socket.
 //!
-//! Need: every promise to a client is checked from outside, by a stock client, over a socket.
-//! Shape: [`Broker`] is one process with its own ports and data folder; [`eventually`] waits for a fact;
-//! [`Stage`] is one node or a follower of three, and [`suite`] plays a stock client's suite on it.
-//! [`SmallDisk`] is a disk that can be full; [`Certificates`] are made for a test.
-//! Invariants: a broker never outlives its `Broker`; no test waits for a length of time, only for a fact.
-//! Limits: with `COMPAT_AMQP_URL` set the broker is somebody else's: it is neither restarted nor stopped.
-//! Not here: any AMQP; the clients under test bring their own.
+//! [`Broker`] is one process with its own ports and data directory, and never outlives its owner. [`TestNode`] is a single node or a
+//! follower in a cluster of three, and [`suite`] runs a stock client's test suite against it. [`SmallDisk`] is a disk that can be filled,
+//! and [`Certificates`] generates TLS files. Tests wait for conditions with [`eventually`], never for a fixed time.
+//!
+//! If `COMPAT_AMQP_URL` is set, the tests use that external broker, and neither restart nor stop it.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
-mod alone;
 mod broker;
 mod build;
 mod certs;
@@ -17,29 +14,30 @@ pub mod cluster;
 pub mod differential;
 mod disk;
 pub mod history;
+mod isolation;
 pub mod journal;
-mod stage;
 pub mod suite;
+mod test_node;
 mod wait;
 
-pub use alone::alone;
-pub use broker::{Broker, Refused, Settings, free_port};
+pub use broker::{Broker, Settings, StartupFailure, free_port};
 pub use build::{binary, cargo, profile, suite_dir, target_dir, workspace_dir};
 pub use certs::Certificates;
 pub use disk::SmallDisk;
-pub use stage::Stage;
+pub use isolation::run_isolated;
 pub use tempfile::TempDir;
+pub use test_node::TestNode;
 pub use wait::{eventually, eventually_async};
 
-/// The URL of a broker that is not ours, when the environment names one in `COMPAT_AMQP_URL`.
+/// The URL of an external broker, from `COMPAT_AMQP_URL`.
 #[must_use]
-pub fn foreign_url() -> Option<String> {
+pub fn external_broker_url() -> Option<String> {
     std::env::var("COMPAT_AMQP_URL")
         .ok()
         .filter(|url| !url.is_empty())
 }
 
-/// A number of the environment, or `default` when it is not set. Panics when it is set and not a number.
+/// Reads a number from an environment variable, or returns `default` if it is not set. Panics if it is not a number.
 #[must_use]
 pub fn env_number(name: &str, default: u64) -> u64 {
     match std::env::var(name) {
@@ -50,12 +48,14 @@ pub fn env_number(name: &str, default: u64) -> u64 {
     }
 }
 
-/// True, with the reason printed, when the broker under test is not ours and `what` only makes sense for ours.
+/// Returns true, and prints that `what` is skipped, if the tests run against an external broker.
 #[must_use]
-pub fn skipped_on_foreign(what: &str) -> bool {
-    let foreign = foreign_url().is_some();
-    if foreign {
-        println!("skipped: {what} needs a broker of our own, and COMPAT_AMQP_URL names another");
+pub fn skip_on_external_broker(what: &str) -> bool {
+    let external = external_broker_url().is_some();
+    if external {
+        println!(
+            "skipped: {what} needs a Leveret process, but COMPAT_AMQP_URL names an external broker"
+        );
     }
-    foreign
+    external
 }

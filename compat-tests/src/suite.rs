@@ -1,11 +1,11 @@
-//! Suites of clients in other languages: what they need, how they are run, what they found.
+//! Installs and runs the suites of clients in other languages, and parses their results.
 //!
-//! Need: a suite installs its client by itself, from a lock file, and where that cannot be it says why and is skipped.
-//! Shape: [`have`] and [`apt`] ask for tools; [`once`] runs an install step again only after its lock file changed;
-//! [`play`] runs the suite on a [`Stage`] and reads its verdict in one of the [`Format`]s.
-//! Invariants: a suite that ran no test has failed; a suite that hangs is ended with all that it started; reasons for skipping and
-//! one line per suite go to standard error, past the capture of the test harness.
-//! Limits: an hour for a suite: a machine may be busy with others.
+//! A suite installs its client from a lock file. If that is not possible, it prints the reason and is skipped. [`require_tool`] and
+//! [`require_apt_packages`] check for tools, and [`install_once`] repeats an installation only when its lock file has changed.
+//! [`run_suite`] runs the suite against a [`TestNode`] and parses its [`OutputFormat`].
+//!
+//! A suite that ran no test has failed. A suite that hangs is killed with all its processes after an hour, which allows for a busy host.
+//! Reasons for skipping and one summary line per suite go to standard error, bypassing the test harness's capture.
 
 use std::fmt;
 use std::fs::File;
@@ -17,16 +17,16 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::{Stage, eventually, suite_dir};
+use crate::{TestNode, eventually, suite_dir};
 
-const SUITE_WITHIN: Duration = Duration::from_secs(3600);
+const SUITE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// One install at a time: package managers lock, or tread on each other.
+/// Serialises installations, because package managers take locks or conflict with each other.
 static INSTALLING: Mutex<()> = Mutex::new(());
 
-/// How a suite says what became of its tests.
+/// The format in which a suite reports its results.
 #[derive(Clone, Copy, Debug)]
-pub enum Format {
+pub enum OutputFormat {
     /// Lines `ok …`, `not ok …`, `ok … # SKIP reason`: the Test Anything Protocol, as `node --test` speaks it too.
     Tap,
     /// The closing line of pytest.
@@ -39,18 +39,18 @@ pub enum Format {
     Cargo,
 }
 
-/// What became of the tests of a suite.
+/// The results of a suite.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
-    /// Those that passed.
+pub struct TestCounts {
+    /// Tests that passed.
     pub passed: u64,
-    /// Those that did not.
+    /// Tests that failed.
     pub failed: u64,
-    /// Those that did not run.
+    /// Tests that were skipped.
     pub skipped: u64,
 }
 
-impl fmt::Display for Counts {
+impl fmt::Display for TestCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             passed,
@@ -61,18 +61,18 @@ impl fmt::Display for Counts {
     }
 }
 
-/// Writes a line that is seen also when the test passes.
-pub fn say(line: &str) {
-    // Nobody to tell if even standard error is gone.
+/// Prints a line that is visible even if the test passes.
+pub fn notice(line: &str) {
+    // A failure to write to standard error cannot be reported anywhere.
     drop(writeln!(std::io::stderr(), "compat: {line}"));
 }
 
-/// Whether the command can be run; if not, says that `client` is skipped for it.
+/// Whether the command succeeds. If not, prints that `client` is skipped.
 #[must_use]
-pub fn have(client: &str, command: &[&str]) -> bool {
+pub fn require_tool(client: &str, command: &[&str]) -> bool {
     let found = succeeds(Command::new(command[0]).args(&command[1..]));
     if !found {
-        say(&format!(
+        notice(&format!(
             "{client}: skipped, `{}` does not run here",
             command.join(" ")
         ));
@@ -80,19 +80,19 @@ pub fn have(client: &str, command: &[&str]) -> bool {
     found
 }
 
-/// Whether `probe` succeeds, if need be after Debian's packages were installed; if not, says that `client` is skipped.
+/// Whether `probe` succeeds, after installing the Debian packages if necessary. If not, prints that `client` is skipped.
 #[must_use]
-pub fn apt(client: &str, packages: &[&str], probe: &[&str]) -> bool {
-    let _one = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
-    let there = || succeeds(Command::new(probe[0]).args(&probe[1..]));
-    if there() {
+pub fn require_apt_packages(client: &str, packages: &[&str], probe: &[&str]) -> bool {
+    let _guard = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
+    let probe_succeeds = || succeeds(Command::new(probe[0]).args(&probe[1..]));
+    if probe_succeeds() {
         return true;
     }
     let root = || {
         let id = Command::new("id").arg("-u").output();
         id.is_ok_and(|id| id.stdout.trim_ascii() == b"0")
     };
-    let apt_get = |words: &[&str]| {
+    let apt_get = |args: &[&str]| {
         let mut command = if root() {
             Command::new("apt-get")
         } else {
@@ -104,16 +104,16 @@ pub fn apt(client: &str, packages: &[&str], probe: &[&str]) -> bool {
         succeeds(
             command
                 .args(["-o", "DPkg::Lock::Timeout=300", "-qq"])
-                .args(words),
+                .args(args),
         )
     };
     let install = [&["install", "-y", "--no-install-recommends"], packages].concat();
     // Without package lists, or with old ones, the first try finds nothing.
-    let installed = apt_get(&install) || (apt_get(&["update"]) && apt_get(&install));
-    let found = installed && there();
+    let installed_ok = apt_get(&install) || (apt_get(&["update"]) && apt_get(&install));
+    let found = installed_ok && probe_succeeds();
     if !found {
         let packages = packages.join(" ");
-        say(&format!(
+        notice(&format!(
             "{client}: skipped, {packages} cannot be installed with apt-get here"
         ));
     }
@@ -128,119 +128,119 @@ fn succeeds(command: &mut Command) -> bool {
     command.status().is_ok_and(|status| status.success())
 }
 
-/// Where a suite is: among the clients, or beside them.
+/// The source directory of a suite: at the top level of this crate, or in `clients`.
 #[must_use]
-pub fn folder(suite: &str) -> PathBuf {
-    let beside = suite_dir().join(suite);
-    match beside.is_dir() {
-        true => beside,
+pub fn source_dir(suite: &str) -> PathBuf {
+    let top_level = suite_dir().join(suite);
+    match top_level.is_dir() {
+        true => top_level,
         false => suite_dir().join("clients").join(suite),
     }
 }
 
-/// A folder for what a suite installs; git does not see it.
+/// The directory for a suite's installed dependencies. Git ignores it.
 #[must_use]
-pub fn installed(suite: &str) -> PathBuf {
-    let folder = suite_dir().join(".installed").join(suite);
-    std::fs::create_dir_all(&folder).expect("a folder");
-    folder
+pub fn install_dir(suite: &str) -> PathBuf {
+    let dir = suite_dir().join(".installed").join(suite);
+    std::fs::create_dir_all(&dir).expect("a directory");
+    dir
 }
 
-/// Runs the commands of an install, unless they have succeeded with the same lock files, and what they made is still there.
+/// Runs the installation commands, unless they have succeeded with the same lock files and `output_path` still exists.
 ///
 /// # Panics
-/// When one of them fails.
-pub fn once(suite: &str, locks: &[&str], makes: &Path, commands: &mut [Command]) {
-    let _one = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
-    let stamp = installed(suite).join("stamp.txt");
-    let wanted: String = locks
+/// If a command fails.
+pub fn install_once(suite: &str, locks: &[&str], output_path: &Path, commands: &mut [Command]) {
+    let _guard = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
+    let stamp = install_dir(suite).join("stamp.txt");
+    let expected: String = locks
         .iter()
-        .map(|lock| std::fs::read_to_string(folder(suite).join(lock)).expect("a lock file"))
+        .map(|lock| std::fs::read_to_string(source_dir(suite).join(lock)).expect("a lock file"))
         .collect();
-    let done = std::fs::read_to_string(&stamp).is_ok_and(|stamp| stamp == wanted);
-    if done && makes.exists() {
+    let done = std::fs::read_to_string(&stamp).is_ok_and(|stamp| stamp == expected);
+    if done && output_path.exists() {
         return;
     }
     let begin = Instant::now();
     for command in commands {
-        let command = command.current_dir(folder(suite)).stdin(Stdio::null());
+        let command = command.current_dir(source_dir(suite)).stdin(Stdio::null());
         let output = command.output().expect("the command starts");
         let text = String::from_utf8_lossy(&output.stderr);
         let out = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success(), "{command:?} failed:\n{out}{text}");
     }
-    std::fs::write(stamp, wanted).expect("the stamp is written");
-    say(&format!(
+    std::fs::write(stamp, expected).expect("the stamp is written");
+    notice(&format!(
         "{suite}: installed in {} s",
         begin.elapsed().as_secs()
     ));
 }
 
-/// The interpreter of a virtual environment with what `requirements.txt` of the suite locks; `None` where there is no Python.
+/// The interpreter of a virtual environment with the suite's `requirements.txt` installed; `None` if there is no Python.
 #[must_use]
 pub fn python(suite: &str) -> Option<PathBuf> {
-    if !have(suite, &["python3", "-c", "import venv, ensurepip"]) {
+    if !require_tool(suite, &["python3", "-c", "import venv, ensurepip"]) {
         return None;
     }
-    let venv = installed(suite).join("venv");
+    let venv = install_dir(suite).join("venv");
     let python = venv.join("bin/python");
     let mut make = Command::new("python3");
     make.args(["-m", "venv", "--clear"]).arg(&venv);
     let mut install = Command::new(&python);
     install
         .args("-m pip install --quiet --disable-pip-version-check -r requirements.txt".split(' '));
-    once(suite, &["requirements.txt"], &python, &mut [make, install]);
+    install_once(suite, &["requirements.txt"], &python, &mut [make, install]);
     Some(python)
 }
 
-/// Runs pytest over the suite, with more in its environment.
-pub fn pytest(stage: &Stage, suite: &str, environment: &[(&str, &str)]) {
+/// Runs pytest on the suite, with additional environment variables.
+pub fn pytest(node: &TestNode, suite: &str, environment: &[(&str, &str)]) {
     let Some(python) = python(suite) else { return };
     let mut command = Command::new(python);
     command
         .args("-m pytest -q -rs --tb=short -p no:cacheprovider".split(' '))
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .envs(environment.iter().copied());
-    play(stage, suite, Format::Pytest, command);
+    run_suite(node, suite, OutputFormat::Pytest, command);
 }
 
-/// Runs a suite in its folder and asserts that it ran tests and all passed.
+/// Runs a suite in its directory, and asserts that it ran tests and that all passed.
 ///
 /// # Panics
-/// When one failed, when none ran, or when time is up.
-pub fn play(stage: &Stage, suite: &str, format: Format, mut command: Command) {
-    stage.describe(&mut command);
-    command.current_dir(folder(suite));
+/// If a test failed, if none ran, or on timeout.
+pub fn run_suite(node: &TestNode, suite: &str, format: OutputFormat, mut command: Command) {
+    node.set_environment(&mut command);
+    command.current_dir(source_dir(suite));
     let begin = Instant::now();
-    let (good, text) = run(&installed(suite), command);
+    let (succeeded, text) = run(&install_dir(suite), command);
     let counts = format.read(&text);
-    if !good {
-        stage.tell_log();
+    if !succeeded {
+        node.print_log();
     }
     println!("{text}");
-    let nodes = if stage.count() == 1 {
+    let nodes = if node.node_count() == 1 {
         "one node"
     } else {
         "three nodes"
     };
-    say(&format!(
+    notice(&format!(
         "{suite}, {nodes}: {counts}, {:.1} s",
         begin.elapsed().as_secs_f64()
     ));
     for line in format.skips(&text) {
-        say(&format!("{suite}, {nodes}: {line}"));
+        notice(&format!("{suite}, {nodes}: {line}"));
     }
     assert!(
-        good && counts.failed == 0,
+        succeeded && counts.failed == 0,
         "{suite} found failures, see above"
     );
     assert!(counts.passed > 0, "{suite} ran no test");
 }
 
-/// Runs the command to its end; whether that was a good one, and all that it wrote.
+/// Runs the command to completion. Returns whether it succeeded, and all its output.
 ///
 /// # Panics
-/// When time is up.
+/// On timeout.
 #[must_use]
 pub fn run(scratch: &Path, mut command: Command) -> (bool, String) {
     static NEXT: AtomicU32 = AtomicU32::new(0);
@@ -253,29 +253,29 @@ pub fn run(scratch: &Path, mut command: Command) -> (bool, String) {
         .stderr(output)
         .process_group(0);
     let child = command.spawn().expect("the suite starts");
-    let mut group = Group(child);
-    let status = eventually(SUITE_WITHIN, || group.0.try_wait().expect("wait"));
+    let mut group = ProcessGroup(child);
+    let status = eventually(SUITE_TIMEOUT, || group.0.try_wait().expect("wait"));
     let text = std::fs::read(&path).expect("the output");
     drop(std::fs::remove_file(path));
     let text = String::from_utf8_lossy(&text).into_owned();
     (status.success(), text)
 }
 
-/// Ends the processes of a suite with the test, also one that fails.
-struct Group(std::process::Child);
+/// Kills a suite's processes when the test ends, even if it fails.
+struct ProcessGroup(std::process::Child);
 
-impl Drop for Group {
+impl Drop for ProcessGroup {
     fn drop(&mut self) {
         let group = format!("-{}", self.0.id());
         let mut kill = Command::new("kill");
-        // Mostly nobody is left to be ended, and kill says so.
+        // Usually no process is left, and `kill` fails.
         let _ended = succeeds(kill.args(["-KILL", "--", &group]));
         drop(self.0.wait());
     }
 }
 
-impl Format {
-    fn read(self, text: &str) -> Counts {
+impl OutputFormat {
+    fn read(self, text: &str) -> TestCounts {
         let count = |begin: &str| {
             let lines = text.lines().filter(|line| line.starts_with(begin));
             lines.count() as u64
@@ -283,13 +283,13 @@ impl Format {
         match self {
             Self::Tap => {
                 let skipped = self.skips(text).len() as u64;
-                Counts {
+                TestCounts {
                     passed: count("ok ") - skipped,
                     failed: count("not ok "),
                     skipped,
                 }
             }
-            Self::Go => Counts {
+            Self::Go => TestCounts {
                 passed: count("--- PASS"),
                 failed: count("--- FAIL"),
                 skipped: count("--- SKIP"),
@@ -297,29 +297,31 @@ impl Format {
             Self::Pytest => {
                 let closing = |line: &&str| line.contains(" in ") && line.contains(" passed");
                 let line = text.lines().rfind(closing).unwrap_or_default();
-                Counts {
-                    passed: before(line, "passed"),
-                    failed: before(line, "failed") + before(line, "error") + before(line, "errors"),
-                    skipped: before(line, "skipped") + before(line, "xfailed"),
+                TestCounts {
+                    passed: number_before(line, "passed"),
+                    failed: number_before(line, "failed")
+                        + number_before(line, "error")
+                        + number_before(line, "errors"),
+                    skipped: number_before(line, "skipped") + number_before(line, "xfailed"),
                 }
             }
             Self::Surefire => {
                 let total = text.lines().rfind(|line| line.contains("Tests run:"));
                 let line = total.unwrap_or_default();
-                let (run, skipped) = (after(line, "run:"), after(line, "Skipped:"));
-                let failed = after(line, "Failures:") + after(line, "Errors:");
-                Counts {
+                let (run, skipped) = (number_after(line, "run:"), number_after(line, "Skipped:"));
+                let failed = number_after(line, "Failures:") + number_after(line, "Errors:");
+                TestCounts {
                     passed: run - failed - skipped,
                     failed,
                     skipped,
                 }
             }
             Self::Cargo => {
-                let mut sum = Counts::default();
+                let mut sum = TestCounts::default();
                 for line in text.lines().filter(|line| line.starts_with("test result:")) {
-                    sum.passed += before(line, "passed");
-                    sum.failed += before(line, "failed");
-                    sum.skipped += before(line, "ignored");
+                    sum.passed += number_before(line, "passed");
+                    sum.failed += number_before(line, "failed");
+                    sum.skipped += number_before(line, "ignored");
                 }
                 sum
             }
@@ -338,16 +340,16 @@ impl Format {
     }
 }
 
-/// The number in front of a word.
-fn before(line: &str, word: &str) -> u64 {
+/// The number that precedes a word.
+fn number_before(line: &str, word: &str) -> u64 {
     let words: Vec<&str> = line.split_whitespace().collect();
     let clean = |text: &str| text.trim_end_matches([',', ';', '.']).to_owned();
     let pair = words.windows(2).find(|pair| clean(pair[1]) == word);
     pair.and_then(|pair| pair[0].parse().ok()).unwrap_or(0)
 }
 
-/// The number behind a word.
-fn after(line: &str, word: &str) -> u64 {
+/// The number that follows a word.
+fn number_after(line: &str, word: &str) -> u64 {
     let words: Vec<&str> = line.split_whitespace().collect();
     let pair = words.windows(2).find(|pair| pair[0] == word);
     let number = pair.map(|pair| pair[1].trim_end_matches(','));
@@ -359,42 +361,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_verdict_is_read() {
+    fn each_output_format_is_parsed() {
         let rows = [
             (
-                Format::Tap,
+                OutputFormat::Tap,
                 "TAP version 13\nok 1 - a\nnot ok 2 - b\nok 3 - c # SKIP no c\n",
                 [1, 1, 1],
             ),
             (
-                Format::Pytest,
+                OutputFormat::Pytest,
                 "1 passed nothing\n== 2 failed, 3 passed, 4 skipped, 1 error in 2.1s ==",
                 [3, 3, 4],
             ),
-            (Format::Pytest, "no tests ran in 0.01s", [0, 0, 0]),
+            (OutputFormat::Pytest, "no tests ran in 0.01s", [0, 0, 0]),
             (
-                Format::Go,
+                OutputFormat::Go,
                 "=== RUN TestA\n--- PASS: TestA (0.0s)\n--- SKIP: TestB\n--- FAIL: TestC",
                 [1, 1, 1],
             ),
             (
-                Format::Surefire,
+                OutputFormat::Surefire,
                 "[INFO] Tests run: 9, Failures: 1, Errors: 2, Skipped: 3\n[INFO] done",
                 [3, 3, 3],
             ),
             (
-                Format::Cargo,
+                OutputFormat::Cargo,
                 "test result: ok. 3 passed; 0 failed; 1 ignored; 0 measured\ntest result: FAILED. 1 passed; 1 failed;",
                 [4, 1, 1],
             ),
         ];
         for (format, text, [passed, failed, skipped]) in rows {
-            let wanted = Counts {
+            let expected = TestCounts {
                 passed,
                 failed,
                 skipped,
             };
-            assert_eq!(format.read(text), wanted, "{text}");
+            assert_eq!(format.read(text), expected, "{text}");
         }
     }
 }

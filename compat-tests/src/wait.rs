@@ -1,42 +1,41 @@
-//! Waiting for a fact.
+//! Waits for a condition by polling.
 //!
-//! Need: what a broker does is asynchronous; a fixed pause is either too short or wasted.
-//! Shape: ask, and ask again a little later, until the answer is there or the deadline has passed.
-//! Limits: the pause between two questions is 10 ms; it decides how soon a test goes on, never whether it passes.
+//! The broker is asynchronous, so a fixed sleep is either too short or wasteful. The poll interval of 10 ms affects how soon a test
+//! continues, never whether it passes.
 
 use std::time::{Duration, Instant};
 
-const PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Asks `fact` until it answers `Some`, and returns the answer.
+/// Calls `condition` until it returns `Some`, and returns the value.
 ///
 /// # Panics
-/// When `deadline` has passed first.
-pub fn eventually<T>(deadline: Duration, mut fact: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + deadline;
+/// If `timeout` passes first.
+pub fn eventually<T>(timeout: Duration, mut condition: impl FnMut() -> Option<T>) -> T {
+    let end = Instant::now() + timeout;
     loop {
-        if let Some(answer) = fact() {
-            return answer;
+        if let Some(value) = condition() {
+            return value;
         }
-        assert!(Instant::now() < end, "not true within {deadline:?}");
-        std::thread::sleep(PAUSE);
+        assert!(Instant::now() < end, "not true within {timeout:?}");
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// [`eventually`] for a question that is itself asynchronous. The pause yields the thread for 10 ms.
+/// [`eventually`] for an asynchronous condition. It blocks the thread for 10 ms between polls.
 ///
 /// # Panics
-/// When `deadline` has passed first.
+/// If `timeout` passes first.
 pub async fn eventually_async<T, F: Future<Output = Option<T>>>(
-    deadline: Duration,
-    mut fact: impl FnMut() -> F,
+    timeout: Duration,
+    mut condition: impl FnMut() -> F,
 ) -> T {
-    let end = Instant::now() + deadline;
+    let end = Instant::now() + timeout;
     loop {
-        if let Some(answer) = fact().await {
-            return answer;
+        if let Some(value) = condition().await {
+            return value;
         }
-        assert!(Instant::now() < end, "not true within {deadline:?}");
-        std::thread::sleep(PAUSE);
+        assert!(Instant::now() < end, "not true within {timeout:?}");
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

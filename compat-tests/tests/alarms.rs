@@ -1,21 +1,21 @@
-//! Memory and disk alarms: publishers are not read and told so, consumers go on, nothing is lost.
-//! The disk alarm needs a small disk of its own, which only root can mount.
+//! Memory and disk alarms: publishers are blocked and notified, consumers continue, and nothing is lost. The disk alarm tests need a small
+//! disk, which only root can mount.
 
-use crate::common::raw::{ACK, BLOCKED, Raw, UNBLOCKED};
-use crate::common::{PATIENCE, connect, declared, put};
+use crate::common::raw::{ACK, BLOCKED, RawClient, UNBLOCKED};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
 use compat_tests::cluster::TestCluster;
-use compat_tests::{Broker, SmallDisk, eventually, skipped_on_foreign};
+use compat_tests::{Broker, SmallDisk, eventually, skip_on_external_broker};
 use lapin::Channel;
 use lapin::options::{BasicAckOptions, BasicGetOptions, QueueDeclareOptions, QueuePurgeOptions};
 use lapin::types::FieldTable;
 
-/// Bodies in order, got and acked until the queue is empty.
-async fn drained(channel: &Channel, queue: &str) -> Vec<Vec<u8>> {
+/// Gets and acks messages until the queue is empty. Returns the bodies in order.
+async fn drain_bodies(channel: &Channel, queue: &str) -> Vec<Vec<u8>> {
     let mut bodies = Vec::new();
     while let Some(got) = channel
         .basic_get(queue.into(), BasicGetOptions::default())
         .await
-        .expect("asked")
+        .expect("basic.get succeeds")
     {
         let acked = got.delivery.ack(BasicAckOptions::default()).await;
         acked.expect("acked");
@@ -39,9 +39,9 @@ fn numbered(from: u32, to: u32) -> Vec<Vec<u8>> {
         .collect()
 }
 
-fn alarm_is(broker: &Broker, kind: &str, state: &str) {
+fn wait_for_alarm_state(broker: &Broker, kind: &str, state: &str) {
     let line = format!("{kind} resource limit alarm");
-    eventually(PATIENCE, || {
+    eventually(RESPONSE_TIMEOUT, || {
         let log = broker.log();
         let last = log.lines().rfind(|one| one.contains(&line))?;
         last.contains(&format!("{line} {state}")).then_some(())
@@ -50,7 +50,7 @@ fn alarm_is(broker: &Broker, kind: &str, state: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_alarm_blocks_publishers_until_there_is_room_and_loses_nothing() {
-    if skipped_on_foreign("a full disk") {
+    if skip_on_external_broker("a full disk") {
         return;
     }
     let Some(disk) = SmallDisk::mount(64) else {
@@ -60,17 +60,21 @@ async fn a_disk_alarm_blocks_publishers_until_there_is_room_and_loses_nothing() 
         ("leveret.segment_size", "1MiB"),
         ("disk_free_limit.absolute", "32MiB"),
     ];
-    let broker = Broker::attempt(disk.folder(), &settings).expect("started");
+    let broker = Broker::try_start_in_dir(disk.create_dir(), &settings).expect("started");
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, "alarmed", FieldTable::default()).await;
+    let channel = channel_with_queue(&connection, "alarmed", FieldTable::default()).await;
     for body in numbered(0, 10) {
-        assert!(put(&channel, "alarmed", &body).await.expect("published"));
+        assert!(
+            publish_confirmed(&channel, "alarmed", &body)
+                .await
+                .expect("published")
+        );
     }
-    let mut publisher = Raw::connect(broker.amqp_port(), true);
-    let mut silent = Raw::connect(broker.amqp_port(), false);
-    declared(&connection, "silent", FieldTable::default()).await;
+    let mut publisher = RawClient::connect(broker.amqp_port(), true);
+    let mut silent = RawClient::connect(broker.amqp_port(), false);
+    channel_with_queue(&connection, "silent", FieldTable::default()).await;
     disk.fill(40);
-    alarm_is(&broker, "disk", "set");
+    wait_for_alarm_state(&broker, "disk", "set");
 
     publisher.publish("alarmed", b"m10");
     let blocked = publisher.expect(BLOCKED);
@@ -81,8 +85,8 @@ async fn a_disk_alarm_blocks_publishers_until_there_is_room_and_loses_nothing() 
     for body in numbered(0, 20) {
         silent.publish("silent", &body);
     }
-    // A consumer goes on; a hundred of its round trips later nothing of what was sent has arrived.
-    assert_eq!(drained(&channel, "alarmed").await, numbered(0, 10));
+    // Consuming still works. After a hundred round trips, none of the blocked publishes has arrived.
+    assert_eq!(drain_bodies(&channel, "alarmed").await, numbered(0, 10));
     for _ in 0..100 {
         assert_eq!(depth(&channel, "alarmed").await, 0);
         assert_eq!(depth(&channel, "silent").await, 0);
@@ -90,20 +94,20 @@ async fn a_disk_alarm_blocks_publishers_until_there_is_room_and_loses_nothing() 
     let waited = std::time::Duration::from_millis(1);
     assert!(publisher.poll(waited).is_none() && silent.poll(waited).is_none());
 
-    disk.make_room();
+    disk.free_space();
     publisher.expect(UNBLOCKED);
-    publisher.confirmed(20);
-    silent.confirmed(20);
-    assert_eq!(drained(&channel, "alarmed").await, numbered(10, 30));
-    assert_eq!(drained(&channel, "silent").await, numbered(0, 20));
+    publisher.wait_confirmed(20);
+    silent.wait_confirmed(20);
+    assert_eq!(drain_bodies(&channel, "alarmed").await, numbered(10, 30));
+    assert_eq!(drain_bodies(&channel, "silent").await, numbered(0, 20));
     publisher.publish("alarmed", b"after");
     assert_eq!(publisher.expect(ACK).arguments[..8], 21_u64.to_be_bytes());
-    alarm_is(&broker, "disk", "cleared");
+    wait_for_alarm_state(&broker, "disk", "cleared");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_purge_ends_a_disk_alarm_though_nothing_is_published() {
-    if skipped_on_foreign("a full disk") {
+    if skip_on_external_broker("a full disk") {
         return;
     }
     let Some(disk) = SmallDisk::mount(64) else {
@@ -113,44 +117,52 @@ async fn a_purge_ends_a_disk_alarm_though_nothing_is_published() {
         ("leveret.segment_size", "1MiB"),
         ("disk_free_limit.absolute", "16MiB"),
     ];
-    let broker = Broker::attempt(disk.folder(), &settings).expect("started");
+    let broker = Broker::try_start_in_dir(disk.create_dir(), &settings).expect("started");
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, "purged", FieldTable::default()).await;
+    let channel = channel_with_queue(&connection, "purged", FieldTable::default()).await;
     for _ in 0..20 {
         let body = vec![7; 1 << 20];
-        assert!(put(&channel, "purged", &body).await.expect("published"));
+        assert!(
+            publish_confirmed(&channel, "purged", &body)
+                .await
+                .expect("published")
+        );
     }
     disk.fill(32);
-    alarm_is(&broker, "disk", "set");
+    wait_for_alarm_state(&broker, "disk", "set");
     let purge = channel.queue_purge("purged".into(), QueuePurgeOptions::default());
     purge.await.expect("purged");
-    alarm_is(&broker, "disk", "cleared");
+    wait_for_alarm_state(&broker, "disk", "cleared");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_memory_alarm_blocks_publishers_and_consumers_go_on() {
-    if skipped_on_foreign("a memory alarm") {
+    if skip_on_external_broker("a memory alarm") {
         return;
     }
     let mut broker = Broker::start();
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, "short", FieldTable::default()).await;
+    let channel = channel_with_queue(&connection, "short", FieldTable::default()).await;
     for body in numbered(0, 10) {
-        assert!(put(&channel, "short", &body).await.expect("published"));
+        assert!(
+            publish_confirmed(&channel, "short", &body)
+                .await
+                .expect("published")
+        );
     }
     broker.stop();
-    // Less than any process has.
+    // A limit that every process exceeds.
     broker.reconfigure(&[("vm_memory_high_watermark.absolute", "1MiB")]);
     broker.restart();
-    alarm_is(&broker, "memory", "set");
-    let mut publisher = Raw::connect(broker.amqp_port(), true);
+    wait_for_alarm_state(&broker, "memory", "set");
+    let mut publisher = RawClient::connect(broker.amqp_port(), true);
     publisher.publish("short", b"m10");
     let blocked = publisher.expect(BLOCKED);
     assert_eq!(blocked.arguments, b"\x0dlow on memory");
     publisher.publish("short", b"m11");
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, "short", FieldTable::default()).await;
-    assert_eq!(drained(&channel, "short").await, numbered(0, 10));
+    let channel = channel_with_queue(&connection, "short", FieldTable::default()).await;
+    assert_eq!(drain_bodies(&channel, "short").await, numbered(0, 10));
     for _ in 0..100 {
         assert_eq!(depth(&channel, "short").await, 0);
     }
@@ -159,17 +171,17 @@ async fn a_memory_alarm_blocks_publishers_and_consumers_go_on() {
             .poll(std::time::Duration::from_millis(1))
             .is_none()
     );
-    // A start with room enough: what was never confirmed may be gone, but nothing else is.
+    // Restart with the default limit. Only unconfirmed messages may be lost.
     broker.reconfigure(&[]);
     broker.restart();
-    let mut publisher = Raw::connect(broker.amqp_port(), true);
+    let mut publisher = RawClient::connect(broker.amqp_port(), true);
     publisher.publish("short", b"m12");
-    publisher.confirmed(1);
+    publisher.wait_confirmed(1);
 }
 
 #[test]
-fn an_alarm_blocks_publishers_on_every_node_as_long_as_its_node_has_it_and_lives() {
-    if skipped_on_foreign("alarms of a cluster") {
+fn alarm_blocks_publishers_on_all_nodes_until_it_clears_or_its_node_dies() {
+    if skip_on_external_broker("alarms of a cluster") {
         return;
     }
     let mut cluster = TestCluster::start();
@@ -178,12 +190,12 @@ fn an_alarm_blocks_publishers_on_every_node_as_long_as_its_node_has_it_and_lives
         let host = peers.split(':').next().expect("a host");
         std::net::TcpStream::connect((host, 5672)).expect("connected")
     };
-    let mut publisher = Raw::over(socket, true);
-    let limit = |to: &str| {
+    let mut publisher = RawClient::from_socket(socket, true);
+    let set_limit = |to: &str| {
         let line = format!("rabbitmqctl set_vm_memory_high_watermark absolute {to}");
-        cluster.tool(0, &line).expect("set");
+        cluster.run_tool(0, &line).expect("set");
     };
-    let own = |state: &str| {
+    let logged_on_node_0 = |state: &str| {
         let line = format!("memory resource limit alarm {state}");
         cluster
             .log(0)
@@ -191,39 +203,41 @@ fn an_alarm_blocks_publishers_on_every_node_as_long_as_its_node_has_it_and_lives
             .filter(|one| one.contains(&line))
             .count()
     };
-    // Less than any process has. It is measured before the command ends.
-    limit("1MiB");
-    assert_eq!(own("set"), 1);
-    let mut sent = blocked(&mut publisher, 0);
-    let raised = cluster.tool(1, "rabbitmq-diagnostics alarms");
-    let raised = raised.expect("told");
-    assert!(raised.contains(cluster.name(0)), "{raised}");
-    let said = "memory resource limit alarm set on another node";
-    eventually(PATIENCE, || cluster.log(1).contains(said).then_some(()));
-    limit("64GiB");
-    assert_eq!(own("cleared"), 1);
+    // A limit that every process exceeds. Memory is measured before the command returns.
+    set_limit("1MiB");
+    assert_eq!(logged_on_node_0("set"), 1);
+    let mut sent = publish_until_blocked(&mut publisher, 0);
+    let alarms = cluster.run_tool(1, "rabbitmq-diagnostics alarms");
+    let alarms = alarms.expect("alarms are listed");
+    assert!(alarms.contains(cluster.name(0)), "{alarms}");
+    let log_line = "memory resource limit alarm set on another node";
+    eventually(RESPONSE_TIMEOUT, || {
+        cluster.log(1).contains(log_line).then_some(())
+    });
+    set_limit("64GiB");
+    assert_eq!(logged_on_node_0("cleared"), 1);
     publisher.expect(UNBLOCKED);
-    publisher.confirmed(sent);
+    publisher.wait_confirmed(sent);
 
-    limit("1MiB");
-    sent = blocked(&mut publisher, sent);
+    set_limit("1MiB");
+    sent = publish_until_blocked(&mut publisher, sent);
     cluster.kill(0);
     publisher.expect(UNBLOCKED);
-    publisher.confirmed(sent);
+    publisher.wait_confirmed(sent);
 }
 
-/// Publishes one message after the other until one is not taken; how many there are then, with those `sent` before.
-fn blocked(publisher: &mut Raw, mut sent: u64) -> u64 {
-    let end = std::time::Instant::now() + PATIENCE;
-    while std::time::Instant::now() < end {
+/// Publishes one message at a time until the connection is blocked. Returns the total published, including the `sent` earlier ones.
+fn publish_until_blocked(publisher: &mut RawClient, mut sent: u64) -> u64 {
+    let deadline = std::time::Instant::now() + RESPONSE_TIMEOUT;
+    while std::time::Instant::now() < deadline {
         publisher.publish("nowhere", b"m");
         sent += 1;
-        let answer = publisher.poll(PATIENCE).expect("an answer in time");
-        if answer.id == BLOCKED {
-            assert_eq!(answer.arguments, b"\x0dlow on memory");
+        let response = publisher.poll(RESPONSE_TIMEOUT).expect("an answer in time");
+        if response.id == BLOCKED {
+            assert_eq!(response.arguments, b"\x0dlow on memory");
             return sent;
         }
-        assert_eq!(answer.id, ACK, "{answer:?}");
+        assert_eq!(response.id, ACK, "{response:?}");
     }
-    panic!("publishers go on");
+    panic!("the publisher was not blocked");
 }

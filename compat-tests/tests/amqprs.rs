@@ -14,27 +14,27 @@ use amqprs::{
     Ack, BasicProperties, Cancel, CloseChannel, DELIVERY_MODE_PERSISTENT, FieldTable, FieldValue,
     Nack, Return,
 };
-use compat_tests::{Stage, foreign_url};
+use compat_tests::{TestNode, external_broker_url};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::timeout;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn arguments(stage: &Stage, password: &str) -> OpenConnectionArguments {
-    let place = stage.url().rsplit('@').next().expect("a place");
-    let place = place.split('/').next().expect("a place");
-    let (host, port) = place.split_once(':').expect("a port");
+fn arguments(node: &TestNode, password: &str) -> OpenConnectionArguments {
+    let authority = node.url().rsplit('@').next().expect("host and port");
+    let authority = authority.split('/').next().expect("host and port");
+    let (host, port) = authority.split_once(':').expect("a port");
     OpenConnectionArguments::new(host, port.parse().expect("a number"), "guest", password)
 }
 
-async fn connect(stage: &Stage) -> Connection {
-    let opening = Connection::open(&arguments(stage, "guest")).await;
+async fn connect(node: &TestNode) -> Connection {
+    let opening = Connection::open(&arguments(node, "guest")).await;
     opening.expect("a connection")
 }
 
-/// What the broker tells a channel.
+/// An asynchronous event that the broker sends on a channel.
 #[derive(Debug, PartialEq)]
-enum Told {
+enum ChannelEvent {
     Ack(u64),
     Nack(u64),
     Returned(u16, String, Vec<u8>),
@@ -42,28 +42,28 @@ enum Told {
     Closed(u16),
 }
 
-struct Teller(UnboundedSender<Told>);
+struct EventForwarder(UnboundedSender<ChannelEvent>);
 
-impl Teller {
-    fn tell(&self, what: Told) {
-        // A test that is over does not listen any more.
-        drop(self.0.send(what));
+impl EventForwarder {
+    fn forward(&self, event: ChannelEvent) {
+        // The receiver is gone if the test has ended.
+        drop(self.0.send(event));
     }
 }
 
 #[async_trait::async_trait]
-impl ChannelCallback for Teller {
+impl ChannelCallback for EventForwarder {
     async fn close(
         &mut self,
         _: &Channel,
         close: CloseChannel,
     ) -> Result<(), amqprs::error::Error> {
-        self.tell(Told::Closed(close.reply_code()));
+        self.forward(ChannelEvent::Closed(close.reply_code()));
         Ok(())
     }
 
     async fn cancel(&mut self, _: &Channel, cancel: Cancel) -> Result<(), amqprs::error::Error> {
-        self.tell(Told::Cancelled(cancel.consumer_tag().to_string()));
+        self.forward(ChannelEvent::Cancelled(cancel.consumer_tag().to_string()));
         Ok(())
     }
 
@@ -72,11 +72,11 @@ impl ChannelCallback for Teller {
     }
 
     async fn publish_ack(&mut self, _: &Channel, ack: Ack) {
-        self.tell(Told::Ack(ack.delivery_tag()));
+        self.forward(ChannelEvent::Ack(ack.delivery_tag()));
     }
 
     async fn publish_nack(&mut self, _: &Channel, nack: Nack) {
-        self.tell(Told::Nack(nack.delivery_tag()));
+        self.forward(ChannelEvent::Nack(nack.delivery_tag()));
     }
 
     async fn publish_return(
@@ -87,33 +87,33 @@ impl ChannelCallback for Teller {
         content: Vec<u8>,
     ) {
         let text = ret.reply_text().to_string();
-        self.tell(Told::Returned(ret.reply_code(), text, content));
+        self.forward(ChannelEvent::Returned(ret.reply_code(), text, content));
     }
 }
 
-/// A channel in confirm mode, and what it is told.
+/// A channel in confirm mode, and the events that it receives.
 struct Client {
     channel: Channel,
-    told: UnboundedReceiver<Told>,
+    events: UnboundedReceiver<ChannelEvent>,
 }
 
 impl Client {
     async fn new(connection: &Connection) -> Self {
         let channel = connection.open_channel(None).await.expect("a channel");
-        let (tell, told) = unbounded_channel();
-        let registered = channel.register_callback(Teller(tell)).await;
+        let (sender, events) = unbounded_channel();
+        let registered = channel.register_callback(EventForwarder(sender)).await;
         registered.expect("a callback");
         let confirm = ConfirmSelectArguments::default();
         channel.confirm_select(confirm).await.expect("confirm mode");
-        Self { channel, told }
+        Self { channel, events }
     }
 
-    async fn told(&mut self) -> Told {
-        let told = timeout(PATIENCE, self.told.recv()).await;
-        told.expect("in time").expect("an open channel")
+    async fn next_event(&mut self) -> ChannelEvent {
+        let next_event = timeout(TIMEOUT, self.events.recv()).await;
+        next_event.expect("in time").expect("an open channel")
     }
 
-    async fn declared(&self, name: &str, table: FieldTable) -> String {
+    async fn declare(&self, name: &str, table: FieldTable) -> String {
         let mut declare = QueueDeclareArguments::durable_client_named(name);
         let declared = self
             .channel
@@ -121,26 +121,31 @@ impl Client {
         declared.await.expect("declared").expect("an answer").0
     }
 
-    /// Publishes and waits for the answer.
-    async fn put(&mut self, queue: &str, properties: BasicProperties, body: &[u8]) -> Told {
+    /// Publishes and returns the next channel event, normally the confirm.
+    async fn publish(
+        &mut self,
+        queue: &str,
+        properties: BasicProperties,
+        body: &[u8],
+    ) -> ChannelEvent {
         let to = BasicPublishArguments::new("", queue);
         let sent = self.channel.basic_publish(properties, body.to_vec(), to);
         sent.await.expect("sent");
-        self.told().await
+        self.next_event().await
     }
 
-    async fn consumed(&self, queue: &str, automatic: bool) -> UnboundedReceiver<ConsumerMessage> {
+    async fn consume(&self, queue: &str, no_ack: bool) -> UnboundedReceiver<ConsumerMessage> {
         let mut arguments = BasicConsumeArguments::new(queue, "");
-        arguments.manual_ack(!automatic);
+        arguments.manual_ack(!no_ack);
         let consuming = self.channel.basic_consume_rx(arguments.finish());
         consuming.await.expect("subscribed").1
     }
 }
 
-async fn take(
+async fn next_delivery(
     from: &mut UnboundedReceiver<ConsumerMessage>,
 ) -> (u64, bool, BasicProperties, Vec<u8>) {
-    let message = timeout(PATIENCE, from.recv()).await.expect("in time");
+    let message = timeout(TIMEOUT, from.recv()).await.expect("in time");
     let message = message.expect("an open channel");
     let deliver = message.deliver.expect("a delivery");
     let properties = message.basic_properties.expect("properties");
@@ -174,15 +179,15 @@ fn persistent() -> BasicProperties {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_open_with_the_right_password_only_and_live_by_heartbeats() {
-    let stage = Stage::start(&[]);
-    assert!(Connection::open(&arguments(&stage, "wrong")).await.is_err());
-    let mut elsewhere = arguments(&stage, "guest");
+    let node = TestNode::start(&[]);
+    assert!(Connection::open(&arguments(&node, "wrong")).await.is_err());
+    let mut elsewhere = arguments(&node, "guest");
     elsewhere.virtual_host("nowhere");
     assert!(Connection::open(&elsewhere).await.is_err());
-    let mut beating = arguments(&stage, "guest");
+    let mut beating = arguments(&node, "guest");
     let idle = Connection::open(beating.heartbeat(2)).await.expect("open");
     assert_eq!(idle.heartbeat(), 2);
-    // Longer than either side waits for a sign of the other.
+    // Longer than the heartbeat timeout of either side.
     tokio::time::sleep(Duration::from_secs(8)).await;
     assert!(idle.is_open());
     idle.open_channel(None).await.expect("a channel");
@@ -190,65 +195,71 @@ async fn connections_open_with_the_right_password_only_and_live_by_heartbeats() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publishes_are_confirmed_refused_and_returned() {
-    let stage = Stage::start(&[]);
-    let connection = connect(&stage).await;
+    let node = TestNode::start(&[]);
+    let connection = connect(&node).await;
     let mut client = Client::new(&connection).await;
     let full = table(vec![
         ("x-max-length", FieldValue::I(1)),
         ("x-overflow", text("reject-publish")),
     ]);
-    let queue = client.declared("amqprs-full", full).await;
-    assert_eq!(client.put(&queue, persistent(), b"1").await, Told::Ack(1));
-    assert_eq!(client.put(&queue, persistent(), b"2").await, Told::Nack(2));
+    let queue = client.declare("amqprs-full", full).await;
+    assert_eq!(
+        client.publish(&queue, persistent(), b"1").await,
+        ChannelEvent::Ack(1)
+    );
+    assert_eq!(
+        client.publish(&queue, persistent(), b"2").await,
+        ChannelEvent::Nack(2)
+    );
     let mut nowhere = BasicPublishArguments::new("", "amqprs-nowhere");
     let nowhere = nowhere.mandatory(true).finish();
     let sent = client
         .channel
         .basic_publish(persistent(), b"lost".to_vec(), nowhere);
     sent.await.expect("sent");
-    let back = Told::Returned(312, "NO_ROUTE".to_owned(), b"lost".to_vec());
-    assert_eq!(client.told().await, back);
-    assert_eq!(client.told().await, Told::Ack(3));
+    let back = ChannelEvent::Returned(312, "NO_ROUTE".to_owned(), b"lost".to_vec());
+    assert_eq!(client.next_event().await, back);
+    assert_eq!(client.next_event().await, ChannelEvent::Ack(3));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prefetch_ack_nack_and_reject() {
-    let stage = Stage::start(&[]);
-    let connection = connect(&stage).await;
+    let node = TestNode::start(&[]);
+    let connection = connect(&node).await;
     let mut client = Client::new(&connection).await;
-    let dead = client.declared("amqprs-dead", FieldTable::new()).await;
-    let letters = table(vec![
+    let dead = client.declare("amqprs-dead", FieldTable::new()).await;
+    let dead_letter_args = table(vec![
         ("x-dead-letter-exchange", text("")),
         ("x-dead-letter-routing-key", text(&dead)),
     ]);
-    let queue = client.declared("amqprs-work", letters).await;
+    let queue = client.declare("amqprs-work", dead_letter_args).await;
     for body in [b"a", b"b", b"c"] {
-        client.put(&queue, persistent(), body).await;
+        client.publish(&queue, persistent(), body).await;
     }
     let qos = BasicQosArguments::new(0, 2, false);
     client.channel.basic_qos(qos).await.expect("qos");
-    let mut arrivals = client.consumed(&queue, false).await;
-    let (first, ..) = take(&mut arrivals).await;
-    let (second, again, ..) = take(&mut arrivals).await;
-    assert!(!again);
+    let mut arrivals = client.consume(&queue, false).await;
+    let (first, ..) = next_delivery(&mut arrivals).await;
+    let (second, redelivered, ..) = next_delivery(&mut arrivals).await;
+    assert!(!redelivered);
     let early = timeout(Duration::from_millis(300), arrivals.recv()).await;
     assert!(early.is_err(), "a third message in spite of the prefetch");
     let ack = BasicAckArguments::new(first, false);
     client.channel.basic_ack(ack).await.expect("acked");
-    let (third, _, _, body) = take(&mut arrivals).await;
+    let (third, _, _, body) = next_delivery(&mut arrivals).await;
     assert_eq!(body, b"c");
     let nack = BasicNackArguments::new(second, false, true);
     client.channel.basic_nack(nack).await.expect("nacked");
-    let (second, again, _, body) = take(&mut arrivals).await;
-    assert!(again && body == b"b");
+    let (second, redelivered, _, body) = next_delivery(&mut arrivals).await;
+    assert!(redelivered && body == b"b");
     for tag in [third, second] {
         let reject = BasicRejectArguments::new(tag, false);
         client.channel.basic_reject(reject).await.expect("rejected");
     }
-    let mut lost = client.consumed(&dead, true).await;
-    for wanted in [b"c", b"b"] {
-        let (_, _, properties, body) = take(&mut lost).await;
-        assert_eq!(body, wanted);
+    let mut dead_letters = client.consume(&dead, true).await;
+    for expected in [b"c", b"b"] {
+        let (_, _, properties, body) = next_delivery(&mut dead_letters).await;
+        assert_eq!(body, expected);
         let headers = properties.headers().expect("headers").clone();
         let reason = headers.get(&"x-first-death-reason".try_into().expect("a key"));
         assert_eq!(reason, Some(&text("rejected")));
@@ -257,59 +268,61 @@ async fn prefetch_ack_nack_and_reject() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expiry_priorities_and_direct_reply_to() {
-    let stage = Stage::start(&[]);
-    let connection = connect(&stage).await;
+    let node = TestNode::start(&[]);
+    let connection = connect(&node).await;
     let mut client = Client::new(&connection).await;
-    let dead = client.declared("amqprs-late", FieldTable::new()).await;
+    let dead = client.declare("amqprs-late", FieldTable::new()).await;
     let brief = table(vec![
         ("x-dead-letter-exchange", text("")),
         ("x-dead-letter-routing-key", text(&dead)),
         ("x-message-ttl", FieldValue::I(100)),
     ]);
-    let source = client.declared("amqprs-brief", brief).await;
-    client.put(&source, persistent(), b"late").await;
-    let mut late = client.consumed(&dead, true).await;
-    assert_eq!(take(&mut late).await.3, b"late");
+    let source = client.declare("amqprs-brief", brief).await;
+    client.publish(&source, persistent(), b"late").await;
+    let mut late = client.consume(&dead, true).await;
+    assert_eq!(next_delivery(&mut late).await.3, b"late");
 
     let ranked = table(vec![("x-max-priority", FieldValue::I(10))]);
-    let queue = client.declared("amqprs-ranked", ranked).await;
+    let queue = client.declare("amqprs-ranked", ranked).await;
     for priority in [1, 9, 5] {
         let properties = persistent().with_priority(priority).finish();
-        client.put(&queue, properties, &[priority]).await;
+        client.publish(&queue, properties, &[priority]).await;
     }
-    let mut arrivals = client.consumed(&queue, true).await;
-    for wanted in [9, 5, 1] {
-        assert_eq!(take(&mut arrivals).await.3, [wanted]);
+    let mut arrivals = client.consume(&queue, true).await;
+    for expected in [9, 5, 1] {
+        assert_eq!(next_delivery(&mut arrivals).await.3, [expected]);
     }
 
-    let calls = client.declared("amqprs-calls", FieldTable::new()).await;
-    let mut replies = client.consumed("amq.rabbitmq.reply-to", true).await;
+    let calls = client.declare("amqprs-calls", FieldTable::new()).await;
+    let mut replies = client.consume("amq.rabbitmq.reply-to", true).await;
     let mut call = BasicProperties::default();
     call.with_reply_to("amq.rabbitmq.reply-to")
         .with_correlation_id("one");
-    client.put(&calls, call.finish(), b"21").await;
+    client.publish(&calls, call.finish(), b"21").await;
     let get = BasicGetArguments::new(&calls).no_ack(true).finish();
-    let asked = client.channel.basic_get(get).await.expect("asked");
-    let (_, asked, _) = asked.expect("a call");
-    let mut answer = BasicProperties::default();
-    answer.with_correlation_id(asked.correlation_id().expect("an id"));
-    let to = asked.reply_to().expect("an address").clone();
-    client.put(&to, answer.finish(), b"42").await;
-    let (_, _, reply, body) = take(&mut replies).await;
+    let request = client
+        .channel
+        .basic_get(get)
+        .await
+        .expect("basic.get succeeds");
+    let (_, request, _) = request.expect("a call");
+    let mut response = BasicProperties::default();
+    response.with_correlation_id(request.correlation_id().expect("an id"));
+    let to = request.reply_to().expect("an address").clone();
+    client.publish(&to, response.finish(), b"42").await;
+    let (_, _, reply, body) = next_delivery(&mut replies).await;
     assert_eq!(
         (body.as_slice(), reply.correlation_id()),
-        (&b"42"[..], asked.correlation_id())
+        (&b"42"[..], request.correlation_id())
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_bodies_many_channels_unicode_names_and_headers_of_every_type() {
-    let stage = Stage::start(&[("max_message_size", "16777216")]);
-    let connection = connect(&stage).await;
+    let node = TestNode::start(&[("max_message_size", "16777216")]);
+    let connection = connect(&node).await;
     let mut client = Client::new(&connection).await;
-    let queue = client
-        .declared("amqprs-очередь-兎", FieldTable::new())
-        .await;
+    let queue = client.declare("amqprs-очередь-兎", FieldTable::new()).await;
     let exchange = "amqprs-обмен-🐇";
     let declare = ExchangeDeclareArguments::new(exchange, "topic");
     client
@@ -345,46 +358,52 @@ async fn large_bodies_many_channels_unicode_names_and_headers_of_every_type() {
     let to = BasicPublishArguments::new(exchange, "ключ.é");
     let sent = client.channel.basic_publish(properties, body.clone(), to);
     sent.await.expect("sent");
-    assert_eq!(client.told().await, Told::Ack(1));
-    let mut arrivals = client.consumed(&queue, true).await;
-    let (_, _, got, content) = take(&mut arrivals).await;
+    assert_eq!(client.next_event().await, ChannelEvent::Ack(1));
+    let mut arrivals = client.consume(&queue, true).await;
+    let (_, _, got, content) = next_delivery(&mut arrivals).await;
     assert!(content == body, "another body");
     assert_eq!(got.headers(), Some(&headers));
     for _ in 0..300 {
         let mut other = Client::new(&connection).await;
-        assert_eq!(other.put(&queue, persistent(), b"x").await, Told::Ack(1));
-        take(&mut arrivals).await;
+        assert_eq!(
+            other.publish(&queue, persistent(), b"x").await,
+            ChannelEvent::Ack(1)
+        );
+        next_delivery(&mut arrivals).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deleted_queue_cancels_an_error_closes_the_channel_and_messages_survive_a_restart() {
-    let stage = Stage::start(&[]);
-    let connection = connect(&stage).await;
+    let node = TestNode::start(&[]);
+    let connection = connect(&node).await;
     let mut client = Client::new(&connection).await;
-    let queue = client.declared("amqprs-gone", FieldTable::new()).await;
+    let queue = client.declare("amqprs-gone", FieldTable::new()).await;
     let mut arguments = BasicConsumeArguments::new(&queue, "its-tag");
     let consuming = client.channel.basic_consume_rx(arguments.finish());
     consuming.await.expect("subscribed");
     let other = Client::new(&connection).await;
     let delete = QueueDeleteArguments::new(&queue);
     other.channel.queue_delete(delete).await.expect("deleted");
-    assert_eq!(client.told().await, Told::Cancelled("its-tag".to_owned()));
+    assert_eq!(
+        client.next_event().await,
+        ChannelEvent::Cancelled("its-tag".to_owned())
+    );
 
     let mut nowhere = QueueDeclareArguments::new("amqprs-nowhere");
     let refused = client.channel.queue_declare(nowhere.passive(true).finish());
     assert!(refused.await.is_err());
-    assert_eq!(client.told().await, Told::Closed(404));
+    assert_eq!(client.next_event().await, ChannelEvent::Closed(404));
 
-    if foreign_url().is_some() {
+    if external_broker_url().is_some() {
         return;
     }
     let mut last = Client::new(&connection).await;
-    let kept = last.declared("amqprs-kept", FieldTable::new()).await;
-    last.put(&kept, persistent(), b"kept").await;
-    tokio::task::block_in_place(|| stage.restart());
-    let again = connect(&stage).await;
+    let kept = last.declare("amqprs-kept", FieldTable::new()).await;
+    last.publish(&kept, persistent(), b"kept").await;
+    tokio::task::block_in_place(|| node.restart());
+    let again = connect(&node).await;
     let client = Client::new(&again).await;
-    let mut arrivals = client.consumed(&kept, true).await;
-    assert_eq!(take(&mut arrivals).await.3, b"kept");
+    let mut arrivals = client.consume(&kept, true).await;
+    assert_eq!(next_delivery(&mut arrivals).await.3, b"kept");
 }

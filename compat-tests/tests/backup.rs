@@ -8,8 +8,8 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use compat_tests::cluster::{Shape, TestCluster};
-use compat_tests::{Broker, binary, eventually, skipped_on_foreign};
+use compat_tests::cluster::{ClusterSpec, TestCluster};
+use compat_tests::{Broker, binary, eventually, skip_on_external_broker};
 use futures_util::StreamExt;
 use lapin::options::{BasicConsumeOptions, BasicGetOptions};
 use lapin::types::{AMQPValue, FieldTable};
@@ -17,7 +17,7 @@ use lapin::{Channel, Connection};
 use tokio::runtime::Runtime;
 
 use crate::common::load::depth;
-use crate::common::{PATIENCE, connect, declared, put};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
 
 const MESSAGES: usize = 60;
 /// More than all buffers between a broker set and the reader of a backup can hold.
@@ -30,15 +30,15 @@ fn leveret(data: &Path) -> Command {
 }
 
 /// Restores a backup, and starts the node.
-pub(crate) fn restored(backup: &[u8]) -> Broker {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("backup");
+pub(crate) fn restore_and_start(backup: &[u8]) -> Broker {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("backup");
     std::fs::write(&file, backup).unwrap();
-    let mut restore = leveret(&folder.path().join("data"));
-    let done = restore.arg("restore").arg(file).output().unwrap();
-    assert!(done.status.success(), "{done:?}");
+    let mut restore = leveret(&dir.path().join("data"));
+    let result = restore.arg("restore").arg(file).output().unwrap();
+    assert!(result.status.success(), "{result:?}");
     let settings = [("consumer_disconnected_timeout", "1000")];
-    Broker::attempt(folder, &settings).unwrap_or_else(|refused| panic!("{}", refused.stderr))
+    Broker::try_start_in_dir(dir, &settings).unwrap_or_else(|refused| panic!("{}", refused.stderr))
 }
 
 /// Downloads a backup, and stops reading after its first `bytes` until `meanwhile` returns.
@@ -64,13 +64,17 @@ fn dead_letters_to(queue: &str) -> FieldTable {
 
 async fn fill(channel: &Channel, queue: &str) {
     for number in 0..MESSAGES {
-        assert!(put(channel, queue, &number.to_le_bytes()).await.unwrap());
+        assert!(
+            publish_confirmed(channel, queue, &number.to_le_bytes())
+                .await
+                .unwrap()
+        );
     }
 }
 
 /// Asserts that every message of [`fill`] is in one of these queues of the restored backup.
 fn assert_complete(runtime: &Runtime, backup: &[u8], queues: &[&str]) {
-    let broker = restored(backup);
+    let broker = restore_and_start(backup);
     runtime.block_on(async {
         let connection = connect(broker.url()).await;
         let channel = connection.create_channel().await.unwrap();
@@ -87,7 +91,7 @@ fn assert_complete(runtime: &Runtime, backup: &[u8], queues: &[&str]) {
         let mut deliveries = futures_util::stream::select_all(consumers);
         let mut found = BTreeSet::new();
         while found.len() < MESSAGES {
-            let next = tokio::time::timeout(PATIENCE, deliveries.next()).await;
+            let next = tokio::time::timeout(RESPONSE_TIMEOUT, deliveries.next()).await;
             let next =
                 next.unwrap_or_else(|_| panic!("only {} of {MESSAGES} messages", found.len()));
             found.insert(next.unwrap().unwrap().data);
@@ -96,46 +100,57 @@ fn assert_complete(runtime: &Runtime, backup: &[u8], queues: &[&str]) {
 }
 
 #[test]
-fn a_slow_backup_keeps_dead_letters_stalls_nobody_and_survives_the_loss_of_a_leader() {
-    if skipped_on_foreign("a cluster") {
+fn slow_backup_keeps_dead_letters_blocks_no_client_and_survives_leader_loss() {
+    if skip_on_external_broker("a cluster") {
         return;
     }
     let (runtime, mut cluster) = (Runtime::new().unwrap(), TestCluster::start());
     let connection = runtime.block_on(connect(&cluster.url(0)));
-    let declare = |queue, arguments| runtime.block_on(declared(&connection, queue, arguments));
+    let declare =
+        |queue, arguments| runtime.block_on(channel_with_queue(&connection, queue, arguments));
     declare("dead", FieldTable::default());
     declare("large", FieldTable::default());
     let channel = declare("work", dead_letters_to("dead"));
-    // The sets are sent in the order of their ids, so the download stops between the target and the source.
+    // Broker sets are sent in the order of their IDs, so the download pauses between the target and the source.
     for (queue, set) in [("dead", "1"), ("large", "2"), ("work", "3")] {
-        eventually(PATIENCE, || cluster.operate(0, &["move", queue, set]).ok());
+        eventually(RESPONSE_TIMEOUT, || {
+            cluster.run_cluster_command(0, &["move", queue, set]).ok()
+        });
     }
     runtime.block_on(async {
         fill(&channel, "work").await;
         for _ in 0..LARGE_MIB {
-            assert!(put(&channel, "large", &vec![7; 1 << 20]).await.unwrap());
+            assert!(
+                publish_confirmed(&channel, "large", &vec![7; 1 << 20])
+                    .await
+                    .unwrap()
+            );
         }
     });
     let backup = download(cluster.data_dir(0), 1 << 20, || {
         for _ in 0..MESSAGES {
             let get =
                 || runtime.block_on(channel.basic_get("work".into(), BasicGetOptions::default()));
-            let got = eventually(PATIENCE, || get().unwrap());
+            let got = eventually(RESPONSE_TIMEOUT, || get().unwrap());
             runtime.block_on(got.reject(Default::default())).unwrap();
         }
         let dead = || runtime.block_on(depth(&cluster.url(0), "dead")) as usize;
-        eventually(PATIENCE, || (dead() >= MESSAGES).then_some(()));
-        assert!(runtime.block_on(put(&channel, "large", b"")).unwrap());
+        eventually(RESPONSE_TIMEOUT, || (dead() >= MESSAGES).then_some(()));
+        assert!(
+            runtime
+                .block_on(publish_confirmed(&channel, "large", b""))
+                .unwrap()
+        );
     });
     assert_complete(&runtime, &backup, &["work", "dead"]);
 
-    let leader = eventually(PATIENCE, || cluster.leader(3));
+    let leader = eventually(RESPONSE_TIMEOUT, || cluster.leader(3));
     let data = cluster.data_dir((leader + 1) % 3).to_owned();
     let backup = download(&data, 1 << 20, || cluster.kill(leader));
     assert_complete(&runtime, &backup, &["dead"]);
 }
 
-/// Moves every message of `from` on, and counts the moves: to `to` as a shovel does, or without `to` by rejecting it.
+/// Forwards every message of `from` and counts the moves. It republishes to `to` like a shovel, or rejects the message if `to` is `None`.
 async fn relay(
     connection: Arc<Connection>,
     from: &str,
@@ -155,7 +170,7 @@ async fn relay(
         let delivery = delivery?;
         match to {
             Some(to) => {
-                while !put(&channel, to, &delivery.data).await? {}
+                while !publish_confirmed(&channel, to, &delivery.data).await? {}
                 delivery.ack(Default::default()).await?
             }
             None => delivery.reject(Default::default()).await?,
@@ -166,23 +181,27 @@ async fn relay(
 }
 
 #[test]
-fn messages_that_circle_through_the_sets_of_five_nodes_are_all_in_the_backup() {
-    if skipped_on_foreign("a cluster") {
+fn backup_contains_messages_circulating_between_broker_sets() {
+    if skip_on_external_broker("a cluster") {
         return;
     }
     const RING: [&str; 5] = ["a", "b", "c", "d", "e"];
     let runtime = Runtime::new().unwrap();
-    let mut cluster = TestCluster::new(&Shape {
+    let mut cluster = TestCluster::new(&ClusterSpec {
         nodes: 5,
-        ..Shape::default()
+        ..ClusterSpec::default()
     });
     cluster.start_all();
-    cluster.settled();
+    cluster.wait_balanced();
     let connection = Arc::new(runtime.block_on(connect(&cluster.url(0))));
     let moves = Arc::<AtomicUsize>::default();
     for (at, queue) in RING.into_iter().enumerate() {
         let next = RING[(at + 1) % RING.len()];
-        let channel = runtime.block_on(declared(&connection, queue, dead_letters_to(next)));
+        let channel = runtime.block_on(channel_with_queue(
+            &connection,
+            queue,
+            dead_letters_to(next),
+        ));
         let to = Some(next).filter(|_| at % 2 == 0);
         if next == RING[0] {
             runtime.block_on(fill(&channel, queue));
@@ -196,7 +215,7 @@ fn messages_that_circle_through_the_sets_of_five_nodes_are_all_in_the_backup() {
     }
     let backups = [1, 4].map(|node| {
         let enough = moves.load(Ordering::Relaxed) + 2 * MESSAGES;
-        eventually(PATIENCE, || {
+        eventually(RESPONSE_TIMEOUT, || {
             (moves.load(Ordering::Relaxed) > enough).then_some(())
         });
         download(cluster.data_dir(node), 0, || ())
@@ -209,14 +228,18 @@ fn messages_that_circle_through_the_sets_of_five_nodes_are_all_in_the_backup() {
 
 #[test]
 fn a_backup_is_private_and_replaces_a_file_only_when_forced_and_complete() {
-    if skipped_on_foreign("a backup") {
+    if skip_on_external_broker("a backup") {
         return;
     }
-    let (mut broker, folder) = (Broker::start(), tempfile::tempdir().unwrap());
-    let (data, file) = (broker.data_dir().join("data"), folder.path().join("backup"));
-    let backup = |more: &[&str]| {
-        let done = leveret(&data).arg("backup").arg(&file).args(more).output();
-        done.unwrap()
+    let (mut broker, dir) = (Broker::start(), tempfile::tempdir().unwrap());
+    let (data, file) = (broker.data_dir().join("data"), dir.path().join("backup"));
+    let backup = |extra_args: &[&str]| {
+        let result = leveret(&data)
+            .arg("backup")
+            .arg(&file)
+            .args(extra_args)
+            .output();
+        result.unwrap()
     };
     let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
     assert!(backup(&[]).status.success());
@@ -231,8 +254,8 @@ fn a_backup_is_private_and_replaces_a_file_only_when_forced_and_complete() {
     assert!(backup(&["--force"]).status.success());
     let good = std::fs::read(&file).unwrap();
     assert!(good.starts_with(b"LVRTSAVE"));
-    broker.kill_dash_nine();
+    broker.kill();
     assert!(!backup(&["--force"]).status.success());
     assert_eq!(std::fs::read(&file).unwrap(), good);
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
 }

@@ -1,10 +1,10 @@
-//! The wall clock jumps by an hour: nothing that is measured moves with it.
+//! A wall clock jump of an hour does not affect TTLs, queue expiry or leases.
 
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::{PATIENCE, connect, persistent};
-use compat_tests::{Broker, eventually_async, skipped_on_foreign};
+use crate::common::{RESPONSE_TIMEOUT, connect, persistent};
+use compat_tests::{Broker, eventually_async, skip_on_external_broker};
 use lapin::message::BasicGetMessage;
 use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
@@ -42,43 +42,44 @@ async fn get(channel: &Channel, queue: &str) -> Option<BasicGetMessage> {
 }
 
 /// The library that adds `skew` to the wall clock; `None` without a C compiler.
-fn library(folder: &Path) -> Option<String> {
-    let (source, library) = (folder.join("skew.c"), folder.join("skew.so"));
+fn library(dir: &Path) -> Option<String> {
+    let (source, library) = (dir.join("skew.c"), dir.join("skew.so"));
     std::fs::write(&source, SKEW_SOURCE).unwrap();
     let mut cc = Command::new("cc");
     let cc = cc.args(["-shared", "-fPIC", "-O1", "-o"]);
-    let made = cc.args([&library, &source]).status();
-    made.is_ok_and(|status| status.success())
+    let status = cc.args([&library, &source]).status();
+    status
+        .is_ok_and(|status| status.success())
         .then(|| library.display().to_string())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_jump_of_the_wall_clock_ends_nothing_early_and_holds_nothing_up() {
-    if skipped_on_foreign("it moves the broker's clock") {
+    if skip_on_external_broker("it moves the broker's clock") {
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
-    let skew = folder.path().join("skew");
+    let dir = tempfile::tempdir().unwrap();
+    let skew = dir.path().join("skew");
     std::fs::write(&skew, 0_i64.to_ne_bytes()).unwrap();
-    let Some(library) = library(folder.path()) else {
+    let Some(library) = library(dir.path()) else {
         println!("skipped: no C compiler");
         return;
     };
     let file = skew.display().to_string();
-    let broker = Broker::start_in(&[("LD_PRELOAD", &library), ("SKEW_FILE", &file)], &[]);
+    let broker = Broker::start_with_env(&[("LD_PRELOAD", &library), ("SKEW_FILE", &file)], &[]);
     let connection = connect(broker.url()).await;
     let channel = connection.create_channel().await.unwrap();
     channel.confirm_select(Default::default()).await.unwrap();
     let queues = [("durable", true), ("transient", false)];
     for (queue, durable) in queues {
-        // Half an hour is past if the hour counts.
-        let half = [("x-message-ttl", 1_800_000), ("x-expires", 1_800_000)];
-        declare(&channel, queue, durable, &half).await;
+        // These would expire if the broker counted the jump of an hour.
+        let half_hour = [("x-message-ttl", 1_800_000), ("x-expires", 1_800_000)];
+        declare(&channel, queue, durable, &half_hour).await;
         publish(&channel, queue).await;
         publish(&channel, queue).await;
         get(&channel, queue).await.expect("leased from now on");
     }
-    // In place, as the file is mapped.
+    // Write in place, because the broker has mapped the file.
     let jump = |by: i64| {
         use std::os::unix::fs::FileExt;
         let file = std::fs::OpenOptions::new().write(true).open(&skew);
@@ -86,7 +87,7 @@ async fn a_jump_of_the_wall_clock_ends_nothing_early_and_holds_nothing_up() {
     };
     jump(HOUR_NS);
     for (queue, _) in queues {
-        // The second message is there, and the leased one is not given again.
+        // The second message has not expired, and the leased one is not redelivered.
         publish(&channel, queue).await;
         let second = get(&channel, queue).await.expect("nothing has expired");
         assert!(!second.redelivered);
@@ -94,7 +95,7 @@ async fn a_jump_of_the_wall_clock_ends_nothing_early_and_holds_nothing_up() {
     jump(-HOUR_NS);
     for (queue, durable) in [("brief durable", true), ("brief transient", false)] {
         declare(&channel, queue, durable, &[("x-expires", 1_000)]).await;
-        eventually_async(PATIENCE, || async {
+        eventually_async(RESPONSE_TIMEOUT, || async {
             let options = BasicPublishOptions {
                 mandatory: true,
                 ..Default::default()

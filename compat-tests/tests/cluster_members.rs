@@ -1,12 +1,12 @@
-//! What operators do to a cluster, and what its disks and certificates may do to it: damage that peers repair, joining by
-//! command, discovery by DNS, TLS between nodes, more nodes than a set has replicas.
+//! Cluster operations: repair of corrupt files from peers, joining by command, DNS discovery, inter-node TLS, and clusters with more nodes
+//! than a broker set has replicas.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::common::{PATIENCE, connect, declared, persistent, put};
-use compat_tests::cluster::{Net, Shape, TestCluster};
-use compat_tests::{eventually, skipped_on_foreign};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
+use compat_tests::cluster::{ClusterSpec, Net, TestCluster};
+use compat_tests::{eventually, skip_on_external_broker};
 use futures_util::StreamExt;
 use lapin::options::{BasicConsumeOptions, BasicGetOptions, BasicPublishOptions};
 use lapin::types::FieldTable;
@@ -22,7 +22,7 @@ fn body(number: usize) -> Vec<u8> {
 
 async fn fill(url: &str, queue: &str, numbers: std::ops::Range<usize>) {
     let connection = connect(url).await;
-    let channel = declared(&connection, queue, FieldTable::default()).await;
+    let channel = channel_with_queue(&connection, queue, FieldTable::default()).await;
     let mut waiting = Vec::new();
     for number in numbers {
         let (options, body) = (BasicPublishOptions::default(), body(number));
@@ -34,9 +34,9 @@ async fn fill(url: &str, queue: &str, numbers: std::ops::Range<usize>) {
     }
 }
 
-async fn take_all(url: &str, queue: &str) {
+async fn consume_all(url: &str, queue: &str) {
     let connection = connect(url).await;
-    let channel = declared(&connection, queue, FieldTable::default()).await;
+    let channel = channel_with_queue(&connection, queue, FieldTable::default()).await;
     let options = BasicConsumeOptions {
         no_ack: true,
         ..BasicConsumeOptions::default()
@@ -44,16 +44,16 @@ async fn take_all(url: &str, queue: &str) {
     let consuming = channel.basic_consume(queue.into(), "".into(), options, FieldTable::default());
     let mut deliveries = consuming.await.expect("consuming");
     for number in 0..MESSAGES {
-        let delivery = tokio::time::timeout(PATIENCE, deliveries.next()).await;
+        let delivery = tokio::time::timeout(RESPONSE_TIMEOUT, deliveries.next()).await;
         let delivery = delivery.unwrap_or_else(|_| panic!("message {number} does not come"));
         assert_eq!(delivery.unwrap().unwrap().data, body(number), "{number}");
     }
 }
 
-/// Returns the segments below `folder` that hold an undamaged copy of one of these messages, each with the message's offset.
-fn holders(folder: &Path, numbers: std::ops::Range<usize>) -> Vec<(PathBuf, usize)> {
+/// Returns the segments below `dir` that hold an undamaged copy of one of these messages, each with the message's offset.
+fn find_in_segments(dir: &Path, numbers: std::ops::Range<usize>) -> Vec<(PathBuf, usize)> {
     let mut found = Vec::new();
-    let sets = std::fs::read_dir(folder.join("sets")).expect("sets");
+    let sets = std::fs::read_dir(dir.join("sets")).expect("sets");
     for set in sets {
         for file in std::fs::read_dir(set.unwrap().path()).unwrap() {
             let path = file.unwrap().path();
@@ -73,19 +73,19 @@ fn holders(folder: &Path, numbers: std::ops::Range<usize>) -> Vec<(PathBuf, usiz
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_disk_damaged_what_it_acknowledged_has_it_again_from_its_peers() {
-    if skipped_on_foreign("starting a cluster") {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
-    let mut cluster = TestCluster::new(&Shape {
+    let mut cluster = TestCluster::new(&ClusterSpec {
         settings: vec![
             ("leveret.segment_size", "1MiB".to_owned()),
-            // No snapshot but at the stop, which keeps the log.
+            // The only snapshot is taken at shutdown, and it keeps the log.
             ("leveret.snapshot_every", "1GiB".to_owned()),
         ],
-        ..Shape::default()
+        ..ClusterSpec::default()
     });
     cluster.start_all();
-    cluster.settled();
+    cluster.wait_balanced();
     // Damage on both sides of a segment boundary cannot be repaired, and the replica would be rebuilt instead. So each
     // message that will be damaged gets a log entry of its own between two sound ones, however the others are batched.
     // More than a segment of messages follows the last one, so none is in the newest segment.
@@ -96,11 +96,11 @@ async fn a_node_whose_disk_damaged_what_it_acknowledged_has_it_again_from_its_pe
     for part in bounds.windows(2) {
         fill(&cluster.url(0), "damaged", part[0]..part[1]).await;
     }
-    cluster.caught_up(PATIENCE);
+    cluster.wait_caught_up(RESPONSE_TIMEOUT);
     cluster.terminate(2);
-    cluster.wait_end(2);
+    cluster.wait_for_clean_exit(2);
     let copies = |cluster: &TestCluster| {
-        DAMAGED.map(|number| holders(cluster.data_dir(2), number..number + 1))
+        DAMAGED.map(|number| find_in_segments(cluster.data_dir(2), number..number + 1))
     };
     for copies in copies(&cluster) {
         let (path, at) = copies.first().expect("the message is in the log");
@@ -111,35 +111,35 @@ async fn a_node_whose_disk_damaged_what_it_acknowledged_has_it_again_from_its_pe
     cluster.start_all();
     let log = cluster.log(2);
     assert!(log.contains("a damaged segment was repaired"), "{log}");
-    cluster.caught_up(PATIENCE);
-    // Nobody else is asked for bodies: the other two are gone, and the node alone reads its own files again.
+    cluster.wait_caught_up(RESPONSE_TIMEOUT);
+    // Check that the node's own files were repaired, and that it reads no bodies from other replicas.
     cluster.terminate(2);
-    cluster.wait_end(2);
+    cluster.wait_for_clean_exit(2);
     assert!(copies(&cluster).iter().all(|copies| !copies.is_empty()));
     cluster.start_all();
-    take_all(&cluster.url(2), "damaged").await;
+    consume_all(&cluster.url(2), "damaged").await;
     assert!(!cluster.log(2).contains("was read from another replica"));
 }
 
-fn field<'a>(row: &'a str, rows: &'a str) -> Option<&'a str> {
+fn line_containing<'a>(row: &'a str, rows: &'a str) -> Option<&'a str> {
     rows.lines().find(|line| line.contains(row))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_alone_joins_a_running_cluster_by_command() {
-    if skipped_on_foreign("starting a cluster") {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
     let cluster = TestCluster::start();
-    let mut lone = TestCluster::new(&Shape {
+    let mut lone = TestCluster::new(&ClusterSpec {
         nodes: 1,
-        ..Shape::default()
+        ..ClusterSpec::default()
     });
     lone.start_all();
     let member = cluster.peer_address(0);
     let connection = connect(&lone.url(0)).await;
-    let channel = declared(&connection, "precious", FieldTable::default()).await;
-    let refused = lone.operate(0, &["join", &member]).unwrap_err();
+    let channel = channel_with_queue(&connection, "precious", FieldTable::default()).await;
+    let refused = lone.run_cluster_command(0, &["join", &member]).unwrap_err();
     assert!(refused.contains("queues, which would be lost"), "{refused}");
     channel
         .queue_delete(
@@ -149,30 +149,37 @@ async fn a_node_that_was_alone_joins_a_running_cluster_by_command() {
         .await
         .expect("deleted");
     let own = lone.peer_address(0);
-    let refused = lone.operate(0, &["join", &own]).unwrap_err();
+    let refused = lone.run_cluster_command(0, &["join", &own]).unwrap_err();
     assert!(refused.contains("own cluster"), "{refused}");
-    let told = lone.operate(0, &["join", &member]).unwrap();
-    assert!(told.contains("is restarting to join"), "{told}");
-    eventually(PATIENCE, || {
+    let output = lone.run_cluster_command(0, &["join", &member]).unwrap();
+    assert!(output.contains("is restarting to join"), "{output}");
+    eventually(RESPONSE_TIMEOUT, || {
         (lone.log(0).matches(READY_LINE).count() == 2).then_some(())
     });
     let name = own.split(':').next().unwrap();
-    // A node that is slow to answer is shown as away.
-    eventually(PATIENCE, || {
-        let status = cluster.operate(0, &["status"]).ok()?;
-        let row = field(name, &status)?;
+    // A node that is slow to respond is shown as away, so retry.
+    eventually(RESPONSE_TIMEOUT, || {
+        let status = cluster.run_cluster_command(0, &["status"]).ok()?;
+        let row = line_containing(name, &status)?;
         (row.starts_with("  4 ") && row.contains("up")).then_some(())
     });
-    let status = cluster.operate(1, &["status", "--json"]).unwrap();
+    let status = cluster
+        .run_cluster_command(1, &["status", "--json"])
+        .unwrap();
     assert!(
         status.starts_with('{')
             && status.contains("\"nodes\":[")
             && status.contains("\"here\":\"up\""),
         "{status}"
     );
-    let channel = declared(&connect(&lone.url(0)).await, "ours", FieldTable::default()).await;
-    assert!(put(&channel, "ours", b"by the new one").await.unwrap());
-    let channel = declared(
+    let channel =
+        channel_with_queue(&connect(&lone.url(0)).await, "ours", FieldTable::default()).await;
+    assert!(
+        publish_confirmed(&channel, "ours", b"by the new one")
+            .await
+            .unwrap()
+    );
+    let channel = channel_with_queue(
         &connect(&cluster.url(1)).await,
         "ours",
         FieldTable::default(),
@@ -183,21 +190,21 @@ async fn a_node_that_was_alone_joins_a_running_cluster_by_command() {
         .await
         .unwrap();
     assert_eq!(got.expect("a message").delivery.data, b"by the new one");
-    let refused = cluster.operate(2, &["join", &own]).unwrap_err();
+    let refused = cluster.run_cluster_command(2, &["join", &own]).unwrap_err();
     assert!(refused.contains("a cluster with other nodes"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_of_five_nodes_serves_every_set_also_those_without_a_replica_there() {
-    if skipped_on_foreign("starting a cluster") {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
-    let mut cluster = TestCluster::new(&Shape {
+    let mut cluster = TestCluster::new(&ClusterSpec {
         nodes: 5,
-        ..Shape::default()
+        ..ClusterSpec::default()
     });
     cluster.start_all();
-    let sets = cluster.settled();
+    let sets = cluster.wait_balanced();
     assert_eq!(sets.len(), 5);
     for node in 0..5 {
         let held = cluster.sets(node).expect("metrics").len() - 1;
@@ -207,11 +214,15 @@ async fn any_of_five_nodes_serves_every_set_also_those_without_a_replica_there()
     for node in 0..5 {
         let connection = connect(&cluster.url(node)).await;
         for queue in &queues {
-            let channel = declared(&connection, queue, FieldTable::default()).await;
-            assert!(put(&channel, queue, &[node as u8]).await.unwrap());
+            let channel = channel_with_queue(&connection, queue, FieldTable::default()).await;
+            assert!(
+                publish_confirmed(&channel, queue, &[node as u8])
+                    .await
+                    .unwrap()
+            );
         }
     }
-    // Each is read through another node than it came by.
+    // Read the messages through all nodes in rotation.
     for (at, queue) in queues.iter().enumerate() {
         for sent in 0..5_u8 {
             let node = (at + usize::from(sent)) % 5;
@@ -229,19 +240,19 @@ async fn any_of_five_nodes_serves_every_set_also_those_without_a_replica_there()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_find_each_other_by_a_name_that_stands_for_all_of_them() {
-    if skipped_on_foreign("starting a cluster") {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
     let Some(net) = Net::namespaces(3) else {
         return;
     };
-    if let Err(why) = net.name_all("cluster.leveret.test") {
-        println!("skipped: names cannot be given to the nodes: {why}");
+    if let Err(reason) = net.add_dns_name("cluster.leveret.test") {
+        println!("skipped: cannot set up DNS names for the nodes: {reason}");
         return;
     }
     let mut cluster = TestCluster::on(
         net,
-        &Shape {
+        &ClusterSpec {
             settings: vec![
                 ("cluster_formation.peer_discovery_backend", "dns".to_owned()),
                 (
@@ -249,27 +260,24 @@ async fn nodes_find_each_other_by_a_name_that_stands_for_all_of_them() {
                     "cluster.leveret.test".to_owned(),
                 ),
             ],
-            ..Shape::default()
+            ..ClusterSpec::default()
         },
     );
     cluster.start_all();
-    assert_eq!(cluster.settled().len(), 3);
-    let channel = declared(
+    assert_eq!(cluster.wait_balanced().len(), 3);
+    let channel = channel_with_queue(
         &connect(&cluster.url(0)).await,
         "dns",
         FieldTable::default(),
     )
     .await;
-    assert!(put(&channel, "dns", b"found").await.unwrap());
+    assert!(publish_confirmed(&channel, "dns", b"found").await.unwrap());
 }
 
-/// Authority, certificate and key for nodes at `hosts`, in `folder`; why not, if they cannot be made.
-fn certificates(folder: &Path, hosts: &[String]) -> Result<[PathBuf; 3], String> {
-    let openssl = |words: &[&str]| {
-        let out = Command::new("openssl")
-            .args(words)
-            .current_dir(folder)
-            .output();
+/// Creates a CA, a certificate and a key for nodes at `hosts`, in `dir`. Returns the reason if that fails.
+fn certificates(dir: &Path, hosts: &[String]) -> Result<[PathBuf; 3], String> {
+    let openssl = |args: &[&str]| {
+        let out = Command::new("openssl").args(args).current_dir(dir).output();
         let out = out.map_err(|error| format!("openssl: {error}"))?;
         match out.status.success() {
             true => Ok(()),
@@ -281,7 +289,7 @@ fn certificates(folder: &Path, hosts: &[String]) -> Result<[PathBuf; 3], String>
         "subjectAltName={}\nextendedKeyUsage=serverAuth,clientAuth\n",
         names.join(",")
     );
-    std::fs::write(folder.join("ext"), text).map_err(|error| error.to_string())?;
+    std::fs::write(dir.join("ext"), text).map_err(|error| error.to_string())?;
     let key = [
         "-newkey",
         "ec",
@@ -302,71 +310,71 @@ fn certificates(folder: &Path, hosts: &[String]) -> Result<[PathBuf; 3], String>
     ];
     let into = ["-CAcreateserial", "-out", "cert.pem", "-extfile", "ext"];
     openssl(&[&signed[..], &into[..]].concat())?;
-    Ok(["ca.pem", "cert.pem", "key.pem"].map(|name| folder.join(name)))
+    Ok(["ca.pem", "cert.pem", "key.pem"].map(|name| dir.join(name)))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_with_certificates_of_one_authority_talk_and_others_are_not_heard() {
-    if skipped_on_foreign("starting a cluster") {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
-    let (net, folder) = (Net::loopback(3), tempfile::tempdir().unwrap());
+    let (net, dir) = (Net::loopback(3), tempfile::tempdir().unwrap());
     let hosts: Vec<String> = (0..3).map(|node| net.host(node)).collect();
-    let files = match certificates(folder.path(), &hosts) {
+    let files = match certificates(dir.path(), &hosts) {
         Ok(files) => files,
-        Err(why) => return println!("skipped: no certificates can be made: {why}"),
+        Err(reason) => return println!("skipped: no certificates can be made: {reason}"),
     };
     let [ca, certificate, key] = files.map(|path| path.display().to_string());
     let mut cluster = TestCluster::on(
         net,
-        &Shape {
+        &ClusterSpec {
             settings: vec![
                 ("leveret.cluster.tls.cacertfile", ca),
                 ("leveret.cluster.tls.certfile", certificate),
                 ("leveret.cluster.tls.keyfile", key),
             ],
-            ..Shape::default()
+            ..ClusterSpec::default()
         },
     );
     cluster.start_all();
-    cluster.settled();
-    let channel = declared(
+    cluster.wait_balanced();
+    let channel = channel_with_queue(
         &connect(&cluster.url(0)).await,
         "tls",
         FieldTable::default(),
     )
     .await;
-    assert!(put(&channel, "tls", b"sealed").await.unwrap());
-    eventually(PATIENCE, || {
-        let status = cluster.operate(1, &["status"]).ok()?;
+    assert!(publish_confirmed(&channel, "tls", b"sealed").await.unwrap());
+    eventually(RESPONSE_TIMEOUT, || {
+        let status = cluster.run_cluster_command(1, &["status"]).ok()?;
         (status.matches(" up").count() == 3).then_some(())
     });
     // The right secret and no certificate.
-    let mut plain = TestCluster::new(&Shape {
+    let mut plain = TestCluster::new(&ClusterSpec {
         nodes: 1,
         settings: vec![("leveret.cluster.join", cluster.peer_address(0))],
-        ..Shape::default()
+        ..ClusterSpec::default()
     });
     plain.spawn(0);
-    eventually(PATIENCE, || {
+    eventually(RESPONSE_TIMEOUT, || {
         plain.log(0).contains("cannot reach a peer").then_some(())
     });
     assert!(!plain.is_ready(0));
 }
 
-/// A cluster of one node that listens for peers.
+/// Starts a cluster of one node that listens for peers.
 fn lone() -> TestCluster {
-    let mut lone = TestCluster::new(&Shape {
+    let mut lone = TestCluster::new(&ClusterSpec {
         nodes: 1,
-        ..Shape::default()
+        ..ClusterSpec::default()
     });
     lone.start_all();
     lone
 }
 
-/// The names of the nodes that `rabbitmqctl cluster_status` says run, beside the first node of `cluster`.
-fn running(cluster: &TestCluster) -> Vec<String> {
-    let status = cluster.tool(0, "rabbitmqctl cluster_status --formatter json");
+/// The running nodes according to `rabbitmqctl cluster_status` on the first node of `cluster`.
+fn running_nodes(cluster: &TestCluster) -> Vec<String> {
+    let status = cluster.run_tool(0, "rabbitmqctl cluster_status --formatter json");
     let status: serde_json::Value = serde_json::from_str(&status.expect("a status")).unwrap();
     let names = status["running_nodes"].as_array().expect("running nodes");
     let mut names: Vec<String> = names
@@ -379,7 +387,7 @@ fn running(cluster: &TestCluster) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_is_made_and_unmade_with_rabbitmqctl() {
-    if skipped_on_foreign("starting a cluster") {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
     let [first, second, third] = [lone(), lone(), lone()];
@@ -389,12 +397,12 @@ async fn a_cluster_is_made_and_unmade_with_rabbitmqctl() {
         names
     };
     let ok = |node: &TestCluster, line: &str| {
-        let said = node.tool(0, line);
-        said.unwrap_or_else(|error| panic!("{line}: {error}"))
+        let output = node.run_tool(0, line);
+        output.unwrap_or_else(|error| panic!("{line}: {error}"))
     };
-    let refused = |node: &TestCluster, line: &str, words: &str| {
-        let said = node.tool(0, line).unwrap_err();
-        assert!(said.contains(words), "{line}: {said}");
+    let refused = |node: &TestCluster, line: &str, expected: &str| {
+        let output = node.run_tool(0, line).unwrap_err();
+        assert!(output.contains(expected), "{line}: {output}");
     };
     let member = first.name(0).to_owned();
     let join = format!("rabbitmqctl join_cluster {member}");
@@ -402,7 +410,7 @@ async fn a_cluster_is_made_and_unmade_with_rabbitmqctl() {
     refused(&second, &join, "stop_app");
     ok(&second, "rabbitmqctl add_user own p");
     ok(&second, "rabbitmqctl stop_app");
-    // Nobody else may have the folder because the node does not serve.
+    // The data directory stays locked after `stop_app`.
     let own = format!("{:?}", second.data_dir(0));
     let other = Command::new(compat_tests::binary())
         .args([
@@ -413,10 +421,10 @@ async fn a_cluster_is_made_and_unmade_with_rabbitmqctl() {
         ])
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&other.stderr).into_owned();
+    let output = String::from_utf8_lossy(&other.stderr).into_owned();
     assert!(
-        !other.status.success() && said.contains("in use by another process"),
-        "{said}"
+        !other.status.success() && output.contains("in use by another process"),
+        "{output}"
     );
     refused(
         &second,
@@ -430,17 +438,19 @@ async fn a_cluster_is_made_and_unmade_with_rabbitmqctl() {
     ok(&third, &join);
     ok(&third, "rabbitmqctl start_app");
     for node in [&first, &second, &third] {
-        eventually(PATIENCE, || (running(node) == all()).then_some(()));
+        eventually(RESPONSE_TIMEOUT, || {
+            (running_nodes(node) == all()).then_some(())
+        });
         assert!(!ok(node, "rabbitmqctl -s list_users").contains("own"));
     }
     ok(&first, "rabbitmqctl add_user ours p");
-    eventually(PATIENCE, || {
-        let users = third.tool(0, "rabbitmqctl -s list_users").ok()?;
+    eventually(RESPONSE_TIMEOUT, || {
+        let users = third.run_tool(0, "rabbitmqctl -s list_users").ok()?;
         users.contains("ours").then_some(())
     });
-    // Replicas have spread: the loss of any one node is survived from here on.
-    eventually(PATIENCE, || {
-        let status = first.operate(0, &["status"]).ok()?;
+    // Wait until the replicas have spread, so that the cluster survives the loss of any one node.
+    eventually(RESPONSE_TIMEOUT, || {
+        let status = first.run_cluster_command(0, &["status"]).ok()?;
         let spread = |set: &str| {
             let members = set.split_whitespace().nth(1).unwrap_or_default();
             all()
@@ -459,52 +469,63 @@ async fn a_cluster_is_made_and_unmade_with_rabbitmqctl() {
             .collect();
         (sets.len() >= 3 && sets.iter().all(|set| spread(set))).then_some(())
     });
-    let channel = declared(&connect(&first.url(0)).await, "kept", FieldTable::default()).await;
+    let channel =
+        channel_with_queue(&connect(&first.url(0)).await, "kept", FieldTable::default()).await;
     for number in 0..100_u8 {
-        assert!(put(&channel, "kept", &[number]).await.unwrap());
+        assert!(
+            publish_confirmed(&channel, "kept", &[number])
+                .await
+                .unwrap()
+        );
     }
 
-    // A node that is drained serves nobody, and is a member all the same.
+    // A drained node accepts no clients, but remains a member.
     ok(
         &second,
         "rabbitmq-upgrade await_online_quorum_plus_one -t 60",
     );
     ok(&second, "rabbitmq-upgrade drain");
-    let gone = eventually(PATIENCE, || {
+    let gone = eventually(RESPONSE_TIMEOUT, || {
         std::net::TcpStream::connect(format!("{}:5672", second.name(0).split('@').nth(1)?)).err()
     });
     assert_eq!(gone.kind(), std::io::ErrorKind::ConnectionRefused);
-    assert_eq!(running(&first), all());
+    assert_eq!(running_nodes(&first), all());
     ok(&second, "rabbitmq-upgrade revive");
-    eventually(PATIENCE, || {
+    eventually(RESPONSE_TIMEOUT, || {
         std::net::TcpStream::connect(format!("{}:5672", second.name(0).split('@').nth(1)?)).ok()
     });
 
-    // One that is stopped is missed, and back with what it had.
+    // A stopped node is reported as not running, and returns with its data.
     ok(&third, "rabbitmqctl stop_app");
-    eventually(PATIENCE, || (running(&first).len() == 2).then_some(()));
+    eventually(RESPONSE_TIMEOUT, || {
+        (running_nodes(&first).len() == 2).then_some(())
+    });
     refused(&third, &join, "a cluster with other nodes");
     ok(&third, "rabbitmqctl start_app");
-    eventually(PATIENCE, || (running(&first) == all()).then_some(()));
+    eventually(RESPONSE_TIMEOUT, || {
+        (running_nodes(&first) == all()).then_some(())
+    });
 
-    // It leaves by itself, and is its own cluster.
+    // After a reset, the node has left and forms its own cluster.
     ok(&third, "rabbitmqctl stop_app");
     ok(&third, "rabbitmqctl reset");
-    eventually(PATIENCE, || {
+    eventually(RESPONSE_TIMEOUT, || {
         let status = ok(&first, "rabbitmqctl cluster_status");
         (!status.contains(third.name(0))).then_some(())
     });
     ok(&third, "rabbitmqctl start_app");
-    assert_eq!(running(&third), [third.name(0)]);
+    assert_eq!(running_nodes(&third), [third.name(0)]);
     ok(&third, "rabbitmqctl stop_app");
     ok(&third, &join);
     ok(&third, "rabbitmqctl start_app");
-    eventually(PATIENCE, || (running(&first) == all()).then_some(()));
+    eventually(RESPONSE_TIMEOUT, || {
+        (running_nodes(&first) == all()).then_some(())
+    });
 
-    // It is taken out by another while it does not serve, and can come back.
-    eventually(PATIENCE, || {
-        let said = second.tool(0, "rabbitmq-upgrade await_online_quorum_plus_one -t 5");
-        said.ok()
+    // Another node removes the stopped node, which can then rejoin.
+    eventually(RESPONSE_TIMEOUT, || {
+        let output = second.run_tool(0, "rabbitmq-upgrade await_online_quorum_plus_one -t 5");
+        output.ok()
     });
     ok(&third, "rabbitmqctl stop_app");
     refused(
@@ -514,14 +535,16 @@ async fn a_cluster_is_made_and_unmade_with_rabbitmqctl() {
     );
     let forget = format!("rabbitmqctl forget_cluster_node {}", third.name(0));
     ok(&first, &forget);
-    eventually(PATIENCE, || {
+    eventually(RESPONSE_TIMEOUT, || {
         let status = ok(&second, "rabbitmqctl cluster_status");
         (!status.contains(third.name(0))).then_some(())
     });
     ok(&third, "rabbitmqctl reset");
     ok(&third, &join);
     ok(&third, "rabbitmqctl start_app");
-    eventually(PATIENCE, || (running(&second) == all()).then_some(()));
+    eventually(RESPONSE_TIMEOUT, || {
+        (running_nodes(&second) == all()).then_some(())
+    });
     let channel = connect(&third.url(0)).await.create_channel().await.unwrap();
     for number in 0..100_u8 {
         let got = channel.basic_get("kept".into(), BasicGetOptions { no_ack: true });

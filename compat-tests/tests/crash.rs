@@ -1,16 +1,17 @@
-//! What a killed broker still owes its clients.
+//! The guarantees of a broker that is killed.
 //!
-//! Publishers with confirms and consumers with acks work on several queues; the process is killed at a random
-//! moment, started again, and so on. A ledger of what the clients were told decides.
-//! Hundreds of rounds: `COMPAT_CRASH_ROUNDS=200 cargo test --release -p compat-tests --test suites crash::`.
-//! A failing run is repeated with the seed it printed: `COMPAT_CRASH_SEED=…`.
+//! Publishers with confirms and consumers with acks use several queues, while the process is repeatedly killed at a random moment and
+//! restarted. A ledger of what the clients observed detects violations.
+//!
+//! For hundreds of rounds: `COMPAT_CRASH_ROUNDS=200 cargo test --release -p compat-tests --test suites crash::`. To repeat a failed run,
+//! set the seed that it printed: `COMPAT_CRASH_SEED=…`.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::common::{PATIENCE, connect, declared, persistent, put};
-use compat_tests::{Broker, env_number, eventually, skipped_on_foreign};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
+use compat_tests::{Broker, env_number, eventually, skip_on_external_broker};
 use futures_util::StreamExt;
 use lapin::options::{
     BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, BasicQosOptions, QueueDeclareOptions,
@@ -22,31 +23,31 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 const QUEUES: u32 = 3;
 const PUBLISHERS_PER_QUEUE: u32 = 2;
 const PREFETCH: u16 = 100;
-/// Acks between two synchronous methods that make them certain.
+/// The number of acks between two synchronous methods that prove them committed.
 const ACKS_PER_CHECK: usize = 40;
 const PUBLISH_WINDOW: usize = 32;
 
-/// Publisher, and its own number of the message.
+/// A publisher ID and that publisher's sequence number.
 type Message = (u32, u64);
 
-/// What the clients were told, over all lives of the broker.
+/// The confirms and deliveries that clients observed, across all restarts of the broker.
 #[derive(Default)]
 struct Ledger {
-    life: u32,
+    incarnation: u32,
     next: HashMap<u32, u64>,
     confirmed: HashSet<Message>,
     /// Confirmed and never delivered.
-    owed: HashSet<Message>,
+    undelivered: HashSet<Message>,
     /// Settled, and a later synchronous method on the same channel was answered.
-    certain: HashSet<Message>,
-    /// The life in which each message was last delivered.
+    committed_acks: HashSet<Message>,
+    /// The broker incarnation in which each message was last delivered.
     delivered: HashMap<Message, u32>,
-    last_first: HashMap<u32, u64>,
+    last_first_delivery: HashMap<u32, u64>,
     violations: Vec<String>,
 }
 
 impl Ledger {
-    fn number(&mut self, publisher: u32) -> u64 {
+    fn next_number(&mut self, publisher: u32) -> u64 {
         let next = self.next.entry(publisher).or_insert(0);
         *next += 1;
         *next
@@ -58,19 +59,24 @@ impl Ledger {
             self.violations
                 .push(format!("{message:?} was never published"));
         }
-        if self.certain.contains(&message) {
-            self.violations
-                .push(format!("{message:?} came back after its ack was certain"));
+        if self.committed_acks.contains(&message) {
+            self.violations.push(format!(
+                "{message:?} was redelivered after its ack was committed"
+            ));
         }
-        self.owed.remove(&message);
-        match self.delivered.insert(message, self.life) {
-            Some(life) if life == self.life => {
-                self.violations
-                    .push(format!("{message:?} was delivered twice in life {life}"));
+        self.undelivered.remove(&message);
+        match self.delivered.insert(message, self.incarnation) {
+            Some(incarnation) if incarnation == self.incarnation => {
+                self.violations.push(format!(
+                    "{message:?} was delivered twice in incarnation {incarnation}"
+                ));
             }
             Some(_) => {}
             None => {
-                let last = self.last_first.insert(publisher, number).unwrap_or(0);
+                let last = self
+                    .last_first_delivery
+                    .insert(publisher, number)
+                    .unwrap_or(0);
                 if number <= last {
                     self.violations.push(format!(
                         "{message:?} was first delivered after {last} of its publisher"
@@ -83,7 +89,7 @@ impl Ledger {
     fn confirm(&mut self, message: Message) {
         self.confirmed.insert(message);
         if !self.delivered.contains_key(&message) {
-            self.owed.insert(message);
+            self.undelivered.insert(message);
         }
     }
 }
@@ -104,7 +110,7 @@ async fn publisher(
     loop {
         let mut window = Vec::with_capacity(PUBLISH_WINDOW);
         for _ in 0..PUBLISH_WINDOW {
-            let number = ledger.lock().unwrap().number(publisher);
+            let number = ledger.lock().unwrap().next_number(publisher);
             let body = format!("{publisher} {number}");
             let options = BasicPublishOptions::default();
             let confirm = channel
@@ -126,7 +132,7 @@ async fn publisher(
     }
 }
 
-/// Consumes and acks until the connection is gone; now and then a synchronous method makes the acks certain.
+/// Consumes and acks until the connection is gone. A periodic synchronous method proves the acks committed.
 async fn consumer(channel: Channel, queue: String, ledger: Shared) -> lapin::Result<()> {
     channel
         .basic_qos(PREFETCH, BasicQosOptions::default())
@@ -147,7 +153,7 @@ async fn consumer(channel: Channel, queue: String, ledger: Shared) -> lapin::Res
         delivery.ack(BasicAckOptions::default()).await?;
         acked.push(message);
         if acked.len() == ACKS_PER_CHECK {
-            // A passive declare goes the way of the acks, behind them: its answer says that they are committed.
+            // A passive declare follows the acks on the same path, so its response proves that they are committed.
             let passive = QueueDeclareOptions {
                 passive: true,
                 ..QueueDeclareOptions::durable()
@@ -155,7 +161,11 @@ async fn consumer(channel: Channel, queue: String, ledger: Shared) -> lapin::Res
             channel
                 .queue_declare(queue.as_str().into(), passive, FieldTable::default())
                 .await?;
-            ledger.lock().unwrap().certain.extend(acked.drain(..));
+            ledger
+                .lock()
+                .unwrap()
+                .committed_acks
+                .extend(acked.drain(..));
         }
     }
     Ok(())
@@ -172,12 +182,12 @@ fn parse(body: &[u8]) -> Message {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_broker_keeps_what_it_confirmed_and_forgets_what_was_acked() {
-    if skipped_on_foreign("killing the broker") {
+    if skip_on_external_broker("killing the broker") {
         return;
     }
     let seed = env_number("COMPAT_CRASH_SEED", rand::random());
     println!("COMPAT_CRASH_SEED={seed}");
-    let mut chance = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut broker = Broker::start();
     let ledger = Shared::default();
     for round in 0..env_number("COMPAT_CRASH_ROUNDS", 5) {
@@ -187,31 +197,30 @@ async fn a_killed_broker_keeps_what_it_confirmed_and_forgets_what_was_acked() {
         for queue in 0..QUEUES {
             let name = queue_name(queue);
             for slot in 0..PUBLISHERS_PER_QUEUE {
-                let channel = declared(&connection, &name, FieldTable::default()).await;
-                let who = queue * PUBLISHERS_PER_QUEUE + slot;
+                let channel = channel_with_queue(&connection, &name, FieldTable::default()).await;
+                let publisher_id = queue * PUBLISHERS_PER_QUEUE + slot;
                 tasks.push(tokio::spawn(publisher(
                     channel,
                     name.clone(),
-                    who,
+                    publisher_id,
                     Arc::clone(&ledger),
                 )));
             }
             let channel = connection.create_channel().await.expect("a channel");
             tasks.push(tokio::spawn(consumer(channel, name, Arc::clone(&ledger))));
         }
-        let enough = before + chance.random_range(1..4000);
-        eventually(PATIENCE, || {
+        let enough = before + rng.random_range(1..4000);
+        eventually(RESPONSE_TIMEOUT, || {
             (ledger.lock().unwrap().confirmed.len() >= enough).then_some(())
         });
-        broker.kill_dash_nine();
+        broker.kill();
         for task in tasks {
-            // How a client ends whose broker was killed is not what this test is about: what it was told is in the
-            // ledger, and it is told nothing more.
+            // How the clients fail after the kill is irrelevant. Everything that they observed is already in the ledger.
             task.abort();
             drop(task.await);
         }
         drop(connection);
-        ledger.lock().unwrap().life += 1;
+        ledger.lock().unwrap().incarnation += 1;
         broker.restart();
         assert_eq!(
             ledger.lock().unwrap().violations,
@@ -223,14 +232,14 @@ async fn a_killed_broker_keeps_what_it_confirmed_and_forgets_what_was_acked() {
     let ledger = ledger.lock().unwrap();
     assert_eq!(ledger.violations, Vec::<String>::new(), "seed {seed}");
     println!(
-        "{} confirmed, {} delivered, {} acked for certain",
+        "{} confirmed, {} delivered, {} acks committed",
         ledger.confirmed.len(),
         ledger.delivered.len(),
-        ledger.certain.len()
+        ledger.committed_acks.len()
     );
 }
 
-/// Consumes until every confirmed message has been seen. What is not seen for [`PATIENCE`] is lost, or stuck.
+/// Consumes until every confirmed message has been seen. What is not seen for [`RESPONSE_TIMEOUT`] is lost, or stuck.
 async fn drain(broker: &Broker, ledger: &Shared) {
     let connection = connect(broker.url()).await;
     for queue in 0..QUEUES {
@@ -243,23 +252,23 @@ async fn drain(broker: &Broker, ledger: &Shared) {
     }
     let (mut left, mut since) = (usize::MAX, Instant::now());
     loop {
-        let now = ledger.lock().unwrap().owed.len();
+        let now = ledger.lock().unwrap().undelivered.len();
         match now {
             0 => return,
             _ if now < left => (left, since) = (now, Instant::now()),
-            _ if since.elapsed() > PATIENCE => break,
+            _ if since.elapsed() > RESPONSE_TIMEOUT => break,
             _ => tokio::time::sleep(Duration::from_millis(10)).await,
         }
     }
     let ready = ready_counts(&connection).await;
     let ledger = ledger.lock().unwrap();
-    let mut missing: Vec<_> = ledger.owed.iter().collect();
+    let mut missing: Vec<_> = ledger.undelivered.iter().collect();
     missing.sort();
     missing.truncate(20);
     panic!(
         "{left} confirmed messages are not delivered, the first are {missing:?}; ready in the queues: {ready:?}; \
          last first deliveries: {:?}",
-        ledger.last_first
+        ledger.last_first_delivery
     );
 }
 
@@ -286,42 +295,45 @@ async fn ready_counts(connection: &Connection) -> Vec<u32> {
 
 #[tokio::test]
 async fn persistent_messages_of_a_durable_queue_survive_a_kill() {
-    if skipped_on_foreign("killing the broker") {
+    if skip_on_external_broker("killing the broker") {
         return;
     }
     let mut broker = Broker::start();
-    let channel = declared(&connect(broker.url()).await, "kept", FieldTable::default()).await;
+    let channel =
+        channel_with_queue(&connect(broker.url()).await, "kept", FieldTable::default()).await;
     for number in 0..100_u32 {
         assert!(
-            put(&channel, "kept", &number.to_be_bytes())
+            publish_confirmed(&channel, "kept", &number.to_be_bytes())
                 .await
                 .expect("published")
         );
     }
     broker.restart();
-    let channel = declared(&connect(broker.url()).await, "kept", FieldTable::default()).await;
+    let channel =
+        channel_with_queue(&connect(broker.url()).await, "kept", FieldTable::default()).await;
     for number in 0..100_u32 {
         let got = channel
             .basic_get("kept".into(), Default::default())
             .await
-            .expect("asked")
+            .expect("basic.get succeeds")
             .expect("a message");
         assert_eq!(got.delivery.data, number.to_be_bytes());
     }
     broker.stop();
 }
 
-/// Ten million: `COMPAT_DEEP_MESSAGES=10000000 cargo test --release -p compat-tests --test suites crash::deep -- --nocapture`.
+/// For ten million messages: `COMPAT_DEEP_MESSAGES=10000000 cargo test --release -p compat-tests --test suites crash::a_deep --
+/// --nocapture`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deep_queue_stays_small_in_memory_and_drains_in_order_after_a_kill() {
-    if skipped_on_foreign("killing the broker") {
+    if skip_on_external_broker("killing the broker") {
         return;
     }
     let count = env_number("COMPAT_DEEP_MESSAGES", 200_000);
     let mut broker = Broker::start();
     let empty = broker.resident_bytes();
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, "deep", FieldTable::default()).await;
+    let channel = channel_with_queue(&connection, "deep", FieldTable::default()).await;
     let mut window = Vec::new();
     for number in 0..count {
         let mut body = [0; 100];
@@ -349,7 +361,7 @@ async fn a_deep_queue_stays_small_in_memory_and_drains_in_order_after_a_kill() {
         broker.startup()
     );
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, "deep", FieldTable::default()).await;
+    let channel = channel_with_queue(&connection, "deep", FieldTable::default()).await;
     channel
         .basic_qos(1000, BasicQosOptions::default())
         .await
@@ -364,7 +376,7 @@ async fn a_deep_queue_stays_small_in_memory_and_drains_in_order_after_a_kill() {
         .await
         .expect("subscribed");
     for number in 0..count {
-        let delivery = tokio::time::timeout(PATIENCE, deliveries.next())
+        let delivery = tokio::time::timeout(RESPONSE_TIMEOUT, deliveries.next())
             .await
             .expect("in time")
             .expect("open")
@@ -381,7 +393,7 @@ async fn a_deep_queue_stays_small_in_memory_and_drains_in_order_after_a_kill() {
         channel
             .basic_get("deep".into(), Default::default())
             .await
-            .expect("asked")
+            .expect("basic.get succeeds")
             .is_none()
     );
     println!("{} B resident when drained", broker.resident_bytes());

@@ -1,44 +1,45 @@
-//! What a broker does with a damaged data folder: cut tails, flipped bits.
+//! The broker's behaviour with a corrupt data directory: torn writes and flipped bits.
 //!
-//! A folder is filled with confirmed messages, the process is killed, and copies of the folder are damaged in one place
-//! each. A broker started on a copy either serves, and then every byte it delivers is one that was published, in order;
-//! or it says what is wrong and ends. Where the bytes stand is in `docs/formats.md`.
-//! More flips: `COMPAT_DAMAGE_FLIPS=1000 cargo test --release -p compat-tests --test suites damage::`.
+//! A directory is filled with confirmed messages, the process is killed, and each copy of the directory is corrupted in one place. A broker
+//! started on a copy must either deliver only published bytes, in order, or report the problem and exit. `docs/formats.md` describes the
+//! file layouts.
+//!
+//! For more flips: `COMPAT_DAMAGE_FLIPS=1000 cargo test --release -p compat-tests --test suites damage::`.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use crate::common::{PATIENCE, connect, declared, persistent, put};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
 use compat_tests::{
-    Broker, Refused, Settings, TempDir, env_number, eventually, skipped_on_foreign,
+    Broker, Settings, StartupFailure, TempDir, env_number, eventually, skip_on_external_broker,
 };
 use futures_util::StreamExt;
 use lapin::options::{BasicConsumeOptions, BasicPublishOptions};
 use lapin::types::FieldTable;
 
 const QUEUE: &str = "damaged";
-/// Published after the start on a damaged folder: what is delivered before it is all there is.
-const LAST: &[u8] = b"the last one";
-/// Messages of the folder with few of them, one record each.
+/// Published after the start on a corrupt directory. All surviving messages are delivered before it.
+const END_MARKER: &[u8] = b"the last one";
+/// The number of messages in the small directory, one record each.
 const FEW: usize = 40;
-/// Messages of the folder with a cold index page, which is 4096 runs once twice as many wait.
+/// The number of messages in the large directory. It has a cold index page: 4096 runs are paged out once twice as many are queued.
 const MANY: usize = 8500;
 /// The bytes of a segment before its first frame.
-const START: usize = 4096;
-const FRAME: usize = 20;
-const HEADER: usize = 24;
-/// Starts at a time.
-const AT_ONCE: usize = 2;
-/// Small segments and frequent snapshots, so that a small folder has some of each file.
-const SMALL: Settings<'static> = &[
+const SEGMENT_HEADER_LEN: usize = 4096;
+const FRAME_LEN: usize = 20;
+const RECORD_HEADER_LEN: usize = 24;
+/// The number of brokers started at the same time.
+const PARALLELISM: usize = 2;
+/// Small segments and frequent snapshots, so that a small directory has every kind of file.
+const SMALL_SEGMENTS: Settings<'static> = &[
     ("leveret.segment_size", "1MiB"),
     ("leveret.snapshot_every", "1MiB"),
 ];
 
-/// The body of a message; neighbours differ in length, so that each is a run of its own in the index. Beyond the first
-/// few they are longer, so that many of them are several segments.
+/// The body of a message. Neighbours differ in length, so that each is its own run in the index. Those after the first `FEW` are longer, so
+/// that they fill several segments.
 fn body(number: usize) -> Vec<u8> {
     let padding = number % 2 + if number < FEW { 0 } else { 150 };
     let mut body = format!("{number:08} of the damaged folder").into_bytes();
@@ -49,7 +50,7 @@ fn body(number: usize) -> Vec<u8> {
 /// Publishes `count` messages, `window` at a time, each window confirmed before the next.
 async fn fill(broker: &Broker, count: usize, window: usize) {
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, QUEUE, FieldTable::default()).await;
+    let channel = channel_with_queue(&connection, QUEUE, FieldTable::default()).await;
     let mut waiting = Vec::new();
     for number in 0..count {
         let (options, body) = (BasicPublishOptions::default(), body(number));
@@ -70,32 +71,32 @@ fn run<T>(work: impl Future<Output = T>) -> T {
     runtime.expect("a runtime").block_on(work)
 }
 
-/// A copy of all a broker keeps, in a folder of its own.
+/// Copies a broker's data into a new temporary directory.
 fn copy(from: &Path) -> TempDir {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    copy_into(&from.join("data"), &folder.path().join("data"));
-    folder
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    copy_into(&from.join("data"), &dir.path().join("data"));
+    dir
 }
 
 fn copy_into(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("a folder");
-    for entry in std::fs::read_dir(from).expect("a folder of the broker") {
+    std::fs::create_dir_all(to).expect("a directory");
+    for entry in std::fs::read_dir(from).expect("the broker's directory") {
         let entry = entry.expect("an entry");
         let target = to.join(entry.file_name());
         if entry.file_type().expect("a type").is_dir() {
             copy_into(&entry.path(), &target);
         } else if entry.file_type().expect("a type").is_file() {
-            // What is no file, the control socket, is made anew at every start.
+            // This skips the control socket, which is recreated at every start.
             std::fs::copy(entry.path(), target).expect("copied");
         }
     }
 }
 
-/// All files below `folder`, relative to it, in order of name.
-fn files(folder: &Path) -> Vec<PathBuf> {
+/// All files below `dir`, as sorted relative paths.
+fn files(dir: &Path) -> Vec<PathBuf> {
     let (mut found, mut open) = (Vec::new(), vec![PathBuf::new()]);
     while let Some(inner) = open.pop() {
-        for entry in std::fs::read_dir(folder.join(&inner)).expect("a folder") {
+        for entry in std::fs::read_dir(dir.join(&inner)).expect("a directory") {
             let entry = entry.expect("an entry");
             let path = inner.join(entry.file_name());
             if entry.file_type().expect("a type").is_dir() {
@@ -109,9 +110,9 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// The newest segment of a set, relative to the folder.
-fn newest_segment(folder: &Path, set: &str) -> PathBuf {
-    let mut segments = files(folder);
+/// The newest segment of a broker set, relative to `dir`.
+fn newest_segment(dir: &Path, set: &str) -> PathBuf {
+    let mut segments = files(dir);
     segments
         .retain(|path| path.starts_with(set) && path.extension().is_some_and(|one| one == "seg"));
     segments.pop().expect("a segment")
@@ -120,13 +121,13 @@ fn newest_segment(folder: &Path, set: &str) -> PathBuf {
 /// The frames and records of a segment in order, by their lengths alone.
 fn items(bytes: &[u8]) -> Vec<Range<usize>> {
     let mut items: Vec<Range<usize>> = Vec::new();
-    let mut at = START;
-    while at + HEADER <= bytes.len() && bytes[at] != 0 {
+    let mut at = SEGMENT_HEADER_LEN;
+    while at + RECORD_HEADER_LEN <= bytes.len() && bytes[at] != 0 {
         let size = if bytes[at] == 0xB5 {
-            FRAME
+            FRAME_LEN
         } else {
             let payload = u32::from_le_bytes(bytes[at + 4..at + 8].try_into().unwrap());
-            HEADER + usize::from(bytes[at + 1]) + usize::try_from(payload).unwrap()
+            RECORD_HEADER_LEN + usize::from(bytes[at + 1]) + usize::try_from(payload).unwrap()
         };
         items.push(at..at + size);
         at += size;
@@ -134,49 +135,52 @@ fn items(bytes: &[u8]) -> Vec<Range<usize>> {
     items
 }
 
-/// What came out of a damaged folder.
+/// The result of starting a broker on a corrupt directory.
 enum Outcome {
-    Refused(Refused),
-    /// The messages that came before [`LAST`], and the broker's log.
+    Refused(StartupFailure),
+    /// The messages that came before [`END_MARKER`], and the broker's log.
     Served {
         got: Vec<usize>,
         log: String,
     },
-    /// The process ended with an error while it was asked.
+    /// The process exited with an error while it was serving the client.
     Stopped {
         log: String,
     },
 }
 
-/// Starts a broker in `folder`, adds [`LAST`], and takes everything up to it. Any wrong byte fails the test.
-fn serve(folder: TempDir, case: &str) -> Outcome {
-    let mut broker = match Broker::attempt(folder, SMALL) {
+/// Starts a broker in `dir`, publishes [`END_MARKER`], and consumes everything up to it. Any wrong byte fails the test.
+fn start_and_drain(dir: TempDir, case: &str) -> Outcome {
+    let mut broker = match Broker::try_start_in_dir(dir, SMALL_SEGMENTS) {
         Ok(broker) => broker,
         Err(refused) => return Outcome::Refused(refused),
     };
     let mut got: Vec<usize> = Vec::new();
-    let whole = run(async {
-        tokio::time::timeout(PATIENCE, take_all(&broker, &mut got, case))
+    let completed = run(async {
+        tokio::time::timeout(RESPONSE_TIMEOUT, consume_all(&broker, &mut got, case))
             .await
             .unwrap_or_else(|_| panic!("{case}: the last message does not come"))
     });
     let sorted = got.windows(2).all(|pair| pair[0] < pair[1]);
     assert!(sorted, "{case}: out of order or twice: {got:?}");
-    if whole.is_some() {
+    if completed.is_some() {
         let log = broker.log();
         return Outcome::Served { got, log };
     }
-    let status = eventually(Duration::from_secs(10), || broker.ended());
+    let status = eventually(Duration::from_secs(10), || broker.exit_status());
     assert!(!status.success(), "{case}: ended with {status}");
     let log = broker.log();
     Outcome::Stopped { log }
 }
 
 /// `None` when the connection broke.
-async fn take_all(broker: &Broker, got: &mut Vec<usize>, case: &str) -> Option<()> {
+async fn consume_all(broker: &Broker, got: &mut Vec<usize>, case: &str) -> Option<()> {
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, QUEUE, FieldTable::default()).await;
-    assert!(put(&channel, QUEUE, LAST).await.ok()?, "{case}: nacked");
+    let channel = channel_with_queue(&connection, QUEUE, FieldTable::default()).await;
+    assert!(
+        publish_confirmed(&channel, QUEUE, END_MARKER).await.ok()?,
+        "{case}: nacked"
+    );
     let options = BasicConsumeOptions {
         no_ack: true,
         ..BasicConsumeOptions::default()
@@ -184,7 +188,7 @@ async fn take_all(broker: &Broker, got: &mut Vec<usize>, case: &str) -> Option<(
     let consuming = channel.basic_consume(QUEUE.into(), "".into(), options, FieldTable::default());
     let mut deliveries = consuming.await.ok()?;
     while let Some(Ok(delivery)) = deliveries.next().await {
-        if delivery.data == LAST {
+        if delivery.data == END_MARKER {
             return Some(());
         }
         let text = String::from_utf8_lossy(&delivery.data);
@@ -196,21 +200,21 @@ async fn take_all(broker: &Broker, got: &mut Vec<usize>, case: &str) -> Option<(
     None
 }
 
-/// A refusal is an error that names the file, not a crash.
-fn check_refusal(refused: &Refused, file: &Path, case: &str) {
-    let Refused { status, stderr } = refused;
+/// Asserts that the start failed with an error that names the file, and not with a panic.
+fn assert_startup_error(refused: &StartupFailure, file: &Path, case: &str) {
+    let StartupFailure { status, stderr } = refused;
     assert_eq!(status.code(), Some(1), "{case}: {stderr}");
     assert!(!stderr.contains("panicked"), "{case}: {stderr}");
     let name = file.file_name().unwrap().to_str().unwrap();
     assert!(stderr.contains(name), "{case}: does not name it: {stderr}");
 }
 
-/// Does `work` on all cases, some at a time.
-fn each<T: Send>(cases: Vec<T>, work: impl Fn(T) + Sync) {
+/// Runs `work` on all cases, a few in parallel.
+fn for_each_case<T: Send>(cases: Vec<T>, work: impl Fn(T) + Sync) {
     let count = cases.len();
     let cases = Mutex::new(cases.into_iter());
     std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..AT_ONCE)
+        let threads: Vec<_> = (0..PARALLELISM)
             .map(|_| {
                 scope.spawn(|| {
                     loop {
@@ -228,21 +232,21 @@ fn each<T: Send>(cases: Vec<T>, work: impl Fn(T) + Sync) {
             }
         }
     });
-    println!("{count} damaged folders");
+    println!("{count} corrupt directories");
 }
 
-/// The folder with few messages after a kill: nothing vouches for its last write.
-fn few() -> (Broker, PathBuf, Vec<u8>) {
-    let mut broker = Broker::start_with(SMALL);
+/// Publishes a few messages and kills the broker, so that no later frame proves its last write durable.
+fn killed_broker_with_few_messages() -> (Broker, PathBuf, Vec<u8>) {
+    let mut broker = Broker::start_with(SMALL_SEGMENTS);
     run(fill(&broker, FEW, 1));
-    broker.kill_dash_nine();
+    broker.kill();
     let segment = newest_segment(broker.data_dir(), "data/sets/1");
     let bytes = std::fs::read(broker.data_dir().join(&segment)).expect("the segment");
     (broker, segment, bytes)
 }
 
-/// Numbers of the messages whose record ends at or before `at`.
-fn whole_before(items: &[Range<usize>], bytes: &[u8], at: usize) -> usize {
+/// The number of messages whose record ends at or before `at`.
+fn messages_complete_before(items: &[Range<usize>], bytes: &[u8], at: usize) -> usize {
     let before = items.iter().filter(|item| item.end <= at);
     before
         .filter(|item| {
@@ -256,84 +260,86 @@ fn whole_before(items: &[Range<usize>], bytes: &[u8], at: usize) -> usize {
 #[derive(Clone, Copy, Debug)]
 enum Cut {
     /// The file ends there.
-    Short,
+    Truncated,
     /// The file has its size, but nothing was written from there on.
     Zeros,
-    /// Sectors of another life of the file stand there.
-    Leftovers,
+    /// The rest of the file contains stale sectors from its earlier use.
+    StaleData,
 }
 
 #[test]
-fn a_log_cut_anywhere_in_its_last_writes_keeps_all_that_lies_before_the_cut() {
-    if skipped_on_foreign("damaging the data folder") {
+fn torn_write_keeps_everything_before_the_cut() {
+    if skip_on_external_broker("corrupting the data directory") {
         return;
     }
-    let (broker, segment, bytes) = few();
+    let (broker, segment, bytes) = killed_broker_with_few_messages();
     let items = items(&bytes);
-    assert_eq!(whole_before(&items, &bytes, bytes.len()), FEW);
+    assert_eq!(messages_complete_before(&items, &bytes, bytes.len()), FEW);
     // Three messages are three frames and three records.
     let last = &items[items.len() - 6..];
     let span = last[0].start..last[5].end;
-    let mut cuts: Vec<_> = (span.start..=span.end).map(|at| (at, Cut::Short)).collect();
+    let mut cuts: Vec<_> = (span.start..=span.end)
+        .map(|at| (at, Cut::Truncated))
+        .collect();
     for item in last {
         for at in [item.start, item.start + 1, item.end - 1] {
             cuts.push((at, Cut::Zeros));
-            cuts.push((at, Cut::Leftovers));
+            cuts.push((at, Cut::StaleData));
         }
     }
-    each(cuts, |(at, kind)| {
+    for_each_case(cuts, |(at, kind)| {
         let case = format!("{kind:?} at {at} of {span:?}");
         let mut damaged = bytes.clone();
         match kind {
-            Cut::Short => damaged.truncate(at),
+            Cut::Truncated => damaged.truncate(at),
             Cut::Zeros => damaged[at..].fill(0),
-            Cut::Leftovers => {
-                for (place, byte) in damaged[at..].iter_mut().enumerate() {
-                    *byte = bytes[START + place % 4096];
+            Cut::StaleData => {
+                for (index, byte) in damaged[at..].iter_mut().enumerate() {
+                    *byte = bytes[SEGMENT_HEADER_LEN + index % 4096];
                 }
             }
         }
-        let folder = copy(broker.data_dir());
-        std::fs::write(folder.path().join(&segment), &damaged).expect("written");
-        match serve(folder, &case) {
-            Outcome::Refused(refused) => check_refusal(&refused, &segment, &case),
+        let dir = copy(broker.data_dir());
+        std::fs::write(dir.path().join(&segment), &damaged).expect("written");
+        match start_and_drain(dir, &case) {
+            Outcome::Refused(refused) => assert_startup_error(&refused, &segment, &case),
             Outcome::Stopped { log } => panic!("{case}: stopped\n{log}"),
             Outcome::Served { got, .. } => {
-                let whole = whole_before(&items, &bytes, at);
-                assert!(got.len() >= whole, "{case}: {} of {whole}", got.len());
+                let complete = messages_complete_before(&items, &bytes, at);
+                assert!(got.len() >= complete, "{case}: {} of {complete}", got.len());
                 assert!(got.iter().copied().eq(0..got.len()), "{case}: {got:?}");
             }
         }
     });
 }
 
-/// Flips one bit of `file` in a copy of the folder.
-fn flipped(from: &Path, file: &Path, at: usize) -> TempDir {
-    let folder = copy(from);
-    let path = folder.path().join(file);
+/// Flips one bit of `file` in a copy of the directory.
+fn copy_with_bit_flipped(from: &Path, file: &Path, at: usize) -> TempDir {
+    let dir = copy(from);
+    let path = dir.path().join(file);
     let mut bytes = std::fs::read(&path).expect("the file");
     bytes[at] ^= 1 << (at % 8);
     std::fs::write(path, bytes).expect("written");
-    folder
+    dir
 }
 
-/// About `count` places in `range`, its ends among them.
-fn places(range: Range<usize>, count: usize) -> Vec<usize> {
-    let mut places: Vec<usize> = range
+/// About `count` offsets in `range`, including both ends.
+fn sample_offsets(range: Range<usize>, count: usize) -> Vec<usize> {
+    let mut sample_offsets: Vec<usize> = range
         .clone()
         .step_by(range.len().div_ceil(count).max(1))
         .collect();
-    places.extend(range.last());
-    places.dedup();
-    places
+    sample_offsets.extend(range.last());
+    sample_offsets.dedup();
+    sample_offsets
 }
 
-fn flips() -> usize {
+fn flip_count() -> usize {
     usize::try_from(env_number("COMPAT_DAMAGE_FLIPS", 60)).unwrap()
 }
 
 /// The offset that the error names.
-fn named_offset(refused: &Refused) -> Option<usize> {
+fn reported_offset(refused: &StartupFailure) -> Option<usize> {
     let (_, rest) = refused.stderr.split_once("damaged at byte ")?;
     let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
     digits.parse().ok()
@@ -341,52 +347,70 @@ fn named_offset(refused: &Refused) -> Option<usize> {
 
 #[test]
 fn a_flipped_bit_before_the_last_write_is_refused_with_file_and_offset() {
-    if skipped_on_foreign("damaging the data folder") {
+    if skip_on_external_broker("corrupting the data directory") {
         return;
     }
-    let (broker, segment, bytes) = few();
+    let (broker, segment, bytes) = killed_broker_with_few_messages();
     let items = items(&bytes);
-    // The frame of the last write says that all before it was durable.
-    let last = items.iter().rposition(|item| item.len() > FRAME).unwrap();
+    // The frame of the last write proves that everything before it was durable.
+    let last = items
+        .iter()
+        .rposition(|item| item.len() > FRAME_LEN)
+        .unwrap();
     let last_frame = items[last - 1].clone();
-    assert_eq!(last_frame.len(), FRAME);
-    each(places(START..last_frame.start, flips()), |at| {
-        let case = format!("bit flipped at {at}");
-        let item = items.iter().find(|item| item.contains(&at)).unwrap();
-        match serve(flipped(broker.data_dir(), &segment, at), &case) {
-            Outcome::Refused(refused) => {
-                check_refusal(&refused, &segment, &case);
-                assert_eq!(named_offset(&refused), Some(item.start), "{case}");
+    assert_eq!(last_frame.len(), FRAME_LEN);
+    for_each_case(
+        sample_offsets(SEGMENT_HEADER_LEN..last_frame.start, flip_count()),
+        |at| {
+            let case = format!("bit flipped at {at}");
+            let item = items.iter().find(|item| item.contains(&at)).unwrap();
+            match start_and_drain(
+                copy_with_bit_flipped(broker.data_dir(), &segment, at),
+                &case,
+            ) {
+                Outcome::Refused(refused) => {
+                    assert_startup_error(&refused, &segment, &case);
+                    assert_eq!(reported_offset(&refused), Some(item.start), "{case}");
+                }
+                Outcome::Served { .. } | Outcome::Stopped { .. } => panic!("{case}: not refused"),
             }
-            Outcome::Served { .. } | Outcome::Stopped { .. } => panic!("{case}: not refused"),
-        }
-    });
-    each(places(last_frame.start..bytes.len(), flips() / 2), |at| {
-        let case = format!("bit flipped at {at}, in or after the last write");
-        match serve(flipped(broker.data_dir(), &segment, at), &case) {
-            Outcome::Refused(refused) => check_refusal(&refused, &segment, &case),
-            Outcome::Stopped { log } => panic!("{case}: stopped\n{log}"),
-            Outcome::Served { got, .. } => {
-                assert!(got.len() >= FEW - 1, "{case}: {} left", got.len());
-                assert!(got.iter().copied().eq(0..got.len()), "{case}: {got:?}");
+        },
+    );
+    for_each_case(
+        sample_offsets(last_frame.start..bytes.len(), flip_count() / 2),
+        |at| {
+            let case = format!("bit flipped at {at}, in or after the last write");
+            match start_and_drain(
+                copy_with_bit_flipped(broker.data_dir(), &segment, at),
+                &case,
+            ) {
+                Outcome::Refused(refused) => assert_startup_error(&refused, &segment, &case),
+                Outcome::Stopped { log } => panic!("{case}: stopped\n{log}"),
+                Outcome::Served { got, .. } => {
+                    assert!(got.len() >= FEW - 1, "{case}: {} left", got.len());
+                    assert!(got.iter().copied().eq(0..got.len()), "{case}: {got:?}");
+                }
             }
-        }
-    });
+        },
+    );
 }
 
-/// No bit of the last record of either set's log can be flipped unseen.
-fn refuses_damage_at_the_end(broker: &Broker) {
+/// Asserts that a flipped bit in the last record of either log is detected.
+fn assert_last_record_is_protected(broker: &Broker) {
     for set in ["data/sets/0", "data/sets/1"] {
         let segment = newest_segment(broker.data_dir(), set);
         let bytes = std::fs::read(broker.data_dir().join(&segment)).expect("the segment");
         let items = items(&bytes);
-        let record = items.iter().rfind(|item| item.len() > FRAME).unwrap();
-        each(places(record.clone(), flips() / 4), |at| {
+        let record = items.iter().rfind(|item| item.len() > FRAME_LEN).unwrap();
+        for_each_case(sample_offsets(record.clone(), flip_count() / 4), |at| {
             let case = format!("bit flipped at {at} of the last record {record:?} of {set}");
-            match serve(flipped(broker.data_dir(), &segment, at), &case) {
+            match start_and_drain(
+                copy_with_bit_flipped(broker.data_dir(), &segment, at),
+                &case,
+            ) {
                 Outcome::Refused(refused) => {
-                    check_refusal(&refused, &segment, &case);
-                    assert_eq!(named_offset(&refused), Some(record.start), "{case}");
+                    assert_startup_error(&refused, &segment, &case);
+                    assert_eq!(reported_offset(&refused), Some(record.start), "{case}");
                 }
                 Outcome::Served { .. } | Outcome::Stopped { .. } => panic!("{case}: not refused"),
             }
@@ -395,46 +419,46 @@ fn refuses_damage_at_the_end(broker: &Broker) {
 }
 
 #[test]
-fn a_log_closed_in_order_refuses_damage_in_its_last_record_too() {
-    if skipped_on_foreign("damaging the data folder") {
+fn corrupt_last_record_is_detected_after_a_clean_shutdown() {
+    if skip_on_external_broker("corrupting the data directory") {
         return;
     }
-    let mut broker = Broker::start_with(SMALL);
+    let mut broker = Broker::start_with(SMALL_SEGMENTS);
     run(fill(&broker, FEW, 1));
     broker.stop();
-    refuses_damage_at_the_end(&broker);
+    assert_last_record_is_protected(&broker);
 }
 
 #[test]
-fn a_log_left_alone_for_a_moment_before_a_kill_refuses_damage_in_its_last_record_too() {
-    if skipped_on_foreign("damaging the data folder") {
+fn corrupt_last_record_is_detected_after_an_idle_broker_is_killed() {
+    if skip_on_external_broker("corrupting the data directory") {
         return;
     }
-    let mut broker = Broker::start_with(SMALL);
+    let mut broker = Broker::start_with(SMALL_SEGMENTS);
     run(fill(&broker, FEW, 1));
-    // A frame behind the last record is what vouches for it.
+    // Wait for the frame that follows the last record and proves it durable.
     for set in ["data/sets/0", "data/sets/1"] {
         let segment = broker
             .data_dir()
             .join(newest_segment(broker.data_dir(), set));
-        eventually(PATIENCE, || {
+        eventually(RESPONSE_TIMEOUT, || {
             let bytes = std::fs::read(&segment).expect("the segment");
             let last = items(&bytes).pop()?;
-            (last.len() == FRAME).then_some(())
+            (last.len() == FRAME_LEN).then_some(())
         });
     }
-    broker.kill_dash_nine();
-    refuses_damage_at_the_end(&broker);
+    broker.kill();
+    assert_last_record_is_protected(&broker);
 }
 
 #[test]
 fn a_flipped_bit_in_any_file_never_becomes_a_wrong_message() {
-    if skipped_on_foreign("damaging the data folder") {
+    if skip_on_external_broker("corrupting the data directory") {
         return;
     }
-    let mut broker = Broker::start_with(SMALL);
+    let mut broker = Broker::start_with(SMALL_SEGMENTS);
     run(fill(&broker, MANY, 200));
-    // Closed in order, so that the last write of each log is vouched for too, and a snapshot stands beside the log.
+    // Stop cleanly, so that the last write of each log is marked durable and a snapshot is written.
     broker.stop();
     let all = files(&broker.data_dir().join("data"));
     for kind in ["seg", "idx", "snap", "page", "meta"] {
@@ -451,26 +475,29 @@ fn a_flipped_bit_in_any_file_never_becomes_a_wrong_message() {
             .iter()
             .rposition(|byte| *byte != 0)
             .map_or(0, |last| last + 1);
-        let count = (flips() / 15).max(1);
+        let count = (flip_count() / 15).max(1);
         cases.extend(
-            places(0..used, count)
+            sample_offsets(0..used, count)
                 .into_iter()
                 .map(|at| (file.clone(), at)),
         );
     }
-    each(cases, |(file, at)| {
+    for_each_case(cases, |(file, at)| {
         let case = format!("bit flipped at {at} of {}", file.display());
         let name = file.file_name().unwrap().to_str().unwrap();
-        let ending = file.extension().and_then(|one| one.to_str());
-        match serve(flipped(broker.data_dir(), &file, at), &case) {
-            Outcome::Refused(refused) => check_refusal(&refused, &file, &case),
+        let extension = file.extension().and_then(|one| one.to_str());
+        match start_and_drain(copy_with_bit_flipped(broker.data_dir(), &file, at), &case) {
+            Outcome::Refused(refused) => assert_startup_error(&refused, &file, &case),
             Outcome::Served { got, log } => {
-                assert!(ending != Some("meta"), "{case}: served");
-                let (count, said) = (got.len(), log.contains(name));
-                assert!(count == MANY || said, "{case}: {count} served\n{log}");
+                assert!(extension != Some("meta"), "{case}: served");
+                let (count, logged) = (got.len(), log.contains(name));
+                assert!(count == MANY || logged, "{case}: {count} served\n{log}");
             }
             Outcome::Stopped { log } => {
-                assert!(log.contains(name), "{case}: it is not said why\n{log}");
+                assert!(
+                    log.contains(name),
+                    "{case}: the log does not name the file\n{log}"
+                );
             }
         }
     });

@@ -1,11 +1,11 @@
-//! Deadlines and a broker that is down: what passed meanwhile takes effect at the start, what has not passes later.
+//! Deadlines across a restart: those that passed during the downtime take effect at startup, and the others later.
 //!
-//! Whether a queue is there is asked by a mandatory message, which renews nothing.
+//! The tests check whether a queue exists with a mandatory publish, which does not reset its expiry.
 
 use std::time::{Duration, Instant};
 
-use crate::common::{PATIENCE, connect, declared, persistent, put};
-use compat_tests::{Broker, eventually, eventually_async, skipped_on_foreign};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
+use compat_tests::{Broker, eventually, eventually_async, skip_on_external_broker};
 use lapin::message::BasicGetMessage;
 use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
@@ -28,8 +28,13 @@ fn millis(span: Duration) -> AMQPValue {
     AMQPValue::LongLongInt(i64::try_from(span.as_millis()).unwrap())
 }
 
-/// A queue with one argument more, whose dead letters go to `dead`.
-async fn mortal(channel: &Channel, queue: &str, argument: Option<(&str, Duration)>, dead: &str) {
+/// Declares a queue that dead-letters to `dead`, with an optional duration argument.
+async fn declare_with_dead_letters(
+    channel: &Channel,
+    queue: &str,
+    argument: Option<(&str, Duration)>,
+    dead: &str,
+) {
     let mut pairs = vec![
         (
             "x-dead-letter-exchange",
@@ -61,30 +66,32 @@ async fn exists(channel: &Channel, queue: &str) -> bool {
 }
 
 async fn get(channel: &Channel, queue: &str) -> Option<BasicGetMessage> {
-    let asked = channel.basic_get(queue.into(), BasicGetOptions::default());
-    asked.await.expect("asked")
+    let request = channel.basic_get(queue.into(), BasicGetOptions::default());
+    request.await.expect("basic.get succeeds")
 }
 
-/// The next message of `queue`, waited for.
-async fn take(channel: &Channel, queue: &str) -> BasicGetMessage {
-    eventually_async(PATIENCE, || get(channel, queue)).await
+/// Waits for the next message of `queue`.
+async fn wait_for_message(channel: &Channel, queue: &str) -> BasicGetMessage {
+    eventually_async(RESPONSE_TIMEOUT, || get(channel, queue)).await
 }
 
-/// The broker is down until `deadline` after `begin`.
+/// Stops or kills the broker, and restarts it when `deadline` has passed since `begin`.
 fn down_until(broker: &mut Broker, graceful: bool, begin: Instant, deadline: Duration) {
     if graceful {
         broker.stop();
     } else {
-        broker.kill_dash_nine();
+        broker.kill();
     }
-    eventually(PATIENCE, || (begin.elapsed() > deadline).then_some(()));
+    eventually(RESPONSE_TIMEOUT, || {
+        (begin.elapsed() > deadline).then_some(())
+    });
     broker.restart();
 }
 
-/// Checks deadlines across a restart. A machine that is too busy to check the short ones before the long ones pass gets more time.
+/// Checks deadlines across a restart. Retries with more time if the host is too busy to check the short ones before the long ones pass.
 async fn deadlines_across_a_restart(graceful: bool) {
     for long in [LONG, LONG * 5] {
-        if deadlines_pass_in_turn(&mut Broker::start(), graceful, long).await {
+        if check_deadlines(&mut Broker::start(), graceful, long).await {
             return;
         }
     }
@@ -92,22 +99,26 @@ async fn deadlines_across_a_restart(graceful: bool) {
 }
 
 /// Returns false if the long deadlines had passed when the short ones were seen to take effect.
-async fn deadlines_pass_in_turn(broker: &mut Broker, graceful: bool, long: Duration) -> bool {
+async fn check_deadlines(broker: &mut Broker, graceful: bool, long: Duration) -> bool {
     let declaring = Instant::now();
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, "plain", FieldTable::default()).await;
+    let channel = channel_with_queue(&connection, "plain", FieldTable::default()).await;
     for (span, name) in [(SHORT, "short"), (long, "long")] {
         let dead = |kind: &str| format!("{kind}-{name}-dead");
         let ttl = Some(("x-message-ttl", span));
-        mortal(&channel, &format!("ttl-{name}"), ttl, &dead("ttl")).await;
-        mortal(&channel, &format!("own-{name}"), None, &dead("own")).await;
+        declare_with_dead_letters(&channel, &format!("ttl-{name}"), ttl, &dead("ttl")).await;
+        declare_with_dead_letters(&channel, &format!("own-{name}"), None, &dead("own")).await;
         let expires = arguments(&[("x-expires", millis(span))]);
         let queue = format!("expires-{name}");
-        declared(&connection, &queue, expires).await;
+        channel_with_queue(&connection, &queue, expires).await;
     }
     let begin = Instant::now();
     for (span, name) in [(SHORT, "short"), (long, "long")] {
-        assert!(put(&channel, &format!("ttl-{name}"), b"ttl").await.unwrap());
+        assert!(
+            publish_confirmed(&channel, &format!("ttl-{name}"), b"ttl")
+                .await
+                .unwrap()
+        );
         let properties = persistent().with_expiration(span.as_millis().to_string().into());
         let queue = format!("own-{name}");
         let options = BasicPublishOptions::default();
@@ -118,8 +129,8 @@ async fn deadlines_pass_in_turn(broker: &mut Broker, graceful: bool, long: Durat
     down_until(broker, graceful, begin, SHORT + Duration::from_millis(200));
 
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, "plain", FieldTable::default()).await;
-    // What has not passed has not happened. Asking took a moment, which must have been short enough to say so.
+    let channel = channel_with_queue(&connection, "plain", FieldTable::default()).await;
+    // The long deadlines have not taken effect, unless the check itself was slow enough for them to pass.
     for kind in ["ttl", "own"] {
         let early = get(&channel, &format!("{kind}-long-dead")).await;
         assert!(
@@ -127,32 +138,32 @@ async fn deadlines_pass_in_turn(broker: &mut Broker, graceful: bool, long: Durat
             "{kind}: too early"
         );
     }
-    let there = exists(&channel, "expires-long").await;
+    let still_exists = exists(&channel, "expires-long").await;
     assert!(
-        there || declaring.elapsed() > long,
+        still_exists || declaring.elapsed() > long,
         "the queue went too early"
     );
-    // What has passed has happened.
+    // The short deadlines have taken effect.
     for kind in ["ttl", "own"] {
-        let dead = take(&channel, &format!("{kind}-short-dead")).await;
+        let dead = wait_for_message(&channel, &format!("{kind}-short-dead")).await;
         assert_eq!(dead.delivery.data, kind.as_bytes());
         assert!(get(&channel, &format!("{kind}-short")).await.is_none());
     }
-    eventually_async(PATIENCE, || async {
+    eventually_async(RESPONSE_TIMEOUT, || async {
         (!exists(&channel, "expires-short").await).then_some(())
     })
     .await;
     if begin.elapsed() >= long {
         return false;
     }
-    // The rest passes in its time.
+    // The long deadlines take effect when they are due.
     for kind in ["ttl", "own"] {
         let queue = format!("{kind}-long-dead");
-        let dead = eventually_async(long + PATIENCE, || get(&channel, &queue)).await;
+        let dead = eventually_async(long + RESPONSE_TIMEOUT, || get(&channel, &queue)).await;
         assert_eq!(dead.delivery.data, kind.as_bytes());
         assert!(begin.elapsed() >= long, "{kind}: {:?}", begin.elapsed());
     }
-    eventually_async(PATIENCE, || async {
+    eventually_async(RESPONSE_TIMEOUT, || async {
         (!exists(&channel, "expires-long").await).then_some(())
     })
     .await;
@@ -161,7 +172,7 @@ async fn deadlines_pass_in_turn(broker: &mut Broker, graceful: bool, long: Durat
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ttl_and_queue_expiry_pass_while_a_killed_broker_is_down() {
-    if skipped_on_foreign("killing the broker") {
+    if skip_on_external_broker("killing the broker") {
         return;
     }
     deadlines_across_a_restart(false).await;
@@ -169,7 +180,7 @@ async fn ttl_and_queue_expiry_pass_while_a_killed_broker_is_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ttl_and_queue_expiry_pass_while_a_stopped_broker_is_down() {
-    if skipped_on_foreign("stopping the broker") {
+    if skip_on_external_broker("stopping the broker") {
         return;
     }
     deadlines_across_a_restart(true).await;
@@ -177,7 +188,7 @@ async fn ttl_and_queue_expiry_pass_while_a_stopped_broker_is_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_end_with_the_life_of_the_broker_and_the_next_ones_by_their_own_deadline() {
-    if skipped_on_foreign("killing the broker") {
+    if skip_on_external_broker("killing the broker") {
         return;
     }
     for graceful in [false, true] {
@@ -187,28 +198,32 @@ async fn leases_end_with_the_life_of_the_broker_and_the_next_ones_by_their_own_d
             let connection = connect(broker.url()).await;
             for (span, queue) in [(SHORT, "lease-short"), (LONG, "lease-long")] {
                 let lease = arguments(&[("x-visibility-timeout", millis(span))]);
-                let channel = declared(&connection, queue, lease).await;
-                assert!(put(&channel, queue, queue.as_bytes()).await.unwrap());
-                let asked = Instant::now();
+                let channel = channel_with_queue(&connection, queue, lease).await;
+                assert!(
+                    publish_confirmed(&channel, queue, queue.as_bytes())
+                        .await
+                        .unwrap()
+                );
+                let leased_at = Instant::now();
                 let held = get(&channel, queue).await.expect("one");
                 assert!(!held.redelivered);
                 let leased = get(&channel, queue).await.is_none();
-                assert!(leased || asked.elapsed() >= span, "it is leased");
+                assert!(leased || leased_at.elapsed() >= span, "it is leased");
             }
             down_until(&mut broker, graceful, begin, SHORT);
         }
         let connection = connect(broker.url()).await;
         let channel = connection.create_channel().await.expect("a channel");
-        // The consumer is gone with its connection: the lease that had time left does not hide the message either.
+        // The restart closed the consumer's connection, so even the lease that had time left has ended.
         let mut since = Instant::now();
         for queue in ["lease-long", "lease-short"] {
             since = Instant::now();
-            let again = take(&channel, queue).await;
+            let again = wait_for_message(&channel, queue).await;
             assert_eq!(again.delivery.data, queue.as_bytes());
             assert!(again.redelivered);
         }
-        // A lease of this life ends by its deadline, on a channel that stays open.
-        let again = take(&channel, "lease-short").await;
+        // A new lease ends at its deadline, although its channel stays open.
+        let again = wait_for_message(&channel, "lease-short").await;
         assert_eq!(again.delivery.data, b"lease-short");
         let held = since.elapsed();
         assert!(held > SHORT / 2, "a new lease of {held:?}");

@@ -1,15 +1,15 @@
-//! Random programs on Leveret and on RabbitMQ, everything compared. See docs/testing.md for the command.
+//! Runs random programs on Leveret and on RabbitMQ, and compares the results. See docs/testing.md for the command.
 //!
-//! Not part of the default run: it needs a RabbitMQ, and says so.
+//! These tests need a RabbitMQ, so the default run skips them with a message.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use compat_tests::differential::client::Address;
-use compat_tests::differential::lockstep::{Pair, run, shrunk};
+use compat_tests::differential::lockstep::{BrokerPair, run, shrink};
 use compat_tests::differential::method::Method;
 use compat_tests::differential::oracle::Oracle;
-use compat_tests::differential::program::{Act, Place, Step};
+use compat_tests::differential::program::{Action, ChannelRef, Step};
 use compat_tests::differential::value::Value;
 use compat_tests::differential::{compare, framing, generate, program};
 use compat_tests::{Broker, env_number};
@@ -17,18 +17,18 @@ use compat_tests::{Broker, env_number};
 const VHOSTS: u64 = 4;
 
 /// Both brokers with the same virtual hosts, or `None` with the reason printed.
-fn brokers() -> Option<(Oracle, Broker, Vec<Pair>)> {
+fn brokers() -> Option<(Oracle, Broker, Vec<BrokerPair>)> {
     if env_number("COMPAT_DIFFERENTIAL_PROGRAMS", 0) == 0 {
         println!(
-            "skipped: COMPAT_DIFFERENTIAL_PROGRAMS says how many programs to compare with RabbitMQ; it is not set"
+            "skipped: set COMPAT_DIFFERENTIAL_PROGRAMS to the number of programs to compare with RabbitMQ"
         );
         return None;
     }
     let vhosts = usize::try_from(env_number("COMPAT_DIFFERENTIAL_WORKERS", VHOSTS)).unwrap();
     let oracle = match Oracle::find(vhosts) {
         Ok(oracle) => oracle,
-        Err(why) => {
-            println!("skipped: no RabbitMQ to compare with: {why}");
+        Err(reason) => {
+            println!("skipped: no RabbitMQ to compare with: {reason}");
             return None;
         }
     };
@@ -41,8 +41,8 @@ fn brokers() -> Option<(Oracle, Broker, Vec<Pair>)> {
             password: "guest".into(),
             vhost: theirs.vhost.clone(),
         };
-        make_vhost(&broker, &ours.vhost);
-        pairs.push(Pair {
+        create_vhost(&broker, &ours.vhost);
+        pairs.push(BrokerPair {
             oracle: theirs.clone(),
             ours,
         });
@@ -50,14 +50,14 @@ fn brokers() -> Option<(Oracle, Broker, Vec<Pair>)> {
     Some((oracle, broker, pairs))
 }
 
-fn make_vhost(broker: &Broker, name: &str) {
+fn create_vhost(broker: &Broker, name: &str) {
     let name = name.replace('/', "%2f");
-    put(broker, &format!("/api/vhosts/{name}"), "{}");
+    http_put(broker, &format!("/api/vhosts/{name}"), "{}");
     let all = r#"{"configure":".*","write":".*","read":".*"}"#;
-    put(broker, &format!("/api/permissions/{name}/guest"), all);
+    http_put(broker, &format!("/api/permissions/{name}/guest"), all);
 }
 
-fn put(broker: &Broker, path: &str, body: &str) {
+fn http_put(broker: &Broker, path: &str, body: &str) {
     let url = broker.management_url();
     let host = url.trim_start_matches("http://");
     let mut socket = TcpStream::connect(host).unwrap();
@@ -67,13 +67,13 @@ fn put(broker: &Broker, path: &str, body: &str) {
         body.len()
     );
     socket.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 2"), "{path}: {answer}");
+    let mut response = String::new();
+    socket.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 2"), "{path}: {response}");
 }
 
 #[test]
-fn random_programs_show_the_same_on_rabbitmq() {
+fn random_programs_behave_as_on_rabbitmq() {
     let Some((_oracle, _broker, pairs)) = brokers() else {
         return;
     };
@@ -95,10 +95,10 @@ fn broken_frames_are_answered_as_by_rabbitmq() {
     };
     let mut differences = 0;
     for case in framing::CASES {
-        let theirs = framing::words(&pairs[0].oracle, case).unwrap();
-        let ours = framing::words(&pairs[0].ours, case).unwrap();
+        let theirs = framing::responses(&pairs[0].oracle, case).unwrap();
+        let ours = framing::responses(&pairs[0].ours, case).unwrap();
         match case.differs {
-            Some(why) => println!("{}: {theirs:?} | {ours:?}: {why}", case.name),
+            Some(reason) => println!("{}: {theirs:?} | {ours:?}: {reason}", case.name),
             None if theirs == ours => {}
             None => {
                 differences += 1;
@@ -126,8 +126,8 @@ fn a_difference_is_found_and_shrunk_to_its_step() {
     let Some((_oracle, _broker, pairs)) = brokers() else {
         return;
     };
-    let place = Place {
-        link: 0,
+    let place = ChannelRef {
+        connection: 0,
         channel: 1,
     };
     let declare = |name: &str| Method::new("queue.declare").text("queue", name);
@@ -137,12 +137,12 @@ fn a_difference_is_found_and_shrunk_to_its_step() {
     let program: Vec<Step> = [declare("~q0"), own, declare("~q2")]
         .map(|method| Step {
             place,
-            act: Act::Call(method),
+            action: Action::Call(method),
         })
         .into();
     let found = run(&pairs[0], &program).unwrap().expect("a difference");
     assert_eq!(found.step, 1);
-    let (smaller, _) = shrunk(&pairs[0], &program, found).unwrap();
+    let (smaller, _) = shrink(&pairs[0], &program, found).unwrap();
     assert_eq!(smaller.len(), 1);
     assert!(smaller[0].to_string().contains("x-visibility-timeout"));
 }

@@ -1,8 +1,7 @@
-//! A disk that fills up under the broker: what it confirmed stays confirmed.
-//! The small disk needs root to be mounted.
+//! A disk that fills up under the broker loses no confirmed message. Mounting the small disk needs root.
 
-use crate::common::{PATIENCE, connect, declared, persistent, put};
-use compat_tests::{Broker, SmallDisk, eventually, skipped_on_foreign};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
+use compat_tests::{Broker, SmallDisk, eventually, skip_on_external_broker};
 use futures_util::StreamExt;
 use lapin::options::{BasicConsumeOptions, BasicPublishOptions};
 use lapin::types::FieldTable;
@@ -10,10 +9,10 @@ use lapin::types::FieldTable;
 const QUEUE: &str = "full";
 const BODY_BYTES: usize = 8192;
 const WINDOW: usize = 64;
-/// A disk with this many MiB takes far fewer messages than these.
+/// The disk size. It fills up well before `MESSAGES_MAX` messages are published.
 const DISK_MEBIBYTES: u64 = 200;
 const MESSAGES_MAX: u64 = 200 * 1024 * 1024 / BODY_BYTES as u64;
-const LAST: u64 = u64::MAX;
+const END_MARKER: u64 = u64::MAX;
 
 fn body(number: u64) -> Vec<u8> {
     number.to_be_bytes().repeat(BODY_BYTES / 8)
@@ -22,7 +21,7 @@ fn body(number: u64) -> Vec<u8> {
 /// Publishes until a confirm is missing; returns how many were confirmed, and how many were sent.
 async fn publish_until_full(broker: &Broker) -> (u64, u64) {
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, QUEUE, FieldTable::default()).await;
+    let channel = channel_with_queue(&connection, QUEUE, FieldTable::default()).await;
     let (mut sent, mut confirmed) = (0, 0);
     while sent < MESSAGES_MAX {
         let mut window = Vec::with_capacity(WINDOW);
@@ -38,8 +37,8 @@ async fn publish_until_full(broker: &Broker) -> (u64, u64) {
             }
         }
         for confirm in window {
-            match tokio::time::timeout(PATIENCE, confirm).await {
-                Ok(Ok(answer)) if answer.is_ack() => confirmed += 1,
+            match tokio::time::timeout(RESPONSE_TIMEOUT, confirm).await {
+                Ok(Ok(confirmation)) if confirmation.is_ack() => confirmed += 1,
                 _ => return (confirmed, sent),
             }
         }
@@ -47,11 +46,15 @@ async fn publish_until_full(broker: &Broker) -> (u64, u64) {
     panic!("{sent} messages do not fill the disk");
 }
 
-/// Takes everything up to [`LAST`]; the numbers in order.
-async fn take_all(broker: &Broker) -> Vec<u64> {
+/// Publishes [`END_MARKER`] and consumes everything up to it. Returns the message numbers in order.
+async fn consume_all(broker: &Broker) -> Vec<u64> {
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, QUEUE, FieldTable::default()).await;
-    assert!(put(&channel, QUEUE, &body(LAST)).await.expect("published"));
+    let channel = channel_with_queue(&connection, QUEUE, FieldTable::default()).await;
+    assert!(
+        publish_confirmed(&channel, QUEUE, &body(END_MARKER))
+            .await
+            .expect("published")
+    );
     let options = BasicConsumeOptions {
         no_ack: true,
         ..BasicConsumeOptions::default()
@@ -60,11 +63,11 @@ async fn take_all(broker: &Broker) -> Vec<u64> {
     let mut deliveries = consuming.await.expect("subscribed");
     let mut got = Vec::new();
     loop {
-        let next = tokio::time::timeout(PATIENCE, deliveries.next()).await;
+        let next = tokio::time::timeout(RESPONSE_TIMEOUT, deliveries.next()).await;
         let delivery = next.expect("in time").expect("open").expect("good");
         let number = u64::from_be_bytes(*delivery.data.first_chunk().unwrap());
         assert_eq!(delivery.data, body(number));
-        if number == LAST {
+        if number == END_MARKER {
             return got;
         }
         got.push(number);
@@ -73,7 +76,7 @@ async fn take_all(broker: &Broker) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_that_fills_up_stops_the_broker_and_loses_no_confirmed_message() {
-    if skipped_on_foreign("a full disk") {
+    if skip_on_external_broker("a full disk") {
         return;
     }
     let Some(disk) = SmallDisk::mount(DISK_MEBIBYTES) else {
@@ -85,23 +88,26 @@ async fn a_disk_that_fills_up_stops_the_broker_and_loses_no_confirmed_message() 
         ("leveret.snapshot_every", "32MiB"),
         ("disk_free_limit.absolute", "0"),
     ];
-    let mut broker = Broker::attempt(disk.folder(), &settings).expect("started");
+    let mut broker = Broker::try_start_in_dir(disk.create_dir(), &settings).expect("started");
     let (confirmed, sent) = publish_until_full(&broker).await;
     println!("{confirmed} of {sent} confirmed when the disk was full");
     assert!(confirmed > 1000, "{confirmed}: the disk was full at once");
-    let status = eventually(PATIENCE, || broker.ended());
+    let status = eventually(RESPONSE_TIMEOUT, || broker.exit_status());
     assert!(!status.success(), "ended with {status}");
     let log = broker.log();
-    assert!(log.contains("no space left"), "it is not said why:\n{log}");
+    assert!(
+        log.contains("no space left"),
+        "the log does not give the cause:\n{log}"
+    );
 
-    // As long as there is no room it refuses to start, or serves; it never takes a message away.
+    // While the disk is full, the broker either refuses to start or serves. It never discards a message.
     if let Err(refused) = broker.try_restart() {
         println!("full, it refuses: {}", refused.stderr.trim_end());
         assert!(!refused.stderr.contains("panicked"), "{}", refused.stderr);
     }
-    disk.make_room();
+    disk.free_space();
     broker.restart();
-    let got = take_all(&broker).await;
+    let got = consume_all(&broker).await;
     let count = u64::try_from(got.len()).unwrap();
     assert!(confirmed <= count && count <= sent, "{count} came back");
     assert!(got.into_iter().eq(0..count), "out of order");

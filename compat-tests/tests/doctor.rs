@@ -1,29 +1,31 @@
-//! What is wrong is told: by `leveret doctor`, by health checks, and in metrics that the alert rules and dashboards name.
+//! Problems are reported by `leveret doctor`, by health checks, and in the metrics that alert rules and dashboards use.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::common::web::{get, plain, send};
-use crate::common::{connect, declared, put};
-use compat_tests::cluster::{Shape, TestCluster};
-use compat_tests::suite::have;
-use compat_tests::{Broker, Certificates, binary, eventually, skipped_on_foreign, workspace_dir};
+use crate::common::web::{connect_tcp, get, send};
+use crate::common::{channel_with_queue, connect, publish_confirmed};
+use compat_tests::cluster::{ClusterSpec, TestCluster};
+use compat_tests::suite::require_tool;
+use compat_tests::{
+    Broker, Certificates, binary, eventually, skip_on_external_broker, workspace_dir,
+};
 use lapin::options::{BasicAckOptions, BasicConsumeOptions};
 use lapin::types::FieldTable;
 use serde_json::Value;
 
-/// Nodes that stand still are noticed within seconds; the machine may be busy.
-const SOON: Duration = Duration::from_secs(120);
+/// Paused nodes are noticed within seconds, but the host may be busy.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Exit code, standard output and error of the binary beside a node.
-fn leveret(cluster: &TestCluster, node: usize, words: &[&str]) -> (Option<i32>, String, String) {
+/// Runs `leveret` on a node's data directory. Returns its exit code, standard output and standard error.
+fn leveret(cluster: &TestCluster, node: usize, args: &[&str]) -> (Option<i32>, String, String) {
     let out = Command::new(binary())
-        .args(words)
+        .args(args)
         .arg("--data-dir")
         .arg(cluster.data_dir(node))
         .arg("--config")
-        .arg(cluster.folder().join(format!("n{node}/conf")))
+        .arg(cluster.dir().join(format!("n{node}/conf")))
         .stdin(Stdio::null())
         .output()
         .expect("the binary starts");
@@ -47,13 +49,13 @@ fn findings(report: &str) -> Vec<(String, String, String)> {
         .collect()
 }
 
-fn examined(cluster: &TestCluster, node: usize) -> (Option<i32>, Vec<(String, String, String)>) {
-    let (code, report, why) = leveret(cluster, node, &["doctor", "--json"]);
-    assert!(matches!(code, Some(0 | 3)), "{code:?}: {why}");
+fn run_doctor(cluster: &TestCluster, node: usize) -> (Option<i32>, Vec<(String, String, String)>) {
+    let (code, report, stderr) = leveret(cluster, node, &["doctor", "--json"]);
+    assert!(matches!(code, Some(0 | 3)), "{code:?}: {stderr}");
     (code, findings(&report))
 }
 
-/// A sample of a node's metrics, by all that stands before its value.
+/// The value of a series in a node's metrics. `series` is the name with its labels.
 fn sample(cluster: &TestCluster, node: usize, series: &str) -> Option<f64> {
     let host = cluster.peer_address(node).replace(":25672", ":15692");
     let stream = std::net::TcpStream::connect(host).ok()?;
@@ -63,118 +65,125 @@ fn sample(cluster: &TestCluster, node: usize, series: &str) -> Option<f64> {
 }
 
 #[test]
-fn nodes_that_stand_still_are_named_and_what_has_no_majority_is_not_ready() {
-    if skipped_on_foreign("nodes that stand still") {
+fn paused_nodes_are_reported_and_a_node_without_quorum_is_not_ready() {
+    if skip_on_external_broker("pausing nodes") {
         return;
     }
     let cluster = TestCluster::start();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let connection = connect(&cluster.url(0)).await;
-        declared(&connection, "kept", FieldTable::default()).await;
+        channel_with_queue(&connection, "kept", FieldTable::default()).await;
     });
-    let well = || {
-        let (code, found) = examined(&cluster, 0);
+    let healthy = || {
+        let (code, found) = run_doctor(&cluster, 0);
         assert_eq!(code == Some(0), found.is_empty(), "{found:?}");
         found.is_empty().then_some(())
     };
-    eventually(SOON, well);
-    // On a busy machine an election can come between any two questions.
-    eventually(SOON, || {
+    eventually(TIMEOUT, healthy);
+    // On a busy host, an election can happen between any two requests.
+    eventually(TIMEOUT, || {
         let (_, text, _) = leveret(&cluster, 0, &["doctor"]);
         let ready = leveret(&cluster, 0, &["check", "--ready"]).0 == Some(0);
         (ready && text.starts_with("No problems found. Reachable nodes: 3.")).then_some(())
     });
 
     cluster.pause(2);
-    let (gone, at) = (
+    let (paused, peers_metric) = (
         cluster.name(2).to_owned(),
         "rabbitmq_unreachable_cluster_peers_count",
     );
-    // Each of the others knows, whoever leads the topology.
+    // Both other nodes report it, regardless of which one leads the topology.
     for node in 0..2 {
-        eventually(SOON, || {
-            let (code, found) = examined(&cluster, node);
-            let named = ("warning".to_owned(), "node".to_owned(), gone.clone());
-            (code == Some(3) && found == [named]).then_some(())
+        eventually(TIMEOUT, || {
+            let (code, found) = run_doctor(&cluster, node);
+            let expected = ("warning".to_owned(), "node".to_owned(), paused.clone());
+            (code == Some(3) && found == [expected]).then_some(())
         });
-        eventually(SOON, || {
-            (sample(&cluster, node, at) == Some(1.0)).then_some(())
+        eventually(TIMEOUT, || {
+            (sample(&cluster, node, peers_metric) == Some(1.0)).then_some(())
         });
-        let silent = format!("leveret_node_silent_seconds{{peer=\"{gone}\"}}");
+        let silent = format!("leveret_node_silent_seconds{{peer=\"{paused}\"}}");
         assert!(sample(&cluster, node, &silent) >= Some(5.0));
     }
-    eventually(SOON, || {
+    eventually(TIMEOUT, || {
         let (code, ..) = leveret(&cluster, 0, &["check", "--ready"]);
         (code == Some(0)).then_some(())
     });
     let arguments = "rabbitmqctl -q list_queues name type online --formatter json";
-    let listed = cluster.tool(0, arguments).unwrap();
-    assert!(!listed.contains(&gone), "{listed}");
+    let listed = cluster.run_tool(0, arguments).unwrap();
+    assert!(!listed.contains(&paused), "{listed}");
 
     cluster.pause(1);
-    eventually(SOON, || {
-        let (_, found) = examined(&cluster, 0);
+    eventually(TIMEOUT, || {
+        let (_, found) = run_doctor(&cluster, 0);
         let stopped = found.iter().filter(|(severity, kind, _)| {
             (severity.as_str(), kind.as_str()) == ("critical", "majority")
         });
-        // The topology and every set.
+        // The topology and all three broker sets.
         (stopped.count() == 4).then_some(())
     });
-    eventually(SOON, || {
-        let (code, _, why) = leveret(&cluster, 0, &["check", "--ready"]);
-        (code == Some(1) && why.contains("no majority")).then_some(())
+    eventually(TIMEOUT, || {
+        let (code, _, stderr) = leveret(&cluster, 0, &["check", "--ready"]);
+        (code == Some(1) && stderr.contains("no majority")).then_some(())
     });
-    let (code, _, why) = leveret(&cluster, 0, &["check"]);
-    assert_eq!(code, Some(0), "a restart would not help: {why}");
-    let led = "rabbitmq-queues check_for_quorum_queues_without_an_elected_leader";
-    let why = eventually(SOON, || cluster.tool(0, &format!("{led} ^kept$")).err());
-    assert!(why.contains("Some(69)") && why.contains("kept"), "{why}");
-    cluster.tool(0, &format!("{led} ^another$")).unwrap();
+    let (code, _, stderr) = leveret(&cluster, 0, &["check"]);
+    assert_eq!(code, Some(0), "a restart would not help: {stderr}");
+    let leader_check = "rabbitmq-queues check_for_quorum_queues_without_an_elected_leader";
+    let stderr = eventually(TIMEOUT, || {
+        cluster.run_tool(0, &format!("{leader_check} ^kept$")).err()
+    });
+    assert!(
+        stderr.contains("Some(69)") && stderr.contains("kept"),
+        "{stderr}"
+    );
+    cluster
+        .run_tool(0, &format!("{leader_check} ^another$"))
+        .unwrap();
     let series = "leveret_doctor_findings{severity=\"critical\",kind=\"majority\"}";
-    eventually(SOON, || {
+    eventually(TIMEOUT, || {
         (sample(&cluster, 0, series) == Some(4.0)).then_some(())
     });
 
     cluster.unpause(1);
     cluster.unpause(2);
-    eventually(SOON, well);
-    eventually(SOON, || {
+    eventually(TIMEOUT, healthy);
+    eventually(TIMEOUT, || {
         (leveret(&cluster, 0, &["check", "--ready"]).0 == Some(0)).then_some(())
     });
-    eventually(SOON, || {
+    eventually(TIMEOUT, || {
         cluster
-            .tool(0, &format!("{led} --across-all-vhosts .*"))
+            .run_tool(0, &format!("{leader_check} --across-all-vhosts .*"))
             .ok()
     });
 }
 
 #[test]
-fn a_node_that_is_not_there_or_does_not_serve_is_told_apart() {
-    if skipped_on_foreign("a broker's own data folder") {
+fn doctor_distinguishes_a_stopped_node_from_a_starting_one() {
+    if skip_on_external_broker("access to the data directory") {
         return;
     }
-    let mut cluster = TestCluster::new(&Shape::default());
-    let (code, _, why) = leveret(&cluster, 0, &["doctor"]);
+    let mut cluster = TestCluster::new(&ClusterSpec::default());
+    let (code, _, stderr) = leveret(&cluster, 0, &["doctor"]);
     assert!(
-        code == Some(1) && why.contains("no node is running there"),
-        "{why}"
+        code == Some(1) && stderr.contains("no node is running there"),
+        "{stderr}"
     );
-    // Alone it waits for the others.
+    // A single node waits for its peers.
     cluster.spawn(0);
-    eventually(SOON, || {
-        let (code, said, _) = leveret(&cluster, 0, &["doctor"]);
-        (code == Some(3) && said.starts_with("critical: this node: it is starting")).then_some(())
+    eventually(TIMEOUT, || {
+        let (code, output, _) = leveret(&cluster, 0, &["doctor"]);
+        (code == Some(3) && output.starts_with("critical: this node: it is starting")).then_some(())
     });
 }
 
 fn management(broker: &Broker) -> std::net::TcpStream {
     let url = broker.management_url();
     let port = url.rsplit(':').next().and_then(|end| end.split('/').next());
-    plain(port.unwrap().parse().unwrap())
+    connect_tcp(port.unwrap().parse().unwrap())
 }
 
-fn asked(broker: &Broker, path: &str) -> String {
+fn api_get(broker: &Broker, path: &str) -> String {
     let (status, body) = get(management(broker), path, Some("guest:guest"));
     assert_eq!(status, 200, "{path}: {body}");
     body
@@ -182,7 +191,7 @@ fn asked(broker: &Broker, path: &str) -> String {
 
 #[test]
 fn a_shovel_that_cannot_log_in_is_reported_until_it_is_deleted() {
-    if skipped_on_foreign("findings") {
+    if skip_on_external_broker("findings") {
         return;
     }
     let broker = Broker::start();
@@ -193,36 +202,36 @@ fn a_shovel_that_cannot_log_in_is_reported_until_it_is_deleted() {
     }});
     let change = |method, body: &str| {
         let path = "/api/parameters/shovel/%2F/move";
-        let (status, answer) = send(management(&broker), method, path, Some("guest:guest"), body);
-        assert!(status < 300, "{method}: {status} {answer}");
+        let (status, response) = send(management(&broker), method, path, Some("guest:guest"), body);
+        assert!(status < 300, "{method}: {status} {response}");
     };
     let failed = || {
-        let found = findings(&asked(&broker, "/api/leveret/doctor")).into_iter();
+        let found = findings(&api_get(&broker, "/api/leveret/doctor")).into_iter();
         let mut shovels = found.filter(|(_, kind, _)| kind == "shovel");
         shovels.next()
     };
     change("PUT", &value.to_string());
-    let report = eventually(SOON, || {
-        let report = asked(&broker, "/api/leveret/doctor");
+    let report = eventually(TIMEOUT, || {
+        let report = api_get(&broker, "/api/leveret/doctor");
         report
             .contains("shovel 'move' in vhost '/'")
             .then_some(report)
     });
     assert!(!report.contains("mistyped"), "{report}");
     change("DELETE", "");
-    eventually(SOON, || failed().is_none().then_some(()));
+    eventually(TIMEOUT, || failed().is_none().then_some(()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_consumer_that_acks_nothing_and_a_queue_that_only_grows_are_found() {
-    if skipped_on_foreign("findings") {
+    if skip_on_external_broker("findings") {
         return;
     }
     let broker = Broker::start();
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, "grows", FieldTable::default()).await;
-    let other = declared(&connection, "held", FieldTable::default()).await;
-    assert!(put(&other, "held", b"held").await.unwrap());
+    let channel = channel_with_queue(&connection, "grows", FieldTable::default()).await;
+    let other = channel_with_queue(&connection, "held", FieldTable::default()).await;
+    assert!(publish_confirmed(&other, "held", b"held").await.unwrap());
     let options = BasicConsumeOptions::default();
     let mut consumer = other
         .basic_consume(
@@ -236,25 +245,25 @@ async fn a_consumer_that_acks_nothing_and_a_queue_that_only_grows_are_found() {
     let held = futures_util::StreamExt::next(&mut consumer).await;
     let held = held.unwrap().unwrap();
 
-    let mut told = String::new();
+    let mut report = String::new();
     let (mut grows, mut stuck) = (false, false);
-    let deadline = std::time::Instant::now() + SOON;
+    let deadline = std::time::Instant::now() + TIMEOUT;
     while !(grows && stuck) {
-        assert!(std::time::Instant::now() < deadline, "{told}");
-        let confirms = (0..200).map(|_| put(&channel, "grows", b"more"));
+        assert!(std::time::Instant::now() < deadline, "{report}");
+        let confirms = (0..200).map(|_| publish_confirmed(&channel, "grows", b"more"));
         futures_util::future::try_join_all(confirms).await.unwrap();
-        told = asked(&broker, "/api/leveret/doctor?patience=10");
-        let found = findings(&told);
+        report = api_get(&broker, "/api/leveret/doctor?patience=10");
+        let found = findings(&report);
         let has = |kind: &str| found.iter().any(|(_, one, _)| one == kind);
         (grows, stuck) = (has("queue"), has("consumer"));
     }
-    assert!(told.contains("queue 'grows' in vhost '/'"), "{told}");
+    assert!(report.contains("queue 'grows' in vhost '/'"), "{report}");
     assert!(
-        told.contains("sleeper on queue 'held' in vhost '/'"),
-        "{told}"
+        report.contains("sleeper on queue 'held' in vhost '/'"),
+        "{report}"
     );
-    // With the patience that is the default neither is worth a word yet.
-    let found = findings(&asked(&broker, "/api/leveret/doctor"));
+    // With the default threshold, neither is reported yet.
+    let found = findings(&api_get(&broker, "/api/leveret/doctor"));
     let known = |kind: &str| kind == "queue" || kind == "consumer";
     assert!(!found.iter().any(|(_, kind, _)| known(kind)), "{found:?}");
 
@@ -268,7 +277,7 @@ async fn a_consumer_that_acks_nothing_and_a_queue_that_only_grows_are_found() {
         .parse()
         .unwrap();
     let (_, text) = get(
-        plain(port),
+        connect_tcp(port),
         "/metrics/detailed?family=queue_age_metrics",
         None,
     );
@@ -278,21 +287,21 @@ async fn a_consumer_that_acks_nothing_and_a_queue_that_only_grows_are_found() {
     assert!(age > Some(5.0), "{age:?}");
 
     held.ack(BasicAckOptions::default()).await.unwrap();
-    eventually(SOON, || {
-        let found = findings(&asked(&broker, "/api/leveret/doctor?patience=10"));
+    eventually(TIMEOUT, || {
+        let found = findings(&api_get(&broker, "/api/leveret/doctor?patience=10"));
         let stuck = found.iter().any(|(_, kind, _)| kind == "consumer");
         (!stuck).then_some(())
     });
 }
 
 #[test]
-fn certificates_that_end_are_found_those_between_nodes_too() {
-    if skipped_on_foreign("certificates of a broker's own") {
+fn expiring_listener_and_inter_node_certificates_are_reported() {
+    if skip_on_external_broker("configuring certificates") {
         return;
     }
     let certificates = Certificates::new();
-    certificates.ending("ended", -3);
-    certificates.ending("ending", 10);
+    certificates.expiring("ended", -3);
+    certificates.expiring("ending", 10);
     let file = |name: &str| certificates.path(name).display().to_string();
     let cluster = |key: &str| format!("leveret.cluster.tls.{key}");
     let port = compat_tests::free_port().to_string();
@@ -312,15 +321,18 @@ fn certificates_that_end_are_found_those_between_nodes_too() {
     ];
     let settings: Vec<(&str, &str)> = settings.iter().map(|(a, b)| (&**a, &**b)).collect();
     let broker = Broker::start_with(&settings);
-    let told = asked(&broker, "/api/leveret/doctor");
-    let found = findings(&told);
-    let ends: Vec<&str> = found
+    let report = api_get(&broker, "/api/leveret/doctor");
+    let found = findings(&report);
+    let severities: Vec<&str> = found
         .iter()
         .filter(|(_, kind, _)| kind == "certificate")
         .map(|(severity, ..)| severity.as_str())
         .collect();
-    assert_eq!(ends, ["critical", "warning"], "{told}");
-    assert!(told.contains("(between nodes) expired 3 days"), "{told}");
+    assert_eq!(severities, ["critical", "warning"], "{report}");
+    assert!(
+        report.contains("(between nodes) expired 3 days"),
+        "{report}"
+    );
     let metrics = broker.metrics();
     for protocol in ["clustering", "amqp/ssl"] {
         let series = format!("leveret_certificate_end_time_seconds{{protocol=\"{protocol}\"}} ");
@@ -329,9 +341,9 @@ fn certificates_that_end_are_found_those_between_nodes_too() {
 }
 
 /// Names of metrics in a text.
-fn named(text: &str) -> BTreeSet<String> {
-    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    let ours = words.filter(|word| word.starts_with("rabbitmq_") || word.starts_with("leveret_"));
+fn metric_names(text: &str) -> BTreeSet<String> {
+    let tokens = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let ours = tokens.filter(|word| word.starts_with("rabbitmq_") || word.starts_with("leveret_"));
     // Labels of the identity series, which panels join with.
     let labels = [
         "rabbitmq_node",
@@ -345,7 +357,7 @@ fn named(text: &str) -> BTreeSet<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_metric_that_an_alert_or_a_panel_names_is_there() {
-    if skipped_on_foreign("its own metrics") {
+    if skip_on_external_broker("its own metrics") {
         return;
     }
     let certificates = Certificates::new();
@@ -355,13 +367,15 @@ async fn each_metric_that_an_alert_or_a_panel_names_is_there() {
     let settings: Vec<(&str, &str)> = settings.iter().map(|(a, b)| (&**a, &**b)).collect();
     let broker = Broker::start_with(&settings);
     let connection = connect(broker.url()).await;
-    declared(&connection, "seen", FieldTable::default()).await;
+    channel_with_queue(&connection, "seen", FieldTable::default()).await;
     let docker = workspace_dir().join("docker");
     let read = |name: &str| std::fs::read_to_string(docker.join(name)).expect(name);
-    let mut wanted = named(&read("alerts.yml"));
-    assert!(wanted.len() >= 10, "{wanted:?}");
+    let mut expected = metric_names(&read("alerts.yml"));
+    assert!(expected.len() >= 10, "{expected:?}");
     for panels in ["overview", "sets", "alerts"] {
-        wanted.extend(named(&read(&format!("grafana/dashboards/{panels}.json"))));
+        expected.extend(metric_names(&read(&format!(
+            "grafana/dashboards/{panels}.json"
+        ))));
     }
     let scrapes = read("prometheus.yml");
     let family = scrapes.split_once("family: [").expect("families").1;
@@ -370,29 +384,29 @@ async fn each_metric_that_an_alert_or_a_panel_names_is_there() {
     let url = broker.metrics_url();
     let port = url.rsplit(':').next().unwrap().split('/').next().unwrap();
     let port = port.parse().unwrap();
-    eventually(SOON, || {
+    eventually(TIMEOUT, || {
         let path = format!("/metrics/detailed?{}", query.join("&"));
-        let all = broker.metrics() + &get(plain(port), &path, None).1;
-        let there: BTreeSet<&str> = all
+        let all = broker.metrics() + &get(connect_tcp(port), &path, None).1;
+        let exported: BTreeSet<&str> = all
             .lines()
             .filter(|line| !line.starts_with('#'))
             .filter_map(|line| line.split(['{', ' ']).next())
             .collect();
-        // Those that are about peers have a series for each, and this node has none.
-        let missing = wanted.iter().filter(|name| {
-            !there.contains(name.as_str()) && !all.contains(&format!("# TYPE {name} "))
+        // Per-peer metrics have no series on a single node, so their `TYPE` line suffices.
+        let missing = expected.iter().filter(|name| {
+            !exported.contains(name.as_str()) && !all.contains(&format!("# TYPE {name} "))
         });
         let missing: Vec<&String> = missing.collect();
         println!("missing: {missing:?}");
         missing.is_empty().then_some(())
     });
-    if have("the alert rules' syntax", &["promtool", "--version"]) {
+    if require_tool("the alert rules' syntax", &["promtool", "--version"]) {
         let rules = [docker.join("alerts.yml"), docker.join("alerts.test.yml")];
-        for (words, file) in [["check", "rules"], ["test", "rules"]].iter().zip(&rules) {
-            let out = Command::new("promtool").args(words).arg(file).output();
+        for (args, file) in [["check", "rules"], ["test", "rules"]].iter().zip(&rules) {
+            let out = Command::new("promtool").args(args).arg(file).output();
             let out = out.expect("promtool runs");
-            let said = String::from_utf8_lossy(&out.stderr).into_owned();
-            assert!(out.status.success(), "{words:?}: {said}");
+            let output = String::from_utf8_lossy(&out.stderr).into_owned();
+            assert!(out.status.success(), "{args:?}: {output}");
         }
     }
 }

@@ -1,8 +1,9 @@
-//! RabbitMQ's own client crate for its HTTP API against one node and against three: what it decodes strictly is there.
+//! RabbitMQ's own client crate for its HTTP API, against one node and against three. It decodes responses strictly, so every field that it
+//! needs must be present.
 
 use std::time::Duration;
 
-use compat_tests::cluster::{Shape, TestCluster};
+use compat_tests::cluster::{ClusterSpec, TestCluster};
 use compat_tests::{Broker, eventually};
 use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
 use lapin::types::FieldTable;
@@ -20,13 +21,13 @@ use serde_json::{Map, json};
 
 type Api = Client<String, String, String>;
 
-const WITHIN: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn client(url: &str) -> Api {
     Client::new(format!("{url}/api"), "guest".to_owned(), "guest".to_owned())
 }
 
-fn people(api: &Api) {
+fn check_users(api: &Api) {
     let hash = base64_encoded_salted_password_hash_sha256(&[1, 2, 3, 4], "secret");
     api.create_user(&UserParams::new("hare", &hash, "management"))
         .unwrap();
@@ -63,7 +64,7 @@ fn people(api: &Api) {
     assert_eq!(api.current_user().unwrap().name, "guest");
 }
 
-fn vhosts(api: &Api) {
+fn check_vhosts(api: &Api) {
     api.create_vhost(&VirtualHostParams::named("warren").with_description("deep"))
         .unwrap();
     assert_eq!(api.get_vhost("warren").unwrap().name, "warren");
@@ -82,7 +83,7 @@ fn vhosts(api: &Api) {
     api.delete_vhost("warren", false).unwrap();
 }
 
-fn topology(api: &Api) {
+fn check_topology(api: &Api) {
     api.declare_queue("/", &QueueParams::new_quorum_queue("hq", None))
         .unwrap();
     api.declare_queue("/", &QueueParams::new_durable_classic_queue("hc", None))
@@ -104,7 +105,7 @@ fn topology(api: &Api) {
     assert!(routed.routed);
     let messages = api.get_messages("/", "hq", 1, "ack_requeue_true").unwrap();
     assert_eq!(messages[0].payload, "body");
-    eventually(WITHIN, || {
+    eventually(TIMEOUT, || {
         (api.get_queue_info("/", "hq").unwrap().message_count == 1).then_some(())
     });
     let policy = PolicyParams::new(
@@ -122,7 +123,7 @@ fn topology(api: &Api) {
             .len(),
         1
     );
-    eventually(WITHIN, || {
+    eventually(TIMEOUT, || {
         (api.get_queue_info("/", "hq").unwrap().policy.as_deref() == Some("short")).then_some(())
     });
     let pages = PaginationParams::first_page(1);
@@ -142,7 +143,7 @@ fn topology(api: &Api) {
     api.delete_queue("/", "hc", true).unwrap();
 }
 
-fn cluster(api: &Api, nodes: usize) {
+fn check_cluster(api: &Api, nodes: usize) {
     let overview = api.overview().unwrap();
     assert!(overview.object_totals.exchanges > 0);
     let listed = api.list_nodes().unwrap();
@@ -161,7 +162,7 @@ fn cluster(api: &Api, nodes: usize) {
         .unwrap();
     assert!(
         api.health_check_port_listener(1).is_err(),
-        "nobody listens there"
+        "port 1 has no listener"
     );
     api.rebalance_queue_leaders().unwrap();
     assert!(
@@ -179,17 +180,17 @@ fn cluster(api: &Api, nodes: usize) {
     .unwrap();
     api.get_global_runtime_parameter("burrow").unwrap();
     api.clear_global_runtime_parameter("burrow").unwrap();
-    let whole = api.export_cluster_wide_definitions_as_string().unwrap();
-    let whole = serde_json::from_str(&whole).unwrap();
-    api.import_cluster_wide_definitions(whole).unwrap();
+    let definitions = api.export_cluster_wide_definitions_as_string().unwrap();
+    let definitions = serde_json::from_str(&definitions).unwrap();
+    api.import_cluster_wide_definitions(definitions).unwrap();
     api.export_cluster_wide_definitions_as_data().unwrap();
-    let part = api.export_vhost_definitions_as_string("/").unwrap();
-    api.import_vhost_definitions("/", serde_json::from_str(&part).unwrap())
+    let vhost_definitions = api.export_vhost_definitions_as_string("/").unwrap();
+    api.import_vhost_definitions("/", serde_json::from_str(&vhost_definitions).unwrap())
         .unwrap();
 }
 
-/// A connection with a consumer, at `amqp`; what it opened stays open as long as this.
-async fn consuming(amqp: &str, queue: &str) -> (Connection, lapin::Channel, lapin::Consumer) {
+/// Opens a connection with a consumer at `amqp`. They stay open as long as the result lives.
+async fn open_consumer(amqp: &str, queue: &str) -> (Connection, lapin::Channel, lapin::Consumer) {
     let connection = Connection::connect(amqp, ConnectionProperties::default())
         .await
         .unwrap();
@@ -213,9 +214,9 @@ async fn consuming(amqp: &str, queue: &str) -> (Connection, lapin::Channel, lapi
     (connection, channel, consumer)
 }
 
-/// What a node that is asked shows of a connection, wherever it is.
-fn shown(api: &Api, queue: &str) {
-    let connections = eventually(WITHIN, || {
+/// Checks that a node lists the connection, its channel and its consumer, whichever node has them.
+fn check_connection_listed(api: &Api, queue: &str) {
+    let connections = eventually(TIMEOUT, || {
         let all = api.list_connections().unwrap();
         (!all.is_empty()).then_some(all)
     });
@@ -238,24 +239,24 @@ fn shown(api: &Api, queue: &str) {
 fn rabbitmqs_own_client_manages_a_node() {
     let broker = Broker::start();
     let api = client(&broker.management_url());
-    people(&api);
-    vhosts(&api);
-    topology(&api);
-    cluster(&api, 1);
+    check_users(&api);
+    check_vhosts(&api);
+    check_topology(&api);
+    check_cluster(&api, 1);
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let open = runtime.block_on(consuming(broker.url(), "watched"));
-    shown(&api, "watched");
+    let open = runtime.block_on(open_consumer(broker.url(), "watched"));
+    check_connection_listed(&api, "watched");
     let name = api.list_connections().unwrap()[0].name.clone();
     api.close_connection(&name, Some("enough"), false).unwrap();
-    eventually(WITHIN, || {
+    eventually(TIMEOUT, || {
         (api.list_connections().unwrap().is_empty()).then_some(())
     });
     drop(open);
 }
 
 #[test]
-fn any_of_three_nodes_answers_for_all_and_one_that_is_gone_is_shown_as_gone() {
-    let mut nodes = TestCluster::new(&Shape::default());
+fn any_node_reports_on_the_cluster_and_shows_a_dead_node_as_down() {
+    let mut nodes = TestCluster::new(&ClusterSpec::default());
     nodes.start_all();
     let host = |node: usize| {
         let url = nodes.url(node);
@@ -267,50 +268,50 @@ fn any_of_three_nodes_answers_for_all_and_one_that_is_gone_is_shown_as_gone() {
         .iter()
         .map(|host| client(&format!("http://{host}:15672")))
         .collect();
-    topology(&apis[1]);
-    cluster(&apis[2], 3);
+    check_topology(&apis[1]);
+    check_cluster(&apis[2], 3);
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let open = runtime.block_on(consuming(&nodes.url(0), "watched"));
+    let open = runtime.block_on(open_consumer(&nodes.url(0), "watched"));
     for api in &apis {
-        shown(api, "watched");
+        check_connection_listed(api, "watched");
     }
-    let homes: Vec<String> = apis[2]
+    let connection_nodes: Vec<String> = apis[2]
         .list_connections()
         .unwrap()
         .into_iter()
         .map(|connection| connection.node)
         .collect();
     for api in &apis {
-        eventually(WITHIN, || {
+        eventually(TIMEOUT, || {
             api.health_check_if_node_is_quorum_critical().ok()
         });
     }
-    // Node 1 goes; the others say so within their bound, and still answer for themselves.
+    // After node 1 is killed, the others still respond promptly and report it as down.
     nodes.kill(1);
-    let asked = std::time::Instant::now();
+    let requested_at = std::time::Instant::now();
     let listed = apis[0].list_connections().unwrap();
-    assert_eq!(listed[0].node, homes[0]);
+    assert_eq!(listed[0].node, connection_nodes[0]);
     assert!(
-        asked.elapsed() < Duration::from_secs(5),
+        requested_at.elapsed() < Duration::from_secs(5),
         "{:?}",
-        asked.elapsed()
+        requested_at.elapsed()
     );
-    let running = eventually(WITHIN, || {
+    let running = eventually(TIMEOUT, || {
         let rows = raw_nodes(&hosts[0]);
         (rows.matches("\"running\":true").count() == 2).then_some(rows)
     });
     assert!(running.contains("\"running\":false"), "{running}");
-    // No set would have a majority without either of them, whoever leads it.
+    // Both remaining nodes are now critical for every broker set's quorum.
     for api in [&apis[0], &apis[2]] {
-        eventually(WITHIN, || {
+        eventually(TIMEOUT, || {
             api.health_check_if_node_is_quorum_critical().err()
         });
     }
-    // A connection of another node is closed through any.
+    // A node can close a connection on another node.
     apis[2]
         .close_connection(&listed[0].name, None, false)
         .unwrap();
-    eventually(WITHIN, || {
+    eventually(TIMEOUT, || {
         apis[0].list_connections().unwrap().is_empty().then_some(())
     });
     drop(open);
@@ -327,7 +328,7 @@ fn raw_nodes(host: &str) -> String {
         "GET /api/nodes HTTP/1.1\r\nHost: {host}\r\nAuthorization: Basic Z3Vlc3Q6Z3Vlc3Q=\r\nConnection: close\r\n\r\n"
     );
     socket.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).unwrap();
-    answer
+    let mut response = String::new();
+    socket.read_to_string(&mut response).unwrap();
+    response
 }

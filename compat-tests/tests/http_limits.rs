@@ -5,16 +5,16 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::thread;
 
-use compat_tests::cluster::{Shape, TestCluster};
-use compat_tests::{Broker, eventually, skipped_on_foreign};
+use compat_tests::cluster::{ClusterSpec, TestCluster};
+use compat_tests::{Broker, eventually, skip_on_external_broker};
 use serde_json::{Value, json};
 
-use crate::common::cmq::{Key, with};
-use crate::common::raw::Raw;
-use crate::common::{PATIENCE, sqs, web};
+use crate::common::cmq::{AccessKey, cmq_params};
+use crate::common::raw::RawClient;
+use crate::common::{RESPONSE_TIMEOUT, sqs, web};
 
 const PUBLISH: &str = "/api/exchanges/%2F/amq.default/publish";
-/// Turns a request of [`sqs::answer`] into one for SNS: it sorts before the SQS version, and the first one counts.
+/// Turns a request of [`sqs::raw_response`] into one for SNS: it sorts before the SQS version, and the first one counts.
 const SNS_VERSION: (&str, &str) = ("Version", "2010-03-31");
 const TOPIC: (&str, &str) = ("TopicArn", "arn:aws:sns:us-east-1:000000000000:t");
 
@@ -30,7 +30,9 @@ fn address(url: &str) -> String {
 
 fn connect(address: &str) -> TcpStream {
     let socket = TcpStream::connect(address).expect("connected");
-    socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    socket
+        .set_read_timeout(Some(RESPONSE_TIMEOUT))
+        .expect("a timeout");
     socket
 }
 
@@ -62,37 +64,37 @@ impl Listeners {
 
     /// Sends a request that may be repeated, until it succeeds.
     fn set_up(&self, method: &str, path: &str, body: &Value) {
-        eventually(PATIENCE, || {
+        eventually(RESPONSE_TIMEOUT, || {
             (self.api(method, path, body).0 < 300).then_some(())
         });
     }
 
     /// Creates the queue `q`, the topic `t` and an access key.
-    fn prepare(&self) -> Key {
-        let key = Key::make(&self.management);
+    fn prepare(&self) -> AccessKey {
+        let key = AccessKey::create(&self.management);
         self.set_up("PUT", "/api/queues/%2F/q", &json!({"durable": true}));
         let topic = [SNS_VERSION, ("Name", "t")];
-        eventually(PATIENCE, || {
-            sqs::ask(&key, &self.queues, "CreateTopic", &topic)
+        eventually(RESPONSE_TIMEOUT, || {
+            sqs::try_call(&key, &self.queues, "CreateTopic", &topic)
         });
         key
     }
 
     /// Calls an SQS action on the queue `q`, and returns the whole response.
-    fn sqs(&self, key: &Key, action: &str, parameters: &[(&str, &str)]) -> String {
+    fn sqs(&self, key: &AccessKey, action: &str, parameters: &[(&str, &str)]) -> String {
         let url = format!("http://{}/000000000000/q", self.queues);
         let parameters = [&[("QueueUrl", url.as_str())], parameters].concat();
-        sqs::answer(key, &self.queues, action, &parameters)
+        sqs::raw_response(key, &self.queues, action, &parameters)
     }
 
-    fn sns_publish(&self, key: &Key, text: &str) -> String {
+    fn sns_publish(&self, key: &AccessKey, text: &str) -> String {
         let parameters = [SNS_VERSION, TOPIC, ("Message", text)];
-        sqs::answer(key, &self.queues, "Publish", &parameters)
+        sqs::raw_response(key, &self.queues, "Publish", &parameters)
     }
 
-    fn cmq_send(&self, key: &Key, text: &str) -> Value {
-        let parameters = with([("queueName", "q"), ("msgBody", text)]);
-        let response = key.ask(&self.queues, "SendMessage", &parameters);
+    fn cmq_send(&self, key: &AccessKey, text: &str) -> Value {
+        let parameters = cmq_params([("queueName", "q"), ("msgBody", text)]);
+        let response = key.request(&self.queues, "SendMessage", &parameters);
         response.expect("a response")
     }
 
@@ -108,7 +110,7 @@ impl Listeners {
 
 #[test]
 fn every_publisher_passes_the_same_admission() {
-    if skipped_on_foreign("admission over HTTP") {
+    if skip_on_external_broker("admission over HTTP") {
         return;
     }
     let broker = Broker::start_with(&[("max_message_size", "1000")]);
@@ -157,12 +159,12 @@ fn every_publisher_passes_the_same_admission() {
     );
     assert_eq!(node.drain(), 1);
 
-    let command = |words: &[&str]| {
+    let command = |args: &[&str]| {
         let mut command = Command::new(compat_tests::binary());
         command
             .arg("--data-dir")
             .arg(broker.data_dir().join("data"))
-            .args(words);
+            .args(args);
         command.output().expect("the command runs")
     };
     assert!(
@@ -170,7 +172,7 @@ fn every_publisher_passes_the_same_admission() {
             .status
             .success()
     );
-    eventually(PATIENCE, || {
+    eventually(RESPONSE_TIMEOUT, || {
         (node.api("GET", "/api/health/checks/alarms", &Value::Null).0 == 503).then_some(())
     });
     refused(publish("x", json!({})), 503, "low on disk");
@@ -200,12 +202,12 @@ fn every_publisher_passes_the_same_admission() {
 
 #[test]
 fn slow_and_idle_clients_are_closed_but_long_polls_are_not() {
-    if skipped_on_foreign("time limits of HTTP connections") {
+    if skip_on_external_broker("time limits of HTTP connections") {
         return;
     }
     let mut broker = Broker::start();
     let node = Listeners::of(&broker);
-    // The set-up runs with the default limits, which a busy machine does not reach.
+    // The set-up runs with the default limits, which a busy host does not reach.
     let key = node.prepare();
     broker.stop();
     broker.reconfigure(&[
@@ -246,7 +248,7 @@ fn slow_and_idle_clients_are_closed_but_long_polls_are_not() {
 
 #[test]
 fn idle_sockets_cannot_take_the_descriptors_that_the_log_needs() {
-    if skipped_on_foreign("the reserve of file descriptors") {
+    if skip_on_external_broker("the reserve of file descriptors") {
         return;
     }
     let mut broker = Broker::start_with(&[
@@ -258,22 +260,22 @@ fn idle_sockets_cannot_take_the_descriptors_that_the_log_needs() {
     assert!(prlimit.status().expect("prlimit runs").success());
     let node = Listeners::of(&broker);
     node.set_up("PUT", "/api/queues/%2F/q", &json!({"durable": true}));
-    let mut publisher = Raw::connect(broker.amqp_port(), false);
+    let mut publisher = RawClient::connect(broker.amqp_port(), false);
 
     let mut idle: Vec<TcpStream> = (0..300).map(|_| connect(&node.queues)).collect();
     assert_eq!(read_until_closed(idle.pop().expect("a socket")), "");
     for number in 1..=40 {
         publisher.publish("q", &vec![0; 100_000]);
-        publisher.confirmed(number);
+        publisher.wait_confirmed(number);
     }
-    assert_eq!(broker.ended(), None);
+    assert_eq!(broker.exit_status(), None);
 
     let refused = "leveret_connections_refused_total{listener=\"queues\"} ";
     let metrics = broker.metrics();
     let count = metrics.lines().find_map(|line| line.strip_prefix(refused));
     let count: usize = count.expect("the metric").parse().expect("a number");
     assert!(count >= 300 - 256 * 3 / 4, "{count}");
-    let lines = eventually(PATIENCE, || {
+    let lines = eventually(RESPONSE_TIMEOUT, || {
         let lines = broker
             .log()
             .matches("refusing new client connections")
@@ -283,7 +285,7 @@ fn idle_sockets_cannot_take_the_descriptors_that_the_log_needs() {
     assert!(lines < count / 10, "{lines} log lines");
 
     drop(idle);
-    eventually(PATIENCE, || {
+    eventually(RESPONSE_TIMEOUT, || {
         let mut socket = connect(&node.queues);
         socket.write_all(b"GET / HTTP/1.0\r\n\r\n").ok()?;
         (!read_until_closed(socket).is_empty()).then_some(())
@@ -292,15 +294,15 @@ fn idle_sockets_cannot_take_the_descriptors_that_the_log_needs() {
 
 #[test]
 fn without_a_quorum_every_request_fails_with_the_cause_and_publishers_are_bounded() {
-    if skipped_on_foreign("requests without a quorum") {
+    if skip_on_external_broker("requests without a quorum") {
         return;
     }
-    let mut cluster = TestCluster::new(&Shape {
+    let mut cluster = TestCluster::new(&ClusterSpec {
         settings: vec![("leveret.http.request_timeout", "3s".to_owned())],
-        ..Shape::default()
+        ..ClusterSpec::default()
     });
     cluster.start_all();
-    cluster.settled();
+    cluster.wait_balanced();
     let host = cluster.net().host(0);
     let node = Listeners {
         management: format!("{host}:15672"),
@@ -308,18 +310,18 @@ fn without_a_quorum_every_request_fails_with_the_cause_and_publishers_are_bounde
     };
     let key = node.prepare();
     node.set_up("POST", PUBLISH, &message("x", &json!({})));
-    let receipt = eventually(PATIENCE, || {
+    let receipt = eventually(RESPONSE_TIMEOUT, || {
         let response = node.sqs(&key, "ReceiveMessage", &[("VisibilityTimeout", "5")]);
         sqs::text_of(&response, "ReceiptHandle").map(str::to_owned)
     });
     // The wait of a long poll comes on top of the time limit.
-    eventually(PATIENCE, || {
-        let made = sqs::ask(&key, &node.queues, "CreateQueue", &[("QueueName", "empty")])?;
+    eventually(RESPONSE_TIMEOUT, || {
+        let created = sqs::try_call(&key, &node.queues, "CreateQueue", &[("QueueName", "empty")])?;
         let poll = [
-            ("QueueUrl", sqs::text_of(&made, "QueueUrl")?),
+            ("QueueUrl", sqs::text_of(&created, "QueueUrl")?),
             ("WaitTimeSeconds", "4"),
         ];
-        sqs::ask(&key, &node.queues, "ReceiveMessage", &poll)
+        sqs::try_call(&key, &node.queues, "ReceiveMessage", &poll)
     });
 
     cluster.kill(1);
@@ -330,7 +332,7 @@ fn without_a_quorum_every_request_fails_with_the_cause_and_publishers_are_bounde
     };
     let names_the_cause =
         |response: &str| response.contains("no quorum") && response.contains(cluster.name(2));
-    eventually(PATIENCE, || {
+    eventually(RESPONSE_TIMEOUT, || {
         names_the_cause(&api("PUT", "/api/vhosts/new", json!({}))).then_some(())
     });
 
@@ -352,14 +354,14 @@ fn without_a_quorum_every_request_fails_with_the_cause_and_publishers_are_bounde
                 &[receipt, ("VisibilityTimeout", "5")],
             )
         },
-        &|| sqs::answer(&key, &node.queues, "CreateQueue", &[("QueueName", "other")]),
-        &|| sqs::answer(&key, &node.queues, "CreateTopic", &topic),
+        &|| sqs::raw_response(&key, &node.queues, "CreateQueue", &[("QueueName", "other")]),
+        &|| sqs::raw_response(&key, &node.queues, "CreateTopic", &topic),
     ];
     thread::scope(|scope| {
         let running = requests.map(|request| scope.spawn(request));
         let cmq = scope.spawn(|| node.cmq_send(&key, "x"));
         let error = cluster
-            .tool(0, "rabbitmqctl add_vhost other")
+            .run_tool(0, "rabbitmqctl add_vhost other")
             .expect_err("no quorum");
         assert!(names_the_cause(&error), "{error}");
         for (number, request) in running.into_iter().enumerate() {
@@ -378,7 +380,7 @@ fn without_a_quorum_every_request_fails_with_the_cause_and_publishers_are_bounde
 
     // One of these fills the outbox, and another is refused without being appended.
     let large = message(&"x".repeat(2_200_000), &json!({}));
-    eventually(PATIENCE, || {
+    eventually(RESPONSE_TIMEOUT, || {
         thread::scope(|scope| {
             let publishers = [(); 6].map(|()| scope.spawn(|| api("POST", PUBLISH, large.clone())));
             let responses = publishers.map(|publisher| publisher.join().expect("a response"));

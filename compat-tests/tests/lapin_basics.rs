@@ -1,7 +1,7 @@
-//! lapin against the broker: confirms, returns, refusals, and what only a broker of ours does.
+//! lapin against the broker: confirms, returns, nacks, visibility timeouts and shutdown.
 
-use crate::common::{PATIENCE, connect, declared, put};
-use compat_tests::{Broker, Stage, skipped_on_foreign};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
+use compat_tests::{Broker, TestNode, skip_on_external_broker};
 use futures_util::StreamExt;
 use lapin::options::{
     BasicAckOptions, BasicConsumeOptions, BasicGetOptions, BasicPublishOptions, QueueDeleteOptions,
@@ -19,29 +19,29 @@ fn arguments(pairs: &[(&str, AMQPValue)]) -> FieldTable {
 
 #[tokio::test]
 async fn a_confirmed_message_can_be_got() {
-    let broker = Stage::start(&[]);
-    let channel = declared(
+    let broker = TestNode::start(&[]);
+    let channel = channel_with_queue(
         &connect(broker.url()).await,
         "lapin-get",
         FieldTable::default(),
     )
     .await;
     assert!(
-        put(&channel, "lapin-get", b"body")
+        publish_confirmed(&channel, "lapin-get", b"body")
             .await
             .expect("published")
     );
     let got = channel
         .basic_get("lapin-get".into(), BasicGetOptions { no_ack: true })
         .await
-        .expect("asked")
+        .expect("basic.get succeeds")
         .expect("one");
     assert_eq!(got.delivery.data, b"body");
     assert!(
         channel
             .basic_get("lapin-get".into(), BasicGetOptions { no_ack: true })
             .await
-            .expect("asked")
+            .expect("basic.get succeeds")
             .is_none()
     );
     channel
@@ -52,7 +52,7 @@ async fn a_confirmed_message_can_be_got() {
 
 #[tokio::test]
 async fn an_unroutable_mandatory_message_comes_back_before_its_ack() {
-    let broker = Stage::start(&[]);
+    let broker = TestNode::start(&[]);
     let connection = connect(broker.url()).await;
     let channel = connection.create_channel().await.expect("a channel");
     channel
@@ -87,14 +87,22 @@ async fn an_unroutable_mandatory_message_comes_back_before_its_ack() {
 
 #[tokio::test]
 async fn a_full_queue_with_reject_publish_answers_nack() {
-    let broker = Stage::start(&[]);
+    let broker = TestNode::start(&[]);
     let limits = arguments(&[
         ("x-max-length", AMQPValue::LongInt(1)),
         ("x-overflow", AMQPValue::LongString("reject-publish".into())),
     ]);
-    let channel = declared(&connect(broker.url()).await, "lapin-full", limits).await;
-    assert!(put(&channel, "lapin-full", b"1").await.expect("published"));
-    assert!(!put(&channel, "lapin-full", b"2").await.expect("answered"));
+    let channel = channel_with_queue(&connect(broker.url()).await, "lapin-full", limits).await;
+    assert!(
+        publish_confirmed(&channel, "lapin-full", b"1")
+            .await
+            .expect("published")
+    );
+    assert!(
+        !publish_confirmed(&channel, "lapin-full", b"2")
+            .await
+            .expect("answered")
+    );
     channel
         .queue_delete("lapin-full".into(), QueueDeleteOptions::default())
         .await
@@ -103,22 +111,22 @@ async fn a_full_queue_with_reject_publish_answers_nack() {
 
 #[tokio::test]
 async fn a_message_whose_lease_ran_out_goes_to_another_consumer_and_the_late_ack_is_harmless() {
-    if skipped_on_foreign("x-visibility-timeout") {
+    if skip_on_external_broker("x-visibility-timeout") {
         return;
     }
-    let broker = Stage::start(&[]);
+    let broker = TestNode::start(&[]);
     let connection = connect(broker.url()).await;
     let lease = arguments(&[("x-visibility-timeout", AMQPValue::LongInt(1000))]);
-    let first = declared(&connection, "lapin-lease", lease.clone()).await;
+    let first = channel_with_queue(&connection, "lapin-lease", lease.clone()).await;
     assert!(
-        put(&first, "lapin-lease", b"work")
+        publish_confirmed(&first, "lapin-lease", b"work")
             .await
             .expect("published")
     );
     let held = first
         .basic_get("lapin-lease".into(), BasicGetOptions::default())
         .await
-        .expect("asked")
+        .expect("basic.get succeeds")
         .expect("one");
     let second = connection.create_channel().await.expect("a channel");
     let mut deliveries = second
@@ -130,7 +138,7 @@ async fn a_message_whose_lease_ran_out_goes_to_another_consumer_and_the_late_ack
         )
         .await
         .expect("subscribed");
-    let again = tokio::time::timeout(PATIENCE, deliveries.next())
+    let again = tokio::time::timeout(RESPONSE_TIMEOUT, deliveries.next())
         .await
         .expect("in time")
         .expect("open")
@@ -142,7 +150,7 @@ async fn a_message_whose_lease_ran_out_goes_to_another_consumer_and_the_late_ack
         .await
         .expect("sent");
     assert!(
-        put(&first, "lapin-lease", b"more")
+        publish_confirmed(&first, "lapin-lease", b"more")
             .await
             .expect("the channel is still open")
     );
@@ -151,12 +159,12 @@ async fn a_message_whose_lease_ran_out_goes_to_another_consumer_and_the_late_ack
 
 #[tokio::test]
 async fn a_stopping_broker_says_320_and_ends_with_0() {
-    if skipped_on_foreign("stopping the broker") {
+    if skip_on_external_broker("stopping the broker") {
         return;
     }
     let mut broker = Broker::start();
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, "lapin-stop", FieldTable::default()).await;
+    let channel = channel_with_queue(&connection, "lapin-stop", FieldTable::default()).await;
     let mut deliveries = channel
         .basic_consume(
             "lapin-stop".into(),
@@ -167,7 +175,7 @@ async fn a_stopping_broker_says_320_and_ends_with_0() {
         .await
         .expect("subscribed");
     broker.terminate();
-    let end = tokio::time::timeout(PATIENCE, async {
+    let end = tokio::time::timeout(RESPONSE_TIMEOUT, async {
         loop {
             if let Some(Err(error)) = deliveries.next().await {
                 break error;
@@ -177,5 +185,5 @@ async fn a_stopping_broker_says_320_and_ends_with_0() {
     .await
     .expect("the connection is closed");
     assert!(end.to_string().contains("CONNECTION_FORCED"), "{end}");
-    assert!(broker.wait_end().success());
+    assert!(broker.wait_for_exit().success());
 }

@@ -1,14 +1,14 @@
-//! Header values of every AMQP type come back as they were sent, those that Python clients cannot send included.
+//! Header values of every AMQP type are delivered unchanged, including those that Python clients cannot send.
 
-use crate::common::{connect, declared, persistent};
-use compat_tests::Stage;
+use crate::common::{channel_with_queue, connect, persistent};
+use compat_tests::TestNode;
 use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
 
 #[tokio::test]
 async fn header_values_of_every_type_come_back_with_their_type() {
-    let broker = Stage::start(&[]);
-    let channel = declared(
+    let broker = TestNode::start(&[]);
+    let channel = channel_with_queue(
         &connect(broker.url()).await,
         "lapin-headers",
         FieldTable::default(),
@@ -52,7 +52,7 @@ async fn header_values_of_every_type_come_back_with_their_type() {
     let got = channel
         .basic_get("lapin-headers".into(), BasicGetOptions { no_ack: true })
         .await
-        .expect("asked")
+        .expect("basic.get succeeds")
         .expect("one");
     assert_eq!(got.delivery.properties.headers().as_ref(), Some(&headers));
     channel

@@ -1,6 +1,6 @@
-//! Every suite of this folder in one binary: it is linked once, and a suite that waits leaves the machine to another.
+//! All integration suites in one binary, so that it is linked once and other suites can run while one waits.
 //!
-//! `cargo test --profile quick --workspace --test suites doors::` runs one of them.
+//! To run one suite: `cargo test --profile quick --workspace --test suites crash::`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
 mod common;
@@ -12,36 +12,36 @@ mod cli;
 mod clocks;
 mod cluster;
 mod cluster_members;
+mod connection_close;
 mod crash;
 mod damage;
 mod deadlines;
 mod differential;
 mod disk_full;
 mod doctor;
-mod doors;
-mod endings;
 mod faults;
 mod http_client;
 mod http_limits;
+mod interceptors;
 mod lapin_basics;
 mod lapin_headers;
+mod log_messages;
 mod manual;
 mod membership;
 mod operations;
 mod outages;
 mod page;
-mod past;
 mod prometheus;
 mod purges;
 mod python_clients;
 mod released;
 mod replies;
 mod rescue;
+mod rewind;
 mod safe_commands;
 mod sets;
 mod simulation;
 mod stale_commands;
-mod stamps;
+mod startup_config;
 mod stock_clients;
-mod story;
 mod streams;

@@ -8,7 +8,7 @@ mod samples;
 
 use std::process::Command;
 
-use compat_tests::{Certificates, binary, skipped_on_foreign, workspace_dir};
+use compat_tests::{Certificates, binary, skip_on_external_broker, workspace_dir};
 
 use markdown::{Page, pages};
 use samples::{Language, run_page};
@@ -56,22 +56,22 @@ fn every_page_is_linked_from_an_index() {
 fn configuration_and_json_samples_are_valid() {
     // `config check` opens the certificates that a sample names.
     let certificates = Certificates::new();
-    let directory = certificates.folder().display().to_string();
+    let directory = certificates.dir().display().to_string();
     let file = certificates.path("sample.conf");
     let mut checked = 0;
     for page in pages() {
         for block in &page.blocks {
-            let place = page.place(block);
+            let location = page.location(block);
             if block.fence == "json" {
                 let parsed = serde_json::from_str::<serde_json::Value>(&block.code);
-                assert!(parsed.is_ok(), "{place}: {parsed:?}");
+                assert!(parsed.is_ok(), "{location}: {parsed:?}");
             } else if block.fence == "ini" {
                 let sample = block.code.replace("/etc/rabbitmq/tls", &directory);
                 std::fs::write(&file, sample).expect("the sample is written");
                 let mut check = Command::new(binary());
                 let output = check.args(["config", "check"]).arg(&file).output();
                 let output = output.expect("leveret starts");
-                assert!(output.status.success(), "{place}: {output:?}");
+                assert!(output.status.success(), "{location}: {output:?}");
                 checked += 1;
             }
         }
@@ -81,7 +81,7 @@ fn configuration_and_json_samples_are_valid() {
 
 /// Runs the samples in `languages` of every page that has some.
 fn run_samples(languages: &[Language]) {
-    if skipped_on_foreign("the manual") {
+    if skip_on_external_broker("the manual") {
         return;
     }
     let tools = languages.iter().map(|language| language.install());

@@ -1,13 +1,13 @@
-//! What operators configure of the management API, the metrics and the log, and what they are told of certificates.
+//! Configuration of the management API, metrics and logging, and certificate expiry checks.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
 
-use crate::common::PATIENCE;
-use crate::common::web::{get, plain, request, send};
-use compat_tests::cluster::{Shape, TestCluster};
-use compat_tests::{Broker, Certificates, eventually, free_port, skipped_on_foreign};
+use crate::common::RESPONSE_TIMEOUT;
+use crate::common::web::{connect_tcp, get, request, send};
+use compat_tests::cluster::{ClusterSpec, TestCluster};
+use compat_tests::{Broker, Certificates, eventually, free_port, skip_on_external_broker};
 use lapin::options::{BasicAckOptions, BasicGetOptions, BasicPublishOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Connection, ConnectionProperties};
@@ -21,32 +21,32 @@ fn port(url: &str) -> u16 {
 }
 
 /// A connection to the management API.
-fn api(broker: &Broker) -> TcpStream {
-    plain(port(&broker.management_url()))
+fn api_socket(broker: &Broker) -> TcpStream {
+    connect_tcp(port(&broker.management_url()))
 }
 
-fn scrapes(broker: &Broker) -> TcpStream {
-    plain(port(&broker.metrics_url()))
+fn metrics_socket(broker: &Broker) -> TcpStream {
+    connect_tcp(port(&broker.metrics_url()))
 }
 
-fn asked(broker: &Broker, path: &str) -> Value {
-    let (status, body) = get(api(broker), &format!("/api/{path}"), GUEST);
+fn api_get(broker: &Broker, path: &str) -> Value {
+    let (status, body) = get(api_socket(broker), &format!("/api/{path}"), GUEST);
     assert_eq!(status, 200, "{path}: {body}");
     serde_json::from_str(&body).unwrap()
 }
 
-/// The whole answer, headers in small letters.
-fn answered(mut stream: TcpStream, request: &str) -> String {
+/// Sends a raw request. Returns the complete response in lower case.
+fn raw_request(mut stream: TcpStream, request: &str) -> String {
     let request = request.replace('\n', "\r\n") + "\r\nConnection: close\r\n\r\n";
     stream.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    answer.to_lowercase()
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response.to_lowercase()
 }
 
 #[test]
-fn metrics_are_where_and_for_whom_they_are_configured() {
-    if skipped_on_foreign("a broker's own configuration") {
+fn metrics_use_the_configured_path_and_authentication() {
+    if skip_on_external_broker("configuring the broker") {
         return;
     }
     let broker = Broker::start_with(&[
@@ -55,40 +55,40 @@ fn metrics_are_where_and_for_whom_they_are_configured() {
     ]);
     let user = json!({"password": "p", "tags": "management"}).to_string();
     assert_eq!(
-        send(api(&broker), "PUT", "/api/users/plain", GUEST, &user).0,
+        send(api_socket(&broker), "PUT", "/api/users/plain", GUEST, &user).0,
         201
     );
     for path in ["", "/per-object", "/detailed", "/memory-breakdown"] {
         let path = format!("/watch/me{path}");
-        assert_eq!(get(scrapes(&broker), &path, None).0, 401, "{path}");
+        assert_eq!(get(metrics_socket(&broker), &path, None).0, 401, "{path}");
         assert_eq!(
-            get(scrapes(&broker), &path, Some("guest:no")).0,
+            get(metrics_socket(&broker), &path, Some("guest:no")).0,
             401,
             "{path}"
         );
-        // Who may manage may not watch.
-        let (status, said) = get(scrapes(&broker), &path, Some("plain:p"));
+        // The `management` tag does not grant access to metrics.
+        let (status, response_body) = get(metrics_socket(&broker), &path, Some("plain:p"));
         assert!(
-            status == 401 && said.contains("Not monitor user"),
-            "{path}: {said}"
+            status == 401 && response_body.contains("Not monitor user"),
+            "{path}: {response_body}"
         );
-        let (status, said) = get(scrapes(&broker), &path, GUEST);
+        let (status, response_body) = get(metrics_socket(&broker), &path, GUEST);
         assert!(
-            status == 200 && said.contains("rabbitmq_identity_info{"),
-            "{path}: {said}"
+            status == 200 && response_body.contains("rabbitmq_identity_info{"),
+            "{path}: {response_body}"
         );
     }
-    let challenge = answered(scrapes(&broker), "GET /watch/me HTTP/1.1\nHost: x");
+    let challenge = raw_request(metrics_socket(&broker), "GET /watch/me HTTP/1.1\nHost: x");
     assert!(
         challenge.contains("www-authenticate: basic realm=\"rabbitmq prometheus\""),
         "{challenge}"
     );
-    assert_eq!(get(scrapes(&broker), "/metrics", GUEST).0, 404);
+    assert_eq!(get(metrics_socket(&broker), "/metrics", GUEST).0, 404);
 }
 
 #[test]
 fn the_api_has_the_prefix_headers_and_restrictions_that_are_configured() {
-    if skipped_on_foreign("a broker's own configuration") {
+    if skip_on_external_broker("configuring the broker") {
         return;
     }
     let broker = Broker::start_with(&[
@@ -106,44 +106,51 @@ fn the_api_has_the_prefix_headers_and_restrictions_that_are_configured() {
             "true",
         ),
     ]);
-    assert_eq!(get(api(&broker), "/api/overview", GUEST).0, 404);
-    assert_eq!(get(api(&broker), "/broker/oneapi/overview", GUEST).0, 404);
-    let ask = |path: &str| {
-        let (status, body) = get(api(&broker), &format!("/broker/one/api/{path}"), GUEST);
+    assert_eq!(get(api_socket(&broker), "/api/overview", GUEST).0, 404);
+    assert_eq!(
+        get(api_socket(&broker), "/broker/oneapi/overview", GUEST).0,
+        404
+    );
+    let fetch = |path: &str| {
+        let (status, body) = get(
+            api_socket(&broker),
+            &format!("/broker/one/api/{path}"),
+            GUEST,
+        );
         assert_eq!(status, 200, "{path}: {body}");
         serde_json::from_str::<Value>(&body).unwrap()
     };
-    assert_eq!(ask("whoami")["login_session_timeout"], 30);
-    let overview = ask("overview");
+    assert_eq!(fetch("whoami")["login_session_timeout"], 30);
+    let overview = fetch("overview");
     assert!(
         overview.get("message_stats").is_none() && overview["disable_stats"] == true,
         "{overview}"
     );
     assert_eq!(overview["is_op_policy_updating_enabled"], false);
     assert_eq!(overview["contexts"][0]["path"], "/broker/one");
-    let (status, said) = get(api(&broker), "/broker/one/api/consumers", GUEST);
+    let (status, response_body) = get(api_socket(&broker), "/broker/one/api/consumers", GUEST);
     assert!(
-        status == 400 && said.contains("Stats in management UI are disabled"),
-        "{said}"
+        status == 400 && response_body.contains("Stats in management UI are disabled"),
+        "{response_body}"
     );
     let policy = json!({"pattern": "x", "definition": {"max-length": 1}}).to_string();
-    for (kind, want) in [("operator-policies", 405), ("policies", 201)] {
+    for (kind, expected) in [("operator-policies", 405), ("policies", 201)] {
         let path = format!("/broker/one/api/{kind}/%2F/p");
         assert_eq!(
-            send(api(&broker), "PUT", &path, GUEST, &policy).0,
-            want,
+            send(api_socket(&broker), "PUT", &path, GUEST, &policy).0,
+            expected,
             "{kind}"
         );
     }
 
-    let from = |origin: &str, method: &str| {
+    let request_from_origin = |origin: &str, method: &str| {
         let request = format!(
             "{method} /broker/one/api/whoami HTTP/1.1\nHost: x\nOrigin: {origin}\nAuthorization: Basic Z3Vlc3Q6Z3Vlc3Q=\n\
              Access-Control-Request-Headers: authorization"
         );
-        answered(api(&broker), &request)
+        raw_request(api_socket(&broker), &request)
     };
-    let friend = from("https://ops.example", "GET");
+    let allowed = request_from_origin("https://ops.example", "GET");
     for line in [
         "access-control-allow-origin: https://ops.example",
         "access-control-allow-credentials: true",
@@ -152,38 +159,46 @@ fn the_api_has_the_prefix_headers_and_restrictions_that_are_configured() {
         "x-content-type-options: nosniff",
         "content-security-policy: default-src 'self'",
     ] {
-        assert!(friend.contains(line), "{line} in {friend}");
+        assert!(allowed.contains(line), "{line} in {allowed}");
     }
-    assert!(!friend.contains("script-src"), "{friend}");
-    let before = from("https://ops.example", "OPTIONS");
+    assert!(!allowed.contains("script-src"), "{allowed}");
+    let preflight = request_from_origin("https://ops.example", "OPTIONS");
     for line in [
         "access-control-allow-methods: head, get, options",
         "access-control-allow-headers: authorization",
         "access-control-max-age: 120",
     ] {
-        assert!(before.contains(line), "{line} in {before}");
+        assert!(preflight.contains(line), "{line} in {preflight}");
     }
-    assert!(!from("https://evil.example", "GET").contains("access-control"));
+    assert!(!request_from_origin("https://evil.example", "GET").contains("access-control"));
 }
 
 #[test]
-fn nobody_comes_in_by_a_password_where_that_is_turned_off() {
-    if skipped_on_foreign("a broker's own configuration") {
+fn password_login_is_refused_when_basic_auth_is_disabled() {
+    if skip_on_external_broker("configuring the broker") {
         return;
     }
     let broker = Broker::start_with(&[("management.disable_basic_auth", "true")]);
-    assert_eq!(get(api(&broker), "/api/whoami", GUEST).0, 401);
+    assert_eq!(get(api_socket(&broker), "/api/whoami", GUEST).0, 401);
     let form = "username=guest&password=guest";
-    assert_eq!(send(api(&broker), "POST", "/api/login", None, form).0, 401);
     assert_eq!(
-        get(api(&broker), "/api/health/checks/is-in-service", None).0,
+        send(api_socket(&broker), "POST", "/api/login", None, form).0,
+        401
+    );
+    assert_eq!(
+        get(
+            api_socket(&broker),
+            "/api/health/checks/is-in-service",
+            None
+        )
+        .0,
         200
     );
 }
 
 #[test]
-fn tags_files_and_the_size_a_cluster_should_have_are_told() {
-    if skipped_on_foreign("a broker's own configuration") {
+fn api_reports_tags_config_files_and_target_cluster_size() {
+    if skip_on_external_broker("configuring the broker") {
         return;
     }
     let broker = Broker::start_with(&[
@@ -191,35 +206,39 @@ fn tags_files_and_the_size_a_cluster_should_have_are_told() {
         ("node_tags.rack", "7"),
         ("cluster_formation.target_cluster_size_hint", "3"),
     ]);
-    let overview = asked(&broker, "overview");
+    let overview = api_get(&broker, "overview");
     assert_eq!(overview["cluster_tags"], json!({"region": "north"}));
     assert_eq!(overview["node_tags"], json!({"rack": "7"}));
-    let node = asked(&broker, "nodes")[0].clone();
+    let node = api_get(&broker, "nodes")[0].clone();
     let files = node["config_files"].to_string();
     assert!(files.contains("test.conf"), "{files}");
-    // What a load balancer asks that was told nothing but the port.
-    let (status, page) = get(api(&broker), "/", None);
+    // The requests of a load balancer that is configured with only the port.
+    let (status, page) = get(api_socket(&broker), "/", None);
     assert_eq!(status, 200);
     assert!(page.contains("main.js"), "{page}");
-    assert_eq!(request(api(&broker), "OPTIONS", "/", None).0, 200);
-    // Asked without credentials by whoever waits for a start.
-    let (status, said) = get(
-        api(&broker),
+    assert_eq!(request(api_socket(&broker), "OPTIONS", "/", None).0, 200);
+    // Startup probes call this without credentials.
+    let (status, response_body) = get(
+        api_socket(&broker),
         "/api/health/checks/reached-target-cluster-size",
         None,
     );
-    let said: Value = serde_json::from_str(&said).unwrap();
-    assert_eq!((status, &said["status"]), (503, &json!("failed")), "{said}");
+    let response_body: Value = serde_json::from_str(&response_body).unwrap();
     assert_eq!(
-        (&said["online"], &said["target"]),
+        (status, &response_body["status"]),
+        (503, &json!("failed")),
+        "{response_body}"
+    );
+    assert_eq!(
+        (&response_body["online"], &response_body["target"]),
         (&json!(1), &json!(3)),
-        "{said}"
+        "{response_body}"
     );
 }
 
 #[test]
-fn certificates_that_end_soon_fail_the_check_with_their_listener_and_file() {
-    if skipped_on_foreign("TLS of a broker's own") {
+fn expiring_certificates_fail_the_check_with_their_listener_and_file() {
+    if skip_on_external_broker("configuring TLS") {
         return;
     }
     let certificates = Certificates::new();
@@ -229,48 +248,55 @@ fn certificates_that_end_soon_fail_the_check_with_their_listener_and_file() {
     let settings: Vec<(&str, &str)> = settings.iter().map(|(a, b)| (&**a, &**b)).collect();
     let broker = Broker::start_with(&settings);
     let path = "/api/health/checks/certificate-expiration";
-    assert_eq!(get(api(&broker), &format!("{path}/1/days"), GUEST).0, 200);
-    // Longer than any certificate of the tests is good for.
-    let (status, said) = get(api(&broker), &format!("{path}/5000/years"), GUEST);
-    let said: Value = serde_json::from_str(&said).unwrap();
-    assert_eq!((status, &said["status"]), (503, &json!("failed")), "{said}");
-    let expired = said["expired"].as_array().unwrap();
+    assert_eq!(
+        get(api_socket(&broker), &format!("{path}/1/days"), GUEST).0,
+        200
+    );
+    // Longer than the validity of any test certificate.
+    let (status, response_body) = get(api_socket(&broker), &format!("{path}/5000/years"), GUEST);
+    let response_body: Value = serde_json::from_str(&response_body).unwrap();
+    assert_eq!(
+        (status, &response_body["status"]),
+        (503, &json!("failed")),
+        "{response_body}"
+    );
+    let expired = response_body["expired"].as_array().unwrap();
     let [one] = &expired[..] else {
-        panic!("{said}")
+        panic!("{response_body}")
     };
     assert_eq!(
         (&one["protocol"], &one["port"]),
         (&json!("amqp/ssl"), &json!(amqp)),
-        "{said}"
+        "{response_body}"
     );
     let file = certificates.path("server.pem").display().to_string();
-    assert_eq!(one["certfile"], json!(file), "{said}");
+    assert_eq!(one["certfile"], json!(file), "{response_body}");
     for key in ["certfile_expires_on", "cacertfile_expires_on"] {
         let ends = one[key].as_array().unwrap();
         assert!(
             ends.len() == 1 && ends[0].as_str().unwrap().len() == 19,
-            "{key}: {said}"
+            "{key}: {response_body}"
         );
     }
 }
 
 #[test]
-fn a_key_press_stops_no_broker() {
-    if skipped_on_foreign("signals") {
+fn terminal_signals_do_not_stop_the_broker() {
+    if skip_on_external_broker("signals") {
         return;
     }
     let mut broker = Broker::start();
     for name in ["TSTP", "WINCH"] {
         broker.signal(name);
-        assert_eq!(asked(&broker, "whoami")["name"], "guest", "after {name}");
+        assert_eq!(api_get(&broker, "whoami")["name"], "guest", "after {name}");
     }
     broker.stop();
 }
 
-/// What people and their log collectors look for, as RabbitMQ writes it.
+/// Operators and log collectors search for these texts, so they must match RabbitMQ's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connections_life_is_in_the_log_in_rabbitmqs_words() {
-    if skipped_on_foreign("the log") {
+    if skip_on_external_broker("the log") {
         return;
     }
     let broker = Broker::start();
@@ -283,15 +309,18 @@ async fn a_connections_life_is_in_the_log_in_rabbitmqs_words() {
             .await
             .is_err()
     );
-    let words = [
+    let expected_texts = [
         "has a client-provided name: hare-1",
         "user 'guest' authenticated and granted access to vhost '/'",
         "closing AMQP connection (",
         "PLAIN login refused: user 'guest' - invalid credentials",
     ];
-    let log = eventually(PATIENCE, || {
+    let log = eventually(RESPONSE_TIMEOUT, || {
         let log = broker.log();
-        words.iter().all(|words| log.contains(words)).then_some(log)
+        expected_texts
+            .iter()
+            .all(|expected_texts| log.contains(expected_texts))
+            .then_some(log)
     });
     assert!(!log.contains("secret-word"), "{log}");
     for line in log
@@ -308,14 +337,14 @@ async fn a_connections_life_is_in_the_log_in_rabbitmqs_words() {
 }
 
 #[test]
-fn no_more_vhosts_are_made_than_are_configured() {
-    if skipped_on_foreign("a broker's own configuration") {
+fn vhost_max_limits_the_number_of_vhosts() {
+    if skip_on_external_broker("configuring the broker") {
         return;
     }
     let broker = Broker::start_with(&[("vhost_max", "2")]);
     let put = |name: &str| {
         send(
-            api(&broker),
+            api_socket(&broker),
             "PUT",
             &format!("/api/vhosts/{name}"),
             GUEST,
@@ -324,29 +353,35 @@ fn no_more_vhosts_are_made_than_are_configured() {
         .0
     };
     assert_eq!((put("a"), put("a"), put("%2F")), (201, 204, 204));
-    let (status, said) = send(api(&broker), "PUT", "/api/vhosts/b", GUEST, "");
+    let (status, response_body) = send(api_socket(&broker), "PUT", "/api/vhosts/b", GUEST, "");
     assert!(
-        status == 400 && said.contains("vhost limit of 2 is reached"),
-        "{said}"
+        status == 400 && response_body.contains("vhost limit of 2 is reached"),
+        "{response_body}"
     );
     let more = json!({"vhosts": [{"name": "a"}, {"name": "c"}]}).to_string();
-    let (status, said) = send(api(&broker), "POST", "/api/definitions", GUEST, &more);
-    assert!(
-        status == 400 && said.contains("vhost limit of 2 is reached"),
-        "{said}"
+    let (status, response_body) = send(
+        api_socket(&broker),
+        "POST",
+        "/api/definitions",
+        GUEST,
+        &more,
     );
-    assert_eq!(asked(&broker, "vhosts").as_array().unwrap().len(), 2);
+    assert!(
+        status == 400 && response_body.contains("vhost limit of 2 is reached"),
+        "{response_body}"
+    );
+    assert_eq!(api_get(&broker, "vhosts").as_array().unwrap().len(), 2);
 }
 
-/// Three nodes: what is asked of one about another is the other's, and the cluster is complete while all of them run.
+/// On three nodes, a request about another node returns that node's data, and the size check passes only while all of them run.
 #[test]
-fn any_node_tells_of_another_and_of_the_size_of_the_cluster() {
-    if skipped_on_foreign("a cluster of ours") {
+fn any_node_reports_on_other_nodes_and_the_cluster_size() {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
-    let mut cluster = TestCluster::new(&Shape {
+    let mut cluster = TestCluster::new(&ClusterSpec {
         settings: vec![("cluster_formation.target_cluster_size_hint", "3".to_owned())],
-        ..Shape::default()
+        ..ClusterSpec::default()
     });
     cluster.start_all();
     let hosts: Vec<String> = (0..3)
@@ -358,18 +393,18 @@ fn any_node_tells_of_another_and_of_the_size_of_the_cluster() {
         .collect();
     let web = |node: usize| {
         let stream = TcpStream::connect((&*hosts[node], 15672)).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
         stream
     };
-    let ask = |node: usize, path: &str| get(web(node), &format!("/api/{path}"), GUEST);
+    let fetch = |node: usize, path: &str| get(web(node), &format!("/api/{path}"), GUEST);
     for _ in 0..3 {
-        assert_eq!(ask(2, "whoami").0, 200);
+        assert_eq!(fetch(2, "whoami").0, 200);
     }
     let names: Vec<String> = (0..3).map(|node| cluster.name(node).to_owned()).collect();
     let attempts = |of: usize| {
-        let (status, said) = ask(0, &format!("auth/attempts/{}", names[of]));
-        assert_eq!(status, 200, "{said}");
-        let rows: Vec<Value> = serde_json::from_str(&said).unwrap();
+        let (status, response_body) = fetch(0, &format!("auth/attempts/{}", names[of]));
+        assert_eq!(status, 200, "{response_body}");
+        let rows: Vec<Value> = serde_json::from_str(&response_body).unwrap();
         let http = rows.iter().find(|row| row["protocol"] == "http").unwrap();
         http["auth_attempts_succeeded"].as_u64().unwrap()
     };
@@ -377,35 +412,35 @@ fn any_node_tells_of_another_and_of_the_size_of_the_cluster() {
     let reset = format!("/api/auth/attempts/{}", names[2]);
     assert_eq!(send(web(0), "DELETE", &reset, GUEST, "").0, 204);
     assert_eq!(attempts(2), 0);
-    let called: Vec<String> = (0..3).map(|node| ask(node, "cluster-name").1).collect();
+    let cluster_names: Vec<String> = (0..3).map(|node| fetch(node, "cluster-name").1).collect();
     assert!(
-        called
+        cluster_names
             .iter()
-            .all(|name| *name == called[0] && name.contains("rabbit@")),
-        "{called:?}"
+            .all(|name| *name == cluster_names[0] && name.contains("rabbit@")),
+        "{cluster_names:?}"
     );
-    let size = || ask(0, "health/checks/reached-target-cluster-size");
-    eventually(PATIENCE, || (size().0 == 200).then_some(()));
+    let size = || fetch(0, "health/checks/reached-target-cluster-size");
+    eventually(RESPONSE_TIMEOUT, || (size().0 == 200).then_some(()));
     cluster.kill(1);
-    let said = eventually(PATIENCE, || {
-        let (status, said) = size();
-        (status == 503).then_some(said)
+    let response_body = eventually(RESPONSE_TIMEOUT, || {
+        let (status, response_body) = size();
+        (status == 503).then_some(response_body)
     });
-    let said: Value = serde_json::from_str(&said).unwrap();
+    let response_body: Value = serde_json::from_str(&response_body).unwrap();
     assert_eq!(
-        (&said["online"], &said["target"]),
+        (&response_body["online"], &response_body["target"]),
         (&json!(2), &json!(3)),
-        "{said}"
+        "{response_body}"
     );
 }
 
 #[test]
-fn shovels_make_no_queues_where_that_is_configured_and_their_definitions_do_not_say_otherwise() {
-    if skipped_on_foreign("a broker's own configuration") {
+fn predeclared_setting_stops_shovels_declaring_queues_unless_overridden() {
+    if skip_on_external_broker("configuring the broker") {
         return;
     }
     let broker = Broker::start_with(&[("shovel.topology.predeclared", "true")]);
-    let defined = |name: &str, more: Value| {
+    let define_shovel = |name: &str, more: Value| {
         let mut value = json!({
             "src-uri": "amqp://", "dest-uri": "amqp://", "src-queue": name, "dest-queue": name,
         });
@@ -415,29 +450,29 @@ fn shovels_make_no_queues_where_that_is_configured_and_their_definitions_do_not_
             .extend(more.as_object().unwrap().clone());
         let path = format!("/api/parameters/shovel/%2F/{name}");
         let body = json!({"value": value}).to_string();
-        assert_eq!(send(api(&broker), "PUT", &path, GUEST, &body).0, 201);
-        eventually(PATIENCE, || {
-            let all = asked(&broker, "shovels");
+        assert_eq!(send(api_socket(&broker), "PUT", &path, GUEST, &body).0, 201);
+        eventually(RESPONSE_TIMEOUT, || {
+            let all = api_get(&broker, "shovels");
             let row = all.as_array()?.iter().find(|row| row["name"] == name)?;
             (row["state"] != "starting").then(|| row.clone())
         })
     };
-    let row = defined("silent", json!({}));
+    let row = define_shovel("silent", json!({}));
     assert_eq!(row["reason"], "NOT_FOUND - no queue 'silent' in vhost '/'");
-    let says = json!({"src-predeclared": false, "dest-predeclared": false});
-    assert_eq!(defined("says", says)["state"], "running");
+    let overrides = json!({"src-predeclared": false, "dest-predeclared": false});
+    assert_eq!(define_shovel("says", overrides)["state"], "running");
 }
 
 #[test]
-fn new_passwords_are_hashed_and_as_long_as_configured() {
-    if skipped_on_foreign("a broker's own configuration") {
+fn new_passwords_use_the_configured_hash_and_validator() {
+    if skip_on_external_broker("configuring the broker") {
         return;
     }
     let put = |broker: &Broker, password: &str| {
         let body = json!({"password": password, "tags": "management"}).to_string();
-        send(api(broker), "PUT", "/api/users/hare", GUEST, &body)
+        send(api_socket(broker), "PUT", "/api/users/hare", GUEST, &body)
     };
-    let long = Broker::start_with(&[
+    let length_checked = Broker::start_with(&[
         ("password_hashing_module", "rabbit_password_hashing_sha512"),
         (
             "credential_validator.validation_backend",
@@ -445,18 +480,26 @@ fn new_passwords_are_hashed_and_as_long_as_configured() {
         ),
         ("credential_validator.min_length", "8"),
     ]);
-    let (status, said) = put(&long, "1234567");
+    let (status, response_body) = put(&length_checked, "1234567");
     assert!(
-        status == 400 && said.contains("minimum required password length: 8"),
-        "{said}"
+        status == 400 && response_body.contains("minimum required password length: 8"),
+        "{response_body}"
     );
-    assert_eq!(put(&long, "12345678").0, 201);
+    assert_eq!(put(&length_checked, "12345678").0, 201);
     assert_eq!(
-        asked(&long, "users/hare")["hashing_algorithm"],
+        api_get(&length_checked, "users/hare")["hashing_algorithm"],
         "rabbit_password_hashing_sha512"
     );
-    assert_eq!(get(api(&long), "/api/whoami", Some("hare:12345678")).0, 200);
-    let like = Broker::start_with(&[
+    assert_eq!(
+        get(
+            api_socket(&length_checked),
+            "/api/whoami",
+            Some("hare:12345678")
+        )
+        .0,
+        200
+    );
+    let regexp_checked = Broker::start_with(&[
         (
             "credential_validator.validation_backend",
             "rabbit_credential_validator_password_regexp",
@@ -464,15 +507,15 @@ fn new_passwords_are_hashed_and_as_long_as_configured() {
         ("credential_validator.regexp", "^(?=.*[0-9])(?=.*[a-z]).{4}"),
     ]);
     for (password, status) in [("abcde", 400), ("12345", 400), ("a1b2", 201)] {
-        assert_eq!(put(&like, password).0, status, "{password}");
+        assert_eq!(put(&regexp_checked, password).0, status, "{password}");
     }
 }
 
-/// Spans that are posted to a collector on this machine, as they come.
-fn collector() -> (u16, mpsc::Receiver<Value>) {
+/// Starts an OTLP collector on localhost. Returns its port and a receiver of the posted spans.
+fn start_collector() -> (u16, mpsc::Receiver<Value>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = BufReader::new(stream.unwrap());
@@ -485,33 +528,33 @@ fn collector() -> (u16, mpsc::Receiver<Value>) {
             }
             let mut body = vec![0; length];
             stream.read_exact(&mut body).unwrap();
-            let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
-            stream.get_mut().write_all(answer).unwrap();
+            let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
+            stream.get_mut().write_all(response).unwrap();
             let body: Value = serde_json::from_slice(&body).unwrap();
             let resource = &body["resourceSpans"][0];
             let service = &resource["resource"]["attributes"][0]["value"]["stringValue"];
             assert_eq!(service, "leveret");
             let spans = resource["scopeSpans"][0]["spans"].as_array().unwrap();
-            if spans.iter().any(|span| tell.send(span.clone()).is_err()) {
+            if spans.iter().any(|span| sender.send(span.clone()).is_err()) {
                 return;
             }
         }
     });
-    (port, told)
+    (port, receiver)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_collector_is_told_of_traced_messages() {
-    if skipped_on_foreign("a broker's own configuration") {
+    if skip_on_external_broker("configuring the broker") {
         return;
     }
-    let (port, spans) = collector();
+    let (port, spans) = start_collector();
     let endpoint = format!("http://127.0.0.1:{port}");
     let broker = Broker::start_with(&[("leveret.otlp.endpoint", &endpoint)]);
     let mut arguments = FieldTable::default();
     arguments.insert("x-trace".into(), AMQPValue::Boolean(true));
     let connection = crate::common::connect(broker.url()).await;
-    let channel = crate::common::declared(&connection, "told", arguments).await;
+    let channel = crate::common::channel_with_queue(&connection, "told", arguments).await;
     let mut headers = FieldTable::default();
     let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     headers.insert("traceparent".into(), AMQPValue::LongString(parent.into()));
@@ -523,7 +566,7 @@ async fn a_collector_is_told_of_traced_messages() {
     let got = got.await.unwrap().unwrap();
     got.delivery.ack(BasicAckOptions::default()).await.unwrap();
     for (name, kind) in [("publish told", 4), ("process told", 5)] {
-        let span = spans.recv_timeout(PATIENCE).unwrap();
+        let span = spans.recv_timeout(RESPONSE_TIMEOUT).unwrap();
         assert_eq!((&span["name"], &span["kind"]), (&json!(name), &json!(kind)));
         assert_eq!(span["traceId"], "0af7651916cd43dd8448eb211c80319c");
         assert_eq!(span["parentSpanId"], "b7ad6b7169203331");

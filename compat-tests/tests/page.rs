@@ -1,19 +1,22 @@
-//! The management page: its code is linted, its types are checked, and it is tried in a real browser against real brokers.
+//! The management page: lints and type-checks its code, and tests it in a real browser against real brokers.
 //!
-//! The tests themselves are in `compat-tests/page`, a file for each page.
+//! The browser tests are in `compat-tests/page`, one file for each page.
 
 use std::panic::catch_unwind;
 use std::process::Command;
 
-use compat_tests::suite::{Format, apt, folder, have, installed, once, play, run, say};
-use compat_tests::{Stage, alone, binary};
+use compat_tests::suite::{
+    OutputFormat, install_dir, install_once, notice, require_apt_packages, require_tool, run,
+    run_suite, source_dir,
+};
+use compat_tests::{TestNode, binary, run_isolated};
 
 const SUITE: &str = "page";
-/// What the newest of its tools needs.
-const NODE: &str = "const [major, minor] = process.versions.node.split('.').map(Number); \
+/// Checks for the Node.js version that the tools need.
+const NODE_VERSION_CHECK: &str = "const [major, minor] = process.versions.node.split('.').map(Number); \
     process.exit(major > 20 || (major === 20 && minor >= 19) ? 0 : 1)";
-/// Whether there is a browser, without windows, which is half the work, or any, and can show a page here.
-const BROWSER: [&str; 3] = [
+/// Checks that a browser can render a page. The headless shell is preferred, because it is half as expensive.
+const BROWSER_PROBE: [&str; 3] = [
     "sh",
     "-c",
     "for browser in chromium-headless-shell chromium; do \
@@ -21,66 +24,67 @@ const BROWSER: [&str; 3] = [
     done; exit 1",
 ];
 
-fn npm(words: &str) -> Command {
+fn npm(args: &str) -> Command {
     let mut command = Command::new("npm");
-    command.args(words.split(' ')).current_dir(folder(SUITE));
+    command.args(args.split(' ')).current_dir(source_dir(SUITE));
     command
 }
 
-/// Its tools, from their lock file.
-fn tools() -> bool {
-    if !have(SUITE, &["npm", "--version"]) || !have(SUITE, &["node", "-e", NODE]) {
+/// Installs the tools from the lock file. Returns false if Node.js is missing or too old.
+fn install_tools() -> bool {
+    if !require_tool(SUITE, &["npm", "--version"])
+        || !require_tool(SUITE, &["node", "-e", NODE_VERSION_CHECK])
+    {
         return false;
     }
     let install = npm("ci --ignore-scripts --no-audit --no-fund --silent");
-    let made = folder(SUITE).join("node_modules");
-    once(SUITE, &["package-lock.json"], &made, &mut [install]);
+    let node_modules = source_dir(SUITE).join("node_modules");
+    install_once(SUITE, &["package-lock.json"], &node_modules, &mut [install]);
     true
 }
 
 #[test]
-fn its_code_is_clean_and_its_types_are_right() {
-    if !tools() {
+fn page_code_passes_lint_and_type_checks() {
+    if !install_tools() {
         return;
     }
     for script in ["lint", "types"] {
-        // Output is written to a file of the process: the other test has its own folder.
-        let scratch = installed(&format!("{SUITE}-{script}"));
-        let (good, text) = run(&scratch, npm(&format!("run --silent {script}")));
-        assert!(good, "npm run {script}:\n{text}");
+        // Use a separate directory for each script's output file.
+        let scratch = install_dir(&format!("{SUITE}-{script}"));
+        let (succeeded, text) = run(&scratch, npm(&format!("run --silent {script}")));
+        assert!(succeeded, "npm run {script}:\n{text}");
     }
 }
 
-/// Two halves, each with a broker and a browser of its own: one waits while the other works.
+/// Runs one half of the browser tests with its own broker and browser, so that the two halves can overlap.
 ///
-/// A browser is a large program of others, and was seen to fail by itself on machines that were busy: what fails has one more try,
-/// and says so.
-fn in_a_browser(part: &str, test: &str) {
-    if !tools() || !apt(SUITE, &["chromium-headless-shell"], &BROWSER) || alone(test) {
+/// The browser sometimes fails by itself on a busy host, so a failed run is reported and retried once.
+fn run_in_browser(part: &str, test: &str) {
+    if !install_tools()
+        || !require_apt_packages(SUITE, &["chromium-headless-shell"], &BROWSER_PROBE)
+        || run_isolated(test)
+    {
         return;
     }
-    let play = || {
-        let stage = Stage::start(&[]);
+    let run_once = || {
+        let node = TestNode::start(&[]);
         let mut tests = npm("test --silent");
-        // Some start nodes of their own, to stop them.
+        // Some tests start their own nodes in order to stop them.
         tests.env("LEVERET_BIN", binary()).env("PAGE_PART", part);
-        play(&stage, SUITE, Format::Tap, tests);
+        run_suite(&node, SUITE, OutputFormat::Tap, tests);
     };
-    if catch_unwind(play).is_err() {
-        say(&format!("{test}: failed, and is tried once more"));
-        play();
+    if catch_unwind(run_once).is_err() {
+        notice(&format!("{test}: failed; retrying once"));
+        run_once();
     }
 }
 
 #[test]
-fn half_of_the_pages_do_what_they_say_in_a_browser() {
-    in_a_browser(
-        "1/2",
-        "page::half_of_the_pages_do_what_they_say_in_a_browser",
-    );
+fn first_half_of_the_browser_tests_passes() {
+    run_in_browser("1/2", "page::first_half_of_the_browser_tests_passes");
 }
 
 #[test]
-fn the_other_half_does_too() {
-    in_a_browser("2/2", "page::the_other_half_does_too");
+fn second_half_of_the_browser_tests_passes() {
+    run_in_browser("2/2", "page::second_half_of_the_browser_tests_passes");
 }

@@ -1,23 +1,23 @@
-//! A real Prometheus scrapes brokers and answers what RabbitMQ's dashboards ask. Skipped, and said so, where there is no
-//! `prometheus` to run; three nodes with `COMPAT_PROMETHEUS_NODES=3`.
+//! A real Prometheus scrapes the brokers and runs the queries of RabbitMQ's dashboards. The test is skipped with a message if `prometheus`
+//! is not installed. `COMPAT_PROMETHEUS_NODES=3` runs it on three nodes.
 
 use std::process::Command;
 
-use compat_tests::cluster::{Shape, TestCluster};
-use compat_tests::suite::{have, python};
+use compat_tests::cluster::{ClusterSpec, TestCluster};
+use compat_tests::suite::{python, require_tool};
 use compat_tests::{Broker, suite_dir};
 
 fn dashboards_have_data(amqp: &str, metrics: &[String]) {
     let Some(python) = python("python") else {
         return;
     };
-    let mut asked = Command::new(python);
-    asked
+    let mut command = Command::new(python);
+    command
         .arg(suite_dir().join("clients/python/dashboards.py"))
         .arg(amqp)
         .args(metrics)
         .env("PYTHONDONTWRITEBYTECODE", "1");
-    let output = asked.output().expect("python runs");
+    let output = command.output().expect("python runs");
     let text = String::from_utf8_lossy(&output.stdout);
     println!("{text}{}", String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "queries without data, see above");
@@ -25,11 +25,11 @@ fn dashboards_have_data(amqp: &str, metrics: &[String]) {
 
 #[test]
 fn every_query_of_the_dashboards_has_data_in_a_real_prometheus() {
-    if !have("dashboards", &["prometheus", "--version"]) {
+    if !require_tool("dashboards", &["prometheus", "--version"]) {
         return;
     }
     if std::env::var("COMPAT_PROMETHEUS_NODES").as_deref() == Ok("3") {
-        let mut nodes = TestCluster::new(&Shape::default());
+        let mut nodes = TestCluster::new(&ClusterSpec::default());
         nodes.start_all();
         let host = |node: usize| {
             let url = nodes.url(node);

@@ -1,9 +1,9 @@
-//! pika and aio-pika: pytest does the asking, this makes its environment and reads its verdict.
+//! pika and aio-pika. The tests are in pytest; this file prepares their environment and reads the results.
 
 use std::process::Command;
 
-use compat_tests::suite::{folder, installed, pytest, python, run};
-use compat_tests::{Settings, Stage};
+use compat_tests::suite::{install_dir, pytest, python, run, source_dir};
+use compat_tests::{Settings, TestNode};
 
 const SETTINGS: Settings<'static> = &[
     ("max_message_size", "16777216"),
@@ -18,7 +18,7 @@ const SETTINGS: Settings<'static> = &[
 
 #[test]
 fn every_python_client_test_passes() {
-    pytest(&Stage::start(SETTINGS), "python", &[]);
+    pytest(&TestNode::start(SETTINGS), "python", &[]);
 }
 
 #[test]
@@ -27,9 +27,9 @@ fn the_python_of_all_suites_passes_its_lints() {
         return;
     };
     let mut ruff = Command::new(python);
-    // A fixture that is imported looks unused, and redefined by who asks for it.
-    let words = "-m ruff check --no-cache --isolated --select E9,F --ignore F401,F541,F811";
-    ruff.args(words.split(' ')).arg(folder("clients"));
-    let (good, text) = run(&installed("python"), ruff);
-    assert!(good, "{text}");
+    // An imported pytest fixture looks unused, and looks redefined by the tests that use it.
+    let args = "-m ruff check --no-cache --isolated --select E9,F --ignore F401,F541,F811";
+    ruff.args(args.split(' ')).arg(source_dir("clients"));
+    let (succeeded, text) = run(&install_dir("python"), ruff);
+    assert!(succeeded, "{text}");
 }

@@ -16,22 +16,24 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backup::{download, restored};
-use crate::common::{PATIENCE, cmq, connect, declared, persistent, sqs, web};
+use crate::backup::{download, restore_and_start};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, cmq, connect, persistent, sqs, web};
 use compat_tests::cluster::TestCluster;
 use compat_tests::history::History;
-use compat_tests::{Broker, Settings, binary, eventually_async, skipped_on_foreign, workspace_dir};
+use compat_tests::{
+    Broker, Settings, binary, eventually_async, skip_on_external_broker, workspace_dir,
+};
 use lapin::BasicProperties;
 use lapin::options::{
     BasicAckOptions, BasicConsumeOptions, BasicGetOptions, BasicNackOptions, BasicPublishOptions,
     BasicQosOptions, ConfirmSelectOptions, QueueDeclareOptions,
 };
 use lapin::types::{AMQPValue, FieldTable};
-use load::{Load, Plan, declare, drain};
+use load::{Load, LoadPlan, declare, drain};
 use serde_json::{Value, json};
 
 const MESSAGES: usize = 30;
-/// Of each queue, delivered once and given back.
+/// The number of messages in each queue that are delivered once and requeued.
 const RETURNED: usize = 5;
 /// Queues by name, with their arguments; each gets [`MESSAGES`] through the exchange `stock`.
 const QUEUES: [(&str, &str); 5] = [
@@ -44,8 +46,8 @@ const QUEUES: [(&str, &str); 5] = [
     ("many parts", r#"{"x-parts": 3}"#),
     ("stream", r#"{"x-queue-type": "stream"}"#),
 ];
-/// What must be in the definitions as it was.
-const KINDS: [&str; 8] = [
+/// The kinds of definitions that must be unchanged.
+const DEFINITION_KINDS: [&str; 8] = [
     "users",
     "vhosts",
     "permissions",
@@ -55,24 +57,25 @@ const KINDS: [&str; 8] = [
     "exchanges",
     "bindings",
 ];
-/// Small files, so that the folder packs well.
-const SMALL: Settings<'static> = &[("leveret.segment_size", "1MiB")];
+/// Small files, so that the fixture compresses well.
+const SMALL_SEGMENTS: Settings<'static> = &[("leveret.segment_size", "1MiB")];
 
 fn api(broker: &Broker, method: &str, path: &str, body: &Value) -> String {
     let url = broker.management_url();
     let port = url.trim_end_matches('/').rsplit(':').next().unwrap();
-    let stream = web::plain(port.parse().unwrap());
-    let (status, answer) = web::send(stream, method, path, Some("guest:guest"), &body.to_string());
+    let stream = web::connect_tcp(port.parse().unwrap());
+    let (status, response) =
+        web::send(stream, method, path, Some("guest:guest"), &body.to_string());
     assert!(
         (200..300).contains(&status),
-        "{method} {path}: {status} {answer}"
+        "{method} {path}: {status} {response}"
     );
-    answer
+    response
 }
 
 fn definitions(broker: &Broker) -> Value {
     let text = api(broker, "GET", "/api/definitions", &json!(""));
-    // The body comes in chunks or whole; the object is what counts.
+    // The body may be chunked, so extract the JSON object.
     let (from, to) = (text.find('{').unwrap(), text.rfind('}').unwrap());
     serde_json::from_str(&text[from..=to]).unwrap()
 }
@@ -84,15 +87,15 @@ fn priority(queue: &str, number: usize) -> u8 {
     }
 }
 
-/// Bodies of a queue in the order in which they come out.
-fn order(queue: &str) -> Vec<String> {
+/// The bodies of a queue in delivery order.
+fn expected_order(queue: &str) -> Vec<String> {
     let mut numbers: Vec<usize> = (0..MESSAGES).collect();
     numbers.sort_by_key(|number| std::cmp::Reverse(priority(queue, *number)));
     let body = |number| format!("{queue} {number}");
     numbers.into_iter().map(body).collect()
 }
 
-fn describe(broker: &Broker) {
+fn create_definitions(broker: &Broker) {
     let put = |path: &str, body: Value| drop(api(broker, "PUT", path, &body));
     put(
         "/api/users/ann",
@@ -183,7 +186,7 @@ async fn fill(broker: &Broker) {
     connection.close(200, "".into()).await.unwrap();
 }
 
-async fn read(broker: &Broker) {
+async fn assert_messages(broker: &Broker) {
     let connection = connect(broker.url()).await;
     for (queue, _) in QUEUES {
         let channel = connection.create_channel().await.unwrap();
@@ -204,7 +207,7 @@ async fn read(broker: &Broker) {
         let mut got = Vec::new();
         while got.len() < MESSAGES {
             let delivery = futures_util::StreamExt::next(&mut deliveries);
-            let delivery = tokio::time::timeout(PATIENCE, delivery).await;
+            let delivery = tokio::time::timeout(RESPONSE_TIMEOUT, delivery).await;
             let delivery = delivery.unwrap_or_else(|_| panic!("{queue}: {got:?}"));
             let delivery = delivery.unwrap().unwrap();
             let returned = got.len() < RETURNED && !["stream", "many parts"].contains(&queue);
@@ -218,10 +221,10 @@ async fn read(broker: &Broker) {
             delivery.ack(BasicAckOptions::default()).await.unwrap();
         }
         if queue == "many parts" {
-            // Order holds within a part.
+            // Order holds only within a partition.
             got.sort_by_key(|body| body.rsplit(' ').next().unwrap().parse::<u32>().unwrap());
         }
-        assert_eq!(got, order(queue));
+        assert_eq!(got, expected_order(queue));
     }
 }
 
@@ -275,7 +278,7 @@ async fn publish_mixed(channel: &lapin::Channel, queue: &str) {
     }
 }
 
-/// Acknowledges, requeues and rejects deliveries in turn until the queue falls silent, and closes the channel with one unsettled.
+/// Acknowledges, requeues and rejects deliveries until no more arrive, and closes the channel with one unsettled.
 async fn consume_mixed(channel: lapin::Channel, queue: &str) {
     channel.basic_qos(2, Default::default()).await.unwrap();
     let consumer = channel.basic_consume(
@@ -285,14 +288,14 @@ async fn consume_mixed(channel: lapin::Channel, queue: &str) {
         Default::default(),
     );
     let mut deliveries = consumer.await.unwrap();
-    for turn in 0..14 {
+    for step in 0..14 {
         let next = futures_util::StreamExt::next(&mut deliveries);
         let Ok(Some(Ok(delivery))) = tokio::time::timeout(Duration::from_millis(1500), next).await
         else {
             break;
         };
         let reject = |requeue| delivery.reject(lapin::options::BasicRejectOptions { requeue });
-        match turn {
+        match step {
             1 => continue,
             2 | 3 | 5 => reject(true).await,
             4 => reject(false).await,
@@ -307,7 +310,7 @@ async fn consume_mixed(channel: lapin::Channel, queue: &str) {
 async fn exercise(broker: &Broker) {
     api(broker, "PUT", "/api/feature-flags/all/enable", &json!({}));
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, "dead", FieldTable::default()).await;
+    let channel = channel_with_queue(&connection, "dead", FieldTable::default()).await;
     for (queue, arguments) in RULES {
         let arguments: Value = serde_json::from_str(arguments).unwrap();
         let declaration = json!({"durable": true, "arguments": arguments});
@@ -338,20 +341,20 @@ async fn exercise(broker: &Broker) {
     api(broker, "DELETE", "/api/queues/%2F/single", &json!(""));
     connection.close(200, "".into()).await.unwrap();
 
-    let key = cmq::Key::make(broker.management_url().trim_start_matches("http://"));
+    let key = cmq::AccessKey::create(broker.management_url().trim_start_matches("http://"));
     let url = broker.http_url();
-    let ask = |action, more: &[(&str, &str)]| {
-        sqs::ask(&key, url.trim_start_matches("http://"), action, more).expect(action)
+    let sqs_call = |action, params: &[(&str, &str)]| {
+        sqs::try_call(&key, url.trim_start_matches("http://"), action, params).expect(action)
     };
     let fifo = [
         ("QueueName", "orders.fifo"),
         ("Attribute.1.Name", "FifoQueue"),
         ("Attribute.1.Value", "true"),
     ];
-    let created = ask("CreateQueue", &fifo);
+    let created = sqs_call("CreateQueue", &fifo);
     let queue = ("QueueUrl", sqs::text_of(&created, "QueueUrl").unwrap());
     for id in ["1", "2", "1", "3"] {
-        ask(
+        sqs_call(
             "SendMessage",
             &[
                 queue,
@@ -361,18 +364,21 @@ async fn exercise(broker: &Broker) {
             ],
         );
     }
-    for (action, more) in [
+    for (action, params) in [
         ("DeleteMessage", None),
         ("ChangeMessageVisibility", Some(("VisibilityTimeout", "0"))),
     ] {
-        let received = ask("ReceiveMessage", &[queue]);
+        let received = sqs_call("ReceiveMessage", &[queue]);
         let receipt = (
             "ReceiptHandle",
             sqs::text_of(&received, "ReceiptHandle").unwrap(),
         );
-        ask(
+        sqs_call(
             action,
-            &[queue, receipt].into_iter().chain(more).collect::<Vec<_>>(),
+            &[queue, receipt]
+                .into_iter()
+                .chain(params)
+                .collect::<Vec<_>>(),
         );
     }
 }
@@ -385,22 +391,22 @@ fn fixtures() -> PathBuf {
     workspace_dir().join("compat-tests/fixtures/released")
 }
 
-fn tar(words: &[&str], folder: &Path) {
-    let done = Command::new("tar").args(words).current_dir(folder).status();
+fn tar(args: &[&str], dir: &Path) {
+    let done = Command::new("tar").args(args).current_dir(dir).status();
     assert!(done.expect("tar starts").success());
 }
 
 #[test]
-fn writes_a_fixture_when_told_to() {
+fn writes_a_fixture_on_request() {
     let Ok(name) = std::env::var("COMPAT_WRITE_RELEASED") else {
         return;
     };
-    let mut broker = Broker::start_with(SMALL);
-    describe(&broker);
+    let mut broker = Broker::start_with(SMALL_SEGMENTS);
+    create_definitions(&broker);
     run(fill(&broker));
     run(exercise(&broker));
     let definitions = definitions(&broker);
-    broker.kill_dash_nine();
+    broker.kill();
     std::fs::create_dir_all(fixtures()).unwrap();
     let archive = fixtures().join(format!("{name}.tar.gz"));
     let archive = archive.to_str().unwrap();
@@ -419,48 +425,49 @@ fn writes_a_fixture_when_told_to() {
     assert!(packed.unwrap().success());
 }
 
-/// The paths of the fixtures that have a file with this ending, without the ending.
-fn all_stored(ending: &str) -> Vec<String> {
+/// The paths of the fixtures that have a file with this suffix, without the suffix.
+fn all_stored(suffix: &str) -> Vec<String> {
     let files = std::fs::read_dir(fixtures()).unwrap();
     let names = files.map(|file| file.unwrap().path().to_str().unwrap().to_owned());
-    let stored = names.filter_map(|name| Some(name.strip_suffix(ending)?.to_owned()));
+    let stored = names.filter_map(|name| Some(name.strip_suffix(suffix)?.to_owned()));
     stored.collect()
 }
 
-fn opened(stored: &str) -> Broker {
-    let folder = tempfile::tempdir().unwrap();
-    tar(&["-xzf", &format!("{stored}.tar.gz")], folder.path());
-    Broker::attempt(folder, SMALL).unwrap_or_else(|refused| panic!("{stored}: {}", refused.stderr))
+fn start_from_fixture(stored: &str) -> Broker {
+    let dir = tempfile::tempdir().unwrap();
+    tar(&["-xzf", &format!("{stored}.tar.gz")], dir.path());
+    Broker::try_start_in_dir(dir, SMALL_SEGMENTS)
+        .unwrap_or_else(|refused| panic!("{stored}: {}", refused.stderr))
 }
 
 fn assert_complete(broker: &Broker, stored: &str) {
     let before = std::fs::read_to_string(format!("{stored}.json")).unwrap();
     let before: Value = serde_json::from_str(&before).unwrap();
     let now = definitions(broker);
-    for kind in KINDS.into_iter().chain(["queues"]) {
+    for kind in DEFINITION_KINDS.into_iter().chain(["queues"]) {
         for one in before[kind].as_array().into_iter().flatten() {
-            let there = now[kind].as_array().is_some_and(|all| all.contains(one));
-            assert!(there, "{stored}: {kind}: {one} is not in {}", now[kind]);
+            let present = now[kind].as_array().is_some_and(|all| all.contains(one));
+            assert!(present, "{stored}: {kind}: {one} is not in {}", now[kind]);
         }
     }
-    run(read(broker));
+    run(assert_messages(broker));
 }
 
 #[test]
-fn what_each_release_stored_opens_whole() {
-    if skipped_on_foreign("a released data folder") {
+fn data_of_each_release_opens_completely() {
+    if skip_on_external_broker("a released data directory") {
         return;
     }
     let all = all_stored(".tar.gz");
     assert!(!all.is_empty(), "no data directory of any release");
     for stored in all {
-        assert_complete(&opened(&stored), &stored);
+        assert_complete(&start_from_fixture(&stored), &stored);
     }
 }
 
 #[test]
 fn the_backup_of_each_release_is_restored_completely() {
-    if skipped_on_foreign("a released backup") {
+    if skip_on_external_broker("a released backup") {
         return;
     }
     let all = all_stored(".backup.gz");
@@ -470,7 +477,7 @@ fn the_backup_of_each_release_is_restored_completely() {
             .arg("-dc")
             .arg(format!("{stored}.backup.gz"))
             .output();
-        assert_complete(&restored(&unpacked.unwrap().stdout), &stored);
+        assert_complete(&restore_and_start(&unpacked.unwrap().stdout), &stored);
     }
 }
 
@@ -482,10 +489,10 @@ fn table(name: &str, value: AMQPValue) -> FieldTable {
 
 #[tokio::test]
 async fn a_queue_has_its_message_groups_from_the_start_or_is_not_made() {
-    if skipped_on_foreign("a released data folder") {
+    if skip_on_external_broker("a released data directory") {
         return;
     }
-    let broker = opened(fixtures().join("6b25ac8").to_str().unwrap());
+    let broker = start_from_fixture(fixtures().join("6b25ac8").to_str().unwrap());
     let connection = connect(broker.url()).await;
     let declare = async || {
         let channel = connection.create_channel().await.unwrap();
@@ -494,7 +501,8 @@ async fn a_queue_has_its_message_groups_from_the_start_or_is_not_made() {
         let declared = channel.queue_declare("groups".into(), options, groups);
         declared.await.map(|_| channel)
     };
-    // For a minute the release may come back, which does not know them. A slow machine may be through that by now.
+    // The old feature level, which lacks message groups, is kept for a minute to allow a downgrade. On a slow host, that minute may be
+    // over.
     if let Err(refused) = declare().await {
         let text = refused.to_string();
         assert!(text.contains("cannot have x-message-groups yet"), "{text}");
@@ -512,7 +520,7 @@ async fn a_queue_has_its_message_groups_from_the_start_or_is_not_made() {
             let got = channel.basic_get("groups".into(), Default::default());
             got.await.unwrap()
         };
-        let got = eventually_async(PATIENCE, get).await;
+        let got = eventually_async(RESPONSE_TIMEOUT, get).await;
         assert_eq!(got.delivery.data, body);
     }
 }
@@ -535,12 +543,12 @@ fn releases_in(path: &Path) -> Vec<PathBuf> {
     paths.iter().flat_map(|path| releases_in(path)).collect()
 }
 
-/// Returns the binary of a release, which is unpacked into `folder` if necessary.
-fn unpacked(release: &Path, folder: &Path) -> PathBuf {
-    if release.extension().is_none_or(|ending| ending != "zst") {
+/// Returns the binary of a release, which is unpacked into `dir` if necessary.
+fn unpacked(release: &Path, dir: &Path) -> PathBuf {
+    if release.extension().is_none_or(|suffix| suffix != "zst") {
         return release.to_owned();
     }
-    let binary = folder.join("leveret");
+    let binary = dir.join("leveret");
     let mut zstd = Command::new("zstd");
     let done = zstd.arg("-qd").arg(release).arg("-o").arg(&binary).status();
     assert!(done.expect("zstd is installed").success());
@@ -550,59 +558,64 @@ fn unpacked(release: &Path, folder: &Path) -> PathBuf {
 }
 
 /// Replaces these nodes one after the other; all queues confirm again after each.
-async fn replace(cluster: &mut TestCluster, load: &Load, nodes: Range<usize>, binary: &Path) {
+async fn rolling_replace(
+    cluster: &mut TestCluster,
+    load: &Load,
+    nodes: Range<usize>,
+    binary: &Path,
+) {
     for node in nodes {
         cluster.terminate(node);
-        cluster.wait_end(node);
+        cluster.wait_for_clean_exit(node);
         cluster.set_binary(node, binary.to_owned());
         cluster.spawn(node);
-        cluster.ready(node);
+        cluster.wait_ready(node);
         let from = load.now_ms();
         let confirms = async {
-            while load.confirmed_each(from) < 20 {
+            while load.min_confirms_since(from) < 20 {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        let confirms = tokio::time::timeout(PATIENCE, confirms).await;
+        let confirms = tokio::time::timeout(RESPONSE_TIMEOUT, confirms).await;
         confirms.unwrap_or_else(|_| panic!("no confirms after node {node}"));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_is_upgraded_node_by_node_and_back_under_load() {
-    if skipped_on_foreign("an upgrade") {
+    if skip_on_external_broker("an upgrade") {
         return;
     }
-    let given = std::env::var_os("COMPAT_RELEASED").map(PathBuf::from);
+    let configured = std::env::var_os("COMPAT_RELEASED").map(PathBuf::from);
     let default = Some(workspace_dir().join("../shared/released")).filter(|path| path.exists());
-    let Some(place) = given.or(default) else {
-        println!("skipped: no binary of a release, see the head of this file");
+    let Some(location) = configured.or(default) else {
+        println!("skipped: no release binary found; set COMPAT_RELEASED");
         return;
     };
-    let releases = releases_in(&place);
-    assert!(!releases.is_empty(), "no release in {}", place.display());
+    let releases = releases_in(&location);
+    assert!(!releases.is_empty(), "no release in {}", location.display());
     for release in releases {
         println!("upgrade from {}", release.display());
-        let folder = tempfile::tempdir().unwrap();
-        upgrade_from(unpacked(&release, folder.path())).await;
+        let dir = tempfile::tempdir().unwrap();
+        upgrade_from(unpacked(&release, dir.path())).await;
     }
 }
 
 async fn upgrade_from(old: PathBuf) {
-    let mut cluster = TestCluster::new(&compat_tests::cluster::Shape::default());
+    let mut cluster = TestCluster::new(&compat_tests::cluster::ClusterSpec::default());
     for node in 0..cluster.len() {
         cluster.set_binary(node, old.clone());
     }
     cluster.start_all();
-    cluster.settled();
+    cluster.wait_balanced();
     let queues = declare(&cluster.url(0), "upgrade", 4).await;
     let history = Arc::new(History::default());
     let urls = (0..cluster.len()).map(|node| cluster.url(node)).collect();
-    let plan = Plan::new(urls, queues, &[0, 1, 2]);
+    let plan = LoadPlan::new(urls, queues, &[0, 1, 2]);
     let mut load = Load::start(plan, Arc::clone(&history));
-    replace(&mut cluster, &load, 0..3, binary()).await;
-    replace(&mut cluster, &load, 0..3, &old).await;
-    replace(&mut cluster, &load, 0..2, binary()).await;
+    rolling_replace(&mut cluster, &load, 0..3, binary()).await;
+    rolling_replace(&mut cluster, &load, 0..3, &old).await;
+    rolling_replace(&mut cluster, &load, 0..2, binary()).await;
     // The first release has no backups. With any later one, both an upgraded node and an old one take them.
     let help = Command::new(&old).args(["backup", "--help"]).output();
     if help.unwrap().status.success() {
@@ -611,13 +624,17 @@ async fn upgrade_from(old: PathBuf) {
         }
     }
     let finish = "rabbitmqctl enable_feature_flag all";
-    let refused = cluster.tool(0, finish).unwrap_err();
+    let refused = cluster.run_tool(0, finish).unwrap_err();
     assert!(refused.contains("upgrade it first"), "{refused}");
-    replace(&mut cluster, &load, 2..3, binary()).await;
-    cluster.tool(0, finish).unwrap();
-    let flags = cluster.tool(0, "rabbitmqctl list_feature_flags");
+    rolling_replace(&mut cluster, &load, 2..3, binary()).await;
+    cluster.run_tool(0, finish).unwrap();
+    let flags = cluster.run_tool(0, "rabbitmqctl list_feature_flags");
     assert!(!flags.unwrap().contains("disabled"));
-    let longest = load.silences(0).iter().map(|(_, gap)| *gap).max();
+    let longest = load
+        .longest_confirm_gaps(0)
+        .iter()
+        .map(|(_, gap)| *gap)
+        .max();
     println!(
         "{} confirmed, longest without: {longest:?} ms",
         load.confirmed()

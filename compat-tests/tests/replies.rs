@@ -1,8 +1,8 @@
-//! Direct reply-to in a cluster: requester and responder are rarely at the same node.
+//! Direct reply-to in a cluster, where requester and responder are usually on different nodes.
 
-use crate::common::{PATIENCE, connect};
+use crate::common::{RESPONSE_TIMEOUT, connect};
 use compat_tests::cluster::TestCluster;
-use compat_tests::skipped_on_foreign;
+use compat_tests::skip_on_external_broker;
 use futures_util::StreamExt;
 use lapin::options::{
     BasicConsumeOptions, BasicGetOptions, BasicPublishOptions, QueueDeclareOptions,
@@ -27,18 +27,18 @@ fn copied_to(key: &str) -> BasicProperties {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reply_published_at_any_node_finds_its_requester() {
-    if skipped_on_foreign("starting a cluster") {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
     let cluster = TestCluster::start();
     let connection = connect(&cluster.url(0)).await;
-    let asker = connection.create_channel().await.expect("a channel");
+    let requester = connection.create_channel().await.expect("a channel");
     let no_ack = BasicConsumeOptions {
         no_ack: true,
         ..BasicConsumeOptions::default()
     };
     let reply_to = "amq.rabbitmq.reply-to";
-    let mut replies = asker
+    let mut replies = requester
         .basic_consume(reply_to.into(), "".into(), no_ack, FieldTable::default())
         .await
         .expect("consuming");
@@ -51,21 +51,21 @@ async fn a_reply_published_at_any_node_finds_its_requester() {
             .queue_declare(queue.as_str().into(), declare, FieldTable::default())
             .await
             .expect("declared");
-        // The asker's node drops a publish to a queue that it has not heard of yet.
-        asker
+        // The requester's node drops a publish to a queue that it does not know yet.
+        requester
             .queue_declare(queue.as_str().into(), declare, FieldTable::default())
             .await
             .expect("declared");
         for count in 0..20 {
-            let asks = BasicProperties::default().with_reply_to(reply_to.into());
-            publish(&asker, &queue, b"ask", asks).await;
-            let asked = compat_tests::eventually_async(PATIENCE, || async {
+            let request_properties = BasicProperties::default().with_reply_to(reply_to.into());
+            publish(&requester, &queue, b"ask", request_properties).await;
+            let request = compat_tests::eventually_async(RESPONSE_TIMEOUT, || async {
                 let options = BasicGetOptions { no_ack: true };
                 let got = responder.basic_get(queue.as_str().into(), options).await;
-                got.expect("asked")
+                got.expect("basic.get succeeds")
             })
             .await;
-            let address = asked
+            let address = request
                 .delivery
                 .properties
                 .reply_to()
@@ -78,19 +78,19 @@ async fn a_reply_published_at_any_node_finds_its_requester() {
             responder
                 .queue_declare(address.clone(), passive, FieldTable::default())
                 .await
-                .expect("somebody waits there");
-            let answer = format!("{node}.{count}");
-            // Every other one by its address in CC.
+                .expect("the reply address exists");
+            let reply_body = format!("{node}.{count}");
+            // Every other reply is routed by its `CC` header.
             let (key, properties) = match count % 2 {
                 0 => (address.as_str(), BasicProperties::default()),
                 _ => ("elsewhere", copied_to(address.as_str())),
             };
-            publish(&responder, key, answer.as_bytes(), properties).await;
-            let reply = tokio::time::timeout(PATIENCE, replies.next())
+            publish(&responder, key, reply_body.as_bytes(), properties).await;
+            let reply = tokio::time::timeout(RESPONSE_TIMEOUT, replies.next())
                 .await
                 .expect("in time");
             let reply = reply.expect("a reply").expect("delivered");
-            assert_eq!(reply.data, answer.as_bytes());
+            assert_eq!(reply.data, reply_body.as_bytes());
             assert_eq!(reply.routing_key.as_str(), key);
         }
     }

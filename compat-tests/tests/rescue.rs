@@ -1,23 +1,27 @@
-//! Two nodes of three lose their disks: the third goes on alone, by command, with all that it had. One of three whose files are
-//! damaged has them from the others; a lone node goes on, by command, without what was damaged.
+//! Disaster recovery. If two of three nodes lose their disks, `leveret rescue` lets the third continue alone with all its data. A cluster
+//! node with corrupt files is rebuilt from its peers, while a single node is rescued by discarding the corrupt data.
 
 use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use crate::common::{PATIENCE, connect, declared, persistent};
-use compat_tests::cluster::{Shape, TestCluster};
-use compat_tests::{Broker, binary, eventually, skipped_on_foreign};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent};
+use compat_tests::cluster::{ClusterSpec, TestCluster};
+use compat_tests::{Broker, binary, eventually, skip_on_external_broker};
 use lapin::options::{BasicGetOptions, BasicPublishOptions};
 use lapin::types::FieldTable;
 
 const QUEUES: usize = 6;
 const MESSAGES: usize = 20;
 
-fn rescue(data: &Path, sure: &[&str]) -> Output {
+fn rescue(data: &Path, flags: &[&str]) -> Output {
     let mut command = Command::new(binary());
-    let command = command.arg("--data-dir").arg(data).arg("rescue").args(sure);
+    let command = command
+        .arg("--data-dir")
+        .arg(data)
+        .arg("rescue")
+        .args(flags);
     command.output().expect("the binary runs")
 }
 
@@ -25,7 +29,7 @@ async fn fill(url: &str) {
     let connection = connect(url).await;
     for queue in 0..QUEUES {
         let queue = format!("rescued {queue}");
-        let channel = declared(&connection, &queue, FieldTable::default()).await;
+        let channel = channel_with_queue(&connection, &queue, FieldTable::default()).await;
         for number in 0..MESSAGES {
             let (options, body) = (BasicPublishOptions::default(), number.to_string());
             let name = queue.as_str().into();
@@ -36,11 +40,11 @@ async fn fill(url: &str) {
     }
 }
 
-async fn check(url: &str) {
+async fn assert_messages(url: &str) {
     let connection = connect(url).await;
     for queue in 0..QUEUES {
         let queue = format!("rescued {queue}");
-        let channel = declared(&connection, &queue, FieldTable::default()).await;
+        let channel = channel_with_queue(&connection, &queue, FieldTable::default()).await;
         for number in 0..MESSAGES {
             let options = BasicGetOptions { no_ack: true };
             let got = channel.basic_get(queue.as_str().into(), options).await;
@@ -51,18 +55,18 @@ async fn check(url: &str) {
 }
 
 #[test]
-fn one_survivor_of_three_serves_all_that_it_had() {
-    if skipped_on_foreign("a cluster") {
+fn rescued_survivor_of_three_nodes_keeps_all_messages() {
+    if skip_on_external_broker("a cluster") {
         return;
     }
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut cluster = TestCluster::start();
     runtime.block_on(fill(&cluster.url(0)));
-    cluster.caught_up(PATIENCE);
+    cluster.wait_caught_up(RESPONSE_TIMEOUT);
     let data = cluster.data_dir(2).to_owned();
     assert!(
         !rescue(&data, &["--others-are-lost"]).status.success(),
-        "it runs"
+        "rescue must refuse a running node"
     );
     for node in 0..3 {
         cluster.kill(node);
@@ -70,24 +74,27 @@ fn one_survivor_of_three_serves_all_that_it_had() {
     for node in 0..2 {
         std::fs::remove_dir_all(cluster.data_dir(node)).unwrap();
     }
-    assert!(!rescue(&data, &[]).status.success(), "it must be said");
+    assert!(
+        !rescue(&data, &[]).status.success(),
+        "rescue requires a confirmation flag"
+    );
     let done = rescue(&data, &["--others-are-lost"]);
     assert!(done.status.success(), "{done:?}");
     cluster.spawn(2);
-    cluster.ready(2);
-    runtime.block_on(check(&cluster.url(2)));
+    cluster.wait_ready(2);
+    runtime.block_on(assert_messages(&cluster.url(2)));
     for node in 0..2 {
         let name = cluster.name(node).to_owned();
-        cluster.operate(2, &["forget", &name]).unwrap();
+        cluster.run_cluster_command(2, &["forget", &name]).unwrap();
     }
-    eventually(PATIENCE, || {
-        let status = cluster.operate(2, &["status"]).ok()?;
+    eventually(RESPONSE_TIMEOUT, || {
+        let status = cluster.run_cluster_command(2, &["status"]).ok()?;
         let gone = (0..2).all(|node| !status.contains(cluster.name(node)));
         gone.then_some(())
     });
 }
 
-/// Flips a bit in the middle of what the newest segment of a set holds.
+/// Flips a bit in the middle of the data in a broker set's newest segment.
 fn damage(set: &Path) {
     let files = std::fs::read_dir(set).unwrap();
     let files = files.map(|file| file.unwrap().path());
@@ -100,39 +107,39 @@ fn damage(set: &Path) {
 }
 
 #[test]
-fn one_of_three_has_its_damaged_newest_segments_from_the_others() {
-    if skipped_on_foreign("a cluster") {
+fn node_with_corrupt_newest_segments_is_rebuilt_from_its_peers() {
+    if skip_on_external_broker("a cluster") {
         return;
     }
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut cluster = TestCluster::start();
     runtime.block_on(fill(&cluster.url(0)));
-    cluster.caught_up(PATIENCE);
+    cluster.wait_caught_up(RESPONSE_TIMEOUT);
     let sets = cluster.broker_sets().len() + 1;
     cluster.kill(2);
     for set in std::fs::read_dir(cluster.data_dir(2).join("sets")).unwrap() {
         damage(&set.unwrap().path());
     }
     cluster.spawn(2);
-    cluster.ready(2);
-    eventually(PATIENCE, || {
+    cluster.wait_ready(2);
+    eventually(RESPONSE_TIMEOUT, || {
         let healed = "the damaged replica was rebuilt from its peers";
         (cluster.log(2).matches(healed).count() == sets).then_some(())
     });
-    // With another node gone, the healed one is needed for every majority.
+    // With another node down, the rebuilt one is needed for every quorum.
     cluster.kill(0);
-    runtime.block_on(check(&cluster.url(2)));
+    runtime.block_on(assert_messages(&cluster.url(2)));
 }
 
 #[test]
-fn a_lone_node_goes_on_without_what_was_damaged() {
-    if skipped_on_foreign("damaging the data folder") {
+fn single_node_is_rescued_by_discarding_corrupt_data() {
+    if skip_on_external_broker("corrupting the data directory") {
         return;
     }
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut broker = Broker::start();
     runtime.block_on(fill(broker.url()));
-    broker.kill_dash_nine();
+    broker.kill();
     let data = broker.data_dir().join("data");
     damage(&data.join("sets/1"));
     let refused = broker.try_restart().unwrap_err();
@@ -142,27 +149,27 @@ fn a_lone_node_goes_on_without_what_was_damaged() {
         refused.stderr
     );
     let done = rescue(&data, &["--damage-is-lost"]);
-    let said = String::from_utf8_lossy(&done.stdout).into_owned();
+    let output = String::from_utf8_lossy(&done.stdout).into_owned();
     assert!(
-        done.status.success() && said.contains("given up"),
+        done.status.success() && output.contains("given up"),
         "{done:?}"
     );
     broker.restart();
     runtime.block_on(async {
         let connection = connect(broker.url()).await;
         let queue = "rescued 0";
-        let channel = declared(&connection, queue, FieldTable::default()).await;
+        let channel = channel_with_queue(&connection, queue, FieldTable::default()).await;
         let got = channel.basic_get(queue.into(), BasicGetOptions { no_ack: true });
         assert_eq!(got.await.unwrap().expect("the first message").data, b"0");
     });
     let again = rescue(&data, &["--damage-is-lost"]);
-    assert!(!again.status.success(), "it runs");
+    assert!(!again.status.success(), "rescue must refuse a running node");
 }
 
-/// Publishes numbers until told to stop; how many are confirmed is known all the time.
-async fn publish_on(url: String, confirmed: Arc<AtomicUsize>, stop: Arc<AtomicBool>) {
+/// Publishes increasing numbers until `stop` is set, and counts the confirms in `confirmed`.
+async fn publish_until_stopped(url: String, confirmed: Arc<AtomicUsize>, stop: Arc<AtomicBool>) {
     let connection = connect(&url).await;
-    let channel = declared(&connection, "busy", FieldTable::default()).await;
+    let channel = channel_with_queue(&connection, "busy", FieldTable::default()).await;
     while !stop.load(Ordering::Acquire) {
         let body = confirmed.load(Ordering::Acquire).to_string();
         let options = BasicPublishOptions::default();
@@ -179,45 +186,48 @@ async fn publish_on(url: String, confirmed: Arc<AtomicUsize>, stop: Arc<AtomicBo
 }
 
 #[test]
-fn a_backup_of_a_busy_cluster_becomes_another_cluster() {
-    if skipped_on_foreign("a cluster") {
+fn backup_of_a_busy_cluster_is_restored_as_a_new_cluster() {
+    if skip_on_external_broker("a cluster") {
         return;
     }
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let cluster = TestCluster::start();
     runtime.block_on(fill(&cluster.url(0)));
     let (confirmed, stop) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
-    let publisher = publish_on(cluster.url(2), Arc::clone(&confirmed), Arc::clone(&stop));
+    let publisher =
+        publish_until_stopped(cluster.url(2), Arc::clone(&confirmed), Arc::clone(&stop));
     let publisher = runtime.spawn(publisher);
-    eventually(PATIENCE, || {
+    eventually(RESPONSE_TIMEOUT, || {
         (confirmed.load(Ordering::Acquire) > 100).then_some(())
     });
     let before = confirmed.load(Ordering::Acquire);
-    let file = cluster.folder().join("all.backup");
+    let file = cluster.dir().join("all.backup");
     let file = file.to_str().unwrap();
-    cluster.tool(1, &format!("leveret backup {file}")).unwrap();
+    cluster
+        .run_tool(1, &format!("leveret backup {file}"))
+        .unwrap();
     stop.store(true, Ordering::Release);
     runtime.block_on(publisher).unwrap();
 
-    // The first one goes on meanwhile, with the same secret.
-    let mut other = TestCluster::new(&Shape::default());
+    // The original cluster keeps running, with the same secret.
+    let mut other = TestCluster::new(&ClusterSpec::default());
     let cut = format!("{file}.cut");
     let bytes = std::fs::read(file).unwrap();
     std::fs::write(&cut, &bytes[..bytes.len() - 1]).unwrap();
     let refused = other
-        .tool(0, &format!("leveret restore {cut}"))
+        .run_tool(0, &format!("leveret restore {cut}"))
         .unwrap_err();
     assert!(refused.contains("not whole"), "{refused}");
     let restore = format!("leveret restore {file}");
-    other.tool(0, &restore).unwrap();
-    let refused = other.tool(0, &restore).unwrap_err();
+    other.run_tool(0, &restore).unwrap();
+    let refused = other.run_tool(0, &restore).unwrap_err();
     assert!(refused.contains("belongs to a node"), "{refused}");
     other.start_all();
-    other.settled();
-    runtime.block_on(check(&other.url(1)));
+    other.wait_balanced();
+    runtime.block_on(assert_messages(&other.url(1)));
     let busy = runtime.block_on(async {
         let connection = connect(&other.url(2)).await;
-        let channel = declared(&connection, "busy", FieldTable::default()).await;
+        let channel = channel_with_queue(&connection, "busy", FieldTable::default()).await;
         let mut count = 0;
         let options = BasicGetOptions { no_ack: true };
         while let Some(got) = channel.basic_get("busy".into(), options).await.unwrap() {
@@ -227,10 +237,10 @@ fn a_backup_of_a_busy_cluster_becomes_another_cluster() {
         count
     });
     assert!(busy >= before, "{busy} of {before}");
-    let status = other.operate(0, &["status"]).unwrap();
-    let strangers = (0..3).any(|node| status.contains(cluster.name(node)));
-    assert!(!strangers, "{status}");
-    runtime.block_on(check(&cluster.url(0)));
+    let status = other.run_cluster_command(0, &["status"]).unwrap();
+    let has_old_members = (0..3).any(|node| status.contains(cluster.name(node)));
+    assert!(!has_old_members, "{status}");
+    runtime.block_on(assert_messages(&cluster.url(0)));
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -239,39 +249,41 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn an_older_copy_of_a_node_is_recognised_and_has_what_it_lacks_from_the_others() {
-    if skipped_on_foreign("a cluster") {
+fn outdated_data_directory_is_detected_and_rebuilt_from_peers() {
+    if skip_on_external_broker("a cluster") {
         return;
     }
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut cluster = TestCluster::start();
     let (data, old) = (
         cluster.data_dir(2).to_owned(),
-        cluster.folder().join("last night"),
+        cluster.dir().join("last night"),
     );
     cluster.terminate(2);
-    cluster.wait_end(2);
+    cluster.wait_for_clean_exit(2);
     copy(&data, &old);
     cluster.spawn(2);
-    cluster.ready(2);
+    cluster.wait_ready(2);
     runtime.block_on(fill(&cluster.url(0)));
-    cluster.caught_up(PATIENCE);
-    // Of a set that it leads itself nobody else knows how much it has.
-    eventually(PATIENCE, || (!cluster.led_by(2).is_empty()).then_some(()));
+    cluster.wait_caught_up(RESPONSE_TIMEOUT);
+    // The hard case: for a broker set that it leads, no other node tracks how much of the log it has.
+    eventually(RESPONSE_TIMEOUT, || {
+        (!cluster.led_by(2).is_empty()).then_some(())
+    });
     cluster.kill(2);
     std::fs::remove_dir_all(&data).unwrap();
     copy(&old, &data);
     cluster.spawn(2);
-    cluster.ready(2);
-    cluster.caught_up(PATIENCE);
+    cluster.wait_ready(2);
+    cluster.wait_caught_up(RESPONSE_TIMEOUT);
     let log = cluster.log(2);
     assert!(log.contains("is an older copy"), "{log}");
-    eventually(PATIENCE, || {
+    eventually(RESPONSE_TIMEOUT, || {
         let log = cluster.log(2);
-        let anew = log.matches("was rebuilt from its peers").count();
-        (anew == cluster.broker_sets().len() + 1).then_some(())
+        let rebuilt = log.matches("was rebuilt from its peers").count();
+        (rebuilt == cluster.broker_sets().len() + 1).then_some(())
     });
-    // It counts again: with one other it is a majority, and has all that was confirmed.
+    // It votes again: with one other node it forms a quorum, and it has every confirmed message.
     cluster.kill(0);
-    runtime.block_on(check(&cluster.url(2)));
+    runtime.block_on(assert_messages(&cluster.url(2)));
 }

@@ -1,11 +1,11 @@
-//! Operator commands refuse harmful input and report accurate figures.
+//! Operator commands refuse harmful input and report accurate statistics.
 
 use std::process::Command;
 
-use compat_tests::{Broker, binary, eventually, skipped_on_foreign};
+use compat_tests::{Broker, binary, eventually, skip_on_external_broker};
 use serde_json::{Value, json};
 
-use crate::common::{PATIENCE, connect, web};
+use crate::common::{RESPONSE_TIMEOUT, connect, web};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -14,7 +14,8 @@ struct Node(Broker);
 
 impl Node {
     fn start(settings: &[(&str, &str)]) -> Option<Self> {
-        (!skipped_on_foreign("its own command line")).then(|| Self(Broker::start_with(settings)))
+        (!skip_on_external_broker("its own command line"))
+            .then(|| Self(Broker::start_with(settings)))
     }
 
     fn request(&self, method: &str, path: &str, body: &Value) -> (u16, Value) {
@@ -26,7 +27,7 @@ impl Node {
             body.to_string()
         };
         let (status, body) = web::send(
-            web::plain(port),
+            web::connect_tcp(port),
             method,
             &format!("/api/{path}"),
             Some("guest:guest"),
@@ -59,7 +60,7 @@ impl Node {
         self.api("POST", "exchanges/%2F/amq.default/publish", &message);
     }
 
-    fn take(&self, queue: &str, mode: &str) -> usize {
+    fn get_messages(&self, queue: &str, mode: &str) -> usize {
         let request = json!({"count": 10, "ackmode": mode, "encoding": "auto"});
         self.api("POST", &format!("queues/%2F/{queue}/get"), &request)
             .as_array()
@@ -68,8 +69,8 @@ impl Node {
     }
 
     /// Waits until a queue has this many ready messages and no unacknowledged ones.
-    fn holds(&self, queue: &str, count: u64) {
-        eventually(PATIENCE, || {
+    fn wait_for_ready_count(&self, queue: &str, count: u64) {
+        eventually(RESPONSE_TIMEOUT, || {
             let (_, row) = self.request("GET", &format!("queues/%2F/{queue}"), &Value::Null);
             (row["messages_ready"] == count && row["messages"] == count).then_some(())
         });
@@ -77,7 +78,7 @@ impl Node {
 
     /// Waits until the only shovel satisfies a condition, and returns its status.
     fn shovel(&self, condition: impl Fn(&Value) -> bool) -> Value {
-        eventually(PATIENCE, || {
+        eventually(RESPONSE_TIMEOUT, || {
             Some(self.get("shovels")[0].take()).filter(&condition)
         })
     }
@@ -115,7 +116,7 @@ fn a_time_without_a_unit_is_refused_and_a_unix_timestamp_is_not() {
     let Some(node) = Node::start(&[]) else { return };
     node.declare("orders", &json!({"x-rewind": HOUR_MS}));
     node.publish("orders", &json!({}));
-    assert_eq!(node.take("orders", "ack_requeue_false"), 1);
+    assert_eq!(node.get_messages("orders", "ack_requeue_false"), 1);
     for line in [
         "rewind orders 60",
         "peek orders --since 60",
@@ -130,7 +131,7 @@ fn a_time_without_a_unit_is_refused_and_a_unix_timestamp_is_not() {
         &json!({"to": 60}),
     );
     assert_eq!(status, 400);
-    node.holds("orders", 0);
+    node.wait_for_ready_count("orders", 0);
 
     // A shovel that reads from a timestamp in the future copies nothing: the number does not mean 126 years ago.
     node.declare("copies", &json!({}));
@@ -141,14 +142,14 @@ fn a_time_without_a_unit_is_refused_and_a_unix_timestamp_is_not() {
         "parameters/shovel/%2F/future",
         &json!({"value": shovel}),
     );
-    let ended = eventually(PATIENCE, || {
+    let ended = eventually(RESPONSE_TIMEOUT, || {
         node.get("leveret/shovels/%2F")[0]["forwarded"].as_u64()
     });
     assert_eq!(ended, 0);
 
     let output = node.run("rewind orders 1700000000").unwrap();
     assert!(output.contains("visible again: 1 message,"), "{output}");
-    node.holds("orders", 1);
+    node.wait_for_ready_count("orders", 1);
 }
 
 #[test]
@@ -195,7 +196,7 @@ fn a_shovel_reports_a_source_that_it_declared_and_loses_nothing_to_a_deleted_des
     node.publish("ordrs", &json!({}));
     let status = node.shovel(|status| status["state"] == "terminated");
     assert_eq!(status["reason"], "the destination queue no longer exists");
-    eventually(PATIENCE, || {
+    eventually(RESPONSE_TIMEOUT, || {
         (node.get("queues/%2F/ordrs")["messages_ready"].as_u64() >= Some(1)).then_some(())
     });
 }
@@ -205,18 +206,18 @@ fn the_trace_shows_a_copied_message_as_read_and_not_as_acknowledged() {
     let Some(node) = Node::start(&[]) else { return };
     node.declare("orders", &json!({"x-rewind": HOUR_MS, "x-trace": true}));
     node.publish("orders", &json!({"message_id": "order-1"}));
-    assert_eq!(node.take("orders", "reject_requeue_false"), 1);
-    node.holds("orders", 0);
+    assert_eq!(node.get_messages("orders", "reject_requeue_false"), 1);
+    node.wait_for_ready_count("orders", 0);
     node.run("rewind orders 4000000000").unwrap();
     node.run("rewind orders 1h --to replay").unwrap();
-    eventually(PATIENCE, || {
+    eventually(RESPONSE_TIMEOUT, || {
         (node.get("parameters/shovel") == json!([])).then_some(())
     });
-    node.holds("replay", 1);
+    node.wait_for_ready_count("replay", 1);
     // The purge is the last event, so every earlier one is in the trace when it appears.
     node.run("rewind orders 1h").unwrap();
     node.api("DELETE", "queues/%2F/orders/contents", &Value::Null);
-    let events = eventually(PATIENCE, || {
+    let events = eventually(RESPONSE_TIMEOUT, || {
         let trace = node.get("leveret/trace/%2F?message_id=order-1");
         let events = trace["items"]
             .as_array()?
@@ -241,7 +242,7 @@ fn delayed_messages_are_counted_apart_from_ready_ones() {
     for _ in 0..2 {
         node.publish("reminders", &json!({"headers": {"x-delay": HOUR_MS}}));
     }
-    let row = eventually(PATIENCE, || {
+    let row = eventually(RESPONSE_TIMEOUT, || {
         Some(node.get("queues/%2F/reminders")).filter(|row| row["messages_delayed"] == 2)
     });
     assert_eq!(
@@ -275,7 +276,7 @@ fn log_categories_control_the_lines_about_logins_channels_and_queues() {
     };
     node.fail_a_channel();
     node.declare("first-declared", &json!({}));
-    let log = eventually(PATIENCE, || {
+    let log = eventually(RESPONSE_TIMEOUT, || {
         Some(node.0.log()).filter(|log| log.contains("queue declared"))
     });
     assert!(
@@ -289,7 +290,7 @@ fn log_categories_control_the_lines_about_logins_channels_and_queues() {
     };
     quiet.declare("second-declared", &json!({}));
     quiet.fail_a_channel();
-    let log = eventually(PATIENCE, || {
+    let log = eventually(RESPONSE_TIMEOUT, || {
         Some(quiet.0.log()).filter(|log| log.contains("closing AMQP connection"))
     });
     assert!(log.contains("authenticated and granted access"), "{log}");

@@ -1,13 +1,13 @@
-//! Broker sets that come while clients are there, and dead letters on their way between them.
+//! Broker sets that start while clients are connected, and dead-lettering between broker sets.
 
-use crate::common::{PATIENCE, connect, declared, persistent, put};
-use compat_tests::{Broker, eventually_async, skipped_on_foreign};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
+use compat_tests::{Broker, eventually_async, skip_on_external_broker};
 use lapin::Channel;
 use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 
-/// Sets that the node serves.
-fn served(broker: &Broker) -> usize {
+/// The number of broker sets that the node leads, including the topology.
+fn led_set_count(broker: &Broker) -> usize {
     let metrics = broker.metrics();
     let leading = |line: &&str| line.starts_with("leveret_set_leading{") && line.ends_with(" 1");
     metrics.lines().filter(leading).count()
@@ -15,25 +15,30 @@ fn served(broker: &Broker) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queues_in_sets_that_start_are_declared_and_published_to_as_any() {
-    if skipped_on_foreign("broker sets") {
+    if skip_on_external_broker("broker sets") {
         return;
     }
     const SETS: usize = 64;
     let sets = SETS.to_string();
     let broker = Broker::start_with(&[("leveret.cluster.sets_per_node", &sets)]);
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, "first", FieldTable::default()).await;
-    // New queues go where there are fewest: into each set as soon as it is known, long before its replica runs.
+    let channel = channel_with_queue(&connection, "first", FieldTable::default()).await;
+    // A new queue goes to the broker set with the fewest queues, so each set is used as soon as it is known, long before its replica runs.
     let (mut queues, mut left) = (0, SETS);
     while left > 0 {
         let queue = format!("q{queues}");
         let options = QueueDeclareOptions::durable();
-        let made = channel.queue_declare(queue.as_str().into(), options, FieldTable::default());
-        made.await.expect("declared");
-        assert!(put(&channel, &queue, b"x").await.expect("an answer"));
+        let declaring =
+            channel.queue_declare(queue.as_str().into(), options, FieldTable::default());
+        declaring.await.expect("declared");
+        assert!(
+            publish_confirmed(&channel, &queue, b"x")
+                .await
+                .expect("an answer")
+        );
         queues += 1;
-        // The topology is a set, too.
-        left = match served(&broker) > SETS {
+        // The count includes the topology.
+        left = match led_set_count(&broker) > SETS {
             true => left - 1,
             false => SETS,
         };
@@ -45,7 +50,7 @@ async fn queues_in_sets_that_start_are_declared_and_published_to_as_any() {
     }
 }
 
-async fn messages(channel: &Channel, queue: &str) -> u32 {
+async fn message_count(channel: &Channel, queue: &str) -> u32 {
     let options = QueueDeclareOptions {
         passive: true,
         ..QueueDeclareOptions::default()
@@ -54,8 +59,8 @@ async fn messages(channel: &Channel, queue: &str) -> u32 {
     found.await.expect("it is there").message_count()
 }
 
-/// Publishes `count` messages that expire together, and waits until they are in the queue of the dead.
-async fn die_together(strategy: Option<&str>, count: u32) {
+/// Publishes `count` messages that expire together, and waits until they are in the dead-letter queue.
+async fn expire_together(strategy: Option<&str>, count: u32) {
     let broker = Broker::start();
     let connection = connect(broker.url()).await;
     let text = |text: &str| AMQPValue::LongString(text.into());
@@ -68,11 +73,11 @@ async fn die_together(strategy: Option<&str>, count: u32) {
         arguments.insert("x-overflow".into(), text("reject-publish"));
         arguments.insert("x-dead-letter-strategy".into(), text(strategy));
     }
-    let channel = declared(&connection, "dead", FieldTable::default()).await;
+    let channel = channel_with_queue(&connection, "dead", FieldTable::default()).await;
     let transaction = connection.create_channel().await.expect("a channel");
     let durable = QueueDeclareOptions::durable();
-    let made = transaction.queue_declare("dying".into(), durable, arguments);
-    made.await.expect("declared");
+    let declaring = transaction.queue_declare("dying".into(), durable, arguments);
+    declaring.await.expect("declared");
     transaction.tx_select().await.expect("a transaction");
     for _ in 0..count {
         let options = BasicPublishOptions::default();
@@ -81,31 +86,39 @@ async fn die_together(strategy: Option<&str>, count: u32) {
         drop(sent.await.expect("sent"));
     }
     transaction.tx_commit().await.expect("committed");
-    eventually_async(PATIENCE, || async {
-        let all = messages(&channel, "dead").await >= count;
-        (all && messages(&channel, "dying").await == 0).then_some(())
+    eventually_async(RESPONSE_TIMEOUT, || async {
+        let all = message_count(&channel, "dead").await >= count;
+        (all && message_count(&channel, "dying").await == 0).then_some(())
     })
     .await;
-    // What would come a second time is under way by now: a letter that dies last has its turn behind it.
-    assert!(put(&channel, "dying", b"last").await.expect("an answer"));
-    eventually_async(PATIENCE, || async {
-        (messages(&channel, "dead").await > count).then_some(())
+    // Any duplicate is in flight by now, so it arrives before this last dead letter.
+    assert!(
+        publish_confirmed(&channel, "dying", b"last")
+            .await
+            .expect("an answer")
+    );
+    eventually_async(RESPONSE_TIMEOUT, || async {
+        (message_count(&channel, "dead").await > count).then_some(())
     })
     .await;
-    assert_eq!(messages(&channel, "dead").await, count + 1, "each once");
+    assert_eq!(
+        message_count(&channel, "dead").await,
+        count + 1,
+        "each once"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_number_of_messages_that_die_together_is_kept_at_least_once() {
-    if !skipped_on_foreign("dead letters between sets") {
-        die_together(Some("at-least-once"), 200).await;
+    if !skip_on_external_broker("dead letters between sets") {
+        expire_together(Some("at-least-once"), 200).await;
     }
 }
 
-/// More than the leader's channel of effects takes.
+/// The count exceeds the capacity of the leader's effect channel.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_number_of_messages_that_die_together_goes_once() {
-    if !skipped_on_foreign("dead letters between sets") {
-        die_together(None, 40_000).await;
+    if !skip_on_external_broker("dead letters between sets") {
+        expire_together(None, 40_000).await;
     }
 }

@@ -1,7 +1,7 @@
-//! The simulated cluster, `sim/`, is a workspace of its own: what it needs of its dependencies must not get into the binary
-//! that all other suites test. Its short form is run from here: a fixed set of seeds, and one seed twice.
+//! Runs the short form of the cluster simulation: a fixed set of seeds, and one seed twice.
 //!
-//! It is built into this workspace's target folder, where most of its dependencies are already.
+//! `sim/` is a separate workspace, so that the dependency features that it needs stay out of the binary that the other suites test. It is
+//! built into this workspace's target directory, which already has most of its dependencies.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,7 +9,7 @@ use std::path::Path;
 use compat_tests::{cargo, profile, suite_dir, target_dir, workspace_dir};
 
 #[test]
-fn the_simulated_cluster_is_sound_for_its_fixed_seeds() {
+fn simulation_passes_for_its_fixed_seeds() {
     let output = cargo()
         .args(["test", "--profile", profile(), "--locked", "--target-dir"])
         .arg(target_dir())
@@ -26,7 +26,7 @@ fn the_simulated_cluster_is_sound_for_its_fixed_seeds() {
 }
 
 /// Names and versions in the lock file of a workspace.
-fn locked(workspace: &Path) -> BTreeSet<(String, String)> {
+fn locked_packages(workspace: &Path) -> BTreeSet<(String, String)> {
     let text = std::fs::read_to_string(workspace.join("Cargo.lock")).unwrap();
     let word = |line: Option<&str>| Some(line?.split('"').nth(1)?.to_owned());
     let packages = text.split("[[package]]").skip(1).map(|package| {
@@ -37,8 +37,11 @@ fn locked(workspace: &Path) -> BTreeSet<(String, String)> {
 }
 
 #[test]
-fn what_is_simulated_is_built_of_the_versions_that_are_shipped() {
-    let (shipped, simulated) = (locked(&workspace_dir()), locked(&suite_dir().join("sim")));
+fn simulation_uses_the_shipped_dependency_versions() {
+    let (shipped, simulated) = (
+        locked_packages(&workspace_dir()),
+        locked_packages(&suite_dir().join("sim")),
+    );
     let names: BTreeSet<_> = shipped.iter().map(|(name, _)| name).collect();
     let differ: Vec<_> = simulated
         .difference(&shipped)

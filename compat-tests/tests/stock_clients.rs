@@ -1,31 +1,34 @@
 //! Stock clients of other languages against one node, or with `COMPAT_NODES=3` against a follower of three.
 //!
-//! Each suite is a folder of `compat-tests/clients` with its own lock file; a test here gets the tools, installs the client and
-//! lets the suite play on a stage of its own. Which client, which version: compat-tests/README.md.
+//! Each suite is a directory in `compat-tests/clients` with its own lock file. A test here checks for the tools, installs the client, and
+//! runs the suite against its own broker. compat-tests/README.md lists the clients and their versions.
 
 use std::process::Command;
 
-use compat_tests::suite::{Format, apt, folder, have, installed, once, play, pytest};
-use compat_tests::{Settings, Stage};
+use compat_tests::suite::{
+    OutputFormat, install_dir, install_once, pytest, require_apt_packages, require_tool, run_suite,
+    source_dir,
+};
+use compat_tests::{Settings, TestNode};
 
-/// Suites send bodies of 16 MiB: what RabbitMQ takes by default, and no byte more.
+/// Suites send bodies of 16 MiB, exactly RabbitMQ's default limit.
 const SETTINGS: Settings<'static> = &[("max_message_size", "16777216")];
 
-fn words(line: &str) -> Command {
-    let mut words = line.split(' ');
-    let mut command = Command::new(words.next().expect("a command"));
-    command.args(words);
+fn command_line(line: &str) -> Command {
+    let mut command_line = line.split(' ');
+    let mut command = Command::new(command_line.next().expect("a command"));
+    command.args(command_line);
     command
 }
 
 /// Downloads and builds a Go suite's modules. Returns false if Go is missing.
 pub fn install_go(suite: &str) -> bool {
-    if !have(suite, &["go", "version"]) {
+    if !require_tool(suite, &["go", "version"]) {
         return false;
     }
-    // Compiles the tests as well, so that the stage does not wait for it.
-    let build = words("go test -run ^$ ./...");
-    once(suite, &["go.sum"], &folder(suite), &mut [build]);
+    // Also compile the tests, so that the broker does not run idle during the build.
+    let build = command_line("go test -run ^$ ./...");
+    install_once(suite, &["go.sum"], &source_dir(suite), &mut [build]);
     true
 }
 
@@ -35,20 +38,20 @@ fn go_amqp091_go() {
     if !install_go(suite) {
         return;
     }
-    let stage = Stage::start(SETTINGS);
-    play(
-        &stage,
+    let test_node = TestNode::start(SETTINGS);
+    run_suite(
+        &test_node,
         suite,
-        Format::Go,
-        words("go test -v -count=1 -timeout 15m ./..."),
+        OutputFormat::Go,
+        command_line("go test -v -count=1 -timeout 15m ./..."),
     );
 }
 
 /// Installs a Node.js suite's packages. Returns false if Node.js is missing or too old.
 pub fn install_node(suite: &str) -> bool {
-    // Its test runner speaks TAP from 20 on.
-    if !have(suite, &["npm", "--version"])
-        || !have(
+    // Its test runner supports TAP from version 20.
+    if !require_tool(suite, &["npm", "--version"])
+        || !require_tool(
             suite,
             &[
                 "node",
@@ -59,87 +62,91 @@ pub fn install_node(suite: &str) -> bool {
     {
         return false;
     }
-    let install = words("npm ci --ignore-scripts --no-audit --no-fund --silent");
-    let made = folder(suite).join("node_modules");
-    once(suite, &["package-lock.json"], &made, &mut [install]);
+    let install = command_line("npm ci --ignore-scripts --no-audit --no-fund --silent");
+    let output_path = source_dir(suite).join("node_modules");
+    install_once(suite, &["package-lock.json"], &output_path, &mut [install]);
     true
 }
 
-fn node(suite: &str) {
+fn run_node_suite(suite: &str) {
     if !install_node(suite) {
         return;
     }
-    let stage = Stage::start(SETTINGS);
-    play(
-        &stage,
+    let test_node = TestNode::start(SETTINGS);
+    run_suite(
+        &test_node,
         suite,
-        Format::Tap,
-        words("node --test-force-exit --test-reporter=tap client.test.mjs"),
+        OutputFormat::Tap,
+        command_line("node --test-force-exit --test-reporter=tap client.test.mjs"),
     );
 }
 
 #[test]
 fn node_amqplib() {
-    node("amqplib");
+    run_node_suite("amqplib");
 }
 
 #[test]
 fn node_amqp_connection_manager() {
-    node("amqp-connection-manager");
+    run_node_suite("amqp-connection-manager");
 }
 
 #[test]
 fn node_cloudamqp_amqp_client() {
-    node("cloudamqp-amqp-client");
+    run_node_suite("cloudamqp-amqp-client");
 }
 
 /// Downloads a Maven suite's dependencies and plugins. Returns false if Java or Maven is missing.
 pub fn install_maven(suite: &str) -> bool {
-    if !have(suite, &["java", "-version"]) || !have(suite, &["mvn", "-version"]) {
+    if !require_tool(suite, &["java", "-version"]) || !require_tool(suite, &["mvn", "-version"]) {
         return false;
     }
-    // Starts the test engine for tests of a group that none is in: only that fetches the engine itself, without which the
-    // run without network cannot be.
-    let resolve = words("mvn -B -ntp -q test -Dgroups=none");
-    let made = folder(suite).join("target/test-classes");
-    once(suite, &["pom.xml"], &made, &mut [resolve]);
+    // Run an empty test group. Only a test run downloads the test engine, which the offline run needs.
+    let resolve = command_line("mvn -B -ntp -q test -Dgroups=none");
+    let output_path = source_dir(suite).join("target/test-classes");
+    install_once(suite, &["pom.xml"], &output_path, &mut [resolve]);
     true
 }
 
-fn maven(suite: &str) {
+fn run_maven_suite(suite: &str) {
     if !install_maven(suite) {
         return;
     }
-    let stage = Stage::start(SETTINGS);
-    play(&stage, suite, Format::Surefire, words("mvn -B -o test"));
+    let test_node = TestNode::start(SETTINGS);
+    run_suite(
+        &test_node,
+        suite,
+        OutputFormat::Surefire,
+        command_line("mvn -B -o test"),
+    );
 }
 
 #[test]
 fn java_amqp_client() {
-    maven("amqp-client");
+    run_maven_suite("amqp-client");
 }
 
 #[test]
 fn java_spring_rabbit() {
-    maven("spring-rabbit");
+    run_maven_suite("spring-rabbit");
 }
 
 #[test]
 fn python_kombu() {
-    pytest(&Stage::start(SETTINGS), "kombu", &[]);
+    pytest(&TestNode::start(SETTINGS), "kombu", &[]);
 }
 
 #[test]
 fn python_amqpstorm() {
-    pytest(&Stage::start(SETTINGS), "amqpstorm", &[]);
+    pytest(&TestNode::start(SETTINGS), "amqpstorm", &[]);
 }
 
-/// A real worker in each way to set Celery up; see `app.py`.
+/// Runs a real worker in each Celery configuration; see `app.py`.
 #[test]
 fn python_celery() {
-    let stage = Stage::start(SETTINGS);
+    let test_node = TestNode::start(SETTINGS);
     for mode in ["file", "rpc", "quorum", "sqs"] {
-        pytest(&stage, "celery", &[("COMPAT_MODE", mode)]);
+        pytest(&test_node, "celery", &[("COMPAT_MODE", mode)]);
     }
 }
 
@@ -151,25 +158,35 @@ fn php_amqplib() {
         "-r",
         "require 'PhpAmqpLib/autoload.php'; pcntl_alarm(0);",
     ];
-    if !apt(suite, &["php-cli", "php-amqplib"], &probe) {
+    if !require_apt_packages(suite, &["php-cli", "php-amqplib"], &probe) {
         return;
     }
-    let stage = Stage::start(SETTINGS);
-    play(&stage, suite, Format::Tap, words("php client.php"));
+    let test_node = TestNode::start(SETTINGS);
+    run_suite(
+        &test_node,
+        suite,
+        OutputFormat::Tap,
+        command_line("php client.php"),
+    );
 }
 
 #[test]
 fn ruby_bunny() {
     let suite = "bunny";
-    if !apt(
+    if !require_apt_packages(
         suite,
         &["ruby", "ruby-bunny"],
         &["ruby", "-e", "require 'bunny'"],
     ) {
         return;
     }
-    let stage = Stage::start(SETTINGS);
-    play(&stage, suite, Format::Tap, words("ruby client.rb"));
+    let test_node = TestNode::start(SETTINGS);
+    run_suite(
+        &test_node,
+        suite,
+        OutputFormat::Tap,
+        command_line("ruby client.rb"),
+    );
 }
 
 #[test]
@@ -177,14 +194,19 @@ fn c_rabbitmq_c() {
     let suite = "rabbitmq-c";
     let tools = "test -e /usr/include/amqp.h -o -e /usr/include/rabbitmq-c/amqp.h && cc --version && amqp-publish -?";
     let packages = ["gcc", "libc6-dev", "librabbitmq-dev", "amqp-tools"];
-    if !apt(suite, &packages, &["sh", "-c", tools]) {
+    if !require_apt_packages(suite, &packages, &["sh", "-c", tools]) {
         return;
     }
-    let binary = installed(suite).join("client");
-    let mut compile = words("cc -std=c11 -O1 -Wall -Wextra -Werror client.c -o");
+    let binary = install_dir(suite).join("client");
+    let mut compile = command_line("cc -std=c11 -O1 -Wall -Wextra -Werror client.c -o");
     compile.arg(&binary).arg("-lrabbitmq");
-    once(suite, &["client.c"], &binary, &mut [compile]);
-    let stage = Stage::start(SETTINGS);
-    play(&stage, suite, Format::Tap, Command::new(&binary));
-    play(&stage, suite, Format::Tap, words("sh tools.sh"));
+    install_once(suite, &["client.c"], &binary, &mut [compile]);
+    let test_node = TestNode::start(SETTINGS);
+    run_suite(&test_node, suite, OutputFormat::Tap, Command::new(&binary));
+    run_suite(
+        &test_node,
+        suite,
+        OutputFormat::Tap,
+        command_line("sh tools.sh"),
+    );
 }

@@ -1,10 +1,10 @@
-//! Streams outlive what happens to brokers: a kill, and the loss of the node that leads their set while somebody reads.
+//! Streams survive a killed broker, and the loss of their leader while a client is consuming.
 
 use std::time::{Duration, Instant};
 
-use crate::common::{PATIENCE, connect, declared, persistent, put};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
 use compat_tests::cluster::TestCluster;
-use compat_tests::{Broker, env_number, eventually_async, skipped_on_foreign};
+use compat_tests::{Broker, env_number, eventually_async, skip_on_external_broker};
 use futures_util::StreamExt;
 use lapin::options::{
     BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, BasicQosOptions,
@@ -13,7 +13,7 @@ use lapin::options::{
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Confirmation, Connection, Consumer};
 
-fn stream() -> FieldTable {
+fn stream_arguments() -> FieldTable {
     let mut table = FieldTable::default();
     table.insert(
         "x-queue-type".into(),
@@ -22,7 +22,7 @@ fn stream() -> FieldTable {
     table
 }
 
-/// A consumer, and the channel that would end with its last handle.
+/// A consumer and its channel, which would close if it were dropped.
 struct Reader {
     consumer: Consumer,
     _channel: Channel,
@@ -44,7 +44,7 @@ async fn read_from(connection: &Connection, queue: &str, offset: i64) -> Reader 
 
 /// Reads and acknowledges the next message: its offset and its body.
 async fn next(reader: &mut Reader) -> (i64, Vec<u8>) {
-    let delivery = tokio::time::timeout(PATIENCE, reader.consumer.next()).await;
+    let delivery = tokio::time::timeout(RESPONSE_TIMEOUT, reader.consumer.next()).await;
     let delivery = delivery.expect("in time").expect("not ended").unwrap();
     delivery.ack(BasicAckOptions::default()).await.unwrap();
     assert!(!delivery.redelivered);
@@ -67,18 +67,18 @@ async fn read_all(reader: &mut Reader, from: i64, to: i64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_and_its_numbers_survive_a_kill() {
-    if skipped_on_foreign("killing a broker") {
+    if skip_on_external_broker("killing a broker") {
         return;
     }
     let mut broker = Broker::start();
     for round in 0..2 {
         let connection = connect(broker.url()).await;
-        let channel = declared(&connection, "s", stream()).await;
+        let channel = channel_with_queue(&connection, "s", stream_arguments()).await;
         for n in round * 300..(round + 1) * 300 {
-            assert!(put(&channel, "s", &body(n)).await.unwrap());
+            assert!(publish_confirmed(&channel, "s", &body(n)).await.unwrap());
         }
         drop(connection);
-        broker.kill_dash_nine();
+        broker.kill();
         broker.restart();
     }
     let connection = connect(broker.url()).await;
@@ -97,25 +97,25 @@ async fn a_stream_and_its_numbers_survive_a_kill() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_goes_on_at_its_place_when_the_leader_is_lost() {
-    if skipped_on_foreign("starting a cluster") {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
     let mut cluster = TestCluster::start();
-    cluster.settled();
-    // One stream per set, so that whoever is lost leads one of them.
+    cluster.wait_balanced();
+    // One stream per broker set, so that the killed node leads one of them.
     let here = connect(&cluster.url(0)).await;
     let names: Vec<String> = (0..3).map(|n| format!("s{n}")).collect();
     let mut writers = Vec::new();
     let mut readers = Vec::new();
     for name in &names {
-        writers.push(declared(&here, name, stream()).await);
+        writers.push(channel_with_queue(&here, name, stream_arguments()).await);
         readers.push(read_from(&here, name, 0).await);
     }
     let led = cluster.led_by(1);
     assert!(led.iter().any(|set| *set != 0), "node 1 leads {led:?}");
     for (writer, name) in writers.iter().zip(&names) {
         for n in 0..100 {
-            assert!(put(writer, name, &body(n)).await.unwrap());
+            assert!(publish_confirmed(writer, name, &body(n)).await.unwrap());
         }
     }
     for reader in &mut readers {
@@ -124,15 +124,15 @@ async fn a_reader_goes_on_at_its_place_when_the_leader_is_lost() {
     cluster.kill(1);
     for (writer, name) in writers.iter().zip(&names) {
         for n in 100..200 {
-            assert!(put(writer, name, &body(n)).await.unwrap());
+            assert!(publish_confirmed(writer, name, &body(n)).await.unwrap());
         }
     }
     for reader in &mut readers {
         read_all(reader, 50, 200).await;
     }
     cluster.start_all();
-    cluster.caught_up(Duration::from_secs(60));
-    // The node that was away serves all of it, too.
+    cluster.wait_caught_up(Duration::from_secs(60));
+    // The restarted node also serves the complete streams.
     let there = connect(&cluster.url(1)).await;
     for name in &names {
         let mut reader = read_from(&there, name, 0).await;
@@ -140,7 +140,7 @@ async fn a_reader_goes_on_at_its_place_when_the_leader_is_lost() {
     }
     let channel = there.create_channel().await.unwrap();
     for name in &names {
-        eventually_async(PATIENCE, || async {
+        eventually_async(RESPONSE_TIMEOUT, || async {
             let gone = channel.queue_delete(name.as_str().into(), QueueDeleteOptions::default());
             (gone.await.unwrap() == 200).then_some(())
         })
@@ -148,17 +148,18 @@ async fn a_reader_goes_on_at_its_place_when_the_leader_is_lost() {
     }
 }
 
-/// Ten million: `COMPAT_DEEP_MESSAGES=10000000 cargo test --release -p compat-tests --test suites streams::deep -- --nocapture`.
+/// For ten million messages: `COMPAT_DEEP_MESSAGES=10000000 cargo test --release -p compat-tests --test suites streams::a_deep --
+/// --nocapture`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deep_stream_stays_small_in_memory_and_is_found_anywhere_after_a_kill() {
-    if skipped_on_foreign("killing a broker") {
+    if skip_on_external_broker("killing a broker") {
         return;
     }
     let count = i64::try_from(env_number("COMPAT_DEEP_MESSAGES", 50_000)).unwrap();
     let mut broker = Broker::start();
     let empty = broker.resident_bytes();
     let connection = connect(broker.url()).await;
-    let channel = declared(&connection, "deep", stream()).await;
+    let channel = channel_with_queue(&connection, "deep", stream_arguments()).await;
     let mut window = Vec::new();
     for n in 0..count {
         let options = BasicPublishOptions::default();
@@ -172,7 +173,7 @@ async fn a_deep_stream_stays_small_in_memory_and_is_found_anywhere_after_a_kill(
         }
     }
     let full = broker.resident_bytes();
-    broker.kill_dash_nine();
+    broker.kill();
     broker.restart();
     println!(
         "deep stream of {count}: {empty} B resident when empty, {full} B when full, {:?} to start again",

@@ -1,14 +1,14 @@
-//! Attributes of messages, as SQS and SNS have them, and headers, as AMQP has them.
+//! Conversion between SQS/SNS message attributes and AMQP headers.
 //!
-//! | attribute | header | back |
+//! | Attribute type | Written as | Read from |
 //! | --- | --- | --- |
 //! | String | long string | long string, boolean |
-//! | Number | a `long`, if its digits are those that a `long` is written in; else a long string | any number, timestamp |
-//! | Binary | byte array | byte array, and a long string that is no text |
+//! | Number | `long` if it round-trips exactly, otherwise long string | any number, timestamp |
+//! | Binary | byte array | byte array, long string that is not UTF-8 |
 //!
-//! A type that would not come back by itself stands in the table `x-attribute-types`. Names that mean something to the broker
-//! (`x-…`, `CC`, `BCC`) stand in the table `x-attributes`, so that an attribute is never an order. Headers that begin with `x-`,
-//! tables, arrays, and names that are no attribute's stay in the message, unseen.
+//! A type that cannot be inferred from the header is stored in the table `x-attribute-types`. Attributes with reserved names (`x-…`, `CC`,
+//! `BCC`) are stored in the table `x-attributes`, so that the broker never acts on an attribute. Headers that start with `x-`, tables,
+//! arrays and headers with invalid attribute names stay in the message, but are not returned as attributes.
 
 use std::collections::BTreeMap;
 
@@ -17,17 +17,17 @@ use super::{AMQPValue, FieldTable, LongString, Properties, RawProperties, ShortS
 
 const TYPES: &str = "x-attribute-types";
 const ATTRIBUTES: &str = "x-attributes";
-/// Properties that are asked for by name, as `amqp.content-type`.
-const PROPERTY: &str = "amqp.";
-/// Carries a trace of AWS X-Ray.
+/// Prefix for requesting an AMQP property as an attribute, as in `amqp.content-type`.
+const PROPERTY_PREFIX: &str = "amqp.";
+/// The header that carries an AWS X-Ray trace ID.
 pub const TRACE: &str = "X-Amzn-Trace-Id";
-/// A name is a header's.
+/// Maximum length of an attribute name, which must fit an AMQP header name.
 const NAME_BYTES_MAX: usize = 255;
 
 /// One attribute of a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attribute {
-    /// `String`, `Number` or `Binary`, and perhaps `.anything`.
+    /// `String`, `Number` or `Binary`, optionally followed by `.` and a custom type.
     pub kind: String,
     /// Whether the value is bytes.
     pub binary: bool,
@@ -46,36 +46,37 @@ impl Attribute {
         }
     }
 
-    /// A string.
+    /// Creates a `String` attribute.
     pub fn string(value: &str) -> Self {
         Self::text("String", value.to_owned())
     }
 
-    /// Bytes it takes of a message's size, without its name.
+    /// Bytes that the attribute counts towards the message size, excluding its name.
     pub fn size(&self) -> usize {
         self.kind.len() + self.value.len()
     }
 
-    /// The type without what stands behind its first dot.
-    fn base(&self) -> &str {
+    /// Returns the type without its custom suffix.
+    fn base_type(&self) -> &str {
         self.kind.split('.').next().unwrap_or_default()
     }
 
-    fn header(&self) -> AMQPValue {
+    fn to_header(&self) -> AMQPValue {
         if self.binary {
             return AMQPValue::ByteArray(self.value.clone().into());
         }
         let text = String::from_utf8_lossy(&self.value);
         let number = text.parse::<i64>().ok();
-        let number = number.filter(|number| self.base() == "Number" && number.to_string() == text);
+        let number =
+            number.filter(|number| self.base_type() == "Number" && number.to_string() == text);
         match number {
             Some(number) => AMQPValue::LongLongInt(number),
             None => AMQPValue::LongString(LongString::from(&*text)),
         }
     }
 
-    /// What a header is as an attribute; `None` for what has no such form.
-    fn of(value: &AMQPValue) -> Option<Self> {
+    /// Converts a header value to an attribute, or returns `None` if it has no equivalent.
+    fn from_header(value: &AMQPValue) -> Option<Self> {
         let number = |text: String| Self::text("Number", text);
         Some(match value {
             AMQPValue::LongString(text) => match std::str::from_utf8(text.as_bytes()) {
@@ -100,8 +101,8 @@ impl Attribute {
     }
 }
 
-/// Whether a name may be an attribute's: up to 255 letters, digits, `_`, `-` and `.`, no dot at an end or beside another.
-pub fn is_name(name: &str) -> bool {
+/// Whether `name` is a valid attribute name: up to 255 letters, digits, `_`, `-` and `.`, with no leading, trailing or consecutive dots.
+pub fn is_valid_name(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
     (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.chars().all(plain)
@@ -110,12 +111,12 @@ pub fn is_name(name: &str) -> bool {
         && !name.contains("..")
 }
 
-/// Whether a header of this name means something to the broker, or is ours.
-fn is_order(name: &str) -> bool {
+/// Whether a header with this name is reserved for the broker.
+fn is_reserved(name: &str) -> bool {
     name.starts_with("x-") || matches!(name, "CC" | "BCC" | TRACE)
 }
 
-/// A table's key; names that are too long were refused before.
+/// Inserts a field. Names that are too long were rejected earlier.
 fn put(table: &mut FieldTable, name: &str, value: AMQPValue) {
     if let Ok(name) = ShortString::try_new(name.to_owned()) {
         table.insert(name, value);
@@ -123,44 +124,44 @@ fn put(table: &mut FieldTable, name: &str, value: AMQPValue) {
 }
 
 /// Adds attributes to a message's headers.
-pub fn add_to(headers: &mut FieldTable, attributes: &Attributes) {
-    let (mut types, mut orders) = (FieldTable::default(), FieldTable::default());
+pub fn add_to_headers(headers: &mut FieldTable, attributes: &Attributes) {
+    let (mut types, mut reserved) = (FieldTable::default(), FieldTable::default());
     for (name, attribute) in attributes {
-        let value = attribute.header();
-        if Attribute::of(&value).is_none_or(|back| back.kind != attribute.kind) {
+        let value = attribute.to_header();
+        if Attribute::from_header(&value).is_none_or(|decoded| decoded.kind != attribute.kind) {
             let kind = LongString::from(attribute.kind.as_str());
             put(&mut types, name, AMQPValue::LongString(kind));
         }
-        let table = if is_order(name) {
-            &mut orders
+        let table = if is_reserved(name) {
+            &mut reserved
         } else {
             &mut *headers
         };
         put(table, name, value);
     }
-    for (name, table) in [(TYPES, types), (ATTRIBUTES, orders)] {
+    for (name, table) in [(TYPES, types), (ATTRIBUTES, reserved)] {
         if !table.inner().is_empty() {
             put(headers, name, AMQPValue::FieldTable(table));
         }
     }
 }
 
-/// A header that is a text.
-pub fn word(headers: &FieldTable, name: &str) -> Option<String> {
+/// Returns a header's value if it is a long string.
+pub fn string_header(headers: &FieldTable, name: &str) -> Option<String> {
     match headers.inner().get(name)? {
         AMQPValue::LongString(text) => Some(String::from_utf8_lossy(text.as_bytes()).into_owned()),
         _ => None,
     }
 }
 
-/// The attributes of a message that are asked for by `names`: each by its own, `All`, `.*`, or the begin of names, as `bar.*`.
-pub fn of(properties: &RawProperties, names: &[String]) -> Attributes {
+/// Returns the attributes selected by `names`. Each is an exact name, `All`, `.*`, or a prefix pattern such as `bar.*`.
+pub fn from_properties(properties: &RawProperties, names: &[String]) -> Attributes {
     if names.is_empty() {
         return Attributes::new();
     }
     let wanted = |name: &str| {
         names.iter().any(|wanted| match wanted.strip_suffix(".*") {
-            Some(begin) => name.starts_with(begin),
+            Some(prefix) => name.starts_with(prefix),
             None => wanted == "All" || wanted == name,
         })
     };
@@ -169,29 +170,31 @@ pub fn of(properties: &RawProperties, names: &[String]) -> Attributes {
         Some(AMQPValue::FieldTable(table)) => table.clone(),
         _ => FieldTable::default(),
     };
-    let (types, orders) = (table(TYPES), table(ATTRIBUTES));
+    let (types, reserved) = (table(TYPES), table(ATTRIBUTES));
     let plain = headers
         .into_iter()
-        .filter(|(name, _)| !is_order(name.as_str()));
+        .filter(|(name, _)| !is_reserved(name.as_str()));
     let mut attributes = Attributes::new();
-    for (name, value) in plain.chain(&orders) {
+    for (name, value) in plain.chain(&reserved) {
         let name = name.as_str();
-        if !is_name(name) || !wanted(name) {
+        if !is_valid_name(name) || !wanted(name) {
             continue;
         }
-        if let Some(mut attribute) = Attribute::of(value) {
-            if let Some(kind) = word(&types, name) {
+        if let Some(mut attribute) = Attribute::from_header(value) {
+            if let Some(kind) = string_header(&types, name) {
                 attribute.kind = kind;
             }
             attributes.insert(name.to_owned(), attribute);
         }
     }
-    let asked = names.iter().filter(|name| name.starts_with(PROPERTY));
-    let mut asked = asked.peekable();
-    if asked.peek().is_some() {
+    let requested = names
+        .iter()
+        .filter(|name| name.starts_with(PROPERTY_PREFIX));
+    let mut requested = requested.peekable();
+    if requested.peek().is_some() {
         let decoded = properties.decode();
-        for name in asked {
-            let value = property(&decoded, &name[PROPERTY.len()..]);
+        for name in requested {
+            let value = property(&decoded, &name[PROPERTY_PREFIX.len()..]);
             attributes.extend(value.map(|value| (name.clone(), Attribute::string(&value))));
         }
     }
@@ -235,7 +238,7 @@ mod test {
     }
 
     #[test]
-    fn attributes_come_back_from_headers_with_their_types() {
+    fn attributes_round_trip_through_headers_with_their_types() {
         let mut sent = Attributes::new();
         for (name, kind, value) in [
             ("s", "String", "héllo"),
@@ -251,24 +254,28 @@ mod test {
         }
         sent.insert("b".to_owned(), Attribute::bytes(&[0, 255]));
         let mut headers = FieldTable::default();
-        add_to(&mut headers, &sent);
+        add_to_headers(&mut headers, &sent);
         assert_eq!(headers.inner().get("n"), Some(&AMQPValue::LongLongInt(42)));
-        for order in ["x-delay", "CC"] {
-            assert_eq!(headers.inner().get(order), None, "{order} is an order");
+        for reserved in ["x-delay", "CC"] {
+            assert_eq!(
+                headers.inner().get(reserved),
+                None,
+                "{reserved} is reserved"
+            );
         }
-        assert_eq!(of(&message(headers.clone()), &all()), sent);
-        let some = |name: &str| of(&message(headers.clone()), &[name.to_owned()]);
+        assert_eq!(from_properties(&message(headers.clone()), &all()), sent);
+        let some = |name: &str| from_properties(&message(headers.clone()), &[name.to_owned()]);
         assert_eq!(
             some("p.*").into_keys().collect::<Vec<_>>(),
             ["padded", "price"]
         );
         assert_eq!(some("n").len(), 1);
         assert_eq!(some("amqp.content-type").len(), 1);
-        assert!(of(&message(headers), &[]).is_empty());
+        assert!(from_properties(&message(headers), &[]).is_empty());
     }
 
     #[test]
-    fn what_amqp_clients_send_is_shown_as_far_as_it_can_be() {
+    fn representable_amqp_headers_become_attributes() {
         let mut headers = FieldTable::default();
         for (name, value) in [
             ("flag", AMQPValue::Boolean(true)),
@@ -280,7 +287,7 @@ mod test {
         ] {
             headers.insert(name.into(), value);
         }
-        let got = of(&message(headers), &all());
+        let got = from_properties(&message(headers), &all());
         let got: Vec<_> = got
             .iter()
             .map(|(name, one)| (name.as_str(), one.kind.as_str(), one.value.as_slice()))
@@ -294,12 +301,12 @@ mod test {
     }
 
     #[test]
-    fn names_are_those_that_clients_may_use() {
+    fn attribute_names_are_validated() {
         for good in ["a", "A.b-c_9", &"n".repeat(255)] {
-            assert!(is_name(good), "{good}");
+            assert!(is_valid_name(good), "{good}");
         }
         for bad in ["", ".a", "a.", "a..b", "ä", "a b", &"n".repeat(256)] {
-            assert!(!is_name(bad), "{bad}");
+            assert!(!is_valid_name(bad), "{bad}");
         }
     }
 }

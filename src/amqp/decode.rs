@@ -1,12 +1,11 @@
-//! Bytes to frames.
+//! Decodes bytes into AMQP frames.
 //!
-//! Need: every byte a client sends passes here, most of them as publishes. Shape: [`FrameDecoder`] looks at the
-//! buffer in place and splits off only what a frame keeps (names, properties, body), so a hot frame costs reference
-//! counts and no allocation. Rare methods are checked against their layout first and only then given to
-//! `amq-protocol`, whose table parser has no bound on nesting.
-//! Invariants: any chunking of the input decodes alike; after an error the decoder answers the same error for ever.
-//! Limits: a payload may exceed the legal size by the 8 octets of overhead, as RabbitMQ allows.
-//! Not here: which frame may come when (the session's).
+//! All client input passes through here, mostly as publishes. [`FrameDecoder`] parses the buffer in place and splits off only what a frame
+//! retains (names, properties, body), so frequent frames need no allocation. Other methods are validated against their layout before
+//! `amq-protocol` parses them, because its table parser has no nesting limit.
+//!
+//! The result does not depend on how the input is chunked. After an error, the decoder always returns that error. As in RabbitMQ, a payload
+//! may exceed the legal size by the 8 octets of frame overhead. The session checks the order of frames.
 
 use bytes::{Buf, Bytes, BytesMut};
 use nom::IResult;
@@ -14,7 +13,7 @@ use nom::bytes::complete::take;
 use nom::number::complete::{be_u8, be_u16, be_u32, be_u64};
 
 use super::frame::{ContentHeader, Frame};
-use super::layout::{self, LayoutFault};
+use super::layout::{self, LayoutError};
 use super::method::{Method, Publish};
 use super::properties::{self, RawProperties};
 use super::{ProtocolError, ReplyCode, table};
@@ -26,10 +25,10 @@ pub(super) const FRAME_END: u8 = 0xCE;
 /// Octets before the payload.
 pub(super) const HEADER_BYTES: usize = 7;
 /// Octets around the payload.
-pub(super) const FRAME_BYTES: usize = HEADER_BYTES + 1;
+pub(super) const FRAME_OVERHEAD_BYTES: usize = HEADER_BYTES + 1;
 /// Class, weight and body size of a content header.
 pub(super) const CONTENT_HEADER_BYTES: usize = 12;
-/// Payload octets worth printing: more would be cut from the reply text anyway.
+/// Maximum payload octets shown in an error. More would be truncated from the reply text anyway.
 const PRINTED_BYTES_MAX: usize = 256;
 
 type Parsed<'a, T> = IResult<&'a [u8], T, ()>;
@@ -38,46 +37,46 @@ type Parsed<'a, T> = IResult<&'a [u8], T, ()>;
 #[derive(Debug)]
 pub struct FrameDecoder {
     frame_max: u32,
-    failed: Option<Undecodable>,
+    failed: Option<DecodeFailure>,
     failed_header: Option<ChannelId>,
 }
 
-/// An error, and the class and method it is about (0 and 0 when it is about no method).
-type Undecodable = (ProtocolError, (u16, u16));
+/// An error, with the class and method IDs that it concerns (both 0 if none).
+type DecodeFailure = (ProtocolError, (u16, u16));
 
-/// What a method frame keeps: either offsets into the payload or a finished method.
-enum Parts {
+/// A parsed method frame: either the lengths of fields still in the input, or a finished method.
+enum MethodParts {
     Publish(PublishParts),
     Get { queue: usize, bits: u8 },
     Done(Method),
 }
 
-/// A sound basic.publish with its header and its one body frame, at the front of the input.
+/// A valid `basic.publish` with its content header and single body frame, at the front of the input.
 #[derive(Clone, Copy, Debug)]
-pub struct WholePublish {
-    /// Of all three frames.
+pub struct CompletePublish {
+    /// The channel of all three frames.
     pub channel: ChannelId,
     pub(super) method: PublishParts,
     properties: usize,
     body: usize,
 }
 
-impl WholePublish {
-    /// Of its three frames.
+impl CompletePublish {
+    /// Returns the total size of the three frames.
     pub(super) fn bytes(self) -> usize {
         self.method.frame_bytes()
-            + 2 * FRAME_BYTES
+            + 2 * FRAME_OVERHEAD_BYTES
             + CONTENT_HEADER_BYTES
             + self.properties
             + self.body
     }
 
-    /// Takes it off the input in which it was found: method, properties, body.
+    /// Removes the frames from the input in which they were found, and returns the method, properties and body.
     #[inline]
     pub fn take(self, input: &mut BytesMut) -> (Publish, RawProperties, Bytes) {
-        let publish = self.method.keep(input);
-        let properties = keep_properties(input, self.properties);
-        (publish, properties, keep_body(input, self.body))
+        let publish = self.method.take(input);
+        let properties = take_properties(input, self.properties);
+        (publish, properties, take_body(input, self.body))
     }
 }
 
@@ -90,23 +89,23 @@ pub(super) struct PublishParts {
 }
 
 impl PublishParts {
-    /// Beside the names there are ids, ticket, two lengths and the bits.
+    /// Returns the frame's size. The 9 fixed octets are the IDs, the ticket, two lengths and the flags.
     pub(super) fn frame_bytes(self) -> usize {
-        FRAME_BYTES + 9 + self.exchange + self.routing_key
+        FRAME_OVERHEAD_BYTES + 9 + self.exchange + self.routing_key
     }
 
     pub(super) fn is_immediate(self) -> bool {
         self.bits & 2 != 0
     }
 
-    /// Takes its frame off `input`.
+    /// Removes the frame from `input`.
     #[inline]
-    pub(super) fn keep(self, input: &mut BytesMut) -> Publish {
+    pub(super) fn take(self, input: &mut BytesMut) -> Publish {
         // Ids, ticket and the exchange's length octet come first.
         input.advance(HEADER_BYTES + 7);
-        let exchange = keep(input, self.exchange);
+        let exchange = take_bytes(input, self.exchange);
         input.advance(1);
-        let routing_key = keep(input, self.routing_key);
+        let routing_key = take_bytes(input, self.routing_key);
         input.advance(2);
         Publish {
             exchange,
@@ -118,7 +117,7 @@ impl PublishParts {
 }
 
 impl FrameDecoder {
-    /// A decoder that takes payloads of up to `frame_max` octets; 0 = no limit.
+    /// Creates a decoder that accepts payloads of up to `frame_max` octets. 0 means no limit.
     #[must_use]
     pub fn new(frame_max: u32) -> Self {
         Self {
@@ -133,10 +132,10 @@ impl FrameDecoder {
         self.frame_max = frame_max;
     }
 
-    /// Takes one frame off the front of `input`; `None` if it is not complete yet, and nothing is taken then.
+    /// Removes one frame from the front of `input`. Returns `None` and consumes nothing if the frame is incomplete.
     ///
     /// # Errors
-    /// 501 for every malformed frame (spec/amqp-behaviour.md §1); the same error again on later calls.
+    /// 501 for any malformed frame. Later calls return the same error.
     pub fn decode(&mut self, input: &mut BytesMut) -> Result<Option<Frame>, ProtocolError> {
         if let Some((error, _)) = &self.failed {
             return Err(error.clone());
@@ -147,16 +146,17 @@ impl FrameDecoder {
         })
     }
 
-    /// The publish that `input` begins with, if it is all there, has one body frame and no fault. All else is for [`Self::decode`].
+    /// Returns the publish at the front of `input` if it is complete, valid and has one body frame. [`Self::decode`] handles all other
+    /// cases.
     #[must_use]
-    pub fn whole_publish(&self, mut input: &[u8]) -> Option<WholePublish> {
-        let (channel, method) = self.sound(1, &mut input)?;
+    pub fn peek_publish(&self, mut input: &[u8]) -> Option<CompletePublish> {
+        let (channel, method) = self.parse_frame(1, &mut input)?;
         let ([], method) = publish(method.strip_prefix(&[0, 60, 0, 40])?).ok()? else {
             return None;
         };
         let channel = ChannelId(channel);
-        let (properties, body) = self.whole_content(channel, &mut input)?;
-        self.failed.is_none().then_some(WholePublish {
+        let (properties, body) = self.parse_content(channel, &mut input)?;
+        self.failed.is_none().then_some(CompletePublish {
             channel,
             method,
             properties: properties.len(),
@@ -164,27 +164,27 @@ impl FrameDecoder {
         })
     }
 
-    /// Steps over a sound content header and its one body frame: properties and body.
+    /// Advances past a valid content header and its single body frame, and returns the properties and body.
     #[inline]
-    pub(super) fn whole_content<'a>(
+    pub(super) fn parse_content<'a>(
         &self,
         ChannelId(channel): ChannelId,
         input: &mut &'a [u8],
     ) -> Option<(&'a [u8], &'a [u8])> {
-        let (of_header, header) = self.sound(2, input)?;
-        let (of_body, body) = self.sound(3, input)?;
+        let (header_channel, header) = self.parse_frame(2, input)?;
+        let (body_channel, body) = self.parse_frame(3, input)?;
         let (size, properties) = header.strip_prefix(&[0, 60, 0, 0])?.split_first_chunk()?;
         let size = u64::from_be_bytes(*size);
-        let whole = (of_header, of_body) == (channel, channel)
+        let valid = (header_channel, body_channel) == (channel, channel)
             && size == body.len() as u64
             && (1..=BODY_SIZE_CEILING_BYTES).contains(&size)
             && properties::check(properties);
-        whole.then_some((properties, body))
+        valid.then_some((properties, body))
     }
 
-    /// Steps over a complete, well-formed frame of this type: its channel and payload.
+    /// Advances past a complete, well-formed frame of the wanted type, and returns its channel and payload.
     #[inline]
-    fn sound<'a>(&self, wanted: u8, input: &mut &'a [u8]) -> Option<(u16, &'a [u8])> {
+    fn parse_frame<'a>(&self, wanted: u8, input: &mut &'a [u8]) -> Option<(u16, &'a [u8])> {
         let (rest, (kind, channel, size)) = envelope(input).ok()?;
         let (payload, rest) = rest.split_at_checked(usize::try_from(size).ok()?)?;
         *input = rest.strip_prefix(&[FRAME_END])?;
@@ -207,14 +207,14 @@ impl FrameDecoder {
         self.failed.as_ref().map_or((0, 0), |(_, ids)| *ids)
     }
 
-    fn next(&mut self, input: &mut BytesMut) -> Result<Option<Frame>, Undecodable> {
+    fn next(&mut self, input: &mut BytesMut) -> Result<Option<Frame>, DecodeFailure> {
         let Ok((rest, (kind, channel, size))) = envelope(input) else {
             return Ok(None);
         };
         if !self.fits(size) {
             let legal = i64::from(self.frame_max) - 8;
-            let what = format!("{{frame_too_large,{size},{legal}}}");
-            return Err((frame_error(kind, &[], &what), (0, 0)));
+            let reason = format!("{{frame_too_large,{size},{legal}}}");
+            return Err((frame_error(kind, &[], &reason), (0, 0)));
         }
         let size = usize::try_from(size).unwrap_or(usize::MAX);
         let Some(&end) = rest.get(size) else {
@@ -222,14 +222,14 @@ impl FrameDecoder {
         };
         let payload = &rest[..size];
         if end != FRAME_END {
-            let what = format!("{{invalid_frame_end_marker,{end}}}");
-            return Err((frame_error(kind, payload, &what), (0, 0)));
+            let reason = format!("{{invalid_frame_end_marker,{end}}}");
+            return Err((frame_error(kind, payload, &reason), (0, 0)));
         }
         let channel = ChannelId(channel);
         match kind {
             1 => {
                 let parts = method(payload)?;
-                let method = keep_method(input, size, parts);
+                let method = take_method(input, size, parts);
                 Ok(Some(Frame::Method { channel, method }))
             }
             2 => {
@@ -241,12 +241,12 @@ impl FrameDecoder {
                     class_id,
                     weight,
                     body_size,
-                    properties: keep_properties(input, size - CONTENT_HEADER_BYTES),
+                    properties: take_properties(input, size - CONTENT_HEADER_BYTES),
                 };
                 Ok(Some(Frame::Header { channel, header }))
             }
             3 => {
-                let body = keep_body(input, size);
+                let body = take_body(input, size);
                 Ok(Some(Frame::Body { channel, body }))
             }
             8 if size == 0 => {
@@ -273,9 +273,9 @@ fn envelope(input: &[u8]) -> Parsed<'_, (u8, u16, u32)> {
     ))
 }
 
-/// Splits `n` octets off without a reference count for none.
+/// Splits off `n` octets. An empty result takes no reference to the buffer.
 #[inline]
-fn keep(input: &mut BytesMut, n: usize) -> Bytes {
+fn take_bytes(input: &mut BytesMut, n: usize) -> Bytes {
     if n == 0 {
         Bytes::new()
     } else {
@@ -285,43 +285,43 @@ fn keep(input: &mut BytesMut, n: usize) -> Bytes {
 
 /// Takes a content header with `n` octets of properties off `input`.
 #[inline]
-fn keep_properties(input: &mut BytesMut, n: usize) -> RawProperties {
+fn take_properties(input: &mut BytesMut, n: usize) -> RawProperties {
     input.advance(HEADER_BYTES + CONTENT_HEADER_BYTES);
-    let properties = keep(input, n);
+    let properties = take_bytes(input, n);
     input.advance(1);
     RawProperties(properties)
 }
 
 /// Takes a body frame of `n` octets off `input`.
 #[inline]
-fn keep_body(input: &mut BytesMut, n: usize) -> Bytes {
+fn take_body(input: &mut BytesMut, n: usize) -> Bytes {
     input.advance(HEADER_BYTES);
-    let body = keep(input, n);
+    let body = take_bytes(input, n);
     input.advance(1);
     body
 }
 
-/// Takes the whole frame off `input` and makes its method.
-fn keep_method(input: &mut BytesMut, size: usize, parts: Parts) -> Method {
+/// Removes the frame from `input` and builds its method.
+fn take_method(input: &mut BytesMut, size: usize, parts: MethodParts) -> Method {
     match parts {
-        Parts::Publish(parts) => Method::Publish(parts.keep(input)),
-        Parts::Get { queue, bits } => {
+        MethodParts::Publish(parts) => Method::Publish(parts.take(input)),
+        MethodParts::Get { queue, bits } => {
             input.advance(HEADER_BYTES + 7);
-            let queue = keep(input, queue);
+            let queue = take_bytes(input, queue);
             input.advance(2);
             Method::Get {
                 queue,
                 no_ack: bits & 1 != 0,
             }
         }
-        Parts::Done(method) => {
+        MethodParts::Done(method) => {
             input.advance(HEADER_BYTES + size + 1);
             method
         }
     }
 }
 
-fn method(payload: &[u8]) -> Result<Parts, Undecodable> {
+fn method(payload: &[u8]) -> Result<MethodParts, DecodeFailure> {
     let ids: Parsed<'_, (u16, u16)> = be_u16(payload)
         .and_then(|(rest, class)| be_u16(rest).map(|(rest, id)| (rest, (class, id))));
     let Ok((arguments, (class_id, method_id))) = ids else {
@@ -329,38 +329,38 @@ fn method(payload: &[u8]) -> Result<Parts, Undecodable> {
     };
     let undecodable = || (cannot_decode(arguments), (class_id, method_id));
     if class_id == 60
-        && let Some(parsed) = hot(method_id, arguments)
+        && let Some(parsed) = parse_hot_method(method_id, arguments)
     {
         return match parsed {
-            Ok(([], Parts::Get { queue, .. })) if !is_utf8_queue(arguments, queue) => {
+            Ok(([], MethodParts::Get { queue, .. })) if !is_utf8_queue(arguments, queue) => {
                 Err((malformed_utf8(), (0, 0)))
             }
             Ok(([], parts)) => Ok(parts),
             _ => Err(undecodable()),
         };
     }
-    let Some(layout) = layout::of(class_id, method_id) else {
-        return Ok(Parts::Done(Method::Unknown {
+    let Some(layout) = layout::for_method(class_id, method_id) else {
+        return Ok(MethodParts::Done(Method::Unknown {
             class_id,
             method_id,
         }));
     };
     match layout::check(layout, arguments) {
         Ok(()) => {}
-        Err(LayoutFault::Utf8) => return Err((malformed_utf8(), (0, 0))),
-        Err(LayoutFault::Shape) => return Err(undecodable()),
+        Err(LayoutError::Utf8) => return Err((malformed_utf8(), (0, 0))),
+        Err(LayoutError::Malformed) => return Err(undecodable()),
     }
     match amq_protocol::protocol::parse_class(payload) {
-        Ok((_, class)) => Ok(Parts::Done(Method::Other(Box::new(class)))),
+        Ok((_, class)) => Ok(MethodParts::Done(Method::Other(Box::new(class)))),
         Err(_) => Err(undecodable()),
     }
 }
 
-/// The hot methods of class 60; `None` for the others.
-fn hot(method_id: u16, arguments: &[u8]) -> Option<Parsed<'_, Parts>> {
+/// Parses the frequent methods of class `basic`. Returns `None` for the others.
+fn parse_hot_method(method_id: u16, arguments: &[u8]) -> Option<Parsed<'_, MethodParts>> {
     match method_id {
         10 => Some(qos(arguments)),
-        40 => Some(publish(arguments).map(|(rest, parts)| (rest, Parts::Publish(parts)))),
+        40 => Some(publish(arguments).map(|(rest, parts)| (rest, MethodParts::Publish(parts)))),
         70 => Some(get(arguments)),
         80 => Some(settle(arguments, |delivery_tag, bits| Method::Ack {
             delivery_tag,
@@ -393,22 +393,22 @@ fn publish(input: &[u8]) -> Parsed<'_, PublishParts> {
     Ok((input, parts))
 }
 
-fn get(input: &[u8]) -> Parsed<'_, Parts> {
+fn get(input: &[u8]) -> Parsed<'_, MethodParts> {
     let (input, _ticket) = take(2_usize)(input)?;
     let (input, queue) = shortstr(input)?;
     let (input, bits) = be_u8(input)?;
     let queue = queue.len();
-    Ok((input, Parts::Get { queue, bits }))
+    Ok((input, MethodParts::Get { queue, bits }))
 }
 
-fn qos(input: &[u8]) -> Parsed<'_, Parts> {
+fn qos(input: &[u8]) -> Parsed<'_, MethodParts> {
     let (input, prefetch_size) = be_u32(input)?;
     let (input, prefetch_count) = be_u16(input)?;
     let (input, bits) = be_u8(input)?;
     let global = bits & 1 != 0;
     Ok((
         input,
-        Parts::Done(Method::Qos {
+        MethodParts::Done(Method::Qos {
             prefetch_size,
             prefetch_count,
             global,
@@ -416,10 +416,10 @@ fn qos(input: &[u8]) -> Parsed<'_, Parts> {
     ))
 }
 
-fn settle(input: &[u8], method: impl Fn(u64, u8) -> Method) -> Parsed<'_, Parts> {
+fn settle(input: &[u8], method: impl Fn(u64, u8) -> Method) -> Parsed<'_, MethodParts> {
     let (input, delivery_tag) = be_u64(input)?;
     let (input, bits) = be_u8(input)?;
-    Ok((input, Parts::Done(method(delivery_tag, bits))))
+    Ok((input, MethodParts::Done(method(delivery_tag, bits))))
 }
 
 #[inline]
@@ -445,31 +445,31 @@ fn content_header(payload: &[u8]) -> Result<(u16, u16, u64), ProtocolError> {
     let Ok((list, header)) = fields(payload) else {
         return Err(frame_error(2, payload, "unknown_frame"));
     };
-    // Another class is the session's to refuse, whatever its properties look like.
+    // The session rejects other classes, so their properties are not validated here.
     if header.0 == 60 && !properties::check(list) {
         return Err(cannot_decode(list));
     }
     Ok(header)
 }
 
-fn octets(bytes: &[u8]) -> String {
+fn format_octets(bytes: &[u8]) -> String {
     let printed: Vec<String> = bytes.iter().map(u8::to_string).collect();
     format!("<<{}>>", printed.join(","))
 }
 
-fn frame_error(kind: u8, payload: &[u8], what: &str) -> ProtocolError {
+fn frame_error(kind: u8, payload: &[u8], reason: &str) -> ProtocolError {
     let which = if payload.len() <= 16 {
         "all"
     } else {
         "first 16"
     };
-    let shown = octets(&payload[..payload.len().min(16)]);
-    let text = format!("type {kind}, {which} octets = {shown}: {what}");
+    let shown = format_octets(&payload[..payload.len().min(16)]);
+    let text = format!("type {kind}, {which} octets = {shown}: {reason}");
     ProtocolError::new(ReplyCode::FrameError, text)
 }
 
 fn cannot_decode(bytes: &[u8]) -> ProtocolError {
-    let shown = octets(&bytes[..bytes.len().min(PRINTED_BYTES_MAX)]);
+    let shown = format_octets(&bytes[..bytes.len().min(PRINTED_BYTES_MAX)]);
     ProtocolError::new(ReplyCode::FrameError, format!("cannot decode {shown}"))
 }
 

@@ -1,8 +1,8 @@
-//! Frames to bytes, appended to the connection's output buffer.
+//! Encodes frames into the connection's output buffer.
 //!
-//! The hot methods and content are written without allocation (beyond the buffer's own growth); the rest through
-//! `amq-protocol`, with one scratch buffer. Short strings are cut at their 255 octets. Nothing here can fail.
-//! Numbers are appended as arrays: `BufMut` would call `memcpy` for each.
+//! Frequent methods and content are written without allocation, apart from the buffer's growth. The rest use `amq-protocol` and a scratch
+//! buffer. Short strings are truncated to 255 octets, and no function here fails. Numbers are appended as arrays, because `BufMut` would
+//! call `memcpy` for each.
 
 use bytes::BytesMut;
 
@@ -10,28 +10,28 @@ use super::AMQPClass;
 use super::decode::FRAME_END;
 use leveret_base::ChannelId;
 
-/// Starts a frame; returns where its size stands.
+/// Starts a frame and returns the offset of its size field.
 #[inline]
-fn open(out: &mut BytesMut, kind: u8, channel: ChannelId) -> usize {
+fn begin_frame(out: &mut BytesMut, kind: u8, channel: ChannelId) -> usize {
     let [high, low] = channel.0.to_be_bytes();
     out.extend_from_slice(&[kind, high, low, 0, 0, 0, 0]);
     out.len() - 4
 }
 
-/// Ends the frame whose size stands at `at`.
+/// Ends the frame whose size field is at `size_offset`.
 #[inline]
-fn close(out: &mut BytesMut, at: usize) {
-    let size = u32::try_from(out.len() - at - 4).unwrap_or(u32::MAX);
-    out[at..at + 4].copy_from_slice(&size.to_be_bytes());
+fn end_frame(out: &mut BytesMut, size_offset: usize) {
+    let size = u32::try_from(out.len() - size_offset - 4).unwrap_or(u32::MAX);
+    out[size_offset..size_offset + 4].copy_from_slice(&size.to_be_bytes());
     out.extend_from_slice(&[FRAME_END]);
 }
 
 /// Starts a method frame of class basic.
 #[inline]
-fn open_basic(out: &mut BytesMut, channel: ChannelId, method_id: u8) -> usize {
-    let at = open(out, 1, channel);
+fn begin_basic_method(out: &mut BytesMut, channel: ChannelId, method_id: u8) -> usize {
+    let size_offset = begin_frame(out, 1, channel);
     out.extend_from_slice(&[0, 60, 0, method_id]);
-    at
+    size_offset
 }
 
 #[inline]
@@ -41,14 +41,14 @@ fn shortstr(out: &mut BytesMut, text: &[u8]) {
     out.extend_from_slice(&text[..usize::from(n)]);
 }
 
-/// Any method. One that cannot be written (a table past 4 GiB) is left out: the types allow it, memory does not.
+/// Encodes any method. A method that cannot be encoded (a table over 4 GiB, which does not occur in practice) is omitted.
 pub fn method(out: &mut BytesMut, channel: ChannelId, class: &AMQPClass) {
     let scratch = Vec::with_capacity(64);
     let written = amq_protocol::protocol::gen_class(class)(scratch.into());
     if let Ok(context) = written {
-        let at = open(out, 1, channel);
+        let size_offset = begin_frame(out, 1, channel);
         out.extend_from_slice(&context.write);
-        close(out, at);
+        end_frame(out, size_offset);
     }
 }
 
@@ -68,13 +68,13 @@ pub fn deliver(
     routing_key: &[u8],
 ) {
     out.reserve(32 + consumer_tag.len() + exchange.len() + routing_key.len());
-    let at = open_basic(out, channel, 60);
+    let size_offset = begin_basic_method(out, channel, 60);
     shortstr(out, consumer_tag);
     out.extend_from_slice(&delivery_tag.to_be_bytes());
     out.extend_from_slice(&[u8::from(redelivered)]);
     shortstr(out, exchange);
     shortstr(out, routing_key);
-    close(out, at);
+    end_frame(out, size_offset);
 }
 
 /// basic.get-ok.
@@ -87,29 +87,29 @@ pub fn get_ok(
     routing_key: &[u8],
     message_count: u32,
 ) {
-    let at = open_basic(out, channel, 71);
+    let size_offset = begin_basic_method(out, channel, 71);
     out.extend_from_slice(&delivery_tag.to_be_bytes());
     out.extend_from_slice(&[u8::from(redelivered)]);
     shortstr(out, exchange);
     shortstr(out, routing_key);
     out.extend_from_slice(&message_count.to_be_bytes());
-    close(out, at);
+    end_frame(out, size_offset);
 }
 
 /// basic.ack, as a confirm.
 pub fn ack(out: &mut BytesMut, channel: ChannelId, tag: u64, multiple: bool) {
-    let at = open_basic(out, channel, 80);
+    let size_offset = begin_basic_method(out, channel, 80);
     out.extend_from_slice(&tag.to_be_bytes());
     out.extend_from_slice(&[u8::from(multiple)]);
-    close(out, at);
+    end_frame(out, size_offset);
 }
 
-/// basic.nack, as a refused confirm.
+/// basic.nack, as a negative confirm.
 pub fn nack(out: &mut BytesMut, channel: ChannelId, tag: u64, multiple: bool, requeue: bool) {
-    let at = open_basic(out, channel, 120);
+    let size_offset = begin_basic_method(out, channel, 120);
     out.extend_from_slice(&tag.to_be_bytes());
     out.extend_from_slice(&[u8::from(multiple) | u8::from(requeue) << 1]);
-    close(out, at);
+    end_frame(out, size_offset);
 }
 
 /// basic.return.
@@ -121,18 +121,18 @@ pub fn basic_return(
     exchange: &[u8],
     routing_key: &[u8],
 ) {
-    let at = open_basic(out, channel, 50);
+    let size_offset = begin_basic_method(out, channel, 50);
     out.extend_from_slice(&code.to_be_bytes());
     shortstr(out, text);
     shortstr(out, exchange);
     shortstr(out, routing_key);
-    close(out, at);
+    end_frame(out, size_offset);
 }
 
 /// Content header of class 60 with `body_size` octets to follow. Empty `properties` are written as no flags.
 pub fn content_header(out: &mut BytesMut, channel: ChannelId, body_size: u64, properties: &[u8]) {
     out.reserve(24 + properties.len());
-    let at = open(out, 2, channel);
+    let size_offset = begin_frame(out, 2, channel);
     out.extend_from_slice(&[0, 60, 0, 0]);
     out.extend_from_slice(&body_size.to_be_bytes());
     if properties.is_empty() {
@@ -140,19 +140,19 @@ pub fn content_header(out: &mut BytesMut, channel: ChannelId, body_size: u64, pr
     } else {
         out.extend_from_slice(properties);
     }
-    close(out, at);
+    end_frame(out, size_offset);
 }
 
 /// One body frame with all of `part`, which must fit the peer's frame-max.
 fn body_frame(out: &mut BytesMut, channel: ChannelId, part: &[u8]) {
     out.reserve(part.len() + 8);
-    let at = open(out, 3, channel);
+    let size_offset = begin_frame(out, 3, channel);
     out.extend_from_slice(part);
-    close(out, at);
+    end_frame(out, size_offset);
 }
 
-/// Content header and body frames of at most `frame_max - 8` octets each. `frame_max` 0 = one frame; an empty body has
-/// none.
+/// Encodes a content header and body frames of at most `frame_max - 8` octets each. With `frame_max` 0, the body is one frame. An empty
+/// body has no frames.
 pub fn content(
     out: &mut BytesMut,
     channel: ChannelId,
@@ -164,12 +164,12 @@ pub fn content(
     if body.is_empty() {
         return;
     }
-    let most = match frame_max {
+    let chunk_max = match frame_max {
         0 => body.len(),
-        // Below the overhead nothing fits; one octet a frame at least ends.
+        // Write at least one octet per frame, so that the loop ends even if `frame_max` is below the overhead.
         max => usize::try_from(max.saturating_sub(8).max(1)).unwrap_or(usize::MAX),
     };
-    for part in body.chunks(most) {
+    for part in body.chunks(chunk_max) {
         body_frame(out, channel, part);
     }
 }

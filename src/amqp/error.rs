@@ -1,8 +1,8 @@
-//! Reply codes, and the error a client can see.
+//! AMQP reply codes and protocol errors.
 
 use std::fmt;
 
-/// AMQP reply codes as RabbitMQ uses them (spec/amqp-behaviour.md §4.1).
+/// AMQP reply codes, as RabbitMQ uses them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 #[expect(missing_docs, reason = "AMQP's own names")]
@@ -62,7 +62,7 @@ impl ReplyCode {
     }
 }
 
-/// A client's fault (or ours, 541): code and explanation. Which method failed is known where it is sent.
+/// A client error, or an internal error (541), with its explanation. The code that sends the close adds the failed method.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct ProtocolError {
     /// The code; decides whether the channel or the connection closes.
@@ -80,8 +80,8 @@ impl ProtocolError {
         }
     }
 
-    /// The reply-text: `NAME - explanation`, cut to 255 bytes on a character boundary with a trailing `...`
-    /// (spec/amqp-behaviour.md §4.2). Just the name if the explanation is empty.
+    /// Returns the reply text: `NAME - explanation`, or only the name if the explanation is empty. As in RabbitMQ, text over 255 bytes is
+    /// truncated on a character boundary and ends with `...`.
     #[must_use]
     pub fn reply_text(&self) -> String {
         let mut text = if self.text.is_empty() {

@@ -4,17 +4,17 @@
 
 use super::table::{NameCheck, check_table, longstr, shortstr, take};
 
-/// Why arguments are refused.
+/// The reason that a method's arguments are invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LayoutFault {
-    /// They do not fit the layout, a table in them is malformed, or something is left over.
-    Shape,
+pub(super) enum LayoutError {
+    /// The arguments do not match the layout, contain a malformed table, or have trailing bytes.
+    Malformed,
     /// A shortstr is not UTF-8.
     Utf8,
 }
 
-/// The layout of a method; `None` for ids nobody knows.
-pub(super) fn of(class_id: u16, method_id: u16) -> Option<&'static [u8]> {
+/// Returns a method's layout, or `None` for unknown IDs.
+pub(super) fn for_method(class_id: u16, method_id: u16) -> Option<&'static [u8]> {
     Some(match (class_id, method_id) {
         (10, 10) => b"11TSS",
         (10, 11) => b"TsSs",
@@ -60,33 +60,33 @@ pub(super) fn of(class_id: u16, method_id: u16) -> Option<&'static [u8]> {
     })
 }
 
-/// Whether `arguments` are exactly what `layout` says. Linear, no allocation.
-pub(super) fn check(layout: &[u8], mut arguments: &[u8]) -> Result<(), LayoutFault> {
+/// Checks that `arguments` match `layout` exactly, in linear time and without allocation.
+pub(super) fn check(layout: &[u8], mut arguments: &[u8]) -> Result<(), LayoutError> {
     for letter in layout {
         arguments = match letter {
             b's' => {
-                let (text, rest) = shortstr(arguments).ok_or(LayoutFault::Shape)?;
-                std::str::from_utf8(text).map_err(|_| LayoutFault::Utf8)?;
+                let (text, rest) = shortstr(arguments).ok_or(LayoutError::Malformed)?;
+                std::str::from_utf8(text).map_err(|_| LayoutError::Utf8)?;
                 rest
             }
-            b'S' => longstr(arguments).ok_or(LayoutFault::Shape)?.1,
+            b'S' => longstr(arguments).ok_or(LayoutError::Malformed)?.1,
             b'T' => {
-                let (body, rest) = longstr(arguments).ok_or(LayoutFault::Shape)?;
+                let (body, rest) = longstr(arguments).ok_or(LayoutError::Malformed)?;
                 if !check_table(body, NameCheck::Utf8, 1) {
-                    return Err(LayoutFault::Shape);
+                    return Err(LayoutError::Malformed);
                 }
                 rest
             }
-            b'b' => take(arguments, 1).ok_or(LayoutFault::Shape)?.1,
+            b'b' => take(arguments, 1).ok_or(LayoutError::Malformed)?.1,
             digit => {
                 let n = usize::from(digit - b'0');
-                take(arguments, n).ok_or(LayoutFault::Shape)?.1
+                take(arguments, n).ok_or(LayoutError::Malformed)?.1
             }
         };
     }
     if arguments.is_empty() {
         Ok(())
     } else {
-        Err(LayoutFault::Shape)
+        Err(LayoutError::Malformed)
     }
 }

@@ -1,8 +1,7 @@
-//! F1, bytes to typed AMQP 0-9-1 and back. Pure: no tokio, no clock, no queue.
+//! The AMQP 0-9-1 codec. It does not depend on tokio, clocks or queues.
 //!
-//! The frame envelope and the hot methods (basic.publish, ack, nack, reject, get, deliver, get-ok, and content
-//! headers) are parsed with `nom` over `Bytes` and written without allocation; everything else goes through
-//! `amq-protocol`.
+//! The frame envelope, content headers and frequent methods (`basic.publish`, `ack`, `nack`, `reject`, `get`, `deliver` and `get-ok`) are
+//! parsed with `nom` over `Bytes` and written without allocation. Everything else uses `amq-protocol`.
 
 pub mod attributes;
 mod decode;
@@ -21,7 +20,7 @@ mod test;
 
 pub use amq_protocol::protocol::AMQPClass;
 pub use amq_protocol::types::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
-pub use decode::{FrameDecoder, WholePublish};
+pub use decode::{CompletePublish, FrameDecoder};
 pub use error::{ProtocolError, ReplyCode};
 pub use frame::{ContentHeader, Frame};
 pub use method::{Method, Publish};

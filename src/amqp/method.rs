@@ -1,4 +1,4 @@
-//! Methods: the hot ones as slices of the input, the rest through `amq-protocol`.
+//! Decoded methods. Frequent ones hold slices of the input, and the rest use the types of `amq-protocol`.
 
 use bytes::Bytes;
 
@@ -7,21 +7,21 @@ use super::AMQPClass;
 /// A decoded method.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Method {
-    /// 60,40.
+    /// `basic.publish` (60, 40).
     Publish(Publish),
-    /// 60,80.
+    /// `basic.ack` (60, 80).
     Ack { delivery_tag: u64, multiple: bool },
-    /// 60,90.
+    /// `basic.reject` (60, 90).
     Reject { delivery_tag: u64, requeue: bool },
-    /// 60,120.
+    /// `basic.nack` (60, 120).
     Nack {
         delivery_tag: u64,
         multiple: bool,
         requeue: bool,
     },
-    /// 60,70.
+    /// `basic.get` (60, 70).
     Get { queue: Bytes, no_ack: bool },
-    /// 60,10: not hot, but `amq-protocol` does not show the size, which must be refused (540).
+    /// `basic.qos` (60, 10). Parsed here because `amq-protocol` hides `prefetch_size`, and a non-zero size must be rejected with 540.
     Qos {
         prefetch_size: u32,
         prefetch_count: u16,
@@ -29,11 +29,11 @@ pub enum Method {
     },
     /// Everything else.
     Other(Box<AMQPClass>),
-    /// A class and method id nobody knows: 503 COMMAND_INVALID, decided by the session.
+    /// An unknown class or method ID. The session replies with 503 COMMAND_INVALID.
     Unknown { class_id: u16, method_id: u16 },
 }
 
-/// basic.publish, its strings not checked for UTF-8 (RabbitMQ does not either).
+/// `basic.publish`. As in RabbitMQ, its strings are not validated as UTF-8.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publish {
     /// Exchange name.
@@ -42,6 +42,6 @@ pub struct Publish {
     pub routing_key: Bytes,
     /// Return it if unroutable.
     pub mandatory: bool,
-    /// 540.
+    /// Unsupported: the session replies with 540 NOT_IMPLEMENTED.
     pub immediate: bool,
 }

@@ -1,27 +1,28 @@
-//! Publishes that come in a row and differ only in what the broker carries unread.
+//! Runs of consecutive publishes that differ only in content that the broker does not interpret.
 //!
-//! Need: a publisher under load sends hundreds in one read, and all that is decided about them is the same. Shape: their frames stay
-//! one slice of the input, which is checked once and walked when they are stored.
-//! Invariant: frame by frame, the same publishes come of the same bytes.
+//! A busy publisher sends hundreds of these in one read, and they are all routed alike. Their frames stay in one slice of the input, which
+//! is validated once and iterated when the messages are stored.
+//!
+//! Invariant: decoding the same bytes frame by frame gives the same publishes.
 
 use bytes::{Bytes, BytesMut};
 
-use super::decode::{CONTENT_HEADER_BYTES, FRAME_BYTES, HEADER_BYTES};
-use super::{FrameDecoder, Publish, WholePublish, properties};
+use super::decode::{CONTENT_HEADER_BYTES, FRAME_OVERHEAD_BYTES, HEADER_BYTES};
+use super::{CompletePublish, FrameDecoder, Publish, properties};
 
-/// Two or more publishes with the same method frame, each with one body frame, whose properties ask for nothing but a priority.
+/// Two or more publishes with identical method frames and one body frame each, whose properties need no handling except for a priority.
 #[derive(Clone, Debug)]
 pub struct PlainPublishes {
-    /// Of each.
+    /// The method that all of them share.
     pub method: Publish,
-    /// How many they are.
+    /// The number of publishes.
     pub count: u64,
     /// All their frames.
     pub frames: Bytes,
     method_bytes: usize,
 }
 
-/// What one of [`PlainPublishes`] has of its own.
+/// The content of one message in [`PlainPublishes`].
 #[derive(Clone, Copy, Debug)]
 pub struct PlainContent<'a> {
     /// Property flags and list as on the wire.
@@ -40,11 +41,11 @@ impl PlainContent<'_> {
 }
 
 impl FrameDecoder {
-    /// Takes `first` off the input in which it was found, with those like it that follow, if there are any; none has a body of more
-    /// than `size_max`.
-    pub fn plain_publishes(
+    /// Removes `first` and the matching publishes that follow it from `input`, if there are at least two in total. The run ends before any
+    /// body larger than `size_max`.
+    pub fn take_plain_publishes(
         &self,
-        first: WholePublish,
+        first: CompletePublish,
         size_max: u64,
         input: &mut BytesMut,
     ) -> Option<PlainPublishes> {
@@ -55,7 +56,7 @@ impl FrameDecoder {
         }
         let (mut rest, mut count) = (&input[..], 0);
         while let Some(mut after) = rest.strip_prefix(method)
-            && let Some((properties, body)) = self.whole_content(first.channel, &mut after)
+            && let Some((properties, body)) = self.parse_content(first.channel, &mut after)
             && body.len() as u64 <= size_max
             && properties::is_plain(properties)
         {
@@ -66,7 +67,7 @@ impl FrameDecoder {
         }
         let (mut method, bytes) = (BytesMut::from(method), input.len() - rest.len());
         Some(PlainPublishes {
-            method: first.method.keep(&mut method),
+            method: first.method.take(&mut method),
             count,
             frames: input.split_to(bytes).freeze(),
             method_bytes,
@@ -75,24 +76,24 @@ impl FrameDecoder {
 }
 
 impl PlainPublishes {
-    /// In their order.
+    /// Iterates over the messages in order.
     pub fn contents(&self) -> impl Iterator<Item = PlainContent<'_>> {
         let mut rest = &self.frames[..];
         std::iter::from_fn(move || {
             rest = rest.get(self.method_bytes..)?;
             Some(PlainContent {
-                properties: payload(&mut rest)?.get(CONTENT_HEADER_BYTES..)?,
-                body: payload(&mut rest)?,
+                properties: next_payload(&mut rest)?.get(CONTENT_HEADER_BYTES..)?,
+                body: next_payload(&mut rest)?,
             })
         })
     }
 }
 
-/// Steps over a frame that was checked.
+/// Advances past an already validated frame and returns its payload.
 #[inline]
-fn payload<'a>(frames: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn next_payload<'a>(frames: &mut &'a [u8]) -> Option<&'a [u8]> {
     let size = u32::from_be_bytes(*frames.get(..HEADER_BYTES)?.last_chunk()?) as usize;
-    let payload = frames.get(HEADER_BYTES..HEADER_BYTES + size)?;
-    *frames = frames.get(FRAME_BYTES + size..)?;
-    Some(payload)
+    let next_payload = frames.get(HEADER_BYTES..HEADER_BYTES + size)?;
+    *frames = frames.get(FRAME_OVERHEAD_BYTES + size..)?;
+    Some(next_payload)
 }

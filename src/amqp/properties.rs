@@ -1,9 +1,10 @@
-//! The 14 basic properties, kept as the bytes the client sent and parsed lazily.
+//! The 14 basic properties, kept as the bytes that the client sent and parsed lazily.
 //!
-//! Need: the broker carries properties unread; it looks at a few, and rewrites fewer. Shape: each reader walks from
-//! the first property to the one asked for; each editor copies once. Invariants: bytes from a decoded content header
-//! passed [`check`]; readers treat anything else as absent. Words after the first (continuation) and what follows the
-//! known properties because of them are carried and not understood.
+//! The broker reads only a few properties and rewrites even fewer. Each getter scans from the first property to the requested one, and each
+//! editor copies the bytes once.
+//!
+//! Bytes from a decoded content header have passed [`check`]; getters treat malformed properties as absent. Continuation flag words, and
+//! the unknown properties that they announce, are preserved but not interpreted.
 
 use bytes::Bytes;
 
@@ -13,8 +14,8 @@ use super::table::{
 };
 use super::{AMQPValue, FieldTable};
 
-/// Property flags (u16, continuation words included) and the property list, as on the wire. Immutable; checked to
-/// be well-formed when the content header was decoded, so readers need not fail.
+/// The property flags (including continuation words) and the property list, in wire format. Immutable, and validated when the content
+/// header was decoded, so getters cannot fail.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RawProperties(pub Bytes);
 
@@ -51,22 +52,22 @@ const MESSAGE_ID: usize = 8;
 const TIMESTAMP: usize = 9;
 const USER_ID: usize = 11;
 
-/// The first flags word, whether a continuation says more, and the property list.
+/// Returns the first flags word, whether continuation words announce more properties, and the property list.
 fn split_flags(bytes: &[u8]) -> Option<(u16, bool, &[u8])> {
     let (first, mut rest) = bytes.split_first_chunk::<2>()?;
     let first = u16::from_be_bytes(*first);
     let mut word = first;
-    let mut more = false;
+    let mut has_extensions = false;
     while word & 1 != 0 {
         let (next, after) = rest.split_first_chunk::<2>()?;
         word = u16::from_be_bytes(*next);
-        more |= word & !1 != 0;
+        has_extensions |= word & !1 != 0;
         rest = after;
     }
-    Some((first, more, rest))
+    Some((first, has_extensions, rest))
 }
 
-/// One property's value (tables without their length) and what follows.
+/// Splits off one property's value (a table without its length), and returns it with the remaining bytes.
 fn split_property(kind: u8, list: &[u8]) -> Option<(&[u8], &[u8])> {
     match kind {
         b's' => shortstr(list),
@@ -82,7 +83,7 @@ fn has(flags: u16, index: usize) -> bool {
 
 /// Whether flags, list and headers are well-formed. One scan, no allocation.
 pub(super) fn check(bytes: &[u8]) -> bool {
-    let Some((flags, more, mut list)) = split_flags(bytes) else {
+    let Some((flags, has_extensions, mut list)) = split_flags(bytes) else {
         return false;
     };
     for (index, kind) in KINDS.iter().enumerate() {
@@ -96,20 +97,20 @@ pub(super) fn check(bytes: &[u8]) -> bool {
             list = rest;
         }
     }
-    list.is_empty() || more
+    list.is_empty() || has_extensions
 }
 
-/// Where a property stands.
-struct Place {
+/// The location of a property in the encoded bytes.
+struct PropertySpan {
     flags: u16,
     /// Offset of the property, or of where it would be.
     start: usize,
-    /// Offset of what follows it.
+    /// Offset just past the property.
     end: usize,
     present: bool,
 }
 
-fn place(bytes: &[u8], index: usize) -> Option<Place> {
+fn locate(bytes: &[u8], index: usize) -> Option<PropertySpan> {
     let (flags, _, mut list) = split_flags(bytes)?;
     for (i, kind) in KINDS.iter().enumerate().take(index) {
         if has(flags, i) {
@@ -121,7 +122,7 @@ fn place(bytes: &[u8], index: usize) -> Option<Place> {
     if present {
         list = split_property(KINDS[index], list)?.1;
     }
-    Some(Place {
+    Some(PropertySpan {
         flags,
         start,
         end: bytes.len() - list.len(),
@@ -136,8 +137,8 @@ fn value(bytes: &[u8], index: usize) -> Option<&[u8]> {
     if !has(flags, index) {
         return None;
     }
-    let place = place(bytes, index)?;
-    let list = bytes.get(place.start..place.end)?;
+    let span = locate(bytes, index)?;
+    let list = bytes.get(span.start..span.end)?;
     Some(split_property(KINDS[index], list)?.0)
 }
 
@@ -146,8 +147,8 @@ pub(super) fn priority(bytes: &[u8]) -> Option<u8> {
     value(bytes, PRIORITY)?.first().copied()
 }
 
-/// Whether there is nothing in them that a broker checks, rewrites or obeys, but for a priority. Headers that mean something to one are
-/// `CC`, `BCC` and those that begin with `x-`.
+/// Whether the properties contain nothing that the broker checks, rewrites or acts on, except a priority. The broker acts on the headers
+/// `CC` and `BCC`, and those that start with `x-`.
 #[inline]
 pub(super) fn is_plain(bytes: &[u8]) -> bool {
     let mut headers = Headers(value(bytes, HEADERS).unwrap_or_default());
@@ -202,9 +203,9 @@ impl RawProperties {
         self.text(MESSAGE_ID)
     }
 
-    /// The same, for who does not keep it.
+    /// Like [`Self::message_id`], but borrows the bytes.
     #[must_use]
-    pub fn message_id_in_place(&self) -> Option<&[u8]> {
+    pub fn message_id_slice(&self) -> Option<&[u8]> {
         self.value(MESSAGE_ID)
     }
 
@@ -233,14 +234,14 @@ impl RawProperties {
         Headers(self.value(HEADERS).unwrap_or_default())
     }
 
-    /// The first header of this name; decodes no other.
+    /// Decodes the first header with this name, without decoding any other.
     #[must_use]
     pub fn header(&self, name: &[u8]) -> Option<AMQPValue> {
         let (_, raw) = self.iter_headers().find(|(n, _)| *n == name)?;
         raw.decode()
     }
 
-    /// The headers, decoded; of duplicate names the first, without names that are not UTF-8.
+    /// Decodes the headers. Keeps the first of duplicate names, and skips names that are not UTF-8.
     #[must_use]
     pub fn headers(&self) -> Option<FieldTable> {
         decode_table(self.value(HEADERS)?, 1)
@@ -267,40 +268,40 @@ impl RawProperties {
         }
     }
 
-    /// These properties with one of them set to `wire` (its length included) or removed.
-    fn edited(&self, index: usize, wire: Option<&[u8]>) -> Self {
+    /// Returns a copy with one property set to `wire` (which includes its length), or removed.
+    fn with_property(&self, index: usize, wire: Option<&[u8]>) -> Self {
         let bytes = match self.0.is_empty() {
             true => &[0, 0],
             false => &self.0[..],
         };
-        let Some(place) = place(bytes, index) else {
+        let Some(span) = locate(bytes, index) else {
             return self.clone();
         };
-        if wire.is_none() && !place.present {
+        if wire.is_none() && !span.present {
             return self.clone();
         }
         let bit = 0x8000 >> index;
         let flags = if wire.is_some() {
-            place.flags | bit
+            span.flags | bit
         } else {
-            place.flags & !bit
+            span.flags & !bit
         };
         let wire = wire.unwrap_or_default();
         let mut out = Vec::with_capacity(bytes.len() + wire.len());
         out.extend_from_slice(&flags.to_be_bytes());
-        out.extend_from_slice(&bytes[2..place.start]);
+        out.extend_from_slice(&bytes[2..span.start]);
         out.extend_from_slice(wire);
-        out.extend_from_slice(&bytes[place.end..]);
+        out.extend_from_slice(&bytes[span.end..]);
         Self(out.into())
     }
 
-    /// With this reply-to, cut at 255 octets.
+    /// Returns a copy with this reply-to, truncated to 255 octets.
     #[must_use]
     pub fn with_reply_to(&self, reply_to: &[u8]) -> Self {
         self.with_text(REPLY_TO, reply_to)
     }
 
-    /// With this message id, cut at 255 octets.
+    /// Returns a copy with this message ID, truncated to 255 octets.
     #[must_use]
     pub fn with_message_id(&self, id: &str) -> Self {
         self.with_text(MESSAGE_ID, id.as_bytes())
@@ -310,27 +311,27 @@ impl RawProperties {
         let size = text.len().min(255);
         let mut wire = [size as u8; 256];
         wire[1..=size].copy_from_slice(&text[..size]);
-        self.edited(index, Some(&wire[..=size]))
+        self.with_property(index, Some(&wire[..=size]))
     }
 
-    /// With this timestamp: seconds since 1970, by convention.
+    /// Returns a copy with this timestamp (by convention, seconds since 1970).
     #[must_use]
     pub fn with_timestamp(&self, seconds: u64) -> Self {
-        self.edited(TIMESTAMP, Some(&seconds.to_be_bytes()))
+        self.with_property(TIMESTAMP, Some(&seconds.to_be_bytes()))
     }
 
-    /// Without any header of this name. The headers property stays, even if now empty.
+    /// Returns a copy without any header of this name. The headers property stays, even if it is now empty.
     #[must_use]
     pub fn without_header(&self, name: &[u8]) -> Self {
         if !self.iter_headers().any(|(n, _)| n == name) {
             return self.clone();
         }
         let wire = self.headers_without(|n| n == name);
-        self.edited(HEADERS, Some(&close(wire)))
+        self.with_property(HEADERS, Some(&finish_table(wire)))
     }
 
-    /// With these headers replaced or added, in this order after the others. One whose name passes 255 octets or
-    /// whose value nests past the depth limit is left out.
+    /// Returns a copy with these headers replaced or added, in order, after the others. A header is skipped if its name exceeds 255 octets
+    /// or its value exceeds the nesting limit.
     #[must_use]
     pub fn with_headers_set(&self, headers: &[(&str, AMQPValue)]) -> Self {
         let mut wire = self.headers_without(|n| headers.iter().any(|(h, _)| h.as_bytes() == n));
@@ -341,30 +342,30 @@ impl RawProperties {
                 wire.truncate(before);
             }
         }
-        self.edited(HEADERS, Some(&close(wire)))
+        self.with_property(HEADERS, Some(&finish_table(wire)))
     }
 
-    /// What stands behind the headers, or behind where they would be.
+    /// Returns the encoded properties that follow the position of the headers.
     #[must_use]
     pub fn after_headers(&self) -> &[u8] {
-        place(&self.0, HEADERS).map_or(&[], |place| &self.0[place.end..])
+        locate(&self.0, HEADERS).map_or(&[], |span| &self.0[span.end..])
     }
 
-    /// Writes these properties to `out` with a text as their first header, which they have not got yet.
+    /// Writes these properties to `out` with a string header prepended. They must not already have a header of that name.
     pub fn put_with_header(&self, out: &mut Vec<u8>, name: &[u8], text: &[u8]) {
         let bytes = match self.0.is_empty() {
             true => &[0, 0],
             false => &self.0[..],
         };
-        let Some(place) = place(bytes, HEADERS) else {
+        let Some(span) = locate(bytes, HEADERS) else {
             return out.extend_from_slice(bytes);
         };
-        let others = match place.present {
-            true => &bytes[place.start + 4..place.end],
+        let others = match span.present {
+            true => &bytes[span.start + 4..span.end],
             false => &[],
         };
-        out.extend_from_slice(&(place.flags | 0x8000 >> HEADERS).to_be_bytes());
-        out.extend_from_slice(&bytes[2..place.start]);
+        out.extend_from_slice(&(span.flags | 0x8000 >> HEADERS).to_be_bytes());
+        out.extend_from_slice(&bytes[2..span.start]);
         let table = 6 + name.len().min(255) + text.len() + others.len();
         out.extend_from_slice(&u32::try_from(table).unwrap_or(u32::MAX).to_be_bytes());
         put_shortstr(out, name);
@@ -372,11 +373,11 @@ impl RawProperties {
         out.extend_from_slice(&u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes());
         out.extend_from_slice(text);
         out.extend_from_slice(others);
-        out.extend_from_slice(&bytes[place.end..]);
+        out.extend_from_slice(&bytes[span.end..]);
     }
 
-    /// The headers' wire form, length not filled in yet, without those named.
-    fn headers_without(&self, named: impl Fn(&[u8]) -> bool) -> Vec<u8> {
+    /// Returns the encoded headers without the excluded ones. The length is not filled in yet.
+    fn headers_without(&self, is_excluded: impl Fn(&[u8]) -> bool) -> Vec<u8> {
         let mut wire = vec![0; 4];
         let mut headers = self.iter_headers();
         loop {
@@ -384,15 +385,15 @@ impl RawProperties {
             let Some((name, _)) = headers.next() else {
                 return wire;
             };
-            if !named(name) {
+            if !is_excluded(name) {
                 wire.extend_from_slice(&before[..before.len() - headers.0.len()]);
             }
         }
     }
 }
 
-/// Fills in the length of a table that begins the buffer.
-fn close(mut wire: Vec<u8>) -> Vec<u8> {
+/// Fills in the length of the table at the start of the buffer.
+fn finish_table(mut wire: Vec<u8>) -> Vec<u8> {
     let n = u32::try_from(wire.len() - 4).unwrap_or(u32::MAX);
     wire[..4].copy_from_slice(&n.to_be_bytes());
     wire
@@ -414,7 +415,7 @@ impl<'a> Iterator for Headers<'a> {
 }
 
 impl Properties {
-    /// The wire form. Strings are cut at 255 octets; headers past the depth limit are left out.
+    /// Encodes the properties. Strings are truncated to 255 octets, and headers that exceed the nesting limit are omitted.
     #[must_use]
     pub fn encode(&self) -> RawProperties {
         let mut out = Vec::with_capacity(128);

@@ -1,10 +1,11 @@
-//! Field tables and arrays: checked, decoded and written with a bound on nesting.
+//! Validation, decoding and encoding of field tables and arrays, with a nesting limit.
 //!
-//! Need: `amq-protocol` parses tables recursively without a bound, so nothing from outside may reach it unchecked.
-//! Shape: [`check_table`] is one linear scan without allocation; the decoder runs only over bytes that passed it.
-//! Limits: nesting of tables and arrays together is at most [`TABLE_DEPTH_MAX`], the outermost table counting as 1.
-//! What does not survive decoding (spec/amqp-behaviour.md §2.1): `U` becomes `s`, `L` becomes `l`, a boolean octet
-//! other than 0 becomes 1, order of names is lost, of duplicate names the first is kept.
+//! `amq-protocol` parses tables with unbounded recursion, so untrusted input must be validated before it gets there. [`check_table`] is one
+//! linear scan without allocation, and only bytes that passed it are decoded. Tables and arrays together nest at most [`TABLE_DEPTH_MAX`]
+//! deep, where the outermost table counts as 1.
+//!
+//! Decoding is lossy: `U` becomes `s`, `L` becomes `l`, any non-zero boolean becomes 1, field order is lost, and only the first of
+//! duplicate names is kept.
 
 use amq_protocol::types::DecimalValue;
 
@@ -16,19 +17,19 @@ pub(super) fn take(input: &[u8], n: usize) -> Option<(&[u8], &[u8])> {
     input.split_at_checked(n)
 }
 
-/// A shortstr and what follows it.
+/// Splits a shortstr off the front, and returns it with the remaining bytes.
 pub(super) fn shortstr(input: &[u8]) -> Option<(&[u8], &[u8])> {
     let (&n, rest) = input.split_first()?;
     take(rest, usize::from(n))
 }
 
-/// A longstr, table or array body and what follows it.
+/// Splits a longstr, table body or array body off the front, and returns it with the remaining bytes.
 pub(super) fn longstr(input: &[u8]) -> Option<(&[u8], &[u8])> {
     let (n, rest) = input.split_first_chunk::<4>()?;
     take(rest, usize::try_from(u32::from_be_bytes(*n)).ok()?)
 }
 
-/// Whether names must be UTF-8: they must where they become `ShortString`s.
+/// Whether field names must be UTF-8, which is required when they become `ShortString`s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NameCheck {
     Utf8,
@@ -68,7 +69,7 @@ fn check_array(mut body: &[u8], names: NameCheck, depth: usize) -> bool {
     true
 }
 
-/// What follows a well-formed tagged value.
+/// Validates a tagged value and returns the bytes after it.
 fn check_value(input: &[u8], names: NameCheck, depth: usize) -> Option<&[u8]> {
     let (raw, rest) = split_value(input)?;
     let nested = match raw.tag {
@@ -96,7 +97,7 @@ impl RawValue<'_> {
     }
 }
 
-/// A tagged value and what follows; does not look inside tables and arrays.
+/// Splits a tagged value off the front, without inspecting the contents of tables and arrays.
 pub(super) fn split_value(input: &[u8]) -> Option<(RawValue<'_>, &[u8])> {
     let (&tag, rest) = input.split_first()?;
     let (bytes, rest) = match tag {
@@ -179,21 +180,21 @@ fn decode_array(mut body: &[u8], depth: usize) -> Option<FieldArray> {
     Some(FieldArray::from(values))
 }
 
-/// Appends a shortstr, cut at its 255 octets.
+/// Appends a shortstr, truncated to 255 octets.
 pub(super) fn put_shortstr(out: &mut Vec<u8>, text: &[u8]) {
     let n = u8::try_from(text.len()).unwrap_or(u8::MAX);
     out.push(n);
     out.extend_from_slice(&text[..usize::from(n)]);
 }
 
-/// Writes a length over the 4 bytes at `at`, for what follows them. `None` past `u32::MAX`.
-fn close_length(out: &mut [u8], at: usize) -> Option<()> {
+/// Writes into the 4 bytes at `at` the length of everything after them. Returns `None` if it exceeds `u32::MAX`.
+fn patch_length(out: &mut [u8], at: usize) -> Option<()> {
     let n = u32::try_from(out.len() - at - 4).ok()?;
     out[at..at + 4].copy_from_slice(&n.to_be_bytes());
     Some(())
 }
 
-/// Appends a table with its length. `None` if nested too deeply; `out` then holds a torn table.
+/// Appends a table with its length. Returns `None` if it nests too deeply, leaving a partial table in `out`.
 pub(super) fn put_table(out: &mut Vec<u8>, table: &FieldTable, depth: usize) -> Option<()> {
     if depth > TABLE_DEPTH_MAX {
         return None;
@@ -204,7 +205,7 @@ pub(super) fn put_table(out: &mut Vec<u8>, table: &FieldTable, depth: usize) -> 
         put_shortstr(out, name.as_str().as_bytes());
         put_value(out, value, depth)?;
     }
-    close_length(out, at)
+    patch_length(out, at)
 }
 
 fn put_long(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) -> Option<()> {
@@ -214,7 +215,7 @@ fn put_long(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Appends a tagged value. A `ShortString` goes out as `S`, for it has no tag of its own.
+/// Appends a tagged value. A `ShortString` has no tag of its own, so it is written as `S`.
 pub(super) fn put_value(out: &mut Vec<u8>, value: &AMQPValue, depth: usize) -> Option<()> {
     let mut put = |tag: u8, bytes: &[u8]| {
         out.push(tag);
@@ -253,7 +254,7 @@ pub(super) fn put_value(out: &mut Vec<u8>, value: &AMQPValue, depth: usize) -> O
             for value in v.as_slice() {
                 put_value(out, value, depth + 1)?;
             }
-            close_length(out, at)?;
+            patch_length(out, at)?;
         }
     }
     Some(())

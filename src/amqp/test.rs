@@ -1,4 +1,4 @@
-//! The wire, by golden bytes and by random frames.
+//! Codec tests, with golden bytes and random frames.
 
 use std::hint::black_box;
 
@@ -39,14 +39,14 @@ fn method(payload: &[u8]) -> Method {
     }
 }
 
-fn text_of(kind: u8, payload: &[u8]) -> String {
+fn error_text(kind: u8, payload: &[u8]) -> String {
     let error = decode_all(&frame(kind, payload), 4096).unwrap_err();
     assert_eq!(error.code, ReplyCode::FrameError);
     error.text
 }
 
 #[test]
-fn the_hot_methods_are_read_from_their_golden_bytes() {
+fn hot_methods_decode_from_golden_bytes() {
     assert_eq!(
         method(b"\0\x3c\0\x28\0\0\x01e\x02rk\x01"),
         Method::Publish(Publish {
@@ -93,7 +93,7 @@ fn the_hot_methods_are_read_from_their_golden_bytes() {
 }
 
 #[test]
-fn what_the_broker_sends_has_golden_bytes() {
+fn server_frames_encode_to_golden_bytes() {
     let check = |write: &dyn Fn(&mut BytesMut), kind: u8, payload: &[u8]| {
         let mut out = BytesMut::new();
         write(&mut out);
@@ -170,7 +170,7 @@ fn what_the_broker_sends_has_golden_bytes() {
 }
 
 #[test]
-fn a_payload_of_frame_max_is_taken_and_one_octet_more_refused_at_its_header() {
+fn payload_above_frame_max_is_rejected_at_its_header() {
     let mut decoder = FrameDecoder::new(16);
     let mut input = BytesMut::from(&frame(3, &[7; 16])[..]);
     assert!(decoder.decode(&mut input).unwrap().is_some());
@@ -183,7 +183,7 @@ fn a_payload_of_frame_max_is_taken_and_one_octet_more_refused_at_its_header() {
 }
 
 #[test]
-fn arguments_that_do_not_fit_name_their_method() {
+fn malformed_arguments_report_their_method() {
     let mut decoder = FrameDecoder::new(4096);
     assert_eq!(decoder.failed_method(), (0, 0));
     let mut input = BytesMut::from(&frame(1, b"\0\x32\0\x0a\0\0")[..]);
@@ -192,7 +192,7 @@ fn arguments_that_do_not_fit_name_their_method() {
 }
 
 #[test]
-fn malformed_frames_are_refused_in_the_words_of_rabbitmq() {
+fn malformed_frames_get_rabbitmq_error_texts() {
     let mut bad_end = frame(3, b"ab");
     *bad_end.last_mut().unwrap() = 5;
     let text = decode_all(&bad_end, 1).unwrap_err().text;
@@ -200,15 +200,15 @@ fn malformed_frames_are_refused_in_the_words_of_rabbitmq() {
         text,
         "type 3, all octets = <<97,98>>: {invalid_frame_end_marker,5}"
     );
-    assert!(text_of(9, b"").ends_with("unknown_frame"));
-    assert!(text_of(8, b"x").ends_with("unknown_frame"));
-    assert!(text_of(1, b"\0\x3c\0").ends_with("unknown_frame"));
-    assert!(text_of(2, &[0; 11]).ends_with("unknown_frame"));
-    assert!(text_of(9, &[0; 17]).starts_with("type 9, first 16 octets = <<0,"));
-    assert_eq!(text_of(1, b"\0\x3c\0\x50\x01"), "cannot decode <<1>>");
+    assert!(error_text(9, b"").ends_with("unknown_frame"));
+    assert!(error_text(8, b"x").ends_with("unknown_frame"));
+    assert!(error_text(1, b"\0\x3c\0").ends_with("unknown_frame"));
+    assert!(error_text(2, &[0; 11]).ends_with("unknown_frame"));
+    assert!(error_text(9, &[0; 17]).starts_with("type 9, first 16 octets = <<0,"));
+    assert_eq!(error_text(1, b"\0\x3c\0\x50\x01"), "cannot decode <<1>>");
     let utf8 = "Malformed UTF-8 in shortstr";
-    assert_eq!(text_of(1, b"\0\x3c\0\x46\0\0\x01\xff\0"), utf8);
-    assert_eq!(text_of(1, b"\0\x14\0\x0a\x01\xff"), utf8);
+    assert_eq!(error_text(1, b"\0\x3c\0\x46\0\0\x01\xff\0"), utf8);
+    assert_eq!(error_text(1, b"\0\x14\0\x0a\x01\xff"), utf8);
     assert!(decode_all(&frame(1, b"\0\x3c\0\x28\0\0\x01\xff\x01\xff\0"), 9).is_ok());
 }
 
@@ -307,8 +307,12 @@ fn table() -> impl Strategy<Value = FieldTable> {
         .prop_map(FieldTable::from)
 }
 
-/// A declaration with arguments and a message with properties, written, and what must be read.
-fn written(arguments: FieldTable, properties: &Properties, body: &[u8]) -> (BytesMut, AMQPClass) {
+/// Encodes a queue declaration and a message. Returns the bytes and the declaration that they must decode to.
+fn encode_declare_and_publish(
+    arguments: FieldTable,
+    properties: &Properties,
+    body: &[u8],
+) -> (BytesMut, AMQPClass) {
     let declare = AMQPClass::Queue(queue::AMQPMethod::Declare(queue::Declare {
         queue: "q".into(),
         passive: false,
@@ -335,7 +339,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn what_is_written_is_read_however_it_is_chunked(
+    fn frames_round_trip_with_any_chunking(
         arguments in table(),
         headers in prop::option::of(table()),
         priority in any::<Option<u8>>(),
@@ -349,7 +353,7 @@ proptest! {
         let properties = Properties {
             headers, priority, timestamp, user_id: user.map(Bytes::from), ..Properties::default()
         };
-        let (bytes, declare) = written(arguments, &properties, &body);
+        let (bytes, declare) = encode_declare_and_publish(arguments, &properties, &body);
         let frames = decode_all(&bytes, chunk).unwrap();
         prop_assert_eq!(&frames, &decode_all(&bytes, bytes.len()).unwrap());
         let expected = Frame::Method { channel: CHANNEL, method: Method::Other(Box::new(declare)) };
@@ -370,7 +374,7 @@ proptest! {
         flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
     ) {
         let properties = Properties { headers: Some(headers), ..Properties::default() };
-        let (bytes, _) = written(arguments, &properties, b"body");
+        let (bytes, _) = encode_declare_and_publish(arguments, &properties, b"body");
         let mut bytes = bytes.to_vec();
         for (at, octet) in flips {
             let at = at.index(bytes.len());

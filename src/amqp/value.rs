@@ -1,8 +1,7 @@
-//! Field values as declarations read and store them.
+//! Helpers for reading and storing field values, such as declaration arguments.
 //!
-//! Need: arguments are named in reply texts in RabbitMQ's words.
-//! What does not survive `table_from_bytes ∘ table_to_bytes`: nothing the types can hold, except that a
-//! `ShortString` value (which the wire cannot carry) comes back as a `LongString`.
+//! A round trip through [`table_to_bytes`] and [`table_from_bytes`] is lossless, except that a `ShortString` value, which has no wire form,
+//! becomes a `LongString`.
 
 use super::table::{NameCheck, check_table, decode_table, longstr, put_table};
 use super::{AMQPValue, FieldTable, ProtocolError, ReplyCode};
@@ -31,7 +30,7 @@ pub fn type_name(value: &AMQPValue) -> &'static str {
     }
 }
 
-/// The integer, whatever its width. `None` for all else, decimals and timestamps included.
+/// Returns the value of an integer of any width. Returns `None` for other types, including decimals and timestamps.
 #[must_use]
 pub fn as_int(value: &AMQPValue) -> Option<i64> {
     Some(match value {
@@ -46,9 +45,9 @@ pub fn as_int(value: &AMQPValue) -> Option<i64> {
     })
 }
 
-/// Whether a value is written like this.
+/// Whether `text` is a textual form of `value`.
 #[must_use]
-pub fn reads(value: &AMQPValue, text: &str) -> bool {
+pub fn matches_text(value: &AMQPValue, text: &str) -> bool {
     match value {
         AMQPValue::LongString(value) => value.as_bytes() == text.as_bytes(),
         AMQPValue::ShortString(value) => value.as_str() == text,
@@ -124,7 +123,7 @@ mod test {
     }
 
     #[test]
-    fn the_tag_of_the_printed_specification_for_short_integers_is_read() {
+    fn specification_tag_for_short_integers_is_accepted() {
         let table = table_from_body(b"\x01aU\xff\xfe").unwrap();
         assert_eq!(table.inner().get("a"), Some(&AMQPValue::ShortInt(-2)));
     }

@@ -1,4 +1,4 @@
-//! The one door to the clock. Everything below the broker takes time as an argument.
+//! Clocks and time values. All clock reads go through this module; the layers below the broker take the time as an argument.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,38 +13,38 @@ use super::limits::TIME_MS_FROM;
 pub struct Millis(pub u64);
 
 impl Millis {
-    /// The moment that a whole number names: milliseconds since 1970 from [`TIME_MS_FROM`] on, seconds below it.
+    /// Interprets an integer as a Unix timestamp: in milliseconds if it is at least [`TIME_MS_FROM`], otherwise in seconds.
     #[must_use]
-    pub fn named(number: u64) -> Self {
+    pub fn from_timestamp(number: u64) -> Self {
         match number < TIME_MS_FROM {
             true => Self(number * 1_000),
             false => Self(number),
         }
     }
 
-    /// This moment `span` later; saturates, so "never" stays never.
+    /// Adds `span` to this time. Saturates, so that the maximum value still means "never".
     #[must_use]
     pub fn plus(self, span: Self) -> Self {
         Self(self.0.saturating_add(span.0))
     }
 
-    /// Time from `earlier` to this moment, 0 if it lies in the future.
+    /// Returns the time elapsed since `earlier`, or 0 if `earlier` is in the future.
     #[must_use]
     pub fn since(self, earlier: Self) -> Self {
         Self(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// Tells the time; tests bring their own.
+/// A source of the current time. Tests provide their own implementations.
 pub trait Clock: Send + Sync {
-    /// The present, in milliseconds since the Unix epoch.
+    /// Returns the current time, in milliseconds since the Unix epoch.
     fn now(&self) -> Millis;
 }
 
-/// The process's clock, by which everything is measured: timeouts, leases, expiries.
+/// The process clock, which measures all timeouts, leases and expiries.
 ///
-/// Begins at the wall clock, runs by the monotonic clock, and slews towards the wall clock by at most 500 ppm. So it takes
-/// no part in a jump of the wall clock, and what must happen in 5 s happens in 5 s.
+/// It starts at the wall clock, advances with the monotonic clock, and slews towards the wall clock by at most 500 ppm. A jump of the wall
+/// clock therefore moves no deadline.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 
@@ -54,15 +54,15 @@ impl Clock for SystemClock {
         if let Some(now) = SIMULATED.get() {
             return now();
         }
-        static STEADY: LazyLock<(Instant, Steady)> =
-            LazyLock::new(|| (Instant::now(), Steady::from(WallClock.now())));
-        let (since, steady) = &*STEADY;
-        let elapsed = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
-        steady.tell(elapsed, || WallClock.now())
+        static CLOCK: LazyLock<(Instant, SlewedClock)> =
+            LazyLock::new(|| (Instant::now(), SlewedClock::from(WallClock.now())));
+        let (started, clock) = &*CLOCK;
+        let elapsed = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        clock.now_at(elapsed, || WallClock.now())
     }
 }
 
-/// The time of day, to be shown or stored. It may jump, also back: nothing is measured by it.
+/// The time of day, for display and storage. It can jump in either direction, so never measure durations with it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WallClock;
 
@@ -79,36 +79,36 @@ impl Clock for WallClock {
     }
 }
 
-/// Time that passes evenly from where it began.
+/// A clock that advances evenly from its start time and slews towards the wall clock.
 #[derive(Debug)]
-struct Steady {
-    /// What it says when nothing has elapsed, moved by slewing.
+struct SlewedClock {
+    /// The clock's value at zero elapsed time. Slewing adjusts it.
     base: AtomicU64,
-    /// Elapsed milliseconds when the wall clock was last looked at.
-    looked: AtomicU64,
+    /// Elapsed milliseconds at the last comparison with the wall clock.
+    last_sync_ms: AtomicU64,
 }
 
-impl Steady {
-    /// The wall clock is looked at no more often than this, and followed by 1 ms each time: 500 ppm.
-    const LOOK_EVERY_MS: u64 = 2_000;
+impl SlewedClock {
+    /// Minimum interval between comparisons with the wall clock. Each one corrects by at most 1 ms, which gives 500 ppm.
+    const SYNC_INTERVAL_MS: u64 = 2_000;
 
     fn from(begin: Millis) -> Self {
         Self {
             base: AtomicU64::new(begin.0),
-            looked: AtomicU64::new(0),
+            last_sync_ms: AtomicU64::new(0),
         }
     }
 
-    fn tell(&self, elapsed: u64, wall: impl FnOnce() -> Millis) -> Millis {
-        let looked = self.looked.load(Ordering::Relaxed);
+    fn now_at(&self, elapsed: u64, wall: impl FnOnce() -> Millis) -> Millis {
+        let last_sync_ms = self.last_sync_ms.load(Ordering::Relaxed);
         let now = |base: u64| Millis(base.saturating_add(elapsed));
         let base = self.base.load(Ordering::Relaxed);
-        let due = elapsed.saturating_sub(looked) >= Self::LOOK_EVERY_MS;
-        let mine = due
-            && (self.looked)
-                .compare_exchange(looked, elapsed, Ordering::Relaxed, Ordering::Relaxed)
+        let due = elapsed.saturating_sub(last_sync_ms) >= Self::SYNC_INTERVAL_MS;
+        let should_slew = due
+            && (self.last_sync_ms)
+                .compare_exchange(last_sync_ms, elapsed, Ordering::Relaxed, Ordering::Relaxed)
                 .is_ok();
-        if !mine {
+        if !should_slew {
             return now(base);
         }
         let slewed = match wall().cmp(&now(base)) {
@@ -121,21 +121,21 @@ impl Steady {
     }
 }
 
-/// What both clocks ask instead, once it is set.
+/// Simulated time source. When set, it replaces both clocks.
 #[cfg(feature = "sim")]
 pub static SIMULATED: std::sync::OnceLock<fn() -> Millis> = std::sync::OnceLock::new();
 
-/// `2027-01-01 00:00:00` of seconds since 1970, UTC.
+/// Formats a Unix timestamp in seconds as UTC, for example `2027-01-01 00:00:00`.
 #[must_use]
 pub fn date_and_time(seconds: u64) -> String {
-    let (year, month, day) = civil(seconds / 86_400);
+    let (year, month, day) = calendar_date(seconds / 86_400);
     let (h, m, s) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
     format!("{year:04}-{month:02}-{day:02} {h:02}:{m:02}:{s:02}")
 }
 
-/// Year, month and day of a day since 1970; of one past 9999, its last.
+/// Converts days since 1970 to year, month and day. Dates after the year 9999 are clamped to its last day.
 #[must_use]
-pub fn civil(days: u64) -> (u64, u64, u64) {
+pub fn calendar_date(days: u64) -> (u64, u64, u64) {
     let day = i64::try_from(days).map_or(i64::MAX, |days| days.saturating_mul(86_400));
     let day = OffsetDateTime::from_unix_timestamp(day).map_or(Date::MAX, OffsetDateTime::date);
     let (year, month, day) = day.to_calendar_date();
@@ -151,16 +151,16 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_jump_of_the_wall_clock_moves_no_deadline() {
+    fn wall_clock_jump_moves_no_deadline() {
         const HOUR: u64 = 3_600_000;
         const BEGIN: u64 = 10 * HOUR;
         for wall in [BEGIN + HOUR, BEGIN - HOUR, 0] {
-            let steady = Steady::from(Millis(BEGIN));
+            let clock = SlewedClock::from(Millis(BEGIN));
             for elapsed in (0..=HOUR).step_by(500) {
-                let now = steady.tell(elapsed, || Millis(wall + elapsed)).0;
+                let now = clock.now_at(elapsed, || Millis(wall + elapsed)).0;
                 let off = now.abs_diff(BEGIN + elapsed);
                 assert!(off <= elapsed / 2_000, "{off} ms after {elapsed}");
-                assert!(elapsed < HOUR || off > 0, "it never follows");
+                assert!(elapsed < HOUR || off > 0, "the clock never slews");
             }
         }
     }

@@ -1,6 +1,6 @@
-//! One bounded cursor for every format we read, and the matching writers. Little-endian, LEB128 varints.
+//! A bounds-checked reader for all binary formats, and the matching writers. Integers are little-endian or LEB128 varints.
 //!
-//! Nothing is reserved or sliced before its length has been checked against what is there.
+//! Every length is checked against the remaining input before anything is allocated or sliced.
 
 use bytes::BufMut;
 
@@ -21,7 +21,7 @@ macro_rules! fixed {
         /// Reads one little-endian integer.
         ///
         /// # Errors
-        /// [`Truncated`] if it is not all there.
+        /// [`Truncated`] if the input is too short.
         pub fn $name(&mut self) -> Result<$type, Truncated> {
             let (head, rest) = self.rest.split_first_chunk().ok_or(Truncated)?;
             self.rest = rest;
@@ -46,13 +46,13 @@ impl<'a> Reader<'a> {
         self.start_len - self.rest.len()
     }
 
-    /// What has not been read.
+    /// Returns the unread bytes.
     #[must_use]
     pub fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// Whether all was read.
+    /// Whether all input has been read.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
@@ -67,7 +67,7 @@ impl<'a> Reader<'a> {
     /// Reads a LEB128 varint.
     ///
     /// # Errors
-    /// [`Truncated`] if it is not all there or too long.
+    /// [`Truncated`] if the input is too short or the varint is too long.
     #[inline]
     pub fn varint(&mut self) -> Result<u64, Truncated> {
         let mut value = 0u64;
@@ -87,7 +87,7 @@ impl<'a> Reader<'a> {
     /// Reads `len` bytes.
     ///
     /// # Errors
-    /// [`Truncated`] if they are not all there.
+    /// [`Truncated`] if the input is too short.
     pub fn bytes(&mut self, len: usize) -> Result<&'a [u8], Truncated> {
         let (head, rest) = self.rest.split_at_checked(len).ok_or(Truncated)?;
         self.rest = rest;
@@ -97,7 +97,7 @@ impl<'a> Reader<'a> {
     /// Reads a varint length and that many bytes.
     ///
     /// # Errors
-    /// [`Truncated`] if they are not all there.
+    /// [`Truncated`] if the input is too short.
     pub fn blob(&mut self) -> Result<&'a [u8], Truncated> {
         let len = usize::try_from(self.varint()?).map_err(|_| Truncated)?;
         self.bytes(len)
@@ -106,7 +106,7 @@ impl<'a> Reader<'a> {
     /// Reads a blob that must be UTF-8.
     ///
     /// # Errors
-    /// [`Truncated`] if it is not all there, or no UTF-8.
+    /// [`Truncated`] if the input is too short or the blob is not UTF-8.
     pub fn text(&mut self) -> Result<String, Truncated> {
         std::str::from_utf8(self.blob()?)
             .map(str::to_owned)
@@ -116,13 +116,13 @@ impl<'a> Reader<'a> {
     /// Reads a byte as a bool: 0 is false.
     ///
     /// # Errors
-    /// [`Truncated`] if there is none.
+    /// [`Truncated`] if the input is empty.
     pub fn flag(&mut self) -> Result<bool, Truncated> {
         Ok(self.u8()? != 0)
     }
 }
 
-/// The matching writers, for anything that takes bytes.
+/// Writers that match [`Reader`], implemented for every `BufMut`.
 pub trait Writer: BufMut {
     /// Writes a LEB128 varint, 1 to 10 bytes.
     #[inline]
@@ -153,7 +153,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn varints_of_every_width_come_back() {
+    fn varints_of_every_width_round_trip() {
         for bits in 0..64 {
             for value in [1u64 << bits, (1u64 << bits) - 1, u64::MAX >> bits] {
                 let mut out = Vec::new();

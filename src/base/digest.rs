@@ -1,4 +1,4 @@
-//! A running hash of a state, fed in canonical order, that replicas compare. Not cryptographic.
+//! An incremental hash that replicas use to compare their states. Input must be in canonical order. Not cryptographic.
 
 /// FNV-1a over words, with a final mix.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +28,7 @@ impl Digest {
         }
     }
 
-    /// The digest of all that was fed.
+    /// Returns the digest of all input so far.
     #[must_use]
     pub fn value(self) -> u64 {
         let mut word = self.0;

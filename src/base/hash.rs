@@ -1,11 +1,11 @@
-//! The hash maps of the floors above: as fast as they come, and in a simulation in the same order in every run.
+//! Hash maps for all layers. They use a fast hasher, and iterate in a reproducible order in simulations.
 
 #[cfg(not(feature = "sim"))]
 type Hasher = hashbrown::DefaultHashBuilder;
-/// The usual one takes its seed from addresses of the process, which are others in each run.
+/// A fixed hasher. The default one is seeded from process addresses, which differ between runs.
 #[cfg(feature = "sim")]
 type Hasher = std::hash::BuildHasherDefault<std::hash::DefaultHasher>;
 
-/// Its order is nobody's business: what another node or a client could tell apart is not left to it.
+/// A hash map. Nothing that another node or a client can observe may depend on its iteration order.
 pub type HashMap<K, V> = hashbrown::HashMap<K, V, Hasher>;
 pub type HashSet<T> = hashbrown::HashSet<T, Hasher>;

@@ -1,4 +1,4 @@
-//! Newtypes for every id, so that two numbers of different meaning never change places.
+//! Newtypes for all IDs, so that numbers with different meanings cannot be mixed up.
 
 use std::fmt;
 
@@ -17,23 +17,23 @@ macro_rules! id {
 }
 
 id!(
-    /// One broker process and its data folder: 1 to [`NodeId::MAX`], given when it joins, never reused.
+    /// Identifies a broker process and its data directory. Ranges from 1 to [`NodeId::MAX`], is assigned on joining, and is never reused.
     NodeId, u64
 );
 id!(
-    /// A broker set (Raft group). 0 is the topology; [`SetId::local`] names a node's own unreplicated set.
+    /// Identifies a broker set (Raft group). 0 is the topology; [`SetId::local`] is a node's own unreplicated set.
     SetId, u32
 );
 id!(
-    /// A queue, minted by the topology; never reused, so a deleted queue's id names nothing.
+    /// Identifies a queue. The topology assigns it and never reuses it, even after the queue is deleted.
     QueueId, u64
 );
 id!(
-    /// A consumer, or the holder of a channel's `basic.get` leases. Minted by a node: unique in the cluster.
+    /// Identifies a consumer, or the holder of a channel's `basic.get` leases. Assigned by a node and unique in the cluster.
     ConsumerId, u64
 );
 id!(
-    /// One client connection. Minted by a node: unique in the cluster.
+    /// Identifies a client connection. Assigned by a node and unique in the cluster.
     SessionId, u64
 );
 id!(
@@ -45,20 +45,20 @@ impl SetId {
     /// The topology's set.
     pub const TOPOLOGY: Self = Self(0);
 
-    /// A node's own set for exclusive and transient queues: no Raft, no disk.
+    /// Returns the ID of a node's local set, which holds its exclusive and transient queues without Raft or disk.
     #[must_use]
     pub fn local(node: NodeId) -> Self {
         Self(u32::MAX - node.0.min(NodeId::MAX.0) as u32)
     }
 
-    /// The node whose own set this is; `None` for a replicated set.
+    /// Returns the node that owns this local set, or `None` for a replicated set.
     #[must_use]
     pub fn local_node(self) -> Option<NodeId> {
         let node = NodeId(u64::from(u32::MAX - self.0));
         (node <= NodeId::MAX).then_some(node)
     }
 
-    /// Whether this is a node's own set.
+    /// Whether this is a node's local set.
     #[must_use]
     pub fn is_local(self) -> bool {
         self.local_node().is_some()
@@ -66,11 +66,11 @@ impl SetId {
 }
 
 impl NodeId {
-    /// The highest id a node may have: consumer and session ids carry it in ten bits.
+    /// The highest node ID. Consumer and session IDs store it in ten bits.
     pub const MAX: Self = Self(1023);
 }
 
-/// The ordered stream of commands from one node to one set; a restarted node opens a new incarnation.
+/// Identifies the ordered stream of commands from one node to one broker set. A restarted node uses a new incarnation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PipeId {
     /// The sending node.
@@ -79,14 +79,14 @@ pub struct PipeId {
     pub incarnation: u64,
 }
 
-/// Where a message is: (entry index, slot in the entry). The same on every replica of its set.
+/// The location of a message: an entry index and a slot in that entry. It is the same on every replica of the broker set.
 ///
 /// Packed as `index << 20 | slot`, so positions sort in log order.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(pub u64);
 
 impl Position {
-    /// Slots one entry may hold.
+    /// Maximum number of slots in one entry.
     pub const SLOTS_MAX: u32 = 1 << 20;
 
     /// The position of `slot` in the entry at `index`. `slot` is below [`Self::SLOTS_MAX`].

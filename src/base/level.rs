@@ -1,32 +1,33 @@
-//! What the nodes of a cluster have agreed to know.
+//! Cluster feature levels.
 //!
-//! Need: nodes of two releases work as one cluster while it is upgraded, and either may go back until that is finished.
-//! Shape: each build knows levels up to [`ClusterLevel::NEWEST`]; a cluster is at the lowest of its members, and is raised by a
-//! command in the log of each machine. Invariant: what a level brings (a rule of a machine, a command, a version of a
-//! snapshot) is neither done nor written below it, so replicas of two builds reach the same state.
+//! During a rolling upgrade, nodes of two releases form one cluster, and any node may be downgraded until the upgrade is finalised. Each
+//! build supports levels up to [`ClusterLevel::NEWEST`]. A cluster runs at the lowest level of its members, and a command in each state
+//! machine's log increases it.
+//!
+//! Invariant: a state machine rule, command or snapshot version is never used below the level that introduces it, so replicas of different
+//! builds reach the same state.
 
-/// See the module's head.
+/// A feature level: the set of replicated features that all nodes of a cluster support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClusterLevel(pub u8);
 
 impl ClusterLevel {
-    /// The first release's.
+    /// The level of the first release.
     pub const FIRST: Self = Self(1);
-    /// Consumers without acks give back what was not sent to them, only the message a dead consumer was at counts as failed,
-    /// and queues can keep what was consumed and know repeats.
+    /// Unsent messages of no-ack consumers are requeued, and only the message that a crashed consumer was processing counts as a failed
+    /// delivery. Adds message retention and deduplication.
     pub const SECOND: Self = Self(2);
-    /// Consumers read a queue's past, leases can outlive their connection and be settled by whoever has their receipt, and
-    /// messages can be traced.
+    /// Adds consuming retained messages, leases that outlive their connection, settlement by receipt, and message tracing.
     pub const THIRD: Self = Self(3);
-    /// Messages are received without a connection, and chosen ones are taken out of a queue; there are access keys.
+    /// Adds receiving without a connection, removing selected messages from a queue, and access keys.
     pub const FOURTH: Self = Self(4);
-    /// Messages of a group are handed out one after another, and quick consumers are leased some ahead.
+    /// Adds ordered delivery within message groups, and leases beyond the prefetch for fast consumers.
     pub const FIFTH: Self = Self(5);
     /// Abandoned commands expire, queues move in order, and a refused message is not remembered as a duplicate.
     pub const SIXTH: Self = Self(6);
-    /// The highest this build knows.
+    /// The highest level that this build supports.
     pub const NEWEST: Self = Self::SIXTH;
-    /// Every level above the first, and what it brings, for operators.
+    /// Every level above the first, with a description for operators.
     pub const ALL: [(Self, &'static str); 5] = [
         (
             Self::SECOND,

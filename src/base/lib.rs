@@ -1,6 +1,6 @@
-//! F0, the words every floor shares: ids, time, bounds, byte coding, digests, hash maps.
+//! Basic types that all layers share: IDs, time, limits, byte encoding, digests and hash maps.
 //!
-//! Knows nothing of AMQP, Raft, files or sockets.
+//! This layer does not depend on AMQP, Raft, files or sockets.
 
 mod clock;
 pub mod coding;
@@ -15,7 +15,7 @@ pub mod uuid;
 
 #[cfg(feature = "sim")]
 pub use clock::SIMULATED;
-pub use clock::{Clock, Millis, SystemClock, WallClock, civil, date_and_time};
+pub use clock::{Clock, Millis, SystemClock, WallClock, calendar_date, date_and_time};
 pub use digest::Digest;
 pub use hash::{HashMap, HashSet};
 pub use id::{ChannelId, ConsumerId, NodeId, PipeId, Position, QueueId, SessionId, SetId};

@@ -1,68 +1,68 @@
-//! Every bound of the broker in one place, with what happens at it.
+//! Limits that clients or several layers depend on, and what happens when each is reached.
 
-/// Bytes at which a batch is closed although the proposer has not asked for it, so that many large messages at once do
-/// not become one entry.
+/// Size at which a batch is closed without waiting for the proposer, so that a burst of large messages does not become one entry.
 pub const BATCH_SPLIT_BYTES: usize = 8 * 1024 * 1024;
-/// Commands one Raft entry may carry.
+/// Maximum number of commands in one Raft entry.
 pub const ENTRY_COMMANDS_MAX: usize = 64 * 1024;
-/// Bytes waiting in one set's outbox; past it the sockets that feed it are not read.
+/// Maximum bytes waiting in one broker set's outbox. Above it, the sockets that feed the outbox are not read.
 pub const OUTBOX_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Entries of one set proposed and not applied yet.
+/// Maximum number of entries of one broker set that are proposed but not yet applied.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 4;
-/// Largest body AMQP may announce; larger is a connection error 501 (RabbitMQ's ceiling).
+/// Largest body size that a content header may declare, as in RabbitMQ. A larger one is connection error 501.
 pub const BODY_SIZE_CEILING_BYTES: u64 = 536_870_912;
-/// Default of `max_message_size`; larger is a channel error 406.
+/// Default of `max_message_size`. A larger message is channel error 406.
 pub const MESSAGE_SIZE_MAX_BYTES_DEFAULT: u64 = 16 * 1024 * 1024;
-/// Nesting of AMQP tables and arrays; deeper is a decode error.
+/// Maximum nesting depth of AMQP tables and arrays. Deeper nesting is a decode error.
 pub const TABLE_DEPTH_MAX: usize = 32;
-/// Pages of streams a set keeps decoded for their readers, about 128 KiB each; past it the one read longest ago goes.
+/// Maximum number of decoded stream pages (about 128 KiB each) that a broker set caches. The least recently read is evicted.
 pub const STREAM_PAGES_HOT_MAX: usize = 32;
-/// Deadlines one apply may fire; the leader proposes further ticks for the rest.
+/// Maximum number of deadlines that fire in one apply step. The leader proposes further ticks for the rest.
 pub const DEADLINES_PER_APPLY_MAX: usize = 512;
-/// Messages delivered ahead of the socket to a consumer without a prefetch of its own.
+/// Maximum number of messages delivered but not yet written to the socket, for a consumer without a prefetch limit.
 pub const WINDOW_MESSAGES: u32 = 16 * 1024;
-/// Unsettled messages one consumer may hold; past it, it gets no more until it settles some.
+/// Maximum number of unsettled messages per consumer. At the limit, deliveries pause until it settles some.
 pub const LEASES_PER_CONSUMER_MAX: u64 = 4_000_000;
-/// Messages a consumer may be leased beyond its prefetch, so that the next is at its node when it settles one.
+/// Maximum number of messages leased to a consumer beyond its prefetch, so that the next is already on its node when it settles one.
 pub const LEASES_AHEAD_MAX: u32 = 128;
-/// Messages that are received at once without a connection; who asks for more gets so many.
-pub const RECEIVED_AT_ONCE_MAX: u32 = 1_000;
-/// Messages of a queue that were taken out of its middle and are not passed yet; past it no more are taken there.
-pub const STRUCK_MAX: usize = 100_000;
-/// Messages of a queue with `x-message-groups` that wait for their group and are passed over (SQS's bound); who stands behind them
-/// waits too.
-pub const GROUPS_AHEAD_MAX: usize = 20_000;
-/// Messages that may wait so while a receive looks for more of the same group.
-pub const GROUP_MORE_MAX: usize = 1_000;
+/// Maximum number of messages in one connectionless receive. Larger requests are capped.
+pub const RECEIVE_BATCH_MAX: u32 = 1_000;
+/// Maximum number of messages removed from the middle of a queue that its head has not yet passed. At the limit, no more can be removed.
+pub const REMOVED_AHEAD_MAX: usize = 100_000;
+/// Maximum number of messages that a queue with `x-message-groups` skips because their group is busy (SQS's limit). At the limit, later
+/// messages wait too.
+pub const GROUP_BLOCKED_MAX: usize = 20_000;
+/// Maximum number of skipped messages while a receive searches for more messages of the same group.
+pub const GROUP_LOOKAHEAD_MAX: usize = 1_000;
 /// Largest `x-receive-limit` (CMQ's and SQS's bound).
 pub const RECEIVE_LIMIT_MAX: u64 = 1_000;
-/// Publishes a queue with `x-deduplication` knows, about 100 bytes each; past it the oldest is forgotten.
-pub const REPEATS_KNOWN_MAX: usize = 1_000_000;
+/// Maximum number of keys (about 100 bytes each) that a queue with `x-deduplication` remembers. The oldest is evicted.
+pub const DEDUPLICATION_KEYS_MAX: usize = 1_000_000;
 /// Deduplication keys that one command copies when a queue moves, about 25 bytes each.
-pub const WINDOW_ENTRIES_AT_ONCE: usize = 4_096;
+pub const DEDUPLICATION_KEYS_PER_COMMAND: usize = 4_096;
 /// Longest time, in milliseconds, that a queue withholds deliveries while a node returns messages that were leased ahead.
 pub const RECALL_WAIT_MS: u64 = 2_000;
-/// Access keys of one user.
+/// Maximum number of access keys per user.
 pub const KEYS_PER_USER_MAX: usize = 100;
-/// Shortest and longest `x-retention`, and the longest `x-rewind`, in milliseconds (CMQ: 60 s to 15 days).
+/// Minimum `x-retention`, in milliseconds (CMQ: 60 s).
 pub const RETENTION_MS_MIN: u64 = 60_000;
-/// See [`RETENTION_MS_MIN`].
+/// Maximum `x-retention` and `x-rewind`, in milliseconds (CMQ: 15 days).
 pub const RETENTION_MS_MAX: u64 = 1_296_000_000;
-/// Longest time a message is held back by `x-delay` or `x-deliver-at`, in milliseconds; a longer one is cut to it.
+/// Maximum delay from `x-delay` or `x-deliver-at`, in milliseconds. Longer delays are capped.
 pub const DELAY_MS_MAX: u64 = 1_296_000_000;
-/// Shortest and longest `x-visibility-timeout`, in milliseconds (CMQ: 1 s to 12 h).
+/// Minimum `x-visibility-timeout`, in milliseconds (CMQ: 1 s).
 pub const VISIBILITY_TIMEOUT_MS_MIN: u64 = 1_000;
-/// See [`VISIBILITY_TIMEOUT_MS_MIN`].
+/// Maximum `x-visibility-timeout`, in milliseconds (CMQ: 12 h).
 pub const VISIBILITY_TIMEOUT_MS_MAX: u64 = 43_200_000;
-/// Whole numbers from here on are a time in milliseconds since 1970, smaller ones are seconds: the year 5138, or March 1973.
+/// The smallest number that is read as a Unix timestamp in milliseconds (March 1973). Smaller ones are seconds (up to the year 5138).
 pub const TIME_MS_FROM: u64 = 100_000_000_000;
 /// The smallest number that is read as a Unix timestamp in seconds (September 2001). Smaller ones are durations (31 years).
 pub const TIME_SECONDS_FROM: u64 = 1_000_000_000;
-/// Ten years, the most a TTL or expiry may be, in milliseconds (RabbitMQ's bound).
+/// Maximum TTL or expiry, in milliseconds: ten years, as in RabbitMQ.
 pub const TTL_MS_MAX: u64 = 315_360_000_000;
-/// Dead letters and vanished queues told to the worker and not taken yet; past it the worker asks the machine.
+/// Maximum number of dead-letter and queue-removal notifications waiting for the worker. After an overflow, the worker queries the state
+/// machine instead.
 pub const SET_EFFECTS_MAX: usize = 16 * 1024;
-/// Dead letters of one queue with `x-dead-letter-strategy: at-least-once` that are tried at once; the others wait in it.
+/// Maximum number of dead letters in flight from one queue with `x-dead-letter-strategy: at-least-once`. The rest wait in the queue.
 pub const RETAINED_IN_FLIGHT_MAX: usize = 32;
 /// Bytes read ahead when a delivery misses the tail cache.
 pub const READ_AHEAD_BYTES: usize = 1024 * 1024;

@@ -1,16 +1,16 @@
-//! Networks: an address and how many of its first bits count, as `10.0.0.0/8`.
+//! IP networks in CIDR notation, such as `10.0.0.0/8`.
 
 use std::net::IpAddr;
 use std::str::FromStr;
 
 use ipnet::IpNet;
 
-/// See the module's head.
+/// An IP network: an address and a prefix length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Network(IpNet);
 
 impl Network {
-    /// Whether an address is in it. One of IPv4 is in no network of IPv6, and the other way round.
+    /// Whether the network contains `address`. IPv4 addresses never match IPv6 networks, and vice versa.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.contains(&address)
@@ -20,10 +20,13 @@ impl Network {
 impl FromStr for Network {
     type Err = ();
 
-    /// A bare address is a network of its own.
+    /// Parses CIDR notation. An address without a prefix length is a single-host network.
     fn from_str(text: &str) -> Result<Self, ()> {
-        let alone = || text.parse().map(|address: IpAddr| address.into());
-        text.parse().or_else(|_| alone()).map(Self).map_err(drop)
+        let single_address = || text.parse().map(|address: IpAddr| address.into());
+        text.parse()
+            .or_else(|_| single_address())
+            .map(Self)
+            .map_err(drop)
     }
 }
 
@@ -32,7 +35,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn an_address_is_in_a_network_by_its_first_bits() {
+    fn network_contains_addresses_with_its_prefix() {
         for (network, inside, outside) in [
             ("10.0.0.0/8", "10.255.0.1", "11.0.0.0"),
             ("192.168.1.7", "192.168.1.7", "192.168.1.6"),

@@ -1,25 +1,25 @@
-//! Text as it is kept and sent: the bytes of a file that a person saved, and what a URL has in their place.
+//! Decoding of user-edited text files, and percent-encoding for URLs.
 //!
-//! A mark at the beginning says the encoding: UTF-8, UTF-16 or UTF-32. Without one it must be UTF-8; for anything else the
-//! reader is told where it begins to differ and what it probably is, since a guess could change a password.
+//! A byte order mark selects UTF-8, UTF-16 or UTF-32. Text without one must be UTF-8. Anything else is an error that gives the position and
+//! the likely encoding, because decoding by guesswork could change a password.
 
 use std::borrow::Cow;
 use std::fmt;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-/// Text in an encoding that is not taken.
+/// The text is corrupt or in an unsupported encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Foreign {
-    /// Line of the first byte that does not fit, from 1.
+pub struct EncodingError {
+    /// Line of the first invalid byte, from 1.
     pub line: usize,
     /// Its column, from 1, in characters.
     pub column: usize,
-    /// What the text probably is.
+    /// The likely encoding.
     pub likely: &'static str,
 }
 
-impl fmt::Display for Foreign {
+impl fmt::Display for EncodingError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             line,
@@ -33,24 +33,24 @@ impl fmt::Display for Foreign {
     }
 }
 
-/// What stands in a path, a query or a form as it is.
+/// The characters to percent-encode: all except the unreserved ones of RFC 3986.
 const UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'_')
     .remove(b'.')
     .remove(b'~');
 
-/// A text as it stands in a path, a query or a form.
+/// Percent-encodes text for a URL path, query or form.
 #[must_use]
-pub fn escaped(text: &str) -> String {
+pub fn percent_encode(text: &str) -> String {
     utf8_percent_encode(text, UNRESERVED).to_string()
 }
 
-/// The text, without its mark.
+/// Decodes text and strips its byte order mark.
 ///
 /// # Errors
-/// It is in another encoding, or damaged.
-pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, Foreign> {
+/// The text is corrupt or in an unsupported encoding.
+pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
     match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),
         [0xff, 0xfe, 0, 0, rest @ ..] => utf32(rest, u32::from_le_bytes),
@@ -61,79 +61,85 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, Foreign> {
     }
 }
 
-fn at(before: &str, likely: &'static str) -> Foreign {
+fn error_after(before: &str, likely: &'static str) -> EncodingError {
     let last = before.rsplit('\n').next().unwrap_or_default();
-    Foreign {
+    EncodingError {
         line: before.matches('\n').count() + 1,
         column: last.chars().count() + 1,
         likely,
     }
 }
 
-fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, Foreign> {
-    let (text, whole) = match std::str::from_utf8(bytes) {
+fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
+    let (text, valid) = match std::str::from_utf8(bytes) {
         Ok(text) => (text, true),
         Err(error) => {
             let good = bytes.get(..error.valid_up_to()).unwrap_or_default();
             (std::str::from_utf8(good).unwrap_or_default(), false)
         }
     };
-    // No text of people's holds a zero, but every second byte of theirs in UTF-16 is one.
+    // Ordinary text has no NUL bytes, but in ASCII text saved as UTF-16 every second byte is NUL.
     match text.find('\0') {
         Some(zero) => {
             let likely = match zero % 2 {
                 0 => "UTF-16 (big-endian) without its mark",
                 _ => "UTF-16 (little-endian) without its mark",
             };
-            Err(at(text.get(..zero).unwrap_or_default(), likely))
+            Err(error_after(text.get(..zero).unwrap_or_default(), likely))
         }
-        None if whole => Ok(Cow::Borrowed(text)),
-        None => Err(at(text, code_page(bytes))),
+        None if valid => Ok(Cow::Borrowed(text)),
+        None => Err(error_after(text, guess_code_page(bytes))),
     }
 }
 
-/// Letters with accents stand alone among plain ones; other scripts are written in runs.
-fn code_page(bytes: &[u8]) -> &'static str {
+/// Guesses the code page. Accented Latin letters appear as isolated high bytes, and other scripts as runs of them.
+fn guess_code_page(bytes: &[u8]) -> &'static str {
     let high = |byte: Option<&u8>| byte.is_some_and(|byte| *byte >= 0x80);
-    let (mut alone, mut all) = (0, 0);
+    let (mut isolated, mut all) = (0, 0);
     for (i, _) in bytes.iter().enumerate().filter(|(_, byte)| **byte >= 0x80) {
         let before = i.checked_sub(1).and_then(|i| bytes.get(i));
         all += 1;
-        alone += usize::from(!high(before) && !high(bytes.get(i + 1)));
+        isolated += usize::from(!high(before) && !high(bytes.get(i + 1)));
     }
-    match alone * 2 >= all {
+    match isolated * 2 >= all {
         true => "Windows-1252 or ISO 8859-1",
         false => "a code page such as Windows-1251, GBK or Shift_JIS",
     }
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, Foreign> {
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, EncodingError> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let mut text = String::with_capacity(bytes.len());
     for read in char::decode_utf16(pairs.iter().map(|pair| unit(*pair))) {
         match read {
-            Ok(letter) => text.push(letter),
-            Err(_) => return Err(at(&text, "damaged UTF-16")),
+            Ok(character) => text.push(character),
+            Err(_) => return Err(error_after(&text, "damaged UTF-16")),
         }
     }
     match rest {
         [] => Ok(Cow::Owned(text)),
-        _ => Err(at(&text, "UTF-16 cut off in the middle of a letter")),
+        _ => Err(error_after(
+            &text,
+            "UTF-16 cut off in the middle of a letter",
+        )),
     }
 }
 
-fn utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Result<Cow<'_, str>, Foreign> {
-    let (letters, rest) = bytes.as_chunks::<4>();
-    let mut text = String::with_capacity(letters.len());
-    for letter in letters {
-        match char::from_u32(unit(*letter)) {
-            Some(letter) => text.push(letter),
-            None => return Err(at(&text, "damaged UTF-32")),
+fn utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Result<Cow<'_, str>, EncodingError> {
+    let (units, rest) = bytes.as_chunks::<4>();
+    let mut text = String::with_capacity(units.len());
+    for character in units {
+        match char::from_u32(unit(*character)) {
+            Some(character) => text.push(character),
+            None => return Err(error_after(&text, "damaged UTF-32")),
         }
     }
     match rest {
         [] => Ok(Cow::Owned(text)),
-        _ => Err(at(&text, "UTF-32 cut off in the middle of a letter")),
+        _ => Err(error_after(
+            &text,
+            "UTF-32 cut off in the middle of a letter",
+        )),
     }
 }
 
@@ -169,21 +175,21 @@ mod tests {
 
     const TEXT: &str = "pass = grün 🐇\nuser = é\n";
 
-    fn wide<const N: usize>(mark: &[u8], units: impl Iterator<Item = [u8; N]>) -> Vec<u8> {
-        mark.iter().copied().chain(units.flatten()).collect()
+    fn with_bom<const N: usize>(bom: &[u8], units: impl Iterator<Item = [u8; N]>) -> Vec<u8> {
+        bom.iter().copied().chain(units.flatten()).collect()
     }
 
     #[test]
-    fn a_mark_says_the_encoding_and_is_not_part_of_the_text() {
+    fn bom_selects_encoding_and_is_stripped() {
         let short = || TEXT.encode_utf16();
         let long = || TEXT.chars().map(u32::from);
         for bytes in [
             TEXT.as_bytes().to_vec(),
             [&b"\xef\xbb\xbf"[..], TEXT.as_bytes()].concat(),
-            wide(b"\xff\xfe", short().map(u16::to_le_bytes)),
-            wide(b"\xfe\xff", short().map(u16::to_be_bytes)),
-            wide(b"\xff\xfe\0\0", long().map(u32::to_le_bytes)),
-            wide(b"\0\0\xfe\xff", long().map(u32::to_be_bytes)),
+            with_bom(b"\xff\xfe", short().map(u16::to_le_bytes)),
+            with_bom(b"\xfe\xff", short().map(u16::to_be_bytes)),
+            with_bom(b"\xff\xfe\0\0", long().map(u32::to_le_bytes)),
+            with_bom(b"\0\0\xfe\xff", long().map(u32::to_be_bytes)),
         ] {
             assert_eq!(decode(&bytes).as_deref(), Ok(TEXT), "{bytes:x?}");
         }
@@ -191,20 +197,20 @@ mod tests {
     }
 
     #[test]
-    fn another_encoding_is_told_with_its_place() {
+    fn unsupported_encoding_is_reported_with_its_position() {
         let short = || "a = b".encode_utf16();
         let cases: [(&[u8], usize, usize, &str); 8] = [
             (b"a = 1\nb = gr\xfcn\n", 2, 7, "Windows-1252"),
             (b"# caf\xe9 \x80 5", 1, 6, "Windows-1252"),
             (b"# \xc4\xe3\xba\xc3\n", 1, 3, "GBK"),
             (
-                &wide(b"", short().map(u16::to_le_bytes)),
+                &with_bom(b"", short().map(u16::to_le_bytes)),
                 1,
                 2,
                 "little-endian",
             ),
             (
-                &wide(b"", short().map(u16::to_be_bytes)),
+                &with_bom(b"", short().map(u16::to_be_bytes)),
                 1,
                 1,
                 "big-endian",

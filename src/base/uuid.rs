@@ -1,25 +1,25 @@
-//! Ids of requests and messages, in the form of a UUID of version 4.
+//! Request and message IDs, formatted as version 4 UUIDs.
 
 use uuid::Builder;
 
-/// An id for a request, and for a message: a random UUID.
+/// Returns a random UUID.
 #[must_use]
 pub fn uuid() -> String {
-    uuid_in(rand::random(), &mut [0; 36]).to_owned()
+    format_uuid(rand::random(), &mut [0; 36]).to_owned()
 }
 
-/// The same id for the same bytes: their first sixteen, or fewer.
+/// Returns a UUID derived deterministically from the first 16 bytes (or fewer) of `bytes`.
 #[must_use]
-pub fn uuid_of(bytes: &[u8]) -> String {
+pub fn uuid_from_bytes(bytes: &[u8]) -> String {
     let first = bytes.iter().take(16);
     let first = first.fold(0, |all, byte| all << 8 | u128::from(*byte));
-    uuid_in(first.to_be_bytes(), &mut [0; 36]).to_owned()
+    format_uuid(first.to_be_bytes(), &mut [0; 36]).to_owned()
 }
 
-/// As [`uuid_of`], without memory of its own.
-pub fn uuid_in(bytes: [u8; 16], room: &mut [u8; 36]) -> &str {
+/// Like [`uuid_from_bytes`], but writes into `buffer` instead of allocating.
+pub fn format_uuid(bytes: [u8; 16], buffer: &mut [u8; 36]) -> &str {
     let uuid = Builder::from_random_bytes(bytes).into_uuid();
-    uuid.hyphenated().encode_lower(room)
+    uuid.hyphenated().encode_lower(buffer)
 }
 
 #[cfg(test)]

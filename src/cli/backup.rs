@@ -10,31 +10,31 @@ use leveret::base::SetId;
 use leveret::cluster::{self, BACKUP_END, Candidate};
 use leveret::config::{Config, Loaded};
 use leveret::log::directory;
-use leveret::node::identity::{Folder, Identity};
+use leveret::node::identity::{DataDirectory, StoredIdentity};
 
-use super::ctl::client::{Client, Silence};
+use super::ctl::client::{ControlClient, ControlError};
 
 /// A writer that remembers its last bytes and the error that stopped it.
-struct Ending<W> {
+struct TrackingWriter<W> {
     out: W,
     last: [u8; BACKUP_END.len()],
     bytes: u64,
     failure: Option<String>,
 }
 
-impl<W> Ending<W> {
-    fn noted<T>(&mut self, result: io::Result<T>) -> io::Result<T> {
+impl<W> TrackingWriter<W> {
+    fn record_result<T>(&mut self, result: io::Result<T>) -> io::Result<T> {
         self.failure = result.as_ref().err().map(ToString::to_string);
         result
     }
 }
 
-impl<W: Write> Write for Ending<W> {
-    fn write(&mut self, some: &[u8]) -> io::Result<usize> {
-        let written = self.out.write(some);
-        let count = self.noted(written)?;
+impl<W: Write> Write for TrackingWriter<W> {
+    fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
+        let written = self.out.write(buffer);
+        let count = self.record_result(written)?;
         self.bytes += count as u64;
-        for byte in some.iter().take(count).rev().take(self.last.len()).rev() {
+        for byte in buffer.iter().take(count).rev().take(self.last.len()).rev() {
             self.last.rotate_left(1);
             self.last[BACKUP_END.len() - 1] = *byte;
         }
@@ -43,7 +43,7 @@ impl<W: Write> Write for Ending<W> {
 
     fn flush(&mut self) -> io::Result<()> {
         let flushed = self.out.flush();
-        self.noted(flushed)
+        self.record_result(flushed)
     }
 }
 
@@ -98,21 +98,21 @@ fn check_target(file: &Path, force: bool) -> Result<(), String> {
 }
 
 fn save(config: &Config, out: impl Write) -> Result<u64, String> {
-    let mut out = Ending {
+    let mut out = TrackingWriter {
         out,
         last: [0; BACKUP_END.len()],
         bytes: 0,
         failure: None,
     };
-    let client = Client::new(&config.data_dir, None);
+    let client = ControlClient::new(&config.data_dir, None);
     let copied = client.copy("/api/leveret/backup", &mut out);
     let dir = config.data_dir.display();
-    copied.map_err(|silence| match silence {
-        Silence::Forbidden => format!(
+    copied.map_err(|error| match error {
+        ControlError::Forbidden => format!(
             "permission denied for {}: run the command as the user that runs the node",
             client.socket().display()
         ),
-        Silence::Nobody(_) => format!("no node is running in {dir}: start it, or name its data directory with --data-dir"),
+        ControlError::Unreachable(_) => format!("no node is running in {dir}: start it, or name its data directory with --data-dir"),
         _ => format!("the node in {dir} did not start a backup: check its log, and try again when it is ready"),
     })?;
     let bytes = out.bytes;
@@ -140,8 +140,8 @@ pub fn restore(loaded: &Loaded, file: &Path) -> Result<String, String> {
             File::open(file).map_err(|error| format!("cannot read {}: {error}", file.display()))?,
         ),
     };
-    let folder = Folder::take(dir, Duration::ZERO).map_err(|error| error.to_string())?;
-    if dir.join("node.meta").exists() || folder.has_sets() {
+    let data_dir = DataDirectory::take(dir, Duration::ZERO).map_err(|error| error.to_string())?;
+    if dir.join("node.meta").exists() || data_dir.has_sets() {
         return Err(format!(
             "{} already belongs to a node: restore into an empty directory with --data-dir",
             dir.display()
@@ -162,16 +162,21 @@ pub fn restore(loaded: &Loaded, file: &Path) -> Result<String, String> {
     })?;
     let mut out = String::new();
     for (set, last) in &restored.sets {
-        let what = match *set == SetId::TOPOLOGY {
+        let contents = match *set == SetId::TOPOLOGY {
             true => "the topology",
             false => "its queues",
         };
         out.push_str(&format!(
-            "set {set}: restored {what} up to log entry {last}\n"
+            "set {set}: restored {contents} up to log entry {last}\n"
         ));
     }
-    Identity::found(&folder, founder.token, restored.membership, restored.level)
-        .map_err(|error| error.to_string())?;
+    StoredIdentity::found(
+        &data_dir,
+        founder.token,
+        restored.membership,
+        restored.level,
+    )
+    .map_err(|error| error.to_string())?;
     out.push_str(&format!(
         "Start {} with this configuration. Other nodes can then join it.\n",
         founder.name

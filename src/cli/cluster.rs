@@ -1,39 +1,39 @@
-//! `leveret cluster …`: what an operator asks or tells a running cluster.
+//! `leveret cluster …`: operator commands that inspect or change a running cluster.
 
 use std::time::Duration;
 
 use clap::Subcommand;
 use leveret::base::SetId;
-use leveret::cluster::peer::control::Ask;
+use leveret::cluster::peer::control::PeerRequest;
 use leveret::config::Config;
 
-use super::ctl::client::Client;
+use super::ctl::client::ControlClient;
 use super::operator;
 
-const ANSWER_LIMIT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Asks the node of this configuration over its control socket, if no other is named and it is there; else over the network.
+/// Sends a command to the local node's control socket. Uses the network if `node` is specified or the socket is unavailable.
 ///
 /// # Errors
-/// Why there is no answer, or why not.
-pub fn ask(
+/// The node is unreachable or refuses the command.
+pub fn run_cluster_command(
     config: &Config,
     node: Option<String>,
     command: ClusterCommand,
 ) -> Result<String, String> {
-    let (json, question) = (command.json(), command.ask());
-    let client = Client::new(&config.data_dir, Some(ANSWER_LIMIT));
+    let (json, request) = (command.json(), command.into_request());
+    let client = ControlClient::new(&config.data_dir, Some(RESPONSE_TIMEOUT));
     if node.is_none()
-        && let Ok(reply) = client.ask("POST", "/control/cluster", &question.encode())
+        && let Ok(reply) = client.request("POST", "/control/cluster", &request.encode())
     {
         let text = reply.value["text"].as_str();
-        let text = text.filter(|_| reply.is_good());
+        let text = text.filter(|_| reply.is_success());
         return text.map_or_else(
             || Err(reply.reason()),
-            |text| Ok(operator::shown(text, &question, json)),
+            |text| Ok(operator::render(text, &request, json)),
         );
     }
-    operator::ask(config, node, &question, json)
+    operator::request_over_network(config, node, &request, json)
 }
 
 /// Subcommands of `cluster`.
@@ -89,34 +89,34 @@ pub enum ClusterCommand {
 }
 
 impl ClusterCommand {
-    /// Whether the answer is wanted for programs.
+    /// Whether JSON output was requested.
     #[must_use]
     pub const fn json(&self) -> bool {
         matches!(self, Self::Status { json: true })
     }
 
-    /// As the question that is sent.
+    /// Converts the command to the request that is sent to the node.
     #[must_use]
-    pub fn ask(self) -> Ask {
+    pub fn into_request(self) -> PeerRequest {
         match self {
-            Self::Status { .. } => Ask::Status,
-            Self::Join { member } => Ask::JoinOther { member },
-            Self::Drain { name } => Ask::Drain {
+            Self::Status { .. } => PeerRequest::Status,
+            Self::Join { member } => PeerRequest::JoinOther { member },
+            Self::Drain { name } => PeerRequest::Drain {
                 node: name,
                 drain: true,
             },
-            Self::Undrain { name } => Ask::Drain {
+            Self::Undrain { name } => PeerRequest::Drain {
                 node: name,
                 drain: false,
             },
-            Self::Forget { name } => Ask::Forget { node: name },
-            Self::Move { queue, set, vhost } => Ask::Place {
+            Self::Forget { name } => PeerRequest::Forget { node: name },
+            Self::Move { queue, set, vhost } => PeerRequest::Place {
                 vhost,
                 queue,
                 sets: vec![SetId(set)],
                 parts: 1,
             },
-            Self::Spread { queue, sets, vhost } => Ask::Place {
+            Self::Spread { queue, sets, vhost } => PeerRequest::Place {
                 vhost,
                 queue,
                 sets: Vec::new(),

@@ -1,4 +1,4 @@
-//! `leveret doctor` and `leveret check --ready`: what the node beside them says of itself and its cluster.
+//! `leveret doctor` and `leveret check --ready`: the local node's diagnosis of itself and its cluster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,13 +6,13 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::ctl::client::{Client, Reply, Silence};
+use super::ctl::client::{ControlClient, ControlError, ControlResponse};
 
-/// Something is wrong: the exit code. 0: nothing is; 1: the node could not be asked.
-pub const WRONG: u8 = 3;
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+/// The exit code when there are findings. It is 0 if there are none, and 1 if the node is unreachable.
+pub const EXIT_PROBLEMS_FOUND: u8 = 3;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How it is asked, and how it answers.
+/// Options of `leveret doctor`.
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
     /// Print the findings as JSON
@@ -23,43 +23,43 @@ pub struct DoctorArgs {
     patience: Option<u64>,
 }
 
-fn ask(data_dir: &Path, path: &str) -> Result<Reply, String> {
-    let client = Client::new(data_dir, Some(ANSWER_LIMIT));
+fn get(data_dir: &Path, path: &str) -> Result<ControlResponse, String> {
+    let client = ControlClient::new(data_dir, Some(RESPONSE_TIMEOUT));
     let socket = client.socket().display().to_string();
-    client.ask("GET", path, b"").map_err(|silence| match silence {
-        Silence::Nobody(error) => format!(
+    client.request("GET", path, b"").map_err(|error| match error {
+        ControlError::Unreachable(error) => format!(
             "{socket}: {error}: no node is running there; pass the data directory of a running node with --data-dir"
         ),
-        Silence::Forbidden => {
+        ControlError::Forbidden => {
             format!("{socket}: permission denied; run this command as the broker's user or as root")
         }
-        Silence::Late => format!("{socket}: the request timed out"),
-        Silence::Strange => format!("{socket}: unexpected response"),
+        ControlError::Timeout => format!("{socket}: the request timed out"),
+        ControlError::Malformed => format!("{socket}: unexpected response"),
     })
 }
 
-/// The findings as text, and whether there are none.
+/// Returns the findings as text, and whether the cluster is healthy.
 ///
 /// # Errors
-/// The node could not be asked.
+/// The node is unreachable.
 pub fn doctor(data_dir: &Path, args: &DoctorArgs) -> Result<(String, bool), String> {
-    let patience = args.patience.map(|seconds| format!("?patience={seconds}"));
-    let path = format!("/api/leveret/doctor{}", patience.unwrap_or_default());
-    let reply = ask(data_dir, &path)?;
+    let query = args.patience.map(|seconds| format!("?patience={seconds}"));
+    let path = format!("/api/leveret/doctor{}", query.unwrap_or_default());
+    let reply = get(data_dir, &path)?;
     let report = match reply.value["error"].as_str() {
-        None if reply.is_good() => reply.value,
-        Some(phase @ ("booting" | "stopped" | "stopping")) => unserved(phase),
+        None if reply.is_success() => reply.value,
+        Some(phase @ ("booting" | "stopped" | "stopping")) => not_serving_report(phase),
         _ => return Err(reply.reason()),
     };
     let text = match args.json {
         true => format!("{report}\n"),
-        false => shown(&report),
+        false => render(&report),
     };
     Ok((text, report["status"] == "ok"))
 }
 
-/// The report of a node that does not serve, and so cannot make one.
-fn unserved(phase: &str) -> Value {
+/// Builds a report for a node that is not serving, and so cannot produce one.
+fn not_serving_report(phase: &str) -> Value {
     let (what, next) = match phase {
         "booting" => (
             "it is starting and may be waiting for a quorum",
@@ -77,7 +77,7 @@ fn unserved(phase: &str) -> Value {
     json!({"status": "critical", "findings": [finding]})
 }
 
-fn shown(report: &Value) -> String {
+fn render(report: &Value) -> String {
     let findings = report["findings"].as_array().into_iter().flatten();
     let text = findings.map(|one| {
         let field = |key: &str| one[key].as_str().unwrap_or_default();
@@ -98,13 +98,13 @@ fn shown(report: &Value) -> String {
     }
 }
 
-/// Whether the node is ready to serve clients.
+/// Checks that the node is ready to serve clients.
 ///
 /// # Errors
-/// Why not.
+/// The reason why it is not ready.
 pub fn ready(data_dir: &Path) -> Result<(), String> {
-    let reply = ask(data_dir, "/api/health/checks/ready-to-serve-clients")?;
-    match reply.is_good() {
+    let reply = get(data_dir, "/api/health/checks/ready-to-serve-clients")?;
+    match reply.is_success() {
         true => Ok(()),
         false => Err(reply.reason()),
     }
@@ -115,19 +115,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn findings_are_shown_with_their_next_step_and_none_as_a_line() {
+    fn renders_findings_with_next_steps_or_a_summary_line() {
         let mut report = json!({"status": "critical", "nodes": 3, "sets": 4, "findings": [
             {"severity": "critical", "kind": "majority", "about": "set 1", "what": "no majority", "next": "Start b"},
             {"severity": "warning", "kind": "node", "about": "b", "what": "no answer", "next": "Look"},
         ]});
         assert_eq!(
-            shown(&report),
+            render(&report),
             "critical: set 1: no majority\n    next: Start b\nwarning: b: no answer\n    next: Look\n"
         );
         report["findings"] = json!([]);
-        let fine = "No problems found. Reachable nodes: 3. Broker sets with a leader: 4.\n";
-        assert_eq!(shown(&report), fine);
-        let booting = shown(&unserved("booting"));
+        let healthy = "No problems found. Reachable nodes: 3. Broker sets with a leader: 4.\n";
+        assert_eq!(render(&report), healthy);
+        let booting = render(&not_serving_report("booting"));
         assert!(
             booting.starts_with("critical: this node: it is starting"),
             "{booting}"

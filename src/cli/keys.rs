@@ -6,14 +6,14 @@ use clap::Subcommand;
 use leveret::config::Config;
 use serde_json::{Value, json};
 
-use super::ctl::client::at;
-use super::message::{ask, good};
+use super::ctl::client::api_path;
+use super::message::{api_request, success_body};
 
 const SECRET_BYTES_MAX: u64 = 4096;
 
-/// What is done about keys.
+/// Subcommands of `keys`.
 #[derive(Debug, Subcommand)]
-pub enum Keys {
+pub enum KeysCommand {
     /// List access keys without their secrets (the default)
     List,
     /// Create an access key. Its secret is shown only once
@@ -52,51 +52,66 @@ pub enum Keys {
     },
 }
 
-/// Does it, and says so.
+/// Runs a `keys` subcommand and returns its output.
 ///
 /// # Errors
-/// Why not.
-pub fn keys(config: &Config, wanted: Option<Keys>) -> Result<String, String> {
-    match wanted.unwrap_or(Keys::List) {
-        Keys::List => {
-            let rows = good(ask(config, "GET", &at(&["leveret", "keys"]), &Value::Null)?)?;
-            Ok(listed(
+/// The node is unreachable or refuses the request.
+pub fn keys(config: &Config, command: Option<KeysCommand>) -> Result<String, String> {
+    match command.unwrap_or(KeysCommand::List) {
+        KeysCommand::List => {
+            let rows = success_body(api_request(
+                config,
+                "GET",
+                &api_path(&["leveret", "keys"]),
+                &Value::Null,
+            )?)?;
+            Ok(format_table(
                 rows.as_array().map(Vec::as_slice).unwrap_or_default(),
             ))
         }
-        Keys::Create { user, note, vhost } => {
+        KeysCommand::Create { user, note, vhost } => {
             let body = json!({"user": user, "note": note, "vhost": vhost});
-            let made = good(ask(config, "POST", &at(&["leveret", "keys"]), &body)?)?;
-            let text = |key: &str| made[key].as_str().unwrap_or_default().to_owned();
+            let created = success_body(api_request(
+                config,
+                "POST",
+                &api_path(&["leveret", "keys"]),
+                &body,
+            )?)?;
+            let text = |key: &str| created[key].as_str().unwrap_or_default().to_owned();
             Ok(format!(
                 "id      {}\nsecret  {}\nThe secret is not shown again.\n",
                 text("id"),
                 text("secret")
             ))
         }
-        Keys::Import {
+        KeysCommand::Import {
             user,
             id,
             secret,
             note,
             vhost,
         } => {
-            let secret = secret.map_or_else(typed, Ok)?;
+            let secret = secret.map_or_else(read_secret, Ok)?;
             let body = json!({"user": user, "secret": secret, "note": note, "vhost": vhost});
-            good(ask(config, "PUT", &at(&["leveret", "keys", &id]), &body)?)?;
+            success_body(api_request(
+                config,
+                "PUT",
+                &api_path(&["leveret", "keys", &id]),
+                &body,
+            )?)?;
             Ok("imported\n".to_owned())
         }
-        Keys::Delete { id } => {
-            let path = at(&["leveret", "keys", &id]);
-            match ask(config, "DELETE", &path, &Value::Null)? {
+        KeysCommand::Delete { id } => {
+            let path = api_path(&["leveret", "keys", &id]);
+            match api_request(config, "DELETE", &path, &Value::Null)? {
                 reply if reply.status == 404 => Err(format!("there is no access key '{id}'")),
-                reply => good(reply).map(|_| "deleted\n".to_owned()),
+                reply => success_body(reply).map(|_| "deleted\n".to_owned()),
             }
         }
     }
 }
 
-fn typed() -> Result<String, String> {
+fn read_secret() -> Result<String, String> {
     let mut line = String::new();
     let read = io::stdin()
         .lock()
@@ -106,7 +121,7 @@ fn typed() -> Result<String, String> {
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-fn listed(rows: &[Value]) -> String {
+fn format_table(rows: &[Value]) -> String {
     if rows.is_empty() {
         return "there are no access keys\n".to_owned();
     }

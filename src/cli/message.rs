@@ -1,4 +1,4 @@
-//! `leveret publish` and `leveret get`: a first message, without a client or an account.
+//! `leveret publish` and `leveret get`: send and receive messages without a client library or credentials.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -8,32 +8,37 @@ use base64::engine::general_purpose::STANDARD;
 use leveret::config::Config;
 use serde_json::{Value, json};
 
-use super::ctl::client::{Client, Reply, at};
+use super::ctl::client::{ControlClient, ControlResponse, api_path};
 
-const ANSWER_LIMIT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const BODY_BYTES_MAX: u64 = 16 << 20;
 
-/// What the node of this configuration answers.
+/// Sends an API request to the local node.
 ///
 /// # Errors
-/// None serves.
-pub fn ask(config: &Config, method: &str, path: &str, body: &Value) -> Result<Reply, String> {
-    let client = Client::new(&config.data_dir, Some(ANSWER_LIMIT));
+/// The node is unreachable.
+pub fn api_request(
+    config: &Config,
+    method: &str,
+    path: &str,
+    body: &Value,
+) -> Result<ControlResponse, String> {
+    let client = ControlClient::new(&config.data_dir, Some(RESPONSE_TIMEOUT));
     let body = match method {
         "GET" => String::new(),
         _ => body.to_string(),
     };
-    let reply = client.ask(method, path, body.as_bytes());
+    let reply = client.request(method, path, body.as_bytes());
     let directory = config.data_dir.display();
     reply.map_err(|_| format!("no response from a node with the data directory {directory}; start it, or check --data-dir"))
 }
 
-/// An answer that is none of an error.
+/// Returns the body of a successful response.
 ///
 /// # Errors
-/// The reason it gives.
-pub fn good(reply: Reply) -> Result<Value, String> {
-    match reply.is_good() {
+/// The reason in an error response.
+pub fn success_body(reply: ControlResponse) -> Result<Value, String> {
+    match reply.is_success() {
         true => Ok(reply.value),
         false => Err(reply.reason()),
     }
@@ -42,19 +47,19 @@ pub fn good(reply: Reply) -> Result<Value, String> {
 /// Returns whether a queue exists.
 ///
 /// # Errors
-/// The node is not running, or cannot tell.
+/// The node is not running, or the request fails.
 pub fn queue_exists(config: &Config, vhost: &str, queue: &str) -> Result<bool, String> {
-    let path = format!("{}?disable_stats=true", at(&["queues", vhost, queue]));
-    match ask(config, "GET", &path, &Value::Null)? {
+    let path = format!("{}?disable_stats=true", api_path(&["queues", vhost, queue]));
+    match api_request(config, "GET", &path, &Value::Null)? {
         reply if reply.status == 404 => Ok(false),
-        reply => good(reply).map(|_| true),
+        reply => success_body(reply).map(|_| true),
     }
 }
 
 /// Checks that a queue exists.
 ///
 /// # Errors
-/// It does not, or the node cannot tell.
+/// It does not exist, or the request fails.
 pub fn require_queue(config: &Config, vhost: &str, queue: &str) -> Result<(), String> {
     if queue_exists(config, vhost, queue)? {
         return Ok(());
@@ -64,10 +69,10 @@ pub fn require_queue(config: &Config, vhost: &str, queue: &str) -> Result<(), St
     ))
 }
 
-/// Publishes `text`, or standard input, to a queue, which is declared if there is none.
+/// Publishes `text`, or standard input, to a queue. Declares the queue if it does not exist.
 ///
 /// # Errors
-/// Why not.
+/// The node is unreachable, or the message was not accepted.
 pub fn publish(
     config: &Config,
     vhost: &str,
@@ -83,11 +88,16 @@ pub fn publish(
             body
         }
     };
-    let mut told = String::new();
+    let mut notice = String::new();
     if !queue_exists(config, vhost, queue)? {
-        let path = at(&["queues", vhost, queue]);
-        good(ask(config, "PUT", &path, &json!({"durable": true}))?)?;
-        told = format!("declared queue '{queue}', which did not exist\n");
+        let path = api_path(&["queues", vhost, queue]);
+        success_body(api_request(
+            config,
+            "PUT",
+            &path,
+            &json!({"durable": true}),
+        )?)?;
+        notice = format!("declared queue '{queue}', which did not exist\n");
     }
     let (payload, encoding) = match String::from_utf8(body) {
         Ok(text) => (text, "string"),
@@ -99,15 +109,15 @@ pub fn publish(
         "payload": payload,
         "payload_encoding": encoding,
     });
-    let path = at(&["exchanges", vhost, "amq.default", "publish"]);
-    let answer = good(ask(config, "POST", &path, &message)?)?;
-    match answer["routed"].as_bool() {
-        Some(true) => Ok(told + "published\n"),
+    let path = api_path(&["exchanges", vhost, "amq.default", "publish"]);
+    let response = success_body(api_request(config, "POST", &path, &message)?)?;
+    match response["routed"].as_bool() {
+        Some(true) => Ok(notice + "published\n"),
         _ => Err(format!("queue '{queue}' did not accept the message")),
     }
 }
 
-/// A message's body, from the API's row.
+/// Decodes the body of a message returned by the API.
 pub fn body_of(message: &Value) -> Vec<u8> {
     let payload = message["payload"].as_str().unwrap_or_default();
     match message["payload_encoding"].as_str() {
@@ -116,10 +126,10 @@ pub fn body_of(message: &Value) -> Vec<u8> {
     }
 }
 
-/// Takes messages from a queue, or (`keep`) shows them and puts them back; a line each.
+/// Gets messages from a queue and prints one body per line. With `keep`, they are requeued.
 ///
 /// # Errors
-/// There is none, or no such queue.
+/// The queue does not exist or has no ready messages.
 pub fn get(
     config: &Config,
     vhost: &str,
@@ -127,14 +137,14 @@ pub fn get(
     count: u32,
     keep: bool,
 ) -> Result<String, String> {
-    let wanted = json!({
+    let request = json!({
         "count": count,
         "ackmode": if keep { "ack_requeue_true" } else { "ack_requeue_false" },
         "encoding": "auto",
     });
     require_queue(config, vhost, queue)?;
-    let path = at(&["queues", vhost, queue, "get"]);
-    let messages = good(ask(config, "POST", &path, &wanted)?)?;
+    let path = api_path(&["queues", vhost, queue, "get"]);
+    let messages = success_body(api_request(config, "POST", &path, &request)?)?;
     let messages = messages.as_array().map(Vec::as_slice).unwrap_or_default();
     if messages.is_empty() {
         return Err(format!("queue '{queue}' has no ready messages"));

@@ -1,29 +1,31 @@
-//! What an operator asks of a running cluster from elsewhere, over the listener for peers: the same secret, the same certificates.
+//! Sends operator commands to a cluster through its inter-node listener, with the cluster's secret and certificates.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use leveret::cluster::peer::control::{Ask, Told};
-use leveret::cluster::peer::{Links, Own, PeerSecurity};
+use leveret::cluster::peer::control::{PeerRequest, PeerResponse};
+use leveret::cluster::peer::{OwnIdentity, PeerLinks, PeerSecurity};
 use leveret::config::Config;
 use leveret::node::peer_tls;
 
-const ANSWER_LIMIT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Asks `node`, or the one `config` describes, and returns its answer: text for people, or a status as JSON.
+/// Sends a request to `node`, or to the configured node. Returns the response as text or JSON.
 ///
 /// # Errors
-/// Why there is none.
-pub fn ask(
+/// The node is unreachable or refuses the request.
+pub fn request_over_network(
     config: &Config,
     node: Option<String>,
-    question: &Ask,
+    request: &PeerRequest,
     json: bool,
 ) -> Result<String, String> {
-    let own = config.cluster.listener.map(|at| at.to_string());
-    let address = node.or_else(|| config.cluster.address.clone()).or(own);
+    let local_listener = config.cluster.listener.map(|at| at.to_string());
+    let address = node
+        .or_else(|| config.cluster.address.clone())
+        .or(local_listener);
     let address =
         address.ok_or("no cluster listener is configured; name a node with --node host:port")?;
     let tls = peer_tls(&config.cluster.tls).map_err(|error| error.to_string())?;
@@ -32,27 +34,27 @@ pub fn ask(
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
-    let answer = runtime.block_on(async {
-        let links = Links::new(Arc::<Own>::default(), security);
-        let asked = links.control(&address, question.encode());
-        match tokio::time::timeout(ANSWER_LIMIT, asked).await {
-            Ok(answer) => answer.map_err(|error| format!("{address}: {error}")),
+    let response = runtime.block_on(async {
+        let links = PeerLinks::new(Arc::<OwnIdentity>::default(), security);
+        let pending = links.control(&address, request.encode());
+        match tokio::time::timeout(RESPONSE_TIMEOUT, pending).await {
+            Ok(response) => response.map_err(|error| format!("{address}: {error}")),
             Err(_) => Err(format!("the request to {address} timed out")),
         }
     })?;
-    match Told::decode(&answer) {
-        Ok(Told::Text(text)) => Ok(shown(&text, question, json)),
-        Ok(Told::Refused(why)) => Err(why),
+    match PeerResponse::decode(&response) {
+        Ok(PeerResponse::Text(text)) => Ok(render(&text, request, json)),
+        Ok(PeerResponse::Refused(reason)) => Err(reason),
         _ => Err(format!("{address} sent an unexpected response")),
     }
 }
 
-/// An answer for people, or as JSON.
+/// Renders a response as text or JSON.
 #[must_use]
-pub fn shown(text: &str, question: &Ask, json: bool) -> String {
-    match question {
+pub fn render(text: &str, request: &PeerRequest, json: bool) -> String {
+    match request {
         _ if json => format!("{}\n", as_json(text)),
-        Ask::Status => table(text),
+        PeerRequest::Status => table(text),
         _ => format!("{text}\n"),
     }
 }
@@ -95,13 +97,14 @@ fn rows<'a>(lines: &'a str, kind: &str) -> Vec<Vec<&'a str>> {
     rows.collect()
 }
 
-/// One list for each kind of line, of objects with the names of the columns; numbers as numbers, lists of ids as lists.
+/// Converts status lines to JSON, with one array of objects per kind of line. Numbers and ID lists get their JSON types.
 fn as_json(lines: &str) -> Value {
     let mut all = serde_json::Map::new();
     for (kind, _, names) in SECTIONS {
         let object = |row: &Vec<&str>| {
             let fields = names.iter().zip(row);
-            let named = fields.map(|(name, field)| (name.replace(' ', "_"), typed(name, field)));
+            let named =
+                fields.map(|(name, field)| (name.replace(' ', "_"), json_field(name, field)));
             Value::Object(named.collect())
         };
         let list = rows(lines, kind).iter().map(object).collect();
@@ -110,7 +113,7 @@ fn as_json(lines: &str) -> Value {
     Value::Object(all)
 }
 
-fn typed(name: &str, field: &str) -> Value {
+fn json_field(name: &str, field: &str) -> Value {
     let number = |text: &str| text.parse::<u64>().map(Value::from);
     match name {
         "members" | "group" => {
@@ -189,28 +192,28 @@ mod test {
     #[test]
     fn a_status_is_shown_as_tables_with_aligned_columns() {
         let lines = "replica\t1\t2\tleader\t3\t10\t10\t9\nset\t1\t1,2,3\t2\t14\nnode\t1\tn@a\ta:1\tactive\tup\n";
-        let shown = table(lines);
-        assert!(shown.starts_with(
+        let rendered = table(lines);
+        assert!(rendered.starts_with(
             "Nodes\n  id  name  address  state   status\n  1   n@a   a:1      active  up\n"
         ));
-        assert!(shown.contains("Broker sets\n") && shown.contains("Replicas"));
-        assert!(!shown.contains("Queues in more"));
+        assert!(rendered.contains("Broker sets\n") && rendered.contains("Replicas"));
+        assert!(!rendered.contains("Queues in more"));
     }
 
     #[test]
     fn the_tables_name_nodes_and_number_only_those_that_have_left() {
         let lines = "node\t1\tn@a\ta:1\tactive\tup\nnode\t2\tn@b\tb:1\tactive\tup\nset\t1\t1,2\t2\t14\n\
                      replica\t1\t2\tleader\t3\t10\t10\t9\t1,2,3\nreplica\t1\t1\tfollower\t3\t10\t10\t9\t1,2,3\n";
-        let shown = table(lines)
+        let rendered = table(lines)
             .split_whitespace()
             .collect::<Vec<_>>()
             .join(" ");
         assert!(
-            shown.contains("preferred leader queues 1 n@a,n@b n@b 14"),
-            "{shown}"
+            rendered.contains("preferred leader queues 1 n@a,n@b n@b 14"),
+            "{rendered}"
         );
         let replicas = "1 n@b leader 3 10 10 9 n@a,n@b,#3 1 n@a follower 3 10 10 9";
-        assert!(shown.ends_with(replicas), "{shown}");
+        assert!(rendered.ends_with(replicas), "{rendered}");
     }
 
     #[test]

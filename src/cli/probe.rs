@@ -1,138 +1,137 @@
-//! Whether a node takes clients: what a container's health check asks, from beside it.
+//! The liveness probe behind `leveret check`, for container health checks. It needs no credentials and no other program.
 //!
-//! Need: a check that needs no account, no secret and no second program in the image. Shape: [`probe`] opens each
-//! configured AMQP listener, says AMQP's header and wants `connection.start`. It goes no further, so nothing is logged in,
-//! and the node logs no line above debug.
+//! [`probe`] connects to each configured AMQP listener, sends the protocol header, and expects the first bytes of `connection.start`. It
+//! does not log in, so the node logs nothing above debug level. All listeners together must respond within [`TIMEOUT`].
 //!
-//! Limits: [`LIMIT`] for all listeners together; of an answer only its first bytes are read.
-//! Not here: whether the node is in a majority. A node that is cut off must not be restarted for it; `leveret check --ready`
-//! asks for that as well, over the control socket.
+//! The probe ignores quorum, because a partitioned node must not be restarted. `leveret check --ready` also checks quorum, over the control
+//! socket.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-/// Longest that all listeners may take together.
-pub const LIMIT: Duration = Duration::from_secs(5);
+/// The time limit for all listeners together.
+pub const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// PROXY, version 2: the connection is of whoever opened it.
+/// A PROXY version 2 header with the `LOCAL` command, which keeps the connection's own addresses.
 const PROXY_LOCAL: &[u8; 16] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
 const HEADER: &[u8; 8] = b"AMQP\x00\x00\x09\x01";
 /// Frame type, channel and size, then class and method (AMQP 0-9-1, 4.2.3).
-const ANSWER_BYTES: usize = 11;
+const RESPONSE_BYTES: usize = 11;
 const METHOD_FRAME: u8 = 1;
 /// Class 10, method 10.
 const CONNECTION_START: [u8; 4] = [0, 10, 0, 10];
 
-/// Why a node takes no clients.
+/// The reason why a probe failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ProbeError {
-    /// There is nothing to ask.
+    /// There is no listener to probe.
     #[error("no AMQP listener is configured")]
     NoListener,
-    /// Nobody is there, or nobody answers in time.
+    /// The connection failed or timed out.
     #[error("{at}: {error}")]
     Unreachable {
-        /// Where it was asked.
+        /// The probed address.
         at: SocketAddr,
-        /// What came instead of an answer.
+        /// The cause.
         error: io::Error,
     },
-    /// Somebody is there who does not begin an AMQP connection.
+    /// The listener responded with something other than `connection.start`.
     #[error("{at}: the response is not connection.start")]
-    Stranger {
-        /// Where it was asked.
+    NotAmqp {
+        /// The probed address.
         at: SocketAddr,
     },
 }
 
-/// What of a node's configuration says where and how to ask.
+/// The listeners to probe, from the node's configuration.
 #[derive(Clone, Copy, Debug)]
-pub struct Doors<'a> {
+pub struct ProbeTargets<'a> {
     /// AMQP listeners.
     pub plain: &'a [SocketAddr],
-    /// Those under TLS: only that they take connections is asked.
+    /// AMQP listeners with TLS. They are only checked for accepting TCP connections.
     pub tls: &'a [SocketAddr],
-    /// They expect a PROXY header.
+    /// Whether the listeners expect a PROXY header.
     pub proxy: bool,
 }
 
-/// Asks every listener, within [`LIMIT`].
+/// Probes every listener within [`TIMEOUT`].
 ///
 /// # Errors
-/// The first that does not answer as a broker.
-pub fn probe(doors: &Doors<'_>) -> Result<(), ProbeError> {
-    if doors.plain.is_empty() && doors.tls.is_empty() {
+/// The first listener that does not respond like a broker.
+pub fn probe(targets: &ProbeTargets<'_>) -> Result<(), ProbeError> {
+    if targets.plain.is_empty() && targets.tls.is_empty() {
         return Err(ProbeError::NoListener);
     }
-    let until = Instant::now() + LIMIT;
-    for listener in doors.plain {
-        ask(near(*listener), doors.proxy, until)?;
+    let deadline = Instant::now() + TIMEOUT;
+    for listener in targets.plain {
+        probe_listener(local_address(*listener), targets.proxy, deadline)?;
     }
-    for listener in doors.tls {
-        let at = near(*listener);
-        let opened = left(until).and_then(|left| TcpStream::connect_timeout(&at, left));
+    for listener in targets.tls {
+        let at = local_address(*listener);
+        let opened =
+            remaining(deadline).and_then(|remaining| TcpStream::connect_timeout(&at, remaining));
         opened.map_err(|error| ProbeError::Unreachable { at, error })?;
     }
     Ok(())
 }
 
-/// Where a listener is reached from its own machine: loopback, for one of every interface.
-pub fn near(listener: SocketAddr) -> SocketAddr {
+/// Returns the address that reaches a listener from its own host: loopback if it is bound to all interfaces.
+pub fn local_address(listener: SocketAddr) -> SocketAddr {
     let ip = match listener.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        // It takes IPv4 too, and does so where there is no IPv6.
+        // `[::]` accepts IPv4 too, which also works on hosts without IPv6.
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         ip => ip,
     };
     SocketAddr::new(ip, listener.port())
 }
 
-fn ask(at: SocketAddr, proxy: bool, until: Instant) -> Result<(), ProbeError> {
-    match answer(at, proxy, until) {
-        Ok(answer) if is_start(&answer) => Ok(()),
-        Ok(_) => Err(ProbeError::Stranger { at }),
+fn probe_listener(at: SocketAddr, proxy: bool, deadline: Instant) -> Result<(), ProbeError> {
+    match response(at, proxy, deadline) {
+        Ok(response) if is_start(&response) => Ok(()),
+        Ok(_) => Err(ProbeError::NotAmqp { at }),
         Err(error) => Err(ProbeError::Unreachable { at, error }),
     }
 }
 
-fn answer(at: SocketAddr, proxy: bool, until: Instant) -> io::Result<[u8; ANSWER_BYTES]> {
-    let mut stream = TcpStream::connect_timeout(&at, left(until)?)?;
-    stream.set_write_timeout(Some(left(until)?))?;
+fn response(at: SocketAddr, proxy: bool, deadline: Instant) -> io::Result<[u8; RESPONSE_BYTES]> {
+    let mut stream = TcpStream::connect_timeout(&at, remaining(deadline)?)?;
+    stream.set_write_timeout(Some(remaining(deadline)?))?;
     if proxy {
         stream.write_all(PROXY_LOCAL)?;
     }
     stream.write_all(HEADER)?;
-    let mut answer = [0; ANSWER_BYTES];
+    let mut response = [0; RESPONSE_BYTES];
     let mut filled = 0;
-    // The timeout of a socket is one of each read; a byte now and then must not stretch the limit.
-    while filled < ANSWER_BYTES {
-        stream.set_read_timeout(Some(left(until)?))?;
-        match stream.read(&mut answer[filled..]) {
+    // A socket timeout applies to each read. Recompute it, so that a slow trickle of bytes cannot extend the deadline.
+    while filled < RESPONSE_BYTES {
+        stream.set_read_timeout(Some(remaining(deadline)?))?;
+        match stream.read(&mut response[filled..]) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(read) => filled += read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(late()),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(timed_out()),
             Err(error) => return Err(error),
         }
     }
-    Ok(answer)
+    Ok(response)
 }
 
-fn left(until: Instant) -> io::Result<Duration> {
-    let left = until.saturating_duration_since(Instant::now());
-    if left.is_zero() {
-        return Err(late());
+fn remaining(deadline: Instant) -> io::Result<Duration> {
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    if remaining.is_zero() {
+        return Err(timed_out());
     }
-    Ok(left)
+    Ok(remaining)
 }
 
-fn late() -> io::Error {
+fn timed_out() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for a response")
 }
 
-fn is_start(answer: &[u8; ANSWER_BYTES]) -> bool {
-    let [kind, channel_high, channel_low, _, _, _, _, method @ ..] = *answer;
+fn is_start(response: &[u8; RESPONSE_BYTES]) -> bool {
+    let [kind, channel_high, channel_low, _, _, _, _, method @ ..] = *response;
     kind == METHOD_FRAME && (channel_high, channel_low) == (0, 0) && method == CONNECTION_START
 }
 
@@ -142,8 +141,11 @@ mod tests {
     use std::net::TcpListener;
     use std::thread;
 
-    /// A listener that reads the header and answers this to each of `times` clients.
-    fn answering(answer: &'static [u8], times: usize) -> (SocketAddr, thread::JoinHandle<()>) {
+    /// Starts a listener that reads the protocol header and sends `response`, for `times` clients.
+    fn mock_listener(
+        response: &'static [u8],
+        times: usize,
+    ) -> (SocketAddr, thread::JoinHandle<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap();
         let thread = thread::spawn(move || {
@@ -152,14 +154,14 @@ mod tests {
                 let mut header = [0; 8];
                 stream.read_exact(&mut header).unwrap();
                 assert_eq!(&header, HEADER);
-                stream.write_all(answer).unwrap();
+                stream.write_all(response).unwrap();
             }
         });
         (at, thread)
     }
 
-    fn open(plain: &[SocketAddr]) -> Doors<'_> {
-        Doors {
+    fn plain_targets(plain: &[SocketAddr]) -> ProbeTargets<'_> {
+        ProbeTargets {
             plain,
             tls: &[],
             proxy: false,
@@ -169,85 +171,89 @@ mod tests {
     const START: &[u8] = &[1, 0, 0, 0, 0, 1, 0, 0, 10, 0, 10, 0, 9];
 
     #[test]
-    fn a_listener_that_begins_a_connection_is_well() {
-        let (at, thread) = answering(START, 2);
-        probe(&open(&[at, at])).unwrap();
+    fn listener_that_sends_connection_start_is_healthy() {
+        let (at, thread) = mock_listener(START, 2);
+        probe(&plain_targets(&[at, at])).unwrap();
         thread.join().unwrap();
     }
 
     #[test]
-    fn an_address_of_every_interface_is_asked_on_loopback() {
-        let (at, thread) = answering(START, 1);
-        probe(&open(&[SocketAddr::new(
+    fn wildcard_address_is_probed_on_loopback() {
+        let (at, thread) = mock_listener(START, 1);
+        probe(&plain_targets(&[SocketAddr::new(
             Ipv4Addr::UNSPECIFIED.into(),
             at.port(),
         )]))
         .unwrap();
         thread.join().unwrap();
         assert_eq!(
-            near("[::]:1".parse().unwrap()),
+            local_address("[::]:1".parse().unwrap()),
             "127.0.0.1:1".parse().unwrap()
         );
         let named = "10.1.2.3:4".parse().unwrap();
-        assert_eq!(near(named), named);
+        assert_eq!(local_address(named), named);
     }
 
     #[test]
-    fn a_door_behind_a_balancer_hears_a_proxy_header_first() {
+    fn proxy_header_is_sent_first_if_configured() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap();
         let thread = thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
-            let mut heard = [0; PROXY_LOCAL.len() + HEADER.len()];
-            stream.read_exact(&mut heard).unwrap();
+            let mut received = [0; PROXY_LOCAL.len() + HEADER.len()];
+            stream.read_exact(&mut received).unwrap();
             stream.write_all(START).unwrap();
-            heard
+            received
         });
         let plain = [at];
-        let doors = Doors {
+        let targets = ProbeTargets {
             proxy: true,
-            ..open(&plain)
+            ..plain_targets(&plain)
         };
-        probe(&doors).unwrap();
-        let heard = thread.join().unwrap();
-        assert_eq!(&heard[..PROXY_LOCAL.len()], PROXY_LOCAL);
+        probe(&targets).unwrap();
+        let received = thread.join().unwrap();
+        assert_eq!(&received[..PROXY_LOCAL.len()], PROXY_LOCAL);
     }
 
     #[test]
-    fn another_protocol_and_a_half_answer_are_not_well() {
-        let (at, thread) = answering(b"AMQP\x00\x00\x09\x01....", 1);
+    fn other_protocol_or_truncated_response_fails() {
+        let (at, thread) = mock_listener(b"AMQP\x00\x00\x09\x01....", 1);
         assert!(matches!(
-            probe(&open(&[at])),
-            Err(ProbeError::Stranger { .. })
+            probe(&plain_targets(&[at])),
+            Err(ProbeError::NotAmqp { .. })
         ));
         thread.join().unwrap();
-        let (at, thread) = answering(&START[..9], 1);
+        let (at, thread) = mock_listener(&START[..9], 1);
         assert!(matches!(
-            probe(&open(&[at])),
+            probe(&plain_targets(&[at])),
             Err(ProbeError::Unreachable { .. })
         ));
         thread.join().unwrap();
     }
 
     #[test]
-    fn nobody_and_no_listener_are_not_well() {
-        let gone = TcpListener::bind("127.0.0.1:0").unwrap();
-        let at = gone.local_addr().unwrap();
-        drop(gone);
+    fn closed_port_or_missing_listener_fails() {
+        let closed = TcpListener::bind("127.0.0.1:0").unwrap();
+        let at = closed.local_addr().unwrap();
+        drop(closed);
         assert!(matches!(
-            probe(&open(&[at])),
+            probe(&plain_targets(&[at])),
             Err(ProbeError::Unreachable { .. })
         ));
-        assert!(matches!(probe(&open(&[])), Err(ProbeError::NoListener)));
+        assert!(matches!(
+            probe(&plain_targets(&[])),
+            Err(ProbeError::NoListener)
+        ));
     }
 
     #[test]
-    fn time_is_over_when_it_is_over() {
+    fn unresponsive_listener_times_out() {
         let silent = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = silent.local_addr().unwrap();
-        let error = ask(at, false, Instant::now() + Duration::from_millis(50)).unwrap_err();
+        let error =
+            probe_listener(at, false, Instant::now() + Duration::from_millis(50)).unwrap_err();
         assert!(error.to_string().contains("timed out"), "{error}");
-        let error = ask(at, false, Instant::now()).unwrap_err();
+        let error = probe_listener(at, false, Instant::now()).unwrap_err();
         assert!(error.to_string().contains("timed out"), "{error}");
     }
 }

@@ -1,27 +1,27 @@
-//! The process that serves: start, signals, and what its operator tells it over the control socket.
+//! The server process: startup, signals, and operator commands from the control socket.
 //!
-//! | told | does |
+//! | event | action |
 //! | --- | --- |
-//! | SIGTERM, SIGINT, `stop` | ends |
-//! | SIGTSTP, SIGWINCH | nothing |
-//! | SIGHUP | reads the configuration again and takes over what can change |
-//! | `stop_app` | stops serving and waits to be told more; the control socket stays |
-//! | `start_app` | serves again, with what it was told meanwhile |
-//! | `reset` | lets the others take it out, then forgets its data |
+//! | SIGTERM, SIGINT, `stop` | exits |
+//! | SIGTSTP, SIGWINCH | none |
+//! | SIGHUP | reloads the configuration and applies the live keys |
+//! | `stop_app` | stops the broker; the process and its control socket remain |
+//! | `start_app` | starts the broker again, with any pending configuration changes |
+//! | `reset` | has the other nodes remove this one, then deletes its data |
 //! | `join` | joins another node's cluster at the next start |
-//! | `log_level` | logs from another level on |
-//! | `rotate_logs` | begins a new log file |
+//! | `log_level` | changes the log level |
+//! | `rotate_logs` | rotates the log file |
 
 use std::pin::Pin;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leveret::cluster::{Leaving, Standing};
+use leveret::cluster::{LeaveReason, MembershipStatus};
 use leveret::config::{Loaded, value};
-use leveret::http::Tail;
-use leveret::http::control::{Control, HostOrder, Phase, Verb};
-use leveret::node::identity::Folder;
+use leveret::http::LogTail;
+use leveret::http::control::{ControlSocket, Phase, ProcessCommand, ProcessRequest};
+use leveret::node::identity::DataDirectory;
 use leveret::node::systemd::Systemd;
 use leveret::node::{self, Running, telemetry};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -30,100 +30,100 @@ use tokio::sync::mpsc;
 use super::Options;
 use crate::fail;
 
-/// How often systemd hears that a start goes on.
-const START_SIGN: Duration = Duration::from_secs(10);
-/// What is being answered gets this long when the process ends.
-const CONTROL_LIMIT: Duration = Duration::from_secs(5);
+/// The interval at which systemd is notified that startup is still in progress.
+const STARTUP_NOTIFY_INTERVAL: Duration = Duration::from_secs(10);
+/// Time for control requests in progress to finish when the process exits.
+const CONTROL_STOP_LIMIT: Duration = Duration::from_secs(5);
 
-/// A killed process may hold the data folder until the system has taken it apart.
-const LOCK_PATIENCE: Duration = Duration::from_secs(5);
-/// The others get this long to take this node out, replicas of its sets included.
+/// Time to wait for the data directory's lock, which a killed process holds until the kernel has cleaned it up.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for the other nodes to remove this one, including moving its replicas.
 const LEAVE_LIMIT: Duration = Duration::from_secs(90);
 
-/// What the process is asked from outside.
-struct Ears {
+/// The sources of external events: signals and the control socket.
+struct EventSources {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
-    wishes: mpsc::Receiver<HostOrder>,
+    commands: mpsc::Receiver<ProcessRequest>,
 }
 
-/// What it is to do.
-enum Told {
-    End,
+/// An external event that the process must handle.
+enum ProcessEvent {
+    Terminate,
     Reload,
-    Wish(HostOrder),
+    Command(ProcessRequest),
 }
 
-/// As with RabbitMQ neither a key press nor a window that changes its size stops a broker.
-const PASSED_OVER: [i32; 2] = [libc::SIGTSTP, libc::SIGWINCH];
+/// As in RabbitMQ, neither Ctrl-Z nor a terminal resize stops the broker.
+const IGNORED_SIGNALS: [i32; 2] = [libc::SIGTSTP, libc::SIGWINCH];
 
-impl Ears {
-    fn new(wishes: mpsc::Receiver<HostOrder>) -> std::io::Result<Self> {
-        for number in PASSED_OVER {
-            // Once asked for, a signal does nothing by itself as long as the process runs.
+impl EventSources {
+    fn new(commands: mpsc::Receiver<ProcessRequest>) -> std::io::Result<Self> {
+        for number in IGNORED_SIGNALS {
+            // Registering a handler disables the signal's default action for the life of the process.
             drop(signal(SignalKind::from_raw(number))?);
         }
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
             hangup: signal(SignalKind::hangup())?,
-            wishes,
+            commands,
         })
     }
 
-    async fn hear(&mut self) -> Told {
+    async fn next_event(&mut self) -> ProcessEvent {
         tokio::select! {
-            _ = self.terminate.recv() => Told::End,
-            _ = self.interrupt.recv() => Told::End,
+            _ = self.terminate.recv() => ProcessEvent::Terminate,
+            _ = self.interrupt.recv() => ProcessEvent::Terminate,
             _ = self.hangup.recv() => {
-                // Whatever the node is at: who moved the file away waits for another.
+                // Reopen the log in every phase, because logrotate may have moved it.
                 if let Err(error) = telemetry::rotate(true) {
                     tracing::error!(%error, "failed to reopen the log file");
                 }
-                Told::Reload
+                ProcessEvent::Reload
             }
-            wish = self.wishes.recv() => wish.map_or(Told::End, Told::Wish),
+            command = self.commands.recv() => command.map_or(ProcessEvent::Terminate, ProcessEvent::Command),
         }
     }
 }
 
-/// Whoever wished may have given up.
-fn tell(wish: HostOrder, result: Result<(), String>) {
-    drop(wish.told.send(result));
+/// Sends a command's result. The caller may have disconnected, which is ignored.
+fn respond(command: ProcessRequest, result: Result<(), String>) {
+    drop(command.reply.send(result));
 }
 
-/// How serving ended.
-enum Ended {
+/// The reason why the broker stopped serving.
+enum ServeOutcome {
     Process(ExitCode),
-    /// The operator stopped it and may start it again.
-    App,
-    /// It starts again, as a member of another cluster.
+    /// The operator ran `stop_app`, and may start the broker again.
+    AppStopped,
+    /// The node restarts to join another cluster.
     Joins,
 }
 
-/// A `reset` that waits for the others.
-struct Reset {
-    wish: HostOrder,
-    left: Pin<Box<dyn Future<Output = Result<(), String>>>>,
+/// A `reset` that is waiting for the other nodes to remove this one.
+struct PendingReset {
+    command: ProcessRequest,
+    removal: Pin<Box<dyn Future<Output = Result<(), String>>>>,
 }
 
-/// The process, between its start and its end.
+/// The state of the server process.
 struct Process<'a> {
     options: &'a Options,
-    /// What it was told; the next start begins with it.
+    /// The current configuration, which the next start uses.
     loaded: Loaded,
-    /// Held to the end, also while the node does not serve.
-    folder: Arc<Folder>,
-    control: Control,
-    ears: Ears,
+    /// Locked until the process exits, even while the broker is stopped.
+    data_dir: Arc<DataDirectory>,
+    control: ControlSocket,
+    events: EventSources,
     systemd: Systemd,
-    /// What the node was when it last served.
-    standing: Standing,
+    /// The node's position in its cluster when it last served.
+    standing: MembershipStatus,
 }
 
-/// Runs the node until its end.
-pub async fn serve(options: &Options, loaded: Loaded, tail: Arc<Tail>) -> ExitCode {
+/// Runs the node until the process should exit.
+pub async fn serve(options: &Options, loaded: Loaded, tail: Arc<LogTail>) -> ExitCode {
     for file in &loaded.files {
         tracing::info!(file = %file.display(), "configuration read");
     }
@@ -133,13 +133,13 @@ pub async fn serve(options: &Options, loaded: Loaded, tail: Arc<Tail>) -> ExitCo
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
-    let (control, wishes) = Control::new(node::about(&loaded), tail);
-    let ears = match Ears::new(wishes) {
-        Ok(ears) => ears,
+    let (control, commands) = ControlSocket::new(node::about(&loaded), tail);
+    let events = match EventSources::new(commands) {
+        Ok(events) => events,
         Err(error) => return fail(&error),
     };
-    let folder = match Folder::take(&loaded.config.data_dir, LOCK_PATIENCE) {
-        Ok(folder) => folder,
+    let data_dir = match DataDirectory::take(&loaded.config.data_dir, LOCK_TIMEOUT) {
+        Ok(data_dir) => data_dir,
         Err(error) => {
             tracing::error!(%error, "the node cannot start");
             return fail(&error);
@@ -147,146 +147,162 @@ pub async fn serve(options: &Options, loaded: Loaded, tail: Arc<Tail>) -> ExitCo
     };
     let mut process = Process {
         options,
-        folder,
+        data_dir,
         loaded,
         control,
-        ears,
+        events,
         systemd: Systemd::new(&|name| std::env::var(name).ok(), std::process::id()),
-        standing: Standing::default(),
+        standing: MembershipStatus::default(),
     };
     let code = process.run().await;
-    process.control.stop(CONTROL_LIMIT).await;
+    process.control.stop(CONTROL_STOP_LIMIT).await;
     code
 }
 
 impl Process<'_> {
     async fn run(&mut self) -> ExitCode {
-        let mut starter = None;
+        let mut start_command = None;
         loop {
-            match self.serve_once(starter.take()).await {
-                Ended::Process(code) => return code,
-                Ended::Joins => continue,
-                Ended::App => {}
+            match self.serve_once(start_command.take()).await {
+                ServeOutcome::Process(code) => return code,
+                ServeOutcome::Joins => continue,
+                ServeOutcome::AppStopped => {}
             }
-            starter = self.stopped().await;
-            if starter.is_none() {
+            start_command = self.wait_for_start().await;
+            if start_command.is_none() {
                 return ExitCode::SUCCESS;
             }
         }
     }
 
-    /// Serves until told otherwise. `starter` is whoever asked for the start.
-    async fn serve_once(&mut self, starter: Option<HostOrder>) -> Ended {
-        self.control.enter(Phase::Booting);
+    /// Starts the broker and serves until it is stopped. `start_command` is the `start_app` request to respond to, if any.
+    async fn serve_once(&mut self, start_command: Option<ProcessRequest>) -> ServeOutcome {
+        self.control.set_phase(Phase::Booting);
         self.loaded.in_force.renew();
-        self.control.describe(node::about(&self.loaded));
+        self.control.set_info(node::about(&self.loaded));
         let started = match self.start().await {
             Ok(started) => started,
-            Err(code) => return Ended::Process(code),
+            Err(code) => return ServeOutcome::Process(code),
         };
         let running = match started {
             Ok(running) => running,
             Err(error) => {
                 tracing::error!(%error, "the node cannot start");
-                if let Some(starter) = starter {
-                    tell(starter, Err(error.to_string()));
+                if let Some(start_command) = start_command {
+                    respond(start_command, Err(error.to_string()));
                 }
-                return Ended::Process(fail(&error));
+                return ServeOutcome::Process(fail(&error));
             }
         };
         tracing::info!("Server startup complete");
         self.systemd.ready();
-        if let Some(starter) = starter {
-            tell(starter, Ok(()));
+        if let Some(start_command) = start_command {
+            respond(start_command, Ok(()));
         }
-        let (leaving, wish) = self.serving(&running).await;
-        let app = wish.as_ref().is_some_and(|wish| wish.verb == Verb::StopApp);
+        let (leaving, command) = self.serve_until_stopped(&running).await;
+        let stop_app = command
+            .as_ref()
+            .is_some_and(|command| command.command == ProcessCommand::StopApp);
         match leaving {
             None => tracing::info!("the node is asked to stop"),
-            Some(Leaving::Joins) => tracing::info!("leaving the cluster to join another one"),
-            Some(Leaving::Removed) => {
+            Some(LeaveReason::JoiningOther) => {
+                tracing::info!("leaving the cluster to join another one")
+            }
+            Some(LeaveReason::Removed) => {
                 tracing::error!("the node can no longer run as a member of its cluster")
             }
         }
-        if !app && leaving != Some(Leaving::Joins) {
+        if !stop_app && leaving != Some(LeaveReason::JoiningOther) {
             self.systemd.stopping();
         }
-        let phase = if app { Phase::Stopped } else { Phase::Stopping };
-        self.control.enter(phase);
+        let phase = if stop_app {
+            Phase::Stopped
+        } else {
+            Phase::Stopping
+        };
+        self.control.set_phase(phase);
         self.standing = running.standing();
         running.stop().await;
         tracing::info!("successfully stopped");
-        if let Some(wish) = wish {
-            tell(wish, Ok(()));
+        if let Some(command) = command {
+            respond(command, Ok(()));
         }
         match leaving {
-            Some(Leaving::Joins) => Ended::Joins,
-            Some(Leaving::Removed) => Ended::Process(ExitCode::FAILURE),
-            None if app => Ended::App,
-            None => Ended::Process(ExitCode::SUCCESS),
+            Some(LeaveReason::JoiningOther) => ServeOutcome::Joins,
+            Some(LeaveReason::Removed) => ServeOutcome::Process(ExitCode::FAILURE),
+            None if stop_app => ServeOutcome::AppStopped,
+            None => ServeOutcome::Process(ExitCode::SUCCESS),
         }
     }
 
-    /// Starts the node, unless the process is to end before that is done.
+    /// Starts the node. Returns an exit code instead if a stop is requested first.
     async fn start(&mut self) -> Result<Result<Running, node::NodeError>, ExitCode> {
-        // A node may wait for its peers for long.
-        let folder = Arc::clone(&self.folder);
-        let starting = Running::start(self.loaded.config.clone(), self.control.clone(), folder);
+        // Startup can wait a long time for peers, so handle events meanwhile.
+        let data_dir = Arc::clone(&self.data_dir);
+        let starting = Running::start(self.loaded.config.clone(), self.control.clone(), data_dir);
         let mut starting = std::pin::pin!(starting);
         let due = self.systemd.watchdog();
-        let sign = due.map_or(START_SIGN, |due| due.min(START_SIGN));
+        let interval = due.map_or(STARTUP_NOTIFY_INTERVAL, |due| {
+            due.min(STARTUP_NOTIFY_INTERVAL)
+        });
         loop {
             self.systemd.starting();
-            let told = tokio::select! {
+            let event = tokio::select! {
                 started = &mut starting => return Ok(started),
-                told = self.ears.hear() => told,
-                () = tokio::time::sleep(sign) => continue,
+                event = self.events.next_event() => event,
+                () = tokio::time::sleep(interval) => continue,
             };
-            // Whatever had begun is as after a crash: nothing was acknowledged that is not on disk.
-            match told {
-                Told::End => {
+            // Abandoning startup is as safe as a crash: everything that was acknowledged is on disk.
+            match event {
+                ProcessEvent::Terminate => {
                     tracing::info!("stop requested before startup was complete");
                     return Err(ExitCode::SUCCESS);
                 }
-                Told::Reload => {
+                ProcessEvent::Reload => {
                     tracing::warn!("configuration not reloaded: the node is still starting")
                 }
-                Told::Wish(wish) if wish.verb == Verb::Stop => {
-                    tell(wish, Ok(()));
+                ProcessEvent::Command(command) if command.command == ProcessCommand::Stop => {
+                    respond(command, Ok(()));
                     return Err(ExitCode::SUCCESS);
                 }
-                Told::Wish(wish) => self.other(wish, "the node is starting"),
+                ProcessEvent::Command(command) => {
+                    self.handle_common_command(command, "the node is starting")
+                }
             }
         }
     }
 
-    /// Waits for the end of serving: whether and why the node leaves its cluster, and who wished for the end.
-    async fn serving(&mut self, running: &Running) -> (Option<Leaving>, Option<HostOrder>) {
+    /// Handles events until the broker must stop. Returns why the node leaves its cluster, if it does, and the stop command, if there was
+    /// one.
+    async fn serve_until_stopped(
+        &mut self,
+        running: &Running,
+    ) -> (Option<LeaveReason>, Option<ProcessRequest>) {
         loop {
-            let told = tokio::select! {
-                told = self.ears.hear() => told,
+            let event = tokio::select! {
+                event = self.events.next_event() => event,
                 leaving = running.leaving() => return (Some(leaving), None),
-                () = life_sign(&self.systemd, Some(running)) => {
+                () = watchdog_due(&self.systemd, Some(running)) => {
                     self.systemd.alive();
                     continue;
                 }
             };
-            match told {
-                Told::End => return (None, None),
-                Told::Reload => {
+            match event {
+                ProcessEvent::Terminate => return (None, None),
+                ProcessEvent::Reload => {
                     self.systemd.reloading();
                     self.reload(running);
                     self.systemd.ready();
                 }
-                Told::Wish(wish) => match wish.verb {
-                    Verb::Stop | Verb::StopApp => return (None, Some(wish)),
-                    Verb::StartApp => tell(wish, Ok(())),
-                    Verb::MemoryHighWatermark(_) | Verb::DiskFreeLimit(_) => {
-                        let result = self.limit(&wish.verb, running);
-                        tell(wish, result);
+                ProcessEvent::Command(command) => match command.command {
+                    ProcessCommand::Stop | ProcessCommand::StopApp => return (None, Some(command)),
+                    ProcessCommand::StartApp => respond(command, Ok(())),
+                    ProcessCommand::MemoryHighWatermark(_) | ProcessCommand::DiskFreeLimit(_) => {
+                        let result = self.set_watermark(&command.command, running);
+                        respond(command, result);
                     }
-                    _ => self.other(
-                        wish,
+                    _ => self.handle_common_command(
+                        command,
                         "this command requires a stopped broker; stop it with 'rabbitmqctl stop_app'",
                     ),
                 },
@@ -294,120 +310,126 @@ impl Process<'_> {
         }
     }
 
-    /// A wish that is the same in every phase, or is refused.
-    fn other(&mut self, wish: HostOrder, why: &str) {
-        let result = match &wish.verb {
-            Verb::LogLevel(level) => self.log_level(level),
-            Verb::RotateLogs => telemetry::rotate(false).map_err(|error| error.to_string()),
-            _ => Err(why.to_owned()),
+    /// Handles the commands that work in every phase, and refuses all others with `refusal_text`.
+    fn handle_common_command(&mut self, command: ProcessRequest, refusal_text: &str) {
+        let result = match &command.command {
+            ProcessCommand::LogLevel(level) => self.set_log_level(level),
+            ProcessCommand::RotateLogs => {
+                telemetry::rotate(false).map_err(|error| error.to_string())
+            }
+            _ => Err(refusal_text.to_owned()),
         };
-        tell(wish, result);
+        respond(command, result);
     }
 
-    /// Takes over a watermark, until the process ends or its configuration is read again.
-    fn limit(&mut self, verb: &Verb, running: &Running) -> Result<(), String> {
+    /// Sets a watermark until the process exits or the configuration is reloaded.
+    fn set_watermark(&mut self, verb: &ProcessCommand, running: &Running) -> Result<(), String> {
         let config = &mut self.loaded.config;
         match verb {
-            Verb::MemoryHighWatermark(given) => {
-                config.memory_high_watermark = value::threshold(given, 1.0)?;
+            ProcessCommand::MemoryHighWatermark(threshold) => {
+                config.memory_high_watermark = value::threshold(threshold, 1.0)?;
                 let in_force = &mut self.loaded.in_force;
-                in_force.command_in_form("vm_memory_high_watermark", given);
-                tracing::info!("memory high watermark set to {given}");
+                in_force.command_in_form("vm_memory_high_watermark", threshold);
+                tracing::info!("memory high watermark set to {threshold}");
             }
-            Verb::DiskFreeLimit(given) => {
-                config.disk_free_limit = value::threshold(given, f64::MAX)?;
+            ProcessCommand::DiskFreeLimit(threshold) => {
+                config.disk_free_limit = value::threshold(threshold, f64::MAX)?;
                 let in_force = &mut self.loaded.in_force;
-                in_force.command_in_form("disk_free_limit", given);
-                tracing::info!("disk free limit set to {given}");
+                in_force.command_in_form("disk_free_limit", threshold);
+                tracing::info!("disk free limit set to {threshold}");
             }
             _ => return Err("no watermark".to_owned()),
         }
         running.limit(config.watermarks());
-        self.control.describe(node::about(&self.loaded));
+        self.control.set_info(node::about(&self.loaded));
         Ok(())
     }
 
-    fn log_level(&mut self, level: &str) -> Result<(), String> {
+    fn set_log_level(&mut self, level: &str) -> Result<(), String> {
         self.loaded.config.log_level = value::level(level)?;
         telemetry::relevel(&self.loaded.config).map_err(|error| error.to_string())?;
         self.loaded.in_force.command("log.console.level", level);
-        self.control.describe(node::about(&self.loaded));
+        self.control.set_info(node::about(&self.loaded));
         Ok(())
     }
 
-    /// Waits to be told to serve again, and by whom; `None`: to end.
-    async fn stopped(&mut self) -> Option<HostOrder> {
-        self.control.enter(Phase::Stopped);
-        let mut reset: Option<Reset> = None;
+    /// Handles events while the broker is stopped. Returns the `start_app` command, or `None` to exit.
+    async fn wait_for_start(&mut self) -> Option<ProcessRequest> {
+        self.control.set_phase(Phase::Stopped);
+        let mut reset: Option<PendingReset> = None;
         loop {
-            let told = tokio::select! {
-                told = self.ears.hear() => told,
-                () = life_sign(&self.systemd, None) => {
+            let event = tokio::select! {
+                event = self.events.next_event() => event,
+                () = watchdog_due(&self.systemd, None) => {
                     self.systemd.alive();
                     continue;
                 }
-                left = left(&mut reset) => {
-                    let result = left.and_then(|()| self.forget());
-                    if let Some(Reset { wish, .. }) = reset.take() {
-                        tell(wish, result);
+                removal = removal(&mut reset) => {
+                    let result = removal.and_then(|()| self.wipe());
+                    if let Some(PendingReset { command, .. }) = reset.take() {
+                        respond(command, result);
                     }
                     continue;
                 }
             };
-            let wish = match told {
-                Told::End => return None,
-                Told::Reload => {
+            let command = match event {
+                ProcessEvent::Terminate => return None,
+                ProcessEvent::Reload => {
                     tracing::warn!("configuration not reloaded: the broker is stopped");
                     continue;
                 }
-                Told::Wish(wish) => wish,
+                ProcessEvent::Command(command) => command,
             };
-            match &wish.verb {
-                Verb::Stop => {
-                    tell(wish, Ok(()));
+            match &command.command {
+                ProcessCommand::Stop => {
+                    respond(command, Ok(()));
                     return None;
                 }
-                Verb::StopApp => tell(wish, Ok(())),
-                Verb::LogLevel(_) | Verb::RotateLogs => self.other(wish, ""),
-                Verb::MemoryHighWatermark(_) | Verb::DiskFreeLimit(_) => {
-                    self.other(
-                        wish,
+                ProcessCommand::StopApp => respond(command, Ok(())),
+                ProcessCommand::LogLevel(_) | ProcessCommand::RotateLogs => {
+                    self.handle_common_command(command, "")
+                }
+                ProcessCommand::MemoryHighWatermark(_) | ProcessCommand::DiskFreeLimit(_) => {
+                    self.handle_common_command(
+                        command,
                         "the broker is stopped; start it with 'rabbitmqctl start_app'",
                     );
                 }
-                _ if reset.is_some() => self.other(wish, "the node is leaving its cluster"),
-                Verb::StartApp => return Some(wish),
-                Verb::Reset => reset = Some(self.reset(wish)),
-                Verb::Join(member) => {
+                _ if reset.is_some() => {
+                    self.handle_common_command(command, "the node is leaving its cluster")
+                }
+                ProcessCommand::StartApp => return Some(command),
+                ProcessCommand::Reset => reset = Some(self.reset(command)),
+                ProcessCommand::Join(member) => {
                     let result = node::join(&self.loaded.config, &self.standing, member).await;
-                    tell(wish, result);
+                    respond(command, result);
                 }
             }
         }
     }
 
-    fn reset(&self, wish: HostOrder) -> Reset {
+    fn reset(&self, command: ProcessRequest) -> PendingReset {
         let (config, standing) = (self.loaded.config.clone(), self.standing.clone());
-        let left = async move {
+        let removal = async move {
             match standing.others.is_empty() {
                 true => Ok(()),
                 false => node::leave(&config, &standing, LEAVE_LIMIT).await,
             }
         };
-        Reset {
-            wish,
-            left: Box::pin(left),
+        PendingReset {
+            command,
+            removal: Box::pin(removal),
         }
     }
 
-    fn forget(&mut self) -> Result<(), String> {
-        self.folder.forget().map_err(|error| error.to_string())?;
-        self.standing = Standing::default();
+    fn wipe(&mut self) -> Result<(), String> {
+        self.data_dir.forget().map_err(|error| error.to_string())?;
+        self.standing = MembershipStatus::default();
         tracing::warn!("node reset on request; all of its data was deleted");
         Ok(())
     }
 
-    /// Reads the configuration again and takes over what can change.
+    /// Reloads the configuration and applies the live keys.
     fn reload(&mut self, running: &Running) {
         let mut new = match self.options.load() {
             Ok(new) => new,
@@ -422,7 +444,7 @@ impl Process<'_> {
         if let Err(error) = telemetry::relevel(&new.config) {
             tracing::error!(%error, "failed to change the log levels; keeping the previous ones");
         }
-        new.config.data_dir = self.folder.path().to_owned();
+        new.config.data_dir = self.data_dir.path().to_owned();
         running.reload(&new.config);
         let mut in_force = std::mem::take(&mut self.loaded.in_force);
         for (key, live) in in_force.reread(new.in_force) {
@@ -432,26 +454,26 @@ impl Process<'_> {
             }
         }
         self.loaded = Loaded { in_force, ..new };
-        self.control.describe(node::about(&self.loaded));
+        self.control.set_info(node::about(&self.loaded));
         tracing::info!("configuration reloaded");
     }
 }
 
-/// Completes when the others have taken the node out that is to be reset; never if none is.
-async fn left(reset: &mut Option<Reset>) -> Result<(), String> {
+/// Completes when the pending reset's removal from the cluster has ended. Never completes without a pending reset.
+async fn removal(reset: &mut Option<PendingReset>) -> Result<(), String> {
     match reset {
-        Some(reset) => reset.left.as_mut().await,
+        Some(reset) => reset.removal.as_mut().await,
         None => std::future::pending().await,
     }
 }
 
-/// Completes when a sign of life is due and the node, if one is to serve, is alive; never for a node that is not, or that
-/// nobody watches.
-async fn life_sign(systemd: &Systemd, running: Option<&Running>) {
-    let Some(every) = systemd.watchdog() else {
+/// Completes when a watchdog ping is due and the running node, if any, has passed its liveness probe. Never completes if the node hangs or
+/// there is no watchdog.
+async fn watchdog_due(systemd: &Systemd, running: Option<&Running>) {
+    let Some(interval) = systemd.watchdog() else {
         return std::future::pending().await;
     };
-    tokio::time::sleep(every).await;
+    tokio::time::sleep(interval).await;
     if let Some(running) = running {
         running.answers().await;
     }

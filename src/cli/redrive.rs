@@ -4,16 +4,16 @@
 //! `leveret rewind` uses the same options for its copies.
 
 use clap::Args;
-use leveret::base::text::escaped;
+use leveret::base::text::percent_encode;
 use leveret::config::Config;
 use serde_json::{Map, Value, json};
 
-use super::ctl::client::at;
-use super::message::{ask, good, require_queue};
+use super::ctl::client::api_path;
+use super::message::{api_request, require_queue, success_body};
 
-/// Which messages are meant, where not all are.
+/// Options that select messages.
 #[derive(Debug, Default, Args)]
-pub struct Fits {
+pub struct MessageFilterArgs {
     /// Only messages whose routing key matches this topic pattern (`*` is one word, `#` is zero or more)
     #[arg(long, alias = "key", value_name = "PATTERN")]
     routing_key: Option<String>,
@@ -36,9 +36,9 @@ pub struct Fits {
     text: Option<String>,
 }
 
-impl Fits {
-    /// What is asked for, by the names of the API's fields.
-    pub fn given(&self) -> impl Iterator<Item = (&'static str, &str)> {
+impl MessageFilterArgs {
+    /// Returns the specified filters, under the API's field names.
+    pub fn conditions(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let all = [
             ("routing_key", &self.routing_key),
             ("header", &self.header),
@@ -51,26 +51,31 @@ impl Fits {
     }
 }
 
-/// How messages go that a shovel sends, or whether they do.
+/// Options that throttle, inspect or stop the shovel behind a redrive or a copy.
 #[derive(Debug, Default, Args)]
-pub struct Going {
+pub struct TransferArgs {
     /// Maximum number of messages per second
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: Option<u32>,
     /// Show the progress of the running operation
-    #[arg(long, conflicts_with_all = ["to", "rate", "stop", "Fits"])]
+    #[arg(long, conflicts_with_all = ["to", "rate", "stop", "MessageFilterArgs"])]
     pub status: bool,
     /// Stop the running operation. The remaining messages stay in the queue
-    #[arg(long, conflicts_with_all = ["to", "rate", "Fits"])]
+    #[arg(long, conflicts_with_all = ["to", "rate", "MessageFilterArgs"])]
     pub stop: bool,
 }
 
-impl Going {
-    /// What there is to say of a shovel of this name, if that is all that is wanted, or that it is stopped.
+impl TransferArgs {
+    /// Handles `--status` or `--stop` for the named shovel and returns the output. Returns `None` if neither is set.
     ///
     /// # Errors
-    /// The node does not say, or there is none to stop.
-    pub fn only(&self, config: &Config, vhost: &str, name: &str) -> Result<Option<String>, String> {
+    /// The request fails, or there is no shovel to stop.
+    pub fn status_or_stop(
+        &self,
+        config: &Config,
+        vhost: &str,
+        name: &str,
+    ) -> Result<Option<String>, String> {
         match (self.status, self.stop) {
             (true, _) => status(config, vhost, name).map(Some),
             (_, true) => stop(config, vhost, name).map(Some),
@@ -79,43 +84,43 @@ impl Going {
     }
 }
 
-/// What is sent home.
+/// Options of `leveret redrive`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   leveret redrive failed                          move every message back to its source queue
   leveret redrive failed --header order=4711      move one message; the others keep their order
   leveret redrive failed --to orders --rate 100   move them to 'orders', at most 100 per second
   leveret redrive failed --status                 show the progress; --stop cancels the redrive")]
-pub struct Redrive {
+pub struct RedriveArgs {
     /// Dead-letter queue
     queue: String,
     /// Move the messages to this existing queue instead of their source queues
     #[arg(long, value_name = "QUEUE")]
     to: Option<String>,
     #[command(flatten)]
-    fits: Fits,
+    fits: MessageFilterArgs,
     #[command(flatten)]
-    going: Going,
+    going: TransferArgs,
     /// Virtual host
     #[arg(short = 'p', long, default_value = "/")]
     vhost: String,
 }
 
-/// Starts one, or says how it is, or stops it.
+/// Starts a redrive, shows its progress, or stops it.
 ///
 /// # Errors
-/// There is no such queue, or no redrive of it.
-pub fn redrive(config: &Config, wanted: &Redrive) -> Result<String, String> {
-    let (queue, vhost) = (&wanted.queue, &wanted.vhost);
+/// A queue does not exist, a redrive is already running, or there is none to stop.
+pub fn redrive(config: &Config, args: &RedriveArgs) -> Result<String, String> {
+    let (queue, vhost) = (&args.queue, &args.vhost);
     let name = format!("redrive {queue}");
-    if let Some(said) = wanted.going.only(config, vhost, &name)? {
-        return Ok(said);
+    if let Some(output) = args.going.status_or_stop(config, vhost, &name)? {
+        return Ok(output);
     }
-    for queue in std::iter::once(queue).chain(&wanted.to) {
+    for queue in std::iter::once(queue).chain(&args.to) {
         require_queue(config, vhost, queue)?;
     }
-    let before = row(config, vhost, &name)?;
-    if before
+    let previous = row(config, vhost, &name)?;
+    if previous
         .as_ref()
         .is_some_and(|row| row["state"] != "terminated")
     {
@@ -123,7 +128,7 @@ pub fn redrive(config: &Config, wanted: &Redrive) -> Result<String, String> {
             "a redrive of '{queue}' is already running; use --status to see its progress, or --stop to cancel it"
         ));
     }
-    let address = format!("amqp:///{}", escaped(vhost));
+    let address = format!("amqp:///{}", percent_encode(vhost));
     let mut shovel = json!({
         "src-uri": address,
         "dest-uri": address,
@@ -132,26 +137,32 @@ pub fn redrive(config: &Config, wanted: &Redrive) -> Result<String, String> {
         "src-predeclared": true,
         "dest-predeclared": true,
     });
-    match &wanted.to {
+    match &args.to {
         Some(to) => shovel["dest-queue"] = json!(to),
         None => shovel["dest-home"] = json!(true),
     }
-    let fits = wanted.fits.given();
-    let fits: Map<String, Value> = fits
+    let filter = args.fits.conditions();
+    let filter: Map<String, Value> = filter
         .map(|(name, value)| (name.replace('_', "-"), json!(value)))
         .collect();
-    if !fits.is_empty() {
-        shovel["filter"] = json!(fits);
+    if !filter.is_empty() {
+        shovel["filter"] = json!(filter);
     }
-    if let Some(rate) = wanted.going.rate {
+    if let Some(rate) = args.going.rate {
         shovel["rate"] = json!(rate);
     }
-    let path = at(&["parameters", "shovel", vhost, &name]);
-    good(ask(config, "PUT", &path, &json!({"value": shovel}))?)?;
-    if before.is_some() {
-        // The same once more would not start it. If it has started since, it is not there to be restarted or begins anew.
-        let path = at(&["shovels", "vhost", vhost, &name, "restart"]);
-        ask(config, "DELETE", &path, &Value::Null)?;
+    let path = api_path(&["parameters", "shovel", vhost, &name]);
+    success_body(api_request(
+        config,
+        "PUT",
+        &path,
+        &json!({"value": shovel}),
+    )?)?;
+    if previous.is_some() {
+        // An unchanged definition does not restart a terminated shovel. If it has started in the meantime, this request either finds
+        // nothing or restarts it.
+        let path = api_path(&["shovels", "vhost", vhost, &name, "restart"]);
+        api_request(config, "DELETE", &path, &Value::Null)?;
     }
     Ok(format!(
         "started; check progress with: leveret redrive {queue} --status\n"
@@ -160,29 +171,34 @@ pub fn redrive(config: &Config, wanted: &Redrive) -> Result<String, String> {
 
 /// Stops a shovel of this name.
 fn stop(config: &Config, vhost: &str, name: &str) -> Result<String, String> {
-    let path = at(&["parameters", "shovel", vhost, name]);
-    match ask(config, "DELETE", &path, &Value::Null)? {
+    let path = api_path(&["parameters", "shovel", vhost, name]);
+    match api_request(config, "DELETE", &path, &Value::Null)? {
         reply if reply.status == 404 => Err(format!(
             "nothing to stop: '{name}' is not running in vhost '{vhost}'"
         )),
-        reply => good(reply).map(|_| "stopped\n".to_owned()),
+        reply => success_body(reply).map(|_| "stopped\n".to_owned()),
     }
 }
 
-/// What the API says of a shovel, if there is one.
+/// Returns a shovel's status from the API, if the shovel exists.
 fn row(config: &Config, vhost: &str, name: &str) -> Result<Option<Value>, String> {
-    let rows = good(ask(config, "GET", &at(&["shovels", vhost]), &Value::Null)?)?;
+    let rows = success_body(api_request(
+        config,
+        "GET",
+        &api_path(&["shovels", vhost]),
+        &Value::Null,
+    )?)?;
     let mut rows = rows.as_array().into_iter().flatten();
     if let Some(row) = rows.find(|row| row["name"] == name) {
         return Ok(Some(row.clone()));
     }
-    // Between its definition and its start it is in no list.
-    let path = at(&["parameters", "shovel", vhost, name]);
-    let defined = ask(config, "GET", &path, &Value::Null)?;
-    Ok(defined.is_good().then(|| json!({"state": "starting"})))
+    // A shovel that is defined but has not started yet is not listed.
+    let path = api_path(&["parameters", "shovel", vhost, name]);
+    let defined = api_request(config, "GET", &path, &Value::Null)?;
+    Ok(defined.is_success().then(|| json!({"state": "starting"})))
 }
 
-/// How far a shovel is.
+/// Describes a shovel's progress.
 fn status(config: &Config, vhost: &str, name: &str) -> Result<String, String> {
     let Some(row) = row(config, vhost, name)? else {
         return Ok("not running: finished or stopped\n".to_owned());
@@ -190,13 +206,13 @@ fn status(config: &Config, vhost: &str, name: &str) -> Result<String, String> {
     let number = |key: &str| row[key].as_u64().unwrap_or_default();
     Ok(match row["state"].as_str() {
         Some("running") => {
-            let (sent, looked, left) = (
+            let (sent, examined, remaining) = (
                 number("forwarded"),
                 number("looked_at"),
                 number("remaining"),
             );
-            let all = looked + left;
-            format!("running: {sent} sent, {looked} of {all} examined\n")
+            let all = examined + remaining;
+            format!("running: {sent} sent, {examined} of {all} examined\n")
         }
         Some("terminated") => format!("failed: {}\n", row["reason"].as_str().unwrap_or_default()),
         state => format!("{}\n", state.unwrap_or_default()),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use leveret::base::{NodeId, SetId};
 use leveret::config::Config;
 use leveret::log::OsDisk;
-use leveret::node::identity::{Folder, Identity};
+use leveret::node::identity::{DataDirectory, StoredIdentity};
 use leveret::raft::{self, GroupOptions};
 
 const WARNING: &str = "\
@@ -19,11 +19,15 @@ Nothing was changed. Make a copy of the data directory, then run the command aga
 --damage-is-lost   Files of this node are corrupt, and it has no peers (a node with peers repairs itself when it starts). Each
                    corrupt log is truncated at the damage: later publishes are lost, and later acknowledgements are undone.";
 
-/// What was done; the node must not run.
+/// Recovers the node, which must be stopped, and returns a report.
 ///
 /// # Errors
-/// Why nothing, or not all, was done.
-pub fn rescue(config: &Config, others: bool, damage: bool) -> Result<String, String> {
+/// The reason why the recovery did not start or did not complete.
+pub fn rescue(
+    config: &Config,
+    others_are_lost: bool,
+    damage_is_lost: bool,
+) -> Result<String, String> {
     let dir = &config.data_dir;
     if !dir.join("node.meta").exists() {
         return Err(format!(
@@ -31,15 +35,15 @@ pub fn rescue(config: &Config, others: bool, damage: bool) -> Result<String, Str
             dir.display()
         ));
     }
-    let folder = Folder::take(dir, Duration::ZERO).map_err(|error| error.to_string())?;
-    if !others && !damage {
+    let data_dir = DataDirectory::take(dir, Duration::ZERO).map_err(|error| error.to_string())?;
+    if !others_are_lost && !damage_is_lost {
         return Err(WARNING.to_owned());
     }
-    let identity = Identity::open(&folder).map_err(|error| error.to_string())?;
+    let identity = StoredIdentity::open(&data_dir).map_err(|error| error.to_string())?;
     let membership = identity.membership.as_ref();
     let membership = membership.ok_or("the node has never been a member of a cluster")?;
-    if damage {
-        return without_damage(dir, membership.node);
+    if damage_is_lost {
+        return discard_damage(dir, membership.node);
     }
     let nodes = &membership.formation.nodes;
     let own = nodes.iter().find(|node| node.id == membership.node);
@@ -47,16 +51,16 @@ pub fn rescue(config: &Config, others: bool, damage: bool) -> Result<String, Str
     let address = address.or_else(|| config.cluster.address.clone());
     let mut out = String::new();
     for set in sets(&dir.join("sets"))? {
-        let place = dir.join("sets").join(set.0.to_string());
-        let options = GroupOptions::new(set, membership.node, place, Arc::new(OsDisk));
+        let set_dir = dir.join("sets").join(set.0.to_string());
+        let options = GroupOptions::new(set, membership.node, set_dir, Arc::new(OsDisk));
         let rescued = raft::rescue(&options, address.as_deref().unwrap_or_default());
         let last = rescued.map_err(|error| format!("{out}set {set}: {error}"))?;
-        let what = if set == SetId::TOPOLOGY {
+        let contents = if set == SetId::TOPOLOGY {
             "the topology"
         } else {
             "its queues"
         };
-        out.push_str(&format!("set {set}: {what} up to entry {last}\n"));
+        out.push_str(&format!("set {set}: {contents} up to entry {last}\n"));
     }
     out.push_str(
         "Queues of other broker sets are lost. Start the node, then remove each lost node (`leveret cluster status` lists them):\n",
@@ -67,15 +71,15 @@ pub fn rescue(config: &Config, others: bool, damage: bool) -> Result<String, Str
     Ok(out)
 }
 
-fn without_damage(dir: &Path, node: NodeId) -> Result<String, String> {
+fn discard_damage(dir: &Path, node: NodeId) -> Result<String, String> {
     let mut out = String::new();
     for set in sets(&dir.join("sets"))? {
-        let place = dir.join("sets").join(set.0.to_string());
-        let options = GroupOptions::new(set, node, place, Arc::new(OsDisk));
-        let given_up = raft::accept_damage(&options);
-        let given_up = given_up.map_err(|error| format!("{out}set {set}: {error}"))?;
-        for what in given_up {
-            out.push_str(&format!("set {set}: given up: {what}\n"));
+        let set_dir = dir.join("sets").join(set.0.to_string());
+        let options = GroupOptions::new(set, node, set_dir, Arc::new(OsDisk));
+        let discarded = raft::accept_damage(&options);
+        let discarded = discarded.map_err(|error| format!("{out}set {set}: {error}"))?;
+        for contents in discarded {
+            out.push_str(&format!("set {set}: given up: {contents}\n"));
         }
     }
     match out.is_empty() {
@@ -84,7 +88,7 @@ fn without_damage(dir: &Path, node: NodeId) -> Result<String, String> {
     }
 }
 
-/// The sets of which there is a replica, the topology first.
+/// Returns the broker sets that have a replica in `dir`, starting with the topology.
 fn sets(dir: &Path) -> Result<Vec<SetId>, String> {
     let failed = |error: std::io::Error| format!("{}: {error}", dir.display());
     let mut sets = Vec::new();

@@ -4,12 +4,12 @@ use clap::Args;
 use leveret::config::Config;
 use serde_json::json;
 
-use super::ctl::client::at;
-use super::message::{ask, good};
+use super::ctl::client::api_path;
+use super::message::{api_request, success_body};
 
-/// Which lease, and what becomes of it.
+/// Options of `leveret settle`.
 #[derive(Debug, Args)]
-pub struct Settle {
+pub struct SettleArgs {
     /// Receipt handle, from the message's x-receipt-handle header. Without options the message is acknowledged
     #[arg(allow_hyphen_values = true)]
     receipt: String,
@@ -24,21 +24,26 @@ pub struct Settle {
     extend: Option<u32>,
 }
 
-/// Settles, and says so.
+/// Settles or extends the lease, and returns the output.
 ///
 /// # Errors
-/// The lease had ended, or this is no receipt.
-pub fn settle(config: &Config, wanted: &Settle) -> Result<String, String> {
-    let (action, told) = match (wanted.requeue, wanted.reject, wanted.extend) {
+/// The lease has already ended, or the receipt is invalid.
+pub fn settle(config: &Config, args: &SettleArgs) -> Result<String, String> {
+    let (action, output) = match (args.requeue, args.reject, args.extend) {
         (true, ..) => ("requeue", "requeued\n"),
         (_, true, _) => ("reject", "rejected\n"),
         (.., Some(_)) => ("extend", "extended\n"),
         _ => ("ack", "settled\n"),
     };
-    let mut body = json!({"receipt_handle": wanted.receipt, "action": action});
-    if let Some(seconds) = wanted.extend {
+    let mut body = json!({"receipt_handle": args.receipt, "action": action});
+    if let Some(seconds) = args.extend {
         body["visibility_timeout"] = json!(u64::from(seconds) * 1_000);
     }
-    good(ask(config, "POST", &at(&["leveret", "receipts"]), &body)?)?;
-    Ok(told.to_owned())
+    success_body(api_request(
+        config,
+        "POST",
+        &api_path(&["leveret", "receipts"]),
+        &body,
+    )?)?;
+    Ok(output.to_owned())
 }

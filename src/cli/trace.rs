@@ -5,12 +5,12 @@ use std::io::{self, Write};
 
 use clap::Args;
 use leveret::base::date_and_time;
-use leveret::base::text::escaped;
+use leveret::base::text::percent_encode;
 use leveret::config::Config;
 use serde_json::Value;
 
-use super::ctl::client::at;
-use super::message::{ask, good};
+use super::ctl::client::api_path;
+use super::message::{api_request, success_body};
 
 pub const EXAMPLES: &str = "Examples:
   leveret trace --message-id order-4711          the history of a message, across queues and nodes
@@ -21,9 +21,9 @@ pub const EXAMPLES: &str = "Examples:
 A message is traced if it has the header x-trace: true, or if its queue or exchange has the x-trace argument
 or the `trace` policy key.";
 
-/// What `trace` looks for.
+/// Options of `leveret trace`.
 #[derive(Debug, Args)]
-pub struct Tracked {
+pub struct TraceArgs {
     /// Messages with this message id
     #[arg(long, value_name = "ID", allow_hyphen_values = true)]
     message_id: Option<String>,
@@ -63,63 +63,64 @@ pub struct Tracked {
     vhost: String,
 }
 
-/// Prints events, by message if some are named.
+/// Prints trace events, grouped by message if the options select messages.
 ///
 /// # Errors
-/// There are none.
-pub fn trace(config: &Config, wanted: Tracked) -> Result<String, String> {
-    let lives = wanted.message_id.is_some()
-        || wanted.correlation_id.is_some()
-        || wanted.header.is_some()
-        || wanted.receipt.is_some()
-        || wanted.uid.is_some();
-    let mut left = wanted.count.unwrap_or(if lives { 10 } else { 100 });
-    let given = [
-        ("message_id", wanted.message_id),
-        ("correlation_id", wanted.correlation_id),
-        ("header", wanted.header),
-        ("uid", wanted.uid.clone()),
-        ("receipt", wanted.receipt),
-        ("queue", wanted.queue),
-        ("exchange", wanted.exchange),
-        ("until", wanted.until),
+/// No events match.
+pub fn trace(config: &Config, args: TraceArgs) -> Result<String, String> {
+    let per_message = args.message_id.is_some()
+        || args.correlation_id.is_some()
+        || args.header.is_some()
+        || args.receipt.is_some()
+        || args.uid.is_some();
+    let mut remaining = args.count.unwrap_or(if per_message { 10 } else { 100 });
+    let filters = [
+        ("message_id", args.message_id),
+        ("correlation_id", args.correlation_id),
+        ("header", args.header),
+        ("uid", args.uid.clone()),
+        ("receipt", args.receipt),
+        ("queue", args.queue),
+        ("exchange", args.exchange),
+        ("until", args.until),
     ];
-    let given = given.into_iter();
-    let given = given.filter_map(|(name, value)| Some(format!("&{name}={}", escaped(&value?))));
-    let query: String = given.collect();
-    let path = at(&["leveret", "trace", &wanted.vhost]);
-    let mut since = wanted.since;
+    let filters = filters.into_iter();
+    let filters =
+        filters.filter_map(|(name, value)| Some(format!("&{name}={}", percent_encode(&value?))));
+    let query: String = filters.collect();
+    let path = api_path(&["leveret", "trace", &args.vhost]);
+    let mut since = args.since;
     let mut out = io::stdout().lock();
     let failed = |error: io::Error| format!("standard output: {error}");
     let mut found = false;
-    while left > 0 {
-        let mut page = match wanted.uid {
+    while remaining > 0 {
+        let mut page = match args.uid {
             Some(_) => format!("{path}?{}", &query[1..]),
-            None => format!("{path}?count={left}{query}"),
+            None => format!("{path}?count={remaining}{query}"),
         };
         if let Some(since) = &since {
-            page.push_str(&format!("&since={}", escaped(since)));
+            page.push_str(&format!("&since={}", percent_encode(since)));
         }
-        let page = good(ask(config, "GET", &page, &Value::Null)?)?;
+        let page = success_body(api_request(config, "GET", &page, &Value::Null)?)?;
         let events = page["items"]
             .as_array()
             .map(Vec::as_slice)
             .unwrap_or_default();
         found |= !events.is_empty();
-        let stories = by_message(events, lives);
-        left = left.saturating_sub(match (&wanted.uid, lives) {
+        let timelines = by_message(events, per_message);
+        remaining = remaining.saturating_sub(match (&args.uid, per_message) {
             (Some(_), _) => 0,
-            (None, true) => stories.len() as u64,
+            (None, true) => timelines.len() as u64,
             (None, false) => events.len() as u64,
         });
-        for (uid, events) in stories {
-            if lives && !wanted.json {
+        for (uid, events) in timelines {
+            if per_message && !args.json {
                 writeln!(out, "-- {}", title(uid, &events)).map_err(failed)?;
             }
             for event in events {
-                match wanted.json {
+                match args.json {
                     true => writeln!(out, "{event}"),
-                    false => writeln!(out, "{}", line(event, !lives)),
+                    false => writeln!(out, "{}", line(event, !per_message)),
                 }
                 .map_err(failed)?;
             }
@@ -140,27 +141,27 @@ pub fn trace(config: &Config, wanted: Tracked) -> Result<String, String> {
     }
 }
 
-/// The events of each message, in the order the messages began; or all of them as they came.
-fn by_message(events: &[Value], lives: bool) -> Vec<(&str, Vec<&Value>)> {
-    if !lives {
+/// Groups events by message, in order of first appearance. Without `per_message`, returns all events as one group.
+fn by_message(events: &[Value], per_message: bool) -> Vec<(&str, Vec<&Value>)> {
+    if !per_message {
         return vec![("", events.iter().collect())];
     }
-    let mut stories: Vec<(&str, Vec<&Value>)> = Vec::new();
-    let mut places = BTreeMap::new();
+    let mut timelines: Vec<(&str, Vec<&Value>)> = Vec::new();
+    let mut indexes = BTreeMap::new();
     for event in events {
         let uid = event["uid"].as_str().unwrap_or_default();
-        let place = *places.entry(uid).or_insert_with(|| {
-            stories.push((uid, Vec::new()));
-            stories.len() - 1
+        let index = *indexes.entry(uid).or_insert_with(|| {
+            timelines.push((uid, Vec::new()));
+            timelines.len() - 1
         });
-        stories[place].1.push(event);
+        timelines[index].1.push(event);
     }
-    stories
+    timelines
 }
 
 fn title(uid: &str, events: &[&Value]) -> String {
-    let told = events.iter().find(|event| event["properties"].is_object());
-    let properties = told.map(|event| &event["properties"]);
+    let with_properties = events.iter().find(|event| event["properties"].is_object());
+    let properties = with_properties.map(|event| &event["properties"]);
     let mut title = uid.to_owned();
     for (name, words) in [
         ("message_id", "message id"),
@@ -177,33 +178,33 @@ fn time(ms: u64) -> String {
     format!("{}.{:03}", date_and_time(ms / 1000), ms % 1000)
 }
 
-/// An event in words.
+/// Describes an event in one line.
 fn line(event: &Value, with_uid: bool) -> String {
     let text = |name: &str| event[name].as_str().unwrap_or_default();
-    let said = |word: &str, name: &str| match text(name) {
+    let labelled = |label: &str, name: &str| match text(name) {
         "" => String::new(),
-        text => format!(" {word} {text}"),
+        text => format!(" {label} {text}"),
     };
-    let who = format!("{}{}", said("by", "user"), said("at", "connection"));
-    let place = match text("exchange") {
+    let actor = format!("{}{}", labelled("by", "user"), labelled("at", "connection"));
+    let exchange_text = match text("exchange") {
         "" => "the default exchange".to_owned(),
         exchange => format!("exchange {exchange}"),
     };
     let queues = event["queues"].as_array().into_iter().flatten();
     let queues: Vec<&str> = queues.filter_map(Value::as_str).collect();
-    let went = match queues.is_empty() {
+    let routed_to = match queues.is_empty() {
         true => "no queue".to_owned(),
         false => queues.join(", "),
     };
     let sent = format!(
-        "to {place} with key '{}', routed to {went}",
+        "to {exchange_text} with key '{}', routed to {routed_to}",
         text("routing_key")
     );
     let queue = text("queue");
-    let what = match text("event") {
-        "published" => format!("published{who} {sent}"),
+    let description = match text("event") {
+        "published" => format!("published{actor} {sent}"),
         "returned" => "returned to its publisher".to_owned(),
-        "refused" => format!("refused{}", said(":", "reason")),
+        "refused" => format!("refused{}", labelled(":", "reason")),
         "delivered" => {
             let again = if event["redelivered"] == true {
                 " again"
@@ -214,9 +215,9 @@ fn line(event: &Value, with_uid: bool) -> String {
                 Some(until) => format!(", leased until {}", time(until)),
                 None => String::new(),
             };
-            let who = who.replacen(" by ", " to ", 1);
-            let tag = said("as consumer", "consumer_tag");
-            format!("delivered{again} from {queue}{who}{tag}{until}")
+            let actor = actor.replacen(" by ", " to ", 1);
+            let tag = labelled("as consumer", "consumer_tag");
+            format!("delivered{again} from {queue}{actor}{tag}{until}")
         }
         "acked" => format!("acked in {queue}"),
         "settled" => format!("settled by receipt in {queue}"),
@@ -230,20 +231,24 @@ fn line(event: &Value, with_uid: bool) -> String {
             format!("leased until {until} in {queue}")
         }
         "dead-lettered" => format!("dead-lettered from {queue} ({}) {sent}", text("reason")),
-        "read" => format!("retained copy read from {queue}{who}"),
-        "rewound" if text("reason") == "undo" => format!("rewind of {queue} undone{who}"),
+        "read" => format!("retained copy read from {queue}{actor}"),
+        "rewound" if text("reason") == "undo" => format!("rewind of {queue} undone{actor}"),
         "moved" => format!("{queue} was moved to another broker set"),
-        "rewound" => format!("{queue} was rewound{who}"),
-        "purged" => format!("{queue} was purged{who}"),
+        "rewound" => format!("{queue} was rewound{actor}"),
+        "purged" => format!("{queue} was purged{actor}"),
         "lease-expired" => format!("visible again in {queue}: its visibility timeout expired"),
         "expired" => format!("expired in {queue}"),
         other => other.to_owned(),
     };
     let uid = if with_uid {
-        said(" ", "uid")
+        labelled(" ", "uid")
     } else {
         String::new()
     };
     let at = event["time"].as_u64().unwrap_or_default();
-    format!("{}  {what}{}{uid}", time(at), said(" on", "node"))
+    format!(
+        "{}  {description}{}{uid}",
+        time(at),
+        labelled(" on", "node")
+    )
 }

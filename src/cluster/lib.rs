@@ -1,13 +1,13 @@
-//! F6, which set, which node, who leads: the pipes from this node's access layer to the sets, and the glue that turns
-//! what a replica applied into confirms, deliveries and answers.
+//! The cluster layer: replica placement, leadership, the pipes from this node's connections to the sets, and the conversion of applied
+//! entries into confirms, deliveries and replies.
 //!
-//! - [`Mailbox`]: what reaches one connection from every set it uses.
-//! - [`Outbox`]: the node's pipe to one set, commands waiting and in flight.
-//! - [`SetReplica`]: a set's machine behind the raft floor.
-//! - `proposer`: seals what waits into entries.
-//! - [`LocalSet`]: the node's own set for exclusive and transient queues.
+//! - [`Mailbox`]: the events for one connection from all sets that it uses.
+//! - [`Outbox`]: the node's pipe to one set, with its pending and in-flight commands.
+//! - [`SetReplica`]: a set's state machine on top of Raft.
+//! - `proposer`: turns pending commands into entries.
+//! - [`LocalSet`]: the node's local set for exclusive and transient queues.
 //!
-//! Not here: sockets, sessions, AMQP.
+//! Client sockets, sessions and AMQP are in the layers above.
 
 mod flow;
 mod run;
@@ -15,31 +15,33 @@ mod run;
 pub use flow::clock::LeaderClock;
 pub use flow::latency::Latency;
 pub use flow::local_set::LocalSet;
-pub use flow::mailbox::{Event, Mailbox, Skipped};
-pub use flow::outbox::{Outbox, Pushed, Refusal};
+pub use flow::mailbox::{Event, Mailbox, SkippedEntries};
+pub use flow::outbox::{Outbox, Pushed, SetUnavailable};
 pub use flow::peer;
 pub use flow::registry::Registry;
 pub use flow::replica::{SetEffect, SetEffects, SetReplica};
 pub use flow::set_handle::{PendingReply, ReadError, SetHandle};
 pub use flow::topology_replica::SharedTopology;
 pub use run::backup::BACKUP_END;
-pub use run::controller::Patience;
-pub use run::copies::{KnownToPeers, seen};
-pub use run::figures::{FiguresDesk, NodeAnswer};
-pub use run::formation::{Candidate, FormationError, Membership, alone, find, first};
-pub use run::keys::OpenKey;
-pub use run::level::Upgrades;
+pub use run::controller::FailureTimeouts;
+pub use run::formation::{
+    Candidate, FormationError, Membership, form_or_join, initial_formation, single_node_cluster,
+};
+pub use run::keys::DecryptedAccessKey;
+pub use run::level::UpgradeOptions;
 pub use run::planner::voters_needed;
-pub use run::rejoin::{Leaving, Rejoin, Standing, leave, wish};
-pub use run::report::{Progress, ReplicaReport};
+pub use run::rejoin::{JoinRequest, LeaveReason, MembershipStatus, leave, request_join};
+pub use run::report::{MemberProgress, ReplicaReport};
 pub use run::restore::{Restored, restore, restore_with};
+pub use run::stale_data::{KnownToPeers, known_to_peers};
 pub use run::start::{Cluster, ClusterOptions, StartError};
+pub use run::stats::{NodeResponse, StatsService};
 
-/// A replica's group, as whoever shows its figures has it.
+/// A replica's Raft group and its metrics, re-exported for the layers that report them.
 pub use leveret_raft::{Group, GroupMetrics};
 
-impl From<Refusal> for leveret_amqp::ProtocolError {
-    fn from(_: Refusal) -> Self {
+impl From<SetUnavailable> for leveret_amqp::ProtocolError {
+    fn from(_: SetUnavailable) -> Self {
         let text = "broker forced connection closure with reason 'shutdown'";
         Self::new(leveret_amqp::ReplyCode::ConnectionForced, text)
     }

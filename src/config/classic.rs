@@ -1,23 +1,22 @@
-//! RabbitMQ's settings in Erlang terms: `rabbitmq.config`, `advanced.config`, and `-rabbit key value` among the arguments.
+//! RabbitMQ's settings in Erlang terms: `rabbitmq.config`, `advanced.config`, and `-rabbit key value` arguments.
 //!
-//! Each is said as the key of `rabbitmq.conf` that means the same, and then read as that key is. What is said of an
-//! application's setting replaces all that `rabbitmq.conf` says of it, as in RabbitMQ. What has no such key is named in
-//! the log.
+//! Each setting is translated to the equivalent `rabbitmq.conf` key and then parsed like that key. As in RabbitMQ, an application's setting
+//! replaces everything that `rabbitmq.conf` specifies for it. Settings without an equivalent key are logged.
 
 use std::sync::Arc;
 
-use super::file::{Assignment, Place};
+use super::file::{Assignment, ConfigLocation};
 use super::keys::Effect;
 use super::lookup::{find, leads_to_keys};
 use super::source::Note;
-use super::terms::{Reader, Term, Wrong, read};
+use super::terms::{ErlangTerm, TermError, TermReader, read};
 
 const UNKNOWN: &str =
     "this Erlang-term setting is not supported; rabbitmq.conf may have an equivalent key";
-const VIRTUAL_MACHINE: &str =
+const ERLANG_RUNTIME_ARGUMENT: &str =
     "it is an argument for the Erlang runtime, which Leveret does not use";
 
-/// Settings that have another name in `rabbitmq.conf`; the first that a path begins with counts.
+/// Settings that have a different name in `rabbitmq.conf`. The first matching prefix applies.
 const RENAMED: &[(&str, &str)] = &[
     ("rabbit.tcp_listeners", "listeners.tcp"),
     ("rabbit.ssl_listeners", "listeners.ssl"),
@@ -120,25 +119,25 @@ const RENAMED: &[(&str, &str)] = &[
     ),
 ];
 
-/// What terms say.
+/// Erlang-term settings, translated to `rabbitmq.conf` keys.
 #[derive(Debug, Default)]
-pub struct Classic {
-    /// Keys of which nothing else that is said counts, nor of those below them.
+pub struct ClassicSettings {
+    /// Keys whose earlier assignments are discarded, including those of their subkeys.
     pub replaced: Vec<String>,
-    /// Their values.
-    pub said: Vec<Assignment>,
-    /// What is not taken.
+    /// The translated assignments.
+    pub assignments: Vec<Assignment>,
+    /// Notes about the settings that are ignored.
     pub notes: Vec<Note>,
     source: Option<Arc<str>>,
     line: usize,
 }
 
-impl Classic {
-    /// Reads a file's text.
+impl ClassicSettings {
+    /// Parses the text of a file.
     ///
     /// # Errors
-    /// It is not a list of applications and their settings.
-    pub fn file(source: &str, text: &str) -> Result<Self, Wrong> {
+    /// The text is not a list of applications and their settings.
+    pub fn file(source: &str, text: &str) -> Result<Self, TermError> {
         let mut out = Self {
             source: Some(Arc::from(source)),
             ..Self::default()
@@ -147,21 +146,21 @@ impl Classic {
         let terms = read(text)?;
         let applications = match &terms[..] {
             [] => return Ok(out),
-            [Term::List(applications)] => applications,
+            [ErlangTerm::List(applications)] => applications,
             _ => return Err(expected(1)),
         };
         for application in applications {
-            let Term::Tuple(parts, line) = application else {
+            let ErlangTerm::Tuple(parts, line) = application else {
                 return Err(expected(1));
             };
-            let [Term::Atom(name), Term::List(settings)] = &parts[..] else {
+            let [ErlangTerm::Atom(name), ErlangTerm::List(settings)] = &parts[..] else {
                 return Err(expected(*line));
             };
             for setting in settings {
                 match pair(setting) {
                     Some((key, value, line)) => {
                         out.line = line;
-                        out.setting(name, key, value);
+                        out.add_setting(name, key, value);
                     }
                     None => return Err(expected(*line)),
                 }
@@ -170,18 +169,18 @@ impl Classic {
         Ok(out)
     }
 
-    /// Reads arguments of Erlang's: `-application key value key value`, and `-setcookie`, which is answered.
+    /// Parses Erlang arguments of the form `-application key value key value`. Also returns the value of `-setcookie`.
     ///
     /// # Errors
-    /// A value is no term.
-    pub fn arguments(source: &str, text: &str) -> Result<(Self, Option<String>), Wrong> {
+    /// A value is not a valid term.
+    pub fn arguments(source: &str, text: &str) -> Result<(Self, Option<String>), TermError> {
         let mut out = Self {
             source: Some(Arc::from(source)),
             ..Self::default()
         };
-        // Some write the quotes as a shell would need them.
+        // Some configurations escape the quotes as if for a shell.
         let text = text.replace("\\\"", "\"");
-        let (mut reader, mut application, mut cookie) = (Reader::new(&text), None, None);
+        let (mut reader, mut application, mut cookie) = (TermReader::new(&text), None, None);
         loop {
             let word = reader.argument();
             let flag = word.strip_prefix('-');
@@ -191,103 +190,107 @@ impl Classic {
                     cookie = Some(reader.argument().trim_matches(['\'', '"']).to_owned());
                     application = None;
                 }
-                (Some(name), _) if is_known(name) => application = Some(name),
+                (Some(name), _) if is_known_application(name) => application = Some(name),
                 (Some(_), _) => {
-                    out.note(word, VIRTUAL_MACHINE);
+                    out.add_note(word, ERLANG_RUNTIME_ARGUMENT);
                     application = None;
                 }
                 _ if word.starts_with('+') => {
-                    out.note(word, VIRTUAL_MACHINE);
+                    out.add_note(word, ERLANG_RUNTIME_ARGUMENT);
                     application = None;
                 }
                 (None, Some(name)) => {
                     let value = reader.term(0)?;
-                    out.setting(name, word.trim_matches('\''), &value);
+                    out.add_setting(name, word.trim_matches('\''), &value);
                 }
-                // What belongs to an argument that is passed over.
+                // The value of an ignored argument.
                 (None, None) => {}
             }
         }
     }
 
-    fn place(&self) -> Place {
-        Place {
+    fn place(&self) -> ConfigLocation {
+        ConfigLocation {
             source: self.source.clone().unwrap_or_else(|| Arc::from("")),
             line: self.line,
         }
     }
 
-    fn note(&mut self, key: &str, why: &'static str) {
+    fn add_note(&mut self, key: &str, reason: &'static str) {
         let (place, key) = (self.place(), key.to_owned());
-        self.notes.push(Note { place, key, why });
+        self.notes.push(Note {
+            place,
+            key,
+            why: reason,
+        });
     }
 
-    fn setting(&mut self, application: &str, key: &str, value: &Term) {
+    fn add_setting(&mut self, application: &str, key: &str, value: &ErlangTerm) {
         let path = format!("{application}.{key}");
-        // The levels of old are a part of what is said of the log.
+        // The legacy `log_levels` covers only some of the log settings, so it does not replace them.
         if key != "log_levels" {
-            self.replaced.push(renamed(&path));
+            self.replaced.push(conf_key(&path));
         }
         self.value(&path, value);
     }
 
-    fn value(&mut self, path: &str, value: &Term) {
-        let key = renamed(path);
+    fn value(&mut self, path: &str, value: &ErlangTerm) {
+        let key = conf_key(path);
         if !leads_to_keys(&key) {
-            return self.note(path, UNKNOWN);
+            return self.add_note(path, UNKNOWN);
         }
-        if let Some(said) = special(&key, value) {
-            for (below, text) in said {
-                let key = match below.is_empty() {
+        if let Some(assignments) = convert_special_form(&key, value) {
+            for (suffix, text) in assignments {
+                let key = match suffix.is_empty() {
                     true => key.clone(),
-                    false => format!("{key}.{below}"),
+                    false => format!("{key}.{suffix}"),
                 };
-                self.say(path, key, text);
+                self.assign(path, key, text);
             }
             return;
         }
-        match (plain(value), value) {
-            (Some(text), _) => self.say(path, key, text),
-            (None, Term::List(members)) => {
+        match (scalar(value), value) {
+            (Some(text), _) => self.assign(path, key, text),
+            (None, ErlangTerm::List(members)) => {
                 for (at, member) in members.iter().enumerate() {
-                    match (pair(member), plain(member)) {
+                    match (pair(member), scalar(member)) {
                         (Some((name, value, line)), _) => {
                             self.line = line;
                             self.value(&format!("{path}.{name}"), value);
                         }
-                        // Words in a list of settings are options of their own; others are a list.
+                        // A bare word among `{name, value}` pairs is an unsupported flag. Otherwise the words form a list.
                         (None, Some(_)) if members.iter().any(|other| pair(other).is_some()) => {
-                            self.note(path, UNKNOWN);
+                            self.add_note(path, UNKNOWN);
                         }
-                        (None, Some(text)) => self.say(path, format!("{key}.{}", at + 1), text),
-                        (None, None) => self.note(path, UNKNOWN),
+                        (None, Some(text)) => self.assign(path, format!("{key}.{}", at + 1), text),
+                        (None, None) => self.add_note(path, UNKNOWN),
                     }
                 }
             }
-            _ => self.note(path, UNKNOWN),
+            _ => self.add_note(path, UNKNOWN),
         }
     }
 
-    fn say(&mut self, path: &str, key: String, value: String) {
+    fn assign(&mut self, path: &str, key: String, value: String) {
         match find(&key).map(|(row, _)| row.effect) {
-            // Its own name is the one that the reader knows.
-            Some(Effect::Ignored(why)) => self.note(path, why),
+            // Report the Erlang name, since that is what the operator wrote.
+            Some(Effect::Ignored(reason)) => self.add_note(path, reason),
             Some(_) => {
                 let place = self.place();
-                self.said.push(Assignment { key, value, place });
+                self.assignments.push(Assignment { key, value, place });
             }
-            None => self.note(path, UNKNOWN),
+            None => self.add_note(path, UNKNOWN),
         }
     }
 }
 
-/// Whether anything of this application's is known.
-fn is_known(application: &str) -> bool {
+/// Whether any setting of this application is supported.
+fn is_known_application(application: &str) -> bool {
     let mut names = RENAMED.iter().map(|(from, _)| from.split('.').next());
     names.any(|name| name == Some(application))
 }
 
-fn renamed(path: &str) -> String {
+fn conf_key(path: &str) -> String {
     let found = RENAMED.iter().find_map(|(from, to)| {
         let rest = path.strip_prefix(from)?;
         (rest.is_empty() || rest.starts_with('.')).then(|| format!("{to}{rest}"))
@@ -296,72 +299,74 @@ fn renamed(path: &str) -> String {
     key.trim_start_matches('.').to_owned()
 }
 
-/// `{name, value}`
-fn pair(term: &Term) -> Option<(&str, &Term, usize)> {
+/// Matches `{name, value}`, and also returns its line.
+fn pair(term: &ErlangTerm) -> Option<(&str, &ErlangTerm, usize)> {
     match term {
-        Term::Tuple(parts, line) => match &parts[..] {
-            [Term::Atom(name), value] => Some((name.as_str(), value, *line)),
+        ErlangTerm::Tuple(parts, line) => match &parts[..] {
+            [ErlangTerm::Atom(name), value] => Some((name.as_str(), value, *line)),
             _ => None,
         },
         _ => None,
     }
 }
 
-/// A value as `rabbitmq.conf` has it.
-fn plain(term: &Term) -> Option<String> {
+/// Converts a scalar term to its `rabbitmq.conf` spelling.
+fn scalar(term: &ErlangTerm) -> Option<String> {
     match term {
-        Term::Atom(text) | Term::Text(text) | Term::Number(text) => Some(text.clone()),
+        ErlangTerm::Atom(text) | ErlangTerm::Text(text) | ErlangTerm::Number(text) => {
+            Some(text.clone())
+        }
         _ => match pair(term)? {
-            ("encrypted", Term::Text(text), _) => Some(format!("encrypted:{text}")),
+            ("encrypted", ErlangTerm::Text(text), _) => Some(format!("encrypted:{text}")),
             _ => None,
         },
     }
 }
 
-/// `{ip, port}`, or a port.
-fn listener(term: &Term) -> Option<String> {
+/// Converts `{ip, port}` or a port to a listener address.
+fn listener(term: &ErlangTerm) -> Option<String> {
     match term {
-        Term::Tuple(parts, _) => match &parts[..] {
-            [ip, port, ..] => Some(format!("{}:{}", plain(ip)?, plain(port)?)),
+        ErlangTerm::Tuple(parts, _) => match &parts[..] {
+            [ip, port, ..] => Some(format!("{}:{}", scalar(ip)?, scalar(port)?)),
             _ => None,
         },
-        _ => plain(term),
+        _ => scalar(term),
     }
 }
 
-/// Settings whose form is not that of their keys: what stands below the key, and values.
-fn special(key: &str, value: &Term) -> Option<Vec<(String, String)>> {
-    let own = |text: &str| (String::new(), text.to_owned());
-    let on = |name: &Term| Some((plain(name)?.replace('.', "\\."), "true".to_owned()));
-    let numbered = |members: &[Term], text: fn(&Term) -> Option<String>| {
+/// Converts settings that are structured differently in `rabbitmq.conf`. Returns pairs of key suffix and value.
+fn convert_special_form(key: &str, value: &ErlangTerm) -> Option<Vec<(String, String)>> {
+    let own_value = |text: &str| (String::new(), text.to_owned());
+    let enabled = |name: &ErlangTerm| Some((scalar(name)?.replace('.', "\\."), "true".to_owned()));
+    let numbered = |members: &[ErlangTerm], text: fn(&ErlangTerm) -> Option<String>| {
         let texts = members.iter().enumerate();
         let texts = texts.map(|(at, one)| Some(((at + 1).to_string(), text(one)?)));
         texts.collect::<Option<Vec<_>>>()
     };
     match (key, value) {
-        ("listeners.tcp" | "listeners.ssl" | "management.cors.allow_origins", Term::List(all))
-            if all.is_empty() =>
-        {
-            Some(vec![own("none")])
+        (
+            "listeners.tcp" | "listeners.ssl" | "management.cors.allow_origins",
+            ErlangTerm::List(all),
+        ) if all.is_empty() => Some(vec![own_value("none")]),
+        ("listeners.tcp" | "listeners.ssl", ErlangTerm::List(all)) => numbered(all, listener),
+        ("loopback_users", ErlangTerm::List(users)) => {
+            let users: Option<Vec<_>> = users.iter().map(enabled).collect();
+            Some([vec![own_value("none")], users?].concat())
         }
-        ("listeners.tcp" | "listeners.ssl", Term::List(all)) => numbered(all, listener),
-        ("loopback_users", Term::List(users)) => {
-            let users: Option<Vec<_>> = users.iter().map(on).collect();
-            Some([vec![own("none")], users?].concat())
-        }
-        ("default_user_tags", Term::List(tags)) => tags.iter().map(on).collect(),
-        ("default_permissions", Term::List(patterns)) => {
+        ("default_user_tags", ErlangTerm::List(tags)) => tags.iter().map(enabled).collect(),
+        ("default_permissions", ErlangTerm::List(patterns)) => {
             let names = ["configure", "write", "read"].map(str::to_owned);
-            let patterns = patterns.iter().map(plain).collect::<Option<Vec<_>>>()?;
+            let patterns = patterns.iter().map(scalar).collect::<Option<Vec<_>>>()?;
             Some(names.into_iter().zip(patterns).collect())
         }
-        // A backend with another for permissions is named by its first.
-        ("auth_backends", Term::List(all)) => numbered(all, |one| match one {
-            Term::Tuple(parts, _) => parts.first().and_then(plain),
-            _ => plain(one),
+        // Of an `{authentication, authorisation}` pair of backends, use the first.
+        ("auth_backends", ErlangTerm::List(all)) => numbered(all, |one| match one {
+            ErlangTerm::Tuple(parts, _) => parts.first().and_then(scalar),
+            _ => scalar(one),
         }),
-        ("cluster_formation.classic_config.nodes", Term::Tuple(parts, _)) => match &parts[..] {
-            [Term::List(nodes), ..] => numbered(nodes, plain),
+        ("cluster_formation.classic_config.nodes", ErlangTerm::Tuple(parts, _)) => match &parts[..]
+        {
+            [ErlangTerm::List(nodes), ..] => numbered(nodes, scalar),
             _ => None,
         },
         ("vm_memory_high_watermark" | "disk_free_limit", _) => {
@@ -375,17 +380,21 @@ fn special(key: &str, value: &Term) -> Option<Vec<(String, String)>> {
                 (None, "disk_free_limit") => ("absolute", value),
                 (None, _) => ("relative", value),
             };
-            Some(vec![(kind.to_owned(), plain(value)?)])
+            Some(vec![(kind.to_owned(), scalar(value)?)])
         }
-        ("cluster_partition_handling", Term::Tuple(..)) => Some(vec![own("pause_if_all_down")]),
-        ("consumer_timeout", Term::Atom(word)) if word == "undefined" || word == "infinity" => {
-            Some(vec![own(&u64::MAX.to_string())])
+        ("cluster_partition_handling", ErlangTerm::Tuple(..)) => {
+            Some(vec![own_value("pause_if_all_down")])
         }
-        // `{connection, info}` of the oldest form, and `{connection, [{level, info}]}`.
-        ("log", Term::List(levels)) => {
+        ("consumer_timeout", ErlangTerm::Atom(word))
+            if word == "undefined" || word == "infinity" =>
+        {
+            Some(vec![own_value(&u64::MAX.to_string())])
+        }
+        // Handles the legacy `{connection, info}`. The caller handles `{connection, [{level, info}]}`.
+        ("log", ErlangTerm::List(levels)) => {
             let levels = levels.iter().map(|one| {
                 let (category, level, _) = pair(one)?;
-                Some((category, plain(level)?))
+                Some((category, scalar(level)?))
             });
             let levels: Option<Vec<_>> = levels.collect();
             let levels = levels?.into_iter();
@@ -403,14 +412,15 @@ fn special(key: &str, value: &Term) -> Option<Vec<(String, String)>> {
 mod tests {
     use super::*;
 
-    fn said(classic: &Classic) -> Vec<String> {
-        let said = classic.said.iter();
-        said.map(|one| format!("{} = {}", one.key, one.value))
+    fn assignments(classic: &ClassicSettings) -> Vec<String> {
+        let assignments = classic.assignments.iter();
+        assignments
+            .map(|one| format!("{} = {}", one.key, one.value))
             .collect()
     }
 
     #[test]
-    fn settings_are_said_as_the_keys_that_mean_the_same() {
+    fn settings_are_translated_to_equivalent_keys() {
         let text = r#"
 %% -*- mode: erlang -*-
 [
@@ -436,7 +446,7 @@ mod tests {
  {rabbitmq_shovel, [{shovels, [{mine, [{sources, []}, {queue, <<"q">>}]}]}]}
 ].
 "#;
-        let classic = Classic::file("rabbitmq.config", text).unwrap();
+        let classic = ClassicSettings::file("rabbitmq.config", text).unwrap();
         let want = [
             "listeners.tcp.1 = 5672",
             "listeners.tcp.2 = 127.0.0.1:5673",
@@ -466,8 +476,11 @@ mod tests {
             "management.listener.ssl = true",
             "management.listener.ssl_opts.certfile = /c",
         ];
-        assert_eq!(said(&classic), want);
-        assert_eq!(classic.said[0].place.to_string(), "rabbitmq.config:5");
+        assert_eq!(assignments(&classic), want);
+        assert_eq!(
+            classic.assignments[0].place.to_string(),
+            "rabbitmq.config:5"
+        );
         let noted: Vec<_> = classic.notes.iter().map(|note| &*note.key).collect();
         let want = [
             "rabbit.tcp_listen_options",
@@ -479,34 +492,44 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_configuration_is_an_error_with_its_line() {
+    fn malformed_file_is_an_error_with_a_line_number() {
         for (text, line) in [
             ("a.", 1),
             ("[\n{rabbit}].", 2),
             ("[{rabbit, [\na]}].", 1),
             ("[", 1),
         ] {
-            assert_eq!(Classic::file("x", text).unwrap_err().0, line, "{text}");
+            assert_eq!(
+                ClassicSettings::file("x", text).unwrap_err().0,
+                line,
+                "{text}"
+            );
         }
-        assert_eq!(said(&Classic::file("x", "[].").unwrap()), [""; 0]);
-        assert_eq!(said(&Classic::file("x", "% none").unwrap()), [""; 0]);
+        assert_eq!(
+            assignments(&ClassicSettings::file("x", "[].").unwrap()),
+            [""; 0]
+        );
+        assert_eq!(
+            assignments(&ClassicSettings::file("x", "% none").unwrap()),
+            [""; 0]
+        );
     }
 
     #[test]
-    fn arguments_of_erlangs_hold_settings_too() {
+    fn erlang_arguments_can_contain_settings() {
         let text = r#"+S 2:2 -rabbit consumer_timeout 31622400000 log_levels [{default, error}]
             load_definitions \"/d.json\" -setcookie abc -smp enable -rabbitmq_management path_prefix "/x""#;
-        let (classic, cookie) = Classic::arguments("environment", text).unwrap();
+        let (classic, cookie) = ClassicSettings::arguments("environment", text).unwrap();
         let want = [
             "consumer_timeout = 31622400000",
             "log.default.level = error",
             "load_definitions = /d.json",
             "management.path_prefix = /x",
         ];
-        assert_eq!(said(&classic), want);
+        assert_eq!(assignments(&classic), want);
         assert_eq!(cookie.as_deref(), Some("abc"));
         let noted: Vec<_> = classic.notes.iter().map(|note| &*note.key).collect();
         assert_eq!(noted, ["+S", "-smp"]);
-        assert!(Classic::arguments("environment", "-rabbit a").is_err());
+        assert!(ClassicSettings::arguments("environment", "-rabbit a").is_err());
     }
 }

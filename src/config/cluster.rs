@@ -1,43 +1,42 @@
-//! What a node is told about its peers.
+//! Clustering configuration: peers, the inter-node listener, the shared secret and TLS.
 //!
-//! RabbitMQ's names where it has them (`cluster_formation.*`, node names `rabbit@host`), our own for the listener, the
-//! secret and TLS. A node listens for peers only if it is told of any, or where to.
+//! RabbitMQ's keys are used where they exist (`cluster_formation.*`, node names `rabbit@host`). The listener, the secret and TLS have
+//! Leveret keys. A node listens for peers only if peers or a listener are configured.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use super::ANY;
-use super::keys::{Key, ignored, set, text};
+use super::keys::{ConfigKey, ignored, set, text};
 use super::value::{self, Expected};
 
-/// Peers, as told.
+/// A node's clustering options.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cluster {
-    /// Where peers reach this node; `None`: the node stays alone.
+pub struct ClusterConfig {
+    /// The inter-node listener. With `None`, the node runs alone.
     pub listener: Option<SocketAddr>,
-    /// What peers are told to reach it by, `host:port`. Default: the host of the node's name, or the listener if it names
-    /// an address.
+    /// The `host:port` advertised to peers. Default: the listener's address if it is specific, and otherwise the host in the node name.
     pub address: Option<String>,
     /// Addresses, `host:port`, of the nodes to form a cluster with.
     pub peers: Vec<String>,
-    /// A name that stands for the addresses of all nodes.
+    /// A DNS name that resolves to the addresses of all nodes.
     pub dns: Option<String>,
-    /// A member of the cluster to join, `host:port`; then none is ever formed.
+    /// The `host:port` of a member of an existing cluster. If set, this node never forms a new cluster.
     pub join: Option<String>,
-    /// What all nodes share.
+    /// The cluster's shared secret.
     pub secret: String,
-    /// What they shared before, for what was sealed with it.
+    /// The previous shared secret, to decrypt data that was encrypted with it.
     pub former_secret: String,
-    /// Authority, certificate and key files for mutual TLS between nodes; all or none.
+    /// CA certificate, certificate and key files for mutual TLS between nodes; all or none.
     pub tls: [Option<PathBuf>; 3],
-    /// Time between a leader's heartbeats, within which each must be answered, milliseconds. Default 100.
+    /// Interval and timeout of Raft heartbeats, in milliseconds. Default 100.
     pub heartbeat_ms: u64,
-    /// Broker sets for each node; the controller makes what lacks and removes none. Default 1.
+    /// Broker sets per node. The controller creates missing sets but never removes any. Default 1.
     pub sets_per_node: usize,
 }
 
-impl Default for Cluster {
+impl Default for ClusterConfig {
     fn default() -> Self {
         Self {
             listener: None,
@@ -54,13 +53,13 @@ impl Default for Cluster {
     }
 }
 
-/// Each set costs every member a heartbeat and a log of its own.
+/// Each broker set costs every member a heartbeat and a separate log.
 const SETS_PER_NODE_MAX: u64 = 64;
 
-const PEERS: &str = "only classic_config and DNS peer discovery are supported";
+const UNSUPPORTED_DISCOVERY: &str = "only classic_config and DNS peer discovery are supported";
 
-/// The keys about peers.
-pub(super) static KEYS: &[Key] = &[
+/// The clustering keys.
+pub(super) static KEYS: &[ConfigKey] = &[
     set(
         "cluster_formation.peer_discovery_backend",
         "classic_config or dns",
@@ -71,7 +70,7 @@ pub(super) static KEYS: &[Key] = &[
             d.cluster.by_dns = name == "dns";
             let list = ["classic_config", "classic", "config", "local"];
             let known = list.contains(&name) || d.cluster.by_dns;
-            Ok((!known).then_some(PEERS))
+            Ok((!known).then_some(UNSUPPORTED_DISCOVERY))
         },
     ),
     set(
@@ -115,11 +114,11 @@ pub(super) static KEYS: &[Key] = &[
         "node_cleanup.interval node_cleanup.only_log_warning node_type registration.enabled",
         "randomized_startup_delay_range.max randomized_startup_delay_range.min",
     ]),
-    ignored("cluster_formation.aws.*", PEERS),
-    ignored("cluster_formation.consul.*", PEERS),
-    ignored("cluster_formation.etcd.*", PEERS),
-    ignored("cluster_formation.k8s.*", PEERS),
-    ignored("cluster_formation.proxy.*", PEERS),
+    ignored("cluster_formation.aws.*", UNSUPPORTED_DISCOVERY),
+    ignored("cluster_formation.consul.*", UNSUPPORTED_DISCOVERY),
+    ignored("cluster_formation.etcd.*", UNSUPPORTED_DISCOVERY),
+    ignored("cluster_formation.k8s.*", UNSUPPORTED_DISCOVERY),
+    ignored("cluster_formation.proxy.*", UNSUPPORTED_DISCOVERY),
     set(
         "leveret.cluster.listener",
         "port, or ip:port",
@@ -136,8 +135,8 @@ pub(super) static KEYS: &[Key] = &[
         "600",
         "time after which the replicas of an unreachable node are rebuilt on other nodes",
         |d, _, v| {
-            let silence = value::number(v, 1, u64::MAX)?;
-            d.config.patience.replicas = Duration::from_secs(silence);
+            let seconds = value::number(v, 1, u64::MAX)?;
+            d.config.patience.replicas = Duration::from_secs(seconds);
             Ok(None)
         },
     ),
@@ -228,21 +227,21 @@ pub(super) static KEYS: &[Key] = &[
     ),
 ];
 
-/// What of it was written, before it is put together.
+/// Clustering settings as read from the sources, before they are combined.
 #[derive(Debug, Default)]
-pub(super) struct Written {
-    pub(super) config: Cluster,
+pub(super) struct ClusterDraft {
+    pub(super) config: ClusterConfig,
     /// Node names by the last part of their key.
     pub(super) nodes: Vec<(String, String)>,
     pub(super) port: Option<u16>,
-    /// `classic_config` unless said otherwise.
+    /// Whether peer discovery uses DNS instead of `classic_config`.
     pub(super) by_dns: bool,
     pub(super) dns: Option<String>,
-    /// What all nodes share where nothing else says it: Erlang's.
+    /// The Erlang cookie, which is the shared secret if no other is configured.
     pub(super) cookie: Option<String>,
 }
 
-/// How far the port for peers is from AMQP's, as RabbitMQ's is.
+/// Offset of the inter-node port from the AMQP port, as in RabbitMQ.
 const PORT_OFFSET: u16 = 20_000;
 
 /// The host in `rabbit@host`.
@@ -260,11 +259,11 @@ fn with_port(host: &str, port: u16) -> String {
     }
 }
 
-impl Cluster {
-    /// Where a node is reached: `rabbit@host`, whose port is this node's own, or `host:port`.
+impl ClusterConfig {
+    /// Returns the address of a peer named `host:port` or `rabbit@host`. The latter is assumed to use the same port as this node.
     ///
     /// # Errors
-    /// There is no such name, or this node does not listen for peers.
+    /// The name is invalid, or this node does not listen for peers.
     pub fn peer_address(&self, node: &str) -> Result<String, Expected> {
         let Some(listener) = self.listener else {
             return Err(
@@ -279,17 +278,17 @@ impl Cluster {
     }
 }
 
-impl Written {
-    /// The configuration of a node of this name, whose AMQP port is `node_port` and listens at `any`.
+impl ClusterDraft {
+    /// Builds the options for the node `node_name`, whose AMQP port is `node_port` and whose default bind address is `any`.
     pub(super) fn finish(
         self,
         node_name: &str,
         any: IpAddr,
         node_port: u16,
-    ) -> Result<Cluster, Expected> {
+    ) -> Result<ClusterConfig, Expected> {
         let mut config = self.config;
-        let near = node_port.checked_add(PORT_OFFSET);
-        let port = self.port.or(near).unwrap_or(25_672);
+        let derived_port = node_port.checked_add(PORT_OFFSET);
+        let port = self.port.or(derived_port).unwrap_or(25_672);
         if self.by_dns {
             config.dns = self.dns.map(|name| with_port(&name, port));
         } else {
@@ -307,8 +306,8 @@ impl Written {
                 address
             }
         });
-        let told = !config.peers.is_empty() || config.dns.is_some() || config.join.is_some();
-        if config.listener.is_none() && told {
+        let has_peers = !config.peers.is_empty() || config.dns.is_some() || config.join.is_some();
+        if config.listener.is_none() && has_peers {
             config.listener = Some(SocketAddr::new(any, port));
         }
         let Some(listener) = config.listener else {
@@ -330,8 +329,8 @@ impl Written {
                     .into(),
             );
         }
-        let given = config.tls.iter().flatten().count();
-        if given != 0 && given != config.tls.len() {
+        let tls_file_count = config.tls.iter().flatten().count();
+        if tls_file_count != 0 && tls_file_count != config.tls.len() {
             return Err(
                 "all of cacertfile, certfile and keyfile for inter-node TLS, or none of them"
                     .into(),

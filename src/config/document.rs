@@ -1,9 +1,9 @@
-//! docs/configuration.md, made from the tables that are in force. `leveret config docs` prints it; a test compares.
+//! Generates docs/configuration.md from the key tables. `leveret config docs` prints it, and a test checks that the file is current.
 
 use std::fmt::Write as _;
 
 use super::environment::VARIABLES;
-use super::keys::{CHAPTERS, Effect, Key};
+use super::keys::{CHAPTERS, ConfigKey, Effect};
 
 const HEAD: &str = "# Configuration
 
@@ -42,7 +42,7 @@ take effect without a restart: node-wide settings immediately, and connection se
 changed key that needs a restart.
 ";
 
-/// The document.
+/// Returns the configuration reference as Markdown.
 #[must_use]
 pub fn markdown() -> String {
     let mut out = HEAD.to_owned();
@@ -52,7 +52,7 @@ pub fn markdown() -> String {
     }
     out.push_str("\n## Environment\n\n| Variable | Description |\n| --- | --- |\n");
     for (name, about) in VARIABLES {
-        put(&mut out, format_args!("| `{name}` | {about} |\n"));
+        append(&mut out, format_args!("| `{name}` | {about} |\n"));
     }
     out.push_str(
         "\nAs with RabbitMQ's Docker images, the node refuses to start if one of these is set:\n\
@@ -62,16 +62,16 @@ pub fn markdown() -> String {
     out
 }
 
-fn put(out: &mut String, text: std::fmt::Arguments<'_>) {
-    // A string grows; writing to it cannot fail.
+fn append(out: &mut String, text: std::fmt::Arguments<'_>) {
+    // Writing to a `String` cannot fail.
     if out.write_fmt(text).is_err() {
         out.clear();
     }
 }
 
-fn chapter(title: &str, rows: &[Key]) -> String {
+fn chapter(title: &str, rows: &[ConfigKey]) -> String {
     let mut out = format!("\n## {title}\n");
-    let (mut taken, mut others) = (String::new(), String::new());
+    let (mut supported, mut others) = (String::new(), String::new());
     for row in rows {
         let pattern = row.pattern;
         match row.effect {
@@ -82,26 +82,26 @@ fn chapter(title: &str, rows: &[Key]) -> String {
                     text => format!("`{text}`"),
                 };
                 let (unit, about) = (row.unit, row.about);
-                put(
-                    &mut taken,
+                append(
+                    &mut supported,
                     format_args!("| `{pattern}` | {unit} | {default} | {about} | {live} |\n"),
                 );
             }
-            Effect::Ignored(why) => put(
+            Effect::Ignored(reason) => append(
                 &mut others,
-                format_args!("| `{pattern}` | accepted, no effect | {why} |\n"),
+                format_args!("| `{pattern}` | accepted, no effect | {reason} |\n"),
             ),
-            Effect::Refused(why) => put(
+            Effect::Refused(reason) => append(
                 &mut others,
-                format_args!("| `{pattern}` | refused | {why} |\n"),
+                format_args!("| `{pattern}` | refused | {reason} |\n"),
             ),
         }
     }
-    if !taken.is_empty() {
+    if !supported.is_empty() {
         out.push_str(
             "\n| Key | Value | Default | Description | Reload |\n| --- | --- | --- | --- | --- |\n",
         );
-        out.push_str(&taken);
+        out.push_str(&supported);
     }
     if !others.is_empty() {
         out.push_str("\n| Key | Handling | Reason |\n| --- | --- | --- |\n");
@@ -115,14 +115,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_document_in_docs_is_what_is_printed() {
+    fn committed_document_matches_generated_output() {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/configuration.md");
-        let there = std::fs::read_to_string(&path).unwrap_or_default();
+        let committed = std::fs::read_to_string(&path).unwrap_or_default();
         let want = markdown();
-        if there == want {
+        if committed == want {
             return;
         }
-        let at = there.lines().zip(want.lines()).position(|(a, b)| a != b);
+        let at = committed
+            .lines()
+            .zip(want.lines())
+            .position(|(a, b)| a != b);
         let line = at.map(|at| want.lines().nth(at).unwrap_or_default());
         panic!(
             "docs/configuration.md differs at line {at:?}: {line:?}; `leveret config docs > docs/configuration.md`"
@@ -130,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_stands_in_the_document_once() {
+    fn every_key_is_documented_once() {
         let text = markdown();
         for row in super::super::keys::all() {
             let cell = format!("\n| `{}` |", row.pattern);

@@ -1,9 +1,9 @@
-//! A configuration while its sources are read, and how its parts are put together at the end.
+//! The configuration while its sources are being read, and the final step that combines related keys.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use super::keys::defaults::Rules;
+use super::keys::defaults::VhostDefaultsDraft;
 use super::keys::logs;
 use super::keys::network::{AMQP, HTTP, MANAGEMENT, PROMETHEUS};
 use super::keys::users::name_from;
@@ -16,98 +16,98 @@ use super::{
 use leveret_management::PasswordRule;
 use leveret_net::tls::{AlternativeName, TlsOptions, TlsVersion};
 
-/// See the module's head.
+/// A partly read configuration. [`Self::finish`] turns it into a [`Config`].
 #[derive(Debug)]
-pub struct Draft {
-    /// What is known so far.
+pub struct ConfigDraft {
+    /// The values read so far.
     pub config: Config,
     pub(super) listeners: BTreeMap<String, String>,
     pub(super) no_listeners: bool,
     pub(super) tls_listeners: BTreeMap<String, String>,
     pub(super) mechanisms: BTreeMap<(u64, String), Option<String>>,
-    /// By [`AMQP`], [`MANAGEMENT`], [`PROMETHEUS`], [`HTTP`].
-    pub(super) tls: [Tls; 4],
-    /// The same, AMQP's unused.
-    pub(super) web: [Web; 4],
+    /// TLS settings, indexed by [`AMQP`], [`MANAGEMENT`], [`PROMETHEUS`] and [`HTTP`].
+    pub(super) tls: [TlsDraft; 4],
+    /// HTTP listener settings, indexed like `tls`. The AMQP element is unused.
+    pub(super) web: [HttpListenerDraft; 4],
     pub(super) anonymous: (Option<String>, Option<String>),
     pub(super) name_from: (String, AlternativeName, usize),
-    pub(super) tags_named: bool,
-    pub(super) rules: Rules,
-    pub(super) log: logs::Written,
-    /// Which rule new passwords have; least length; pattern.
+    pub(super) tags_configured: bool,
+    pub(super) rules: VhostDefaultsDraft,
+    pub(super) log: logs::LogFileDraft,
+    /// The credential validator: backend name, minimum length and pattern.
     pub(super) validator: (String, u64, String),
-    /// What encrypted values are decrypted with.
+    /// The passphrase that decrypts encrypted values.
     pub(super) passphrase: Passphrase,
-    pub(super) cluster: cluster::Written,
-    /// Where a listener that names only a port listens.
+    pub(super) cluster: cluster::ClusterDraft,
+    /// The bind address of listeners that specify only a port.
     pub node_ip: IpAddr,
-    /// Port used when no listener is named.
+    /// The AMQP port if no listener is configured.
     pub node_port: u16,
-    /// Features that `enabled_plugins` leaves out: management, Prometheus.
+    /// Whether `enabled_plugins` omits the management and the Prometheus plugin.
     pub left_out: [bool; 2],
 }
 
-/// One listener's TLS as written.
+/// One listener's TLS settings, as read from the sources.
 #[derive(Debug, Default)]
-pub(super) struct Tls {
+pub(super) struct TlsDraft {
     pub options: TlsOptions,
     pub versions: BTreeMap<String, Option<TlsVersion>>,
     pub ciphers: BTreeMap<String, Option<String>>,
 }
 
-/// Port and address of an HTTP listener, plain and under TLS.
+/// Port and address of an HTTP listener, without and with TLS.
 #[derive(Debug, Default)]
-pub(super) struct Web {
+pub(super) struct HttpListenerDraft {
     pub plain: (Option<u16>, Option<IpAddr>),
     pub tls: (Option<u16>, Option<IpAddr>),
-    /// There is to be no listener without TLS.
+    /// Disables the listener without TLS.
     pub no_plain: bool,
-    /// What is said of the plain one is said of the one under TLS.
+    /// Applies the plain listener's port and address to the TLS listener instead.
     pub plain_is_tls: bool,
 }
 
-/// A key and what it should have been.
-pub type Wrong = (&'static str, Expected);
+/// An invalid key, and a description of the expected value.
+pub type InvalidKey = (&'static str, Expected);
 
-impl Tls {
-    fn finish(mut self, key: &'static str) -> Result<TlsOptions, Wrong> {
-        let named = (!self.versions.is_empty(), !self.ciphers.is_empty());
+impl TlsDraft {
+    fn finish(mut self, key: &'static str) -> Result<TlsOptions, InvalidKey> {
+        let configured = (!self.versions.is_empty(), !self.ciphers.is_empty());
         self.options.versions = self.versions.into_values().flatten().collect();
         self.options.ciphers = self.ciphers.into_values().flatten().collect();
-        if named.0 && self.options.versions.is_empty() {
+        if configured.0 && self.options.versions.is_empty() {
             return Err((
                 key,
                 "at least one of the versions tlsv1.2 and tlsv1.3".to_owned(),
             ));
         }
-        if named.1 && self.options.ciphers.is_empty() {
+        if configured.1 && self.options.ciphers.is_empty() {
             return Err((key, "at least one supported cipher suite".to_owned()));
         }
         Ok(self.options)
     }
 }
 
-impl Web {
-    /// Where to listen without TLS, and with it.
+impl HttpListenerDraft {
+    /// Returns the listener addresses without and with TLS.
     fn finish(mut self, tls: &TlsOptions, ports: [u16; 2]) -> [Option<SocketAddr>; 2] {
         if self.plain_is_tls {
             let (port, ip) = std::mem::take(&mut self.plain);
             self.tls = (self.tls.0.or(port).or(Some(ports[0])), self.tls.1.or(ip));
         }
-        let secured = *tls != TlsOptions::default() || self.tls != (None, None);
-        let plain = self.plain != (None, None) || !secured;
-        let at = |(port, ip): (Option<u16>, Option<IpAddr>), usual| {
-            SocketAddr::new(ip.unwrap_or(ANY), port.unwrap_or(usual))
+        let use_tls = *tls != TlsOptions::default() || self.tls != (None, None);
+        let plain = self.plain != (None, None) || !use_tls;
+        let at = |(port, ip): (Option<u16>, Option<IpAddr>), default_port| {
+            SocketAddr::new(ip.unwrap_or(ANY), port.unwrap_or(default_port))
         };
         [
             (plain && !self.no_plain).then(|| at(self.plain, ports[0])),
-            secured.then(|| at(self.tls, ports[1])),
+            use_tls.then(|| at(self.tls, ports[1])),
         ]
     }
 }
 
-impl Draft {
-    /// The defaults, for a node of this name.
+impl ConfigDraft {
+    /// Creates a draft with the default values.
     #[must_use]
     pub fn new(node_name: String) -> Self {
         let guest = || Some("guest".to_owned());
@@ -124,24 +124,23 @@ impl Draft {
             web: Default::default(),
             anonymous: (guest(), guest()),
             name_from: (String::new(), AlternativeName::default(), 0),
-            tags_named: false,
-            rules: Rules::default(),
-            log: logs::Written::default(),
+            tags_configured: false,
+            rules: VhostDefaultsDraft::default(),
+            log: logs::LogFileDraft::default(),
             validator: (String::new(), 1, String::new()),
             passphrase: Passphrase::new(""),
-            cluster: cluster::Written::default(),
+            cluster: cluster::ClusterDraft::default(),
             node_ip: ANY,
             node_port: super::AMQP_PORT,
             left_out: [false; 2],
         }
     }
 
-    /// The configuration; what belongs together put together.
+    /// Combines related keys and returns the configuration.
     ///
     /// # Errors
-    /// What cannot be said of one key alone: no mechanism is left to offer, peers without a secret, TLS that is not
-    /// complete.
-    pub fn finish(mut self) -> Result<Config, Wrong> {
+    /// A check across several keys failed: no mechanism is left to offer, peers have no secret, or TLS settings are incomplete.
+    pub fn finish(mut self) -> Result<Config, InvalidKey> {
         let (ip, port) = (self.node_ip, self.node_port);
         let cluster = self.cluster.finish(&self.config.node_name, ip, port);
         self.config.cluster = cluster.map_err(|expected| ("leveret.cluster.secret", expected))?;
@@ -194,7 +193,7 @@ impl Draft {
             _ => PasswordRule::Any,
         };
         self.config.log_file = self.log.finish();
-        // Lines go somewhere.
+        // Without a log file, always log to the console.
         self.config.log_console |= self.config.log_file.is_none();
         self.config.anonymous = self.anonymous.0.zip(self.anonymous.1);
         if !self.mechanisms.is_empty() {
@@ -208,13 +207,13 @@ impl Draft {
             let expected = "at least one supported mechanism".to_owned();
             return Err(("auth_mechanisms", expected));
         }
-        complete(&self.config)?;
+        check_tls_files(&self.config)?;
         Ok(self.config)
     }
 }
 
-/// Whether every listener under TLS has what it needs.
-fn complete(config: &Config) -> Result<(), Wrong> {
+/// Checks that every TLS listener has the certificate and key files that it needs.
+fn check_tls_files(config: &Config) -> Result<(), InvalidKey> {
     for (key, options) in config.served() {
         let missing = match options {
             options if options.certificate.is_none() => "certfile",

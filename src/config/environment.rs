@@ -1,24 +1,24 @@
-//! What environment variables say, RabbitMQ's names.
+//! Configuration from RabbitMQ's environment variables, which override the files.
 //!
-//! They win over files. `rabbitmq-env.conf` holds the same names without `RABBITMQ_`, one assignment a line as a shell
-//! would read it; it is not run, so anything but a plain value is refused. [`VARIABLES`] is what docs/configuration.md shows.
+//! `rabbitmq-env.conf` sets the same variables without the `RABBITMQ_` prefix, one shell assignment per line. The file is not executed, so
+//! only plain values are accepted. docs/configuration.md is generated from [`VARIABLES`].
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::draft::Draft;
-use super::file::{ConfigError, Place};
+use super::draft::ConfigDraft;
+use super::file::{ConfigError, ConfigLocation};
 use super::read::text_of;
 use super::source::Note;
-use super::terms::{self, Term};
+use super::terms::{self, ErlangTerm};
 use super::{Config, LogFormat, value};
 
 /// Reads a variable.
 pub type Env<'a> = dyn Fn(&str) -> Option<String> + 'a;
 
-/// Names and what each decides.
+/// The supported variables and their descriptions.
 pub static VARIABLES: &[(&str, &str)] = &[
     (
         "RABBITMQ_CONFIG_FILE",
@@ -96,7 +96,7 @@ pub static VARIABLES: &[(&str, &str)] = &[
     ),
 ];
 
-/// RabbitMQ's images refuse these at the start; so a secret given this way is never passed over in silence.
+/// RabbitMQ's Docker images refuse to start if one of these is set. So does Leveret, so that a secret is never silently ignored.
 const REMOVED: [&str; 15] = [
     "RABBITMQ_DEFAULT_USER_FILE",
     "RABBITMQ_DEFAULT_PASS_FILE",
@@ -119,18 +119,21 @@ const ENV_FILE: &str = "/etc/rabbitmq/rabbitmq-env.conf";
 const PLUGINS_FILE: &str = "/etc/rabbitmq/enabled_plugins";
 const COOKIE_FILE: &str = ".erlang.cookie";
 
-/// What is wrong with a variable.
-struct Wrong<'a>(&'a mut Vec<ConfigError>);
+/// Collects errors in environment variables.
+struct EnvErrors<'a>(&'a mut Vec<ConfigError>);
 
-impl Wrong<'_> {
+impl EnvErrors<'_> {
     fn add(&mut self, name: &str, expected: &str) {
         let (name, expected) = (name.to_owned(), expected.to_owned());
         self.0.push(ConfigError::Environment { name, expected });
     }
 }
 
-/// The variables of `rabbitmq-env.conf`, with their prefix.
-pub(super) fn env_file(env: &Env<'_>, problems: &mut Vec<ConfigError>) -> BTreeMap<String, String> {
+/// Reads `rabbitmq-env.conf` and returns its variables, with the `RABBITMQ_` prefix added.
+pub(super) fn read_env_file(
+    env: &Env<'_>,
+    problems: &mut Vec<ConfigError>,
+) -> BTreeMap<String, String> {
     let named = env("RABBITMQ_CONF_ENV_FILE");
     let path = PathBuf::from(named.as_deref().unwrap_or(ENV_FILE));
     let text = match text_of(&path) {
@@ -146,25 +149,25 @@ pub(super) fn env_file(env: &Env<'_>, problems: &mut Vec<ConfigError>) -> BTreeM
     let source: Arc<str> = Arc::from(path.display().to_string());
     let mut found = BTreeMap::new();
     for (at, line) in text.lines().enumerate() {
-        match plain(line) {
+        match parse_assignment(line) {
             Ok(None) => {}
             Ok(Some((name, value))) => {
                 let name = name.strip_prefix("RABBITMQ_").unwrap_or(&name);
                 found.insert(format!("RABBITMQ_{name}"), value);
             }
-            Err(why) => problems.push(ConfigError::Syntax {
-                place: Place {
+            Err(reason) => problems.push(ConfigError::Syntax {
+                place: ConfigLocation {
                     source: Arc::clone(&source),
                     line: at + 1,
                 },
-                why: why.to_owned(),
+                why: reason.to_owned(),
             }),
         }
     }
     found
 }
 
-fn plain(line: &str) -> Result<Option<(String, String)>, &'static str> {
+fn parse_assignment(line: &str) -> Result<Option<(String, String)>, &'static str> {
     let line = line.trim();
     if line.is_empty() || line.starts_with('#') {
         return Ok(None);
@@ -180,25 +183,25 @@ fn plain(line: &str) -> Result<Option<(String, String)>, &'static str> {
         (_, true) => (&value[1..value.len() - 1], false),
         _ => (value, false),
     };
-    let runs = !literal && bare.contains(['$', '`', '\\']);
-    let several = bare == value && bare.contains([' ', ';', '"', '\'']);
-    match runs || several {
+    let needs_shell = !literal && bare.contains(['$', '`', '\\']);
+    let several_words = bare == value && bare.contains([' ', ';', '"', '\'']);
+    match needs_shell || several_words {
         true => Err("only a plain value is read; this file is not run by a shell"),
         false => Ok(Some((name.to_owned(), bare.to_owned()))),
     }
 }
 
-/// Takes what the environment says over what files said.
+/// Applies the environment variables, overriding values from files.
 pub(super) fn apply(
-    draft: &mut Draft,
+    draft: &mut ConfigDraft,
     env: &Env<'_>,
     notes: &mut Vec<Note>,
     problems: &mut Vec<ConfigError>,
 ) {
-    let mut wrong = Wrong(problems);
+    let mut errors = EnvErrors(problems);
     for name in REMOVED {
         if env(name).is_some() {
-            wrong.add(name, "to be unset; use a configuration file instead");
+            errors.add(name, "to be unset; use a configuration file instead");
         }
     }
     let texts: [(&str, fn(&mut Config) -> &mut String); 3] = [
@@ -208,12 +211,12 @@ pub(super) fn apply(
     ];
     for (name, field) in texts {
         match env(name) {
-            Some(text) if text.is_empty() => wrong.add(name, "a non-empty value"),
+            Some(text) if text.is_empty() => errors.add(name, "a non-empty value"),
             Some(text) => *field(&mut draft.config) = text,
             None => {}
         }
     }
-    addresses(draft, env, &mut wrong);
+    apply_addresses(draft, env, &mut errors);
     if let Some(secret) = env("RABBITMQ_ERLANG_COOKIE").filter(|secret| !secret.is_empty()) {
         draft.cluster.config.secret = secret;
     }
@@ -225,57 +228,57 @@ pub(super) fn apply(
     if let Some(dir) = env("RABBITMQ_MNESIA_DIR") {
         draft.config.data_dir = dir.into();
     } else if let Some(base) = env("RABBITMQ_MNESIA_BASE") {
-        // Not named after the host, as RabbitMQ's is: a new host name must not hide the data.
+        // Unlike in RabbitMQ, the directory is not named after the host, so that a new host name does not hide the data.
         draft.config.data_dir = Path::new(&base).join("leveret");
     }
     if let Some(words) = env("RABBITMQ_LOG") {
-        logs(draft, &words, &mut wrong);
+        apply_log_settings(draft, &words, &mut errors);
     }
-    if let Some(folder) = env("RABBITMQ_LOG_BASE") {
-        draft.log.folder = folder.into();
+    if let Some(directory) = env("RABBITMQ_LOG_BASE") {
+        draft.log.folder = directory.into();
     }
     match env("RABBITMQ_LOGS").as_deref() {
         None | Some("") => {}
         Some("-") => draft.log.name = None,
         Some(place) => draft.log.name = Some(place.into()),
     }
-    plugins(draft, env, notes, &mut wrong);
+    apply_plugins(draft, env, notes, &mut errors);
 }
 
-fn note(key: &str, why: &'static str) -> Note {
+fn note(key: &str, reason: &'static str) -> Note {
     Note {
-        place: Place {
+        place: ConfigLocation {
             source: "environment".into(),
             line: 0,
         },
         key: key.to_owned(),
-        why,
+        why: reason,
     }
 }
 
-fn addresses(draft: &mut Draft, env: &Env<'_>, wrong: &mut Wrong<'_>) {
+fn apply_addresses(draft: &mut ConfigDraft, env: &Env<'_>, errors: &mut EnvErrors<'_>) {
     if let Some(port) = env("RABBITMQ_NODE_PORT") {
         match value::number_u16(&port) {
             Ok(port) => draft.node_port = port,
-            Err(expected) => wrong.add("RABBITMQ_NODE_PORT", &expected),
+            Err(expected) => errors.add("RABBITMQ_NODE_PORT", &expected),
         }
     }
     if let Some(ip) = env("RABBITMQ_NODE_IP_ADDRESS").filter(|ip| !ip.is_empty()) {
         match ip.parse() {
             Ok(ip) => draft.node_ip = ip,
-            Err(_) => wrong.add("RABBITMQ_NODE_IP_ADDRESS", "an IP address"),
+            Err(_) => errors.add("RABBITMQ_NODE_IP_ADDRESS", "an IP address"),
         }
     }
     if let Some(port) = env("RABBITMQ_DIST_PORT") {
         match value::number_u16(&port) {
             Ok(port) => draft.cluster.port = Some(port),
-            Err(expected) => wrong.add("RABBITMQ_DIST_PORT", &expected),
+            Err(expected) => errors.add("RABBITMQ_DIST_PORT", &expected),
         }
     }
 }
 
-/// `debug,+json,connection=debug`; colours and the like are passed over.
-fn logs(draft: &mut Draft, words: &str, wrong: &mut Wrong<'_>) {
+/// Applies `RABBITMQ_LOG`, such as `debug,+json,connection=debug`. Other flags, such as colours, are ignored.
+fn apply_log_settings(draft: &mut ConfigDraft, words: &str, errors: &mut EnvErrors<'_>) {
     for word in words
         .split(',')
         .map(str::trim)
@@ -290,25 +293,30 @@ fn logs(draft: &mut Draft, words: &str, wrong: &mut Wrong<'_>) {
                     categories.retain(|(name, _)| name != category);
                     categories.push((category.to_owned(), level));
                 }
-                Err(expected) => wrong.add("RABBITMQ_LOG", &expected),
+                Err(expected) => errors.add("RABBITMQ_LOG", &expected),
             },
             (flag, None) if flag.starts_with(['+', '-']) => {}
             (level, None) => match value::level(level) {
                 Ok(level) => draft.config.log_level = level,
-                Err(expected) => wrong.add("RABBITMQ_LOG", &expected),
+                Err(expected) => errors.add("RABBITMQ_LOG", &expected),
             },
         }
     }
 }
 
-/// A list of plugins, if there is one, decides what is served over HTTP.
-fn plugins(draft: &mut Draft, env: &Env<'_>, notes: &mut Vec<Note>, wrong: &mut Wrong<'_>) {
+/// Applies the list of enabled plugins, if there is one. It decides whether the management and metrics listeners start.
+fn apply_plugins(
+    draft: &mut ConfigDraft,
+    env: &Env<'_>,
+    notes: &mut Vec<Note>,
+    errors: &mut EnvErrors<'_>,
+) {
     let listed = env("RABBITMQ_ENABLED_PLUGINS").filter(|list| !list.is_empty());
     let named = env("RABBITMQ_ENABLED_PLUGINS_FILE");
     let path = named.as_deref().unwrap_or(PLUGINS_FILE);
     let (list, source) = match listed {
         Some(list) if list == "ALL" => return,
-        // Several words are a list without its brackets.
+        // Accept a list without its brackets.
         Some(list) if !list.trim_start().starts_with('[') => (
             format!("[{}]", list.trim().trim_end_matches('.')),
             "RABBITMQ_ENABLED_PLUGINS",
@@ -318,7 +326,7 @@ fn plugins(draft: &mut Draft, env: &Env<'_>, notes: &mut Vec<Note>, wrong: &mut 
             Ok(text) => (text, path),
             Err(error) if error.kind() == ErrorKind::NotFound => return,
             Err(error) => {
-                return wrong.add(
+                return errors.add(
                     "enabled_plugins",
                     &format!("a file that can be read: {error}"),
                 );
@@ -327,46 +335,49 @@ fn plugins(draft: &mut Draft, env: &Env<'_>, notes: &mut Vec<Note>, wrong: &mut 
     };
     let Some(names) = plugin_names(&list) else {
         let expected = "a list such as [rabbitmq_management,rabbitmq_prometheus].";
-        return wrong.add(&format!("enabled_plugins ({source})"), expected);
+        return errors.add(&format!("enabled_plugins ({source})"), expected);
     };
     let needs = |served: &str, name: &str| {
         name == served
-            || NEEDED_BY
+            || REQUIRED_BY
                 .iter()
                 .any(|(needed, by)| *needed == served && by.contains(&name))
     };
     let served = ["rabbitmq_management", "rabbitmq_prometheus"];
     draft.left_out = served.map(|served| !names.iter().any(|name| needs(served, name)));
-    for (name, out) in served.iter().zip(draft.left_out) {
-        if out {
+    for (name, disabled) in served.iter().zip(draft.left_out) {
+        if disabled {
             notes.push(note(
                 name,
                 "it is not an enabled plugin, so its listener is off",
             ));
         }
     }
-    for name in names.iter().filter(|name| !KNOWN.contains(&name.as_str())) {
+    for name in names
+        .iter()
+        .filter(|name| !SUPPORTED_PLUGINS.contains(&name.as_str()))
+    {
         notes.push(note(name, "Leveret does not support this plugin"));
     }
 }
 
-/// The names in a list of Erlang's; none at all is an empty one.
+/// Parses the names in an Erlang list. Empty input is an empty list.
 fn plugin_names(list: &str) -> Option<Vec<String>> {
     let terms = terms::read(list).ok()?;
     let names = match &terms[..] {
         [] => return Some(Vec::new()),
-        [Term::List(names)] => names,
+        [ErlangTerm::List(names)] => names,
         _ => return None,
     };
     let names = names.iter().map(|name| match name {
-        Term::Atom(name) | Term::Text(name) => Some(name.clone()),
+        ErlangTerm::Atom(name) | ErlangTerm::Text(name) => Some(name.clone()),
         _ => None,
     });
     names.collect()
 }
 
-/// What is served, and the plugins that RabbitMQ enables it for.
-const NEEDED_BY: [(&str, &[&str]); 2] = [
+/// Plugins with a listener, and the plugins that implicitly enable them in RabbitMQ.
+const REQUIRED_BY: [(&str, &[&str]); 2] = [
     (
         "rabbitmq_management",
         &[
@@ -386,8 +397,8 @@ const NEEDED_BY: [(&str, &[&str]); 2] = [
     ),
 ];
 
-/// Plugins whose work is done here in any case, or as the list says.
-const KNOWN: [&str; 14] = [
+/// Plugins whose features Leveret provides, either always or when they are listed.
+const SUPPORTED_PLUGINS: [&str; 14] = [
     "rabbitmq_management",
     "rabbitmq_management_agent",
     "rabbitmq_web_dispatch",
@@ -409,7 +420,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_the_env_file_is_a_plain_assignment_or_an_error() {
+    fn env_file_accepts_only_plain_assignments() {
         let cases: &[(&str, Result<Option<(&str, &str)>, ()>)] = &[
             ("", Ok(None)),
             ("# NODENAME=x", Ok(None)),
@@ -429,7 +440,7 @@ mod tests {
             ("a-b=c", Err(())),
         ];
         for (line, want) in cases {
-            let got = plain(line).map_err(|_| ());
+            let got = parse_assignment(line).map_err(|_| ());
             let got = got
                 .as_ref()
                 .map(|found| found.as_ref().map(|(n, v)| (n.as_str(), v.as_str())));

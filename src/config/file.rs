@@ -1,24 +1,23 @@
-//! Lines of a `key = value` file, and what can be wrong with a configuration.
+//! The parser for `key = value` files, and the configuration error types.
 //!
-//! One assignment per line, or `include` and files; `#` starts a comment unless inside quotes. A value between `'…'` is taken
-//! as it stands, one between `'''` may have several lines. What `$(…)` in a value stands for is found in
-//! [`super::references`], when every file is read.
+//! A line is an assignment or an `include`. `#` starts a comment, except inside quotes. A value in `'…'` is literal, and a value in `'''`
+//! may span several lines. [`super::references`] expands `$(…)` after all files have been read.
 
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Where an assignment stands.
+/// The location of an assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
-    /// File, or what else said it.
+pub struct ConfigLocation {
+    /// The file name, or the name of another source.
     pub source: Arc<str>,
-    /// Line, from 1; 0: there are none.
+    /// The line number, starting at 1, or 0 if the source has no lines.
     pub line: usize,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for ConfigLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.line {
             0 => write!(f, "{}", self.source),
@@ -27,61 +26,61 @@ impl fmt::Display for Place {
     }
 }
 
-/// One thing wrong with the configuration.
+/// One error in the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// A file or folder that was named cannot be read.
+    /// A specified file or directory cannot be read.
     #[error("cannot read {path}: {error}", path = path.display())]
     Read {
-        /// Which.
+        /// The file or directory.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
-    /// Not `key = value`.
+    /// A line cannot be parsed.
     #[error("{place}: {why}")]
     Syntax {
-        /// Where.
-        place: Place,
-        /// What is wrong.
+        /// The location of the line.
+        place: ConfigLocation,
+        /// A description of the error.
         why: String,
     },
     /// A key that does not exist.
     #[error("{place}: unknown key `{key}`{}", suggest(suggestion.as_deref()))]
     UnknownKey {
-        /// Where.
-        place: Place,
+        /// The location of the line.
+        place: ConfigLocation,
         /// The key as written.
         key: String,
-        /// A key it may have meant.
+        /// A similar key that exists.
         suggestion: Option<String>,
     },
-    /// A value the key does not take. The value itself is not repeated: it may be a secret.
+    /// An invalid value. The value is not included, because it may be a secret.
     #[error("{place}: `{key}` expects {expected}")]
     BadValue {
-        /// Where.
-        place: Place,
-        /// Which key.
+        /// The location of the line.
+        place: ConfigLocation,
+        /// The key.
         key: String,
-        /// What it takes.
+        /// A description of the valid values.
         expected: String,
     },
-    /// A key that asks for something this broker does not do, and that must not be passed over in silence.
+    /// A key that enables an unsupported feature and is not safe to ignore.
     #[error("{place}: `{key}` is not supported: {why}")]
     Refused {
-        /// Where.
-        place: Place,
-        /// Which key.
+        /// The location of the line.
+        place: ConfigLocation,
+        /// The key.
         key: String,
-        /// Why not.
+        /// The reason why it is not supported.
         why: &'static str,
     },
-    /// An environment variable with a value it does not take.
+    /// An environment variable with an invalid value.
     #[error("environment variable {name}: expects {expected}")]
     Environment {
-        /// Which.
+        /// The name of the variable.
         name: String,
-        /// What it takes.
+        /// A description of the valid values.
         expected: String,
     },
 }
@@ -92,44 +91,44 @@ fn suggest(suggestion: Option<&str>) -> String {
         .unwrap_or_default()
 }
 
-/// Everything wrong with the configuration, one per line when shown.
+/// All errors in the configuration, displayed one per line.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
-pub struct Problems(pub Vec<ConfigError>);
+pub struct ConfigErrors(pub Vec<ConfigError>);
 
-/// One line that assigns.
+/// A `key = value` line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
     /// Key as written.
     pub key: String,
     /// Value without quotes.
     pub value: String,
-    /// Where.
-    pub place: Place,
+    /// The location of the line.
+    pub place: ConfigLocation,
 }
 
-/// What a line says.
+/// A parsed line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Statement {
     /// `key = value`
     Set(Assignment),
-    /// `include` and a file, or a pattern of files; where it stands.
-    Include(String, Place),
+    /// `include` with a file name or pattern, and the location of the line.
+    Include(String, ConfigLocation),
 }
 
-/// Quotes around a value of several lines.
-const FENCE: &str = "'''";
+/// The delimiter of a multi-line value.
+const TRIPLE_QUOTE: &str = "'''";
 
-/// Reads a file's text. Wrong lines go to `problems`, the others are answered.
+/// Parses the text of a file. Returns the valid statements, and adds invalid lines to `problems`.
 pub fn statements(source: &str, text: &str, problems: &mut Vec<ConfigError>) -> Vec<Statement> {
     let source: Arc<str> = Arc::from(source);
     let (mut rest, mut line, mut found) = (text, 1, Vec::new());
     while !rest.is_empty() {
-        let place = Place {
+        let place = ConfigLocation {
             source: Arc::clone(&source),
             line,
         };
-        let read = statement(rest, &place);
+        let read = parse_statement(rest, &place);
         let length = match &read {
             Ok((_, length)) => *length,
             Err(_) => line_end(rest),
@@ -150,21 +149,24 @@ fn line_end(text: &str) -> usize {
     text.find('\n').unwrap_or(text.len())
 }
 
-/// The statement that `text` begins with, and its length without the end of its last line.
-fn statement(text: &str, place: &Place) -> Result<(Option<Statement>, usize), String> {
+/// Parses the statement at the start of `text`. Also returns its length, excluding the final newline.
+fn parse_statement(
+    text: &str,
+    place: &ConfigLocation,
+) -> Result<(Option<Statement>, usize), String> {
     let end = line_end(text);
     let line = text.get(..end).unwrap_or(text);
     let bare = line.trim();
     if bare.is_empty() || bare.starts_with('#') {
         return Ok((None, end));
     }
-    if let Some(what) = bare.strip_prefix("include")
-        && what.starts_with([' ', '\t'])
-        && !what.trim_start().starts_with('=')
+    if let Some(pattern) = bare.strip_prefix("include")
+        && pattern.starts_with([' ', '\t'])
+        && !pattern.trim_start().starts_with('=')
     {
-        let what = what.split('#').next().unwrap_or_default().trim();
-        let include = Statement::Include(what.to_owned(), place.clone());
-        return match what.is_empty() {
+        let pattern = pattern.split('#').next().unwrap_or_default().trim();
+        let include = Statement::Include(pattern.to_owned(), place.clone());
+        return match pattern.is_empty() {
             true => Err("`include` without a file".to_owned()),
             false => Ok((Some(include), end)),
         };
@@ -176,13 +178,13 @@ fn statement(text: &str, place: &Place) -> Result<(Option<Statement>, usize), St
     if key.is_empty() || key.contains(|c: char| c.is_whitespace() || "#'()".contains(c)) {
         return Err(format!("`{key}` is not a key; expected `key = value`"));
     }
-    let (value, end) = match value.trim_start().strip_prefix(FENCE) {
+    let (value, end) = match value.trim_start().strip_prefix(TRIPLE_QUOTE) {
         Some(opened) => {
             let begin = end - opened.len();
-            let (value, length) = fenced(text.get(begin..).unwrap_or_default())?;
+            let (value, length) = parse_multiline_value(text.get(begin..).unwrap_or_default())?;
             (value, begin + length)
         }
-        None => (bare_value(value.trim())?, end),
+        None => (parse_value(value.trim())?, end),
     };
     let set = Assignment {
         key: key.to_owned(),
@@ -192,18 +194,18 @@ fn statement(text: &str, place: &Place) -> Result<(Option<Statement>, usize), St
     Ok((Some(Statement::Set(set)), end))
 }
 
-/// The value before the next fence, and how far it and the rest of its last line go.
-fn fenced(text: &str) -> Result<(String, usize), String> {
-    let missing = || format!("the closing {FENCE} is missing");
-    let (value, after) = text.split_once(FENCE).ok_or_else(missing)?;
+/// Returns the value up to the closing `'''`, and the number of bytes up to the end of that line.
+fn parse_multiline_value(text: &str) -> Result<(String, usize), String> {
+    let missing = || format!("the closing {TRIPLE_QUOTE} is missing");
+    let (value, after) = text.split_once(TRIPLE_QUOTE).ok_or_else(missing)?;
     let last = line_end(after);
-    nothing(after.get(..last).unwrap_or_default())?;
+    expect_end_of_line(after.get(..last).unwrap_or_default())?;
     let value = value.trim_matches(['\n', '\'']);
     Ok((value.to_owned(), text.len() - after.len() + last))
 }
 
-/// Behind a value in quotes stands at most a comment.
-fn nothing(after: &str) -> Result<(), String> {
+/// Checks that only a comment follows a quoted value.
+fn expect_end_of_line(after: &str) -> Result<(), String> {
     let after = after.trim_start();
     match after.is_empty() || after.starts_with('#') {
         true => Ok(()),
@@ -211,8 +213,8 @@ fn nothing(after: &str) -> Result<(), String> {
     }
 }
 
-/// The value without its quotes and without the comment behind it.
-fn bare_value(rest: &str) -> Result<String, String> {
+/// Returns the value without its quotes and trailing comment.
+fn parse_value(rest: &str) -> Result<String, String> {
     let Some(quoted) = rest.strip_prefix('\'') else {
         let value = rest.split('#').next().unwrap_or_default().trim();
         return match value.is_empty() {
@@ -222,15 +224,15 @@ fn bare_value(rest: &str) -> Result<String, String> {
     };
     let missing = "the closing ' is missing";
     let (value, after) = quoted.split_once('\'').ok_or(missing)?;
-    match nothing(after) {
+    match expect_end_of_line(after) {
         Ok(()) => Ok(value.to_owned()),
-        // RabbitMQ refuses such a line; here a backslash has always kept the quote behind it.
-        Err(_) if value.ends_with('\\') => escaped(quoted),
+        // RabbitMQ rejects such a line. Leveret treats the backslash as escaping the quote.
+        Err(_) if value.ends_with('\\') => parse_escaped_value(quoted),
         Err(why) => Err(why),
     }
 }
 
-fn escaped(quoted: &str) -> Result<String, String> {
+fn parse_escaped_value(quoted: &str) -> Result<String, String> {
     let (mut value, mut rest) = (String::new(), quoted.chars());
     loop {
         match rest.next() {
@@ -240,7 +242,7 @@ fn escaped(quoted: &str) -> Result<String, String> {
             Some(c) => value.push(c),
         }
     }
-    nothing(rest.as_str()).map(|()| value)
+    expect_end_of_line(rest.as_str()).map(|()| value)
 }
 
 #[cfg(test)]
@@ -256,7 +258,7 @@ mod tests {
                 .into_iter()
                 .map(|one| match one {
                     Statement::Set(set) => (set.key, set.value),
-                    Statement::Include(what, _) => ("include".to_owned(), what),
+                    Statement::Include(pattern, _) => ("include".to_owned(), pattern),
                 })
                 .collect()),
         }
@@ -322,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_line_is_told_with_its_place_and_the_others_are_read() {
+    fn invalid_line_is_reported_with_its_location_and_parsing_continues() {
         let mut problems = Vec::new();
         let text = "a = '''\n1\n'''\nwrong\nb = 2\n";
         let read = statements("x.conf", text, &mut problems);

@@ -1,50 +1,53 @@
-//! Finding a key's row, and the known key a wrong one was probably meant to be.
+//! Looks up a key in the key table, and suggests corrections for unknown keys.
 
-use super::keys::{Key, all};
+use super::keys::{ConfigKey, all};
 
-/// The row for a key, and what its first `$` stands for.
+/// Returns the row for a key, and the segment that matched its first `$` placeholder.
 #[must_use]
-pub fn find(key: &str) -> Option<(&'static Key, String)> {
-    let given = segments(key);
-    all().find_map(|row| matched(row, &given).map(|name| (row, name)))
+pub fn find(key: &str) -> Option<(&'static ConfigKey, String)> {
+    let key_parts = segments(key);
+    all().find_map(|row| match_row(row, &key_parts).map(|name| (row, name)))
 }
 
-/// The parts of a key; a dot behind a backslash does not end one.
+/// Splits a key at its dots, except those escaped with a backslash.
 fn segments(key: &str) -> Vec<String> {
     let mut parts = vec![String::new()];
-    let mut signs = key.chars().peekable();
-    while let Some(sign) = signs.next() {
-        match (sign, signs.peek(), parts.last_mut()) {
-            ('\\', Some('.'), Some(part)) => part.extend(signs.next()),
+    let mut chars = key.chars().peekable();
+    while let Some(ch) = chars.next() {
+        match (ch, chars.peek(), parts.last_mut()) {
+            ('\\', Some('.'), Some(part)) => part.extend(chars.next()),
             ('.', ..) => parts.push(String::new()),
-            (sign, _, Some(part)) => part.push(sign),
+            (ch, _, Some(part)) => part.push(ch),
             (_, _, None) => {}
         }
     }
     parts
 }
 
-fn matched(row: &Key, given: &[String]) -> Option<String> {
+fn match_row(row: &ConfigKey, key_parts: &[String]) -> Option<String> {
     let Some(prefix) = row.pattern.strip_suffix(".*") else {
-        return fits(row.pattern, given);
+        return match_pattern(row.pattern, key_parts);
     };
     let length = prefix.split('.').count();
-    let (begin, rest) = given.split_at_checked(length)?;
-    let name = fits(prefix, begin)?;
-    let known = || row.names().any(|known| fits(known, rest).is_some());
+    let (begin, rest) = key_parts.split_at_checked(length)?;
+    let name = match_pattern(prefix, begin)?;
+    let known = || {
+        row.names()
+            .any(|known| match_pattern(known, rest).is_some())
+    };
     let any = row.names.is_empty() && !rest.is_empty();
     (any || known()).then_some(name)
 }
 
-fn fits(pattern: &str, given: &[String]) -> Option<String> {
-    let (mut wanted, mut given) = (pattern.split('.'), given.iter());
+fn match_pattern(pattern: &str, key_parts: &[String]) -> Option<String> {
+    let (mut wanted, mut key_parts) = (pattern.split('.'), key_parts.iter());
     let mut name = None;
     loop {
-        match (wanted.next(), given.next()) {
+        match (wanted.next(), key_parts.next()) {
             (None, None) => return Some(name.unwrap_or_default()),
-            // User names and tags may hold dots; only a last `$` takes them.
+            // User names and tags may contain dots, so these final placeholders take all remaining segments.
             (Some("$user" | "$tag"), Some(part)) if !part.is_empty() => {
-                let rest = given.fold(part.clone(), |all, part| format!("{all}.{part}"));
+                let rest = key_parts.fold(part.clone(), |all, part| format!("{all}.{part}"));
                 return Some(name.unwrap_or(rest));
             }
             (Some(w), Some(part)) if w.starts_with('$') && !part.is_empty() => {
@@ -56,7 +59,7 @@ fn fits(pattern: &str, given: &[String]) -> Option<String> {
     }
 }
 
-/// Whether this is a key, or some begin with it.
+/// Whether this is a key or a prefix of one.
 #[must_use]
 pub fn leads_to_keys(key: &str) -> bool {
     let longer = format!("{key}.");
@@ -69,38 +72,38 @@ pub fn leads_to_keys(key: &str) -> bool {
         })
 }
 
-/// The known key nearest to a wrong one, if it is near, or one that the wrong one is the beginning of.
+/// Returns the known key that is most similar to an unknown one, or else a key that it is a prefix of.
 #[must_use]
 pub fn nearest(key: &str) -> Option<String> {
-    let given: Vec<&str> = key.split('.').collect();
-    // What of a key may differ: all of it, or what stands before a `*` that takes anything.
+    let key_parts: Vec<&str> = key.split('.').collect();
+    // Each candidate comes with the length that scales the typo tolerance: the whole key, or the part before an unrestricted `*`.
     let candidates = all().flat_map(|row| {
         let prefix = row.pattern.trim_end_matches('*');
         let named = row.names().map(move |name| format!("{prefix}{name}"));
         let named = named.map(|known| (known, key.len()));
-        let whole = (row.pattern.to_owned(), key.len().min(prefix.len()));
-        named.chain(row.names.is_empty().then_some(whole))
+        let wildcard = (row.pattern.to_owned(), key.len().min(prefix.len()));
+        named.chain(row.names.is_empty().then_some(wildcard))
     });
-    let (mut begun, mut best) = (None, (usize::MAX, None));
+    let (mut completion, mut best) = (None, (usize::MAX, None));
     for (known, length) in candidates {
-        // The caller's own words stand in for the wildcards.
-        let own = |(at, part): (usize, &str)| match part {
-            "*" => given.get(at..).unwrap_or_default().join("."),
-            part if part.starts_with('$') => (*given.get(at).unwrap_or(&part)).to_owned(),
+        // Replace the wildcards with the corresponding segments of the unknown key.
+        let substitute = |(at, part): (usize, &str)| match part {
+            "*" => key_parts.get(at..).unwrap_or_default().join("."),
+            part if part.starts_with('$') => (*key_parts.get(at).unwrap_or(&part)).to_owned(),
             part => part.to_owned(),
         };
-        let parts: Vec<String> = known.split('.').enumerate().map(own).collect();
+        let parts: Vec<String> = known.split('.').enumerate().map(substitute).collect();
         let known = parts.join(".");
         let more = known.strip_prefix(key);
-        if begun.is_none() && more.is_some_and(|more| more.starts_with(['.', '_'])) {
-            begun = Some(known.clone());
+        if completion.is_none() && more.is_some_and(|more| more.starts_with(['.', '_'])) {
+            completion = Some(known.clone());
         }
-        let far = distance(key, &known);
-        if far < best.0 && is_close(far, length) {
-            best = (far, Some(known));
+        let edits = distance(key, &known);
+        if edits < best.0 && is_close(edits, length) {
+            best = (edits, Some(known));
         }
     }
-    best.1.or(begun)
+    best.1.or(completion)
 }
 
 /// Returns the key that was probably meant by a valid key whose freely chosen name is a near miss of a conventional one, such as
@@ -114,7 +117,7 @@ pub fn mistyped_name(key: &str) -> Option<String> {
         "default_user_tags.$tag" => "administrator",
         _ => return None,
     };
-    // `default2` and `guests` are names of their own.
+    // `default2` and `guests` are deliberate names, not typos.
     let transposed = letters(&name) == letters(conventional);
     let mistyped = !name.starts_with(conventional) && (transposed || is_near(&name, conventional));
     let prefix = row.pattern.split('$').next()?;
@@ -132,13 +135,13 @@ fn is_close(edits: usize, length: usize) -> bool {
     edits <= 1 + length / 6
 }
 
-/// Whether `word` is probably `known`, mistyped or not.
+/// Whether `word` equals `known` or is probably a typo of it.
 #[must_use]
 pub fn is_near(word: &str, known: &str) -> bool {
     known.len() > 3 && is_close(distance(word, known), known.len()) || word == known
 }
 
-/// Edits between two words.
+/// Returns the Levenshtein distance between two words.
 fn distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
@@ -176,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_near_key_is_suggested_and_a_far_one_is_not() {
+    fn only_similar_keys_are_suggested() {
         let cases = [
             ("hartbeat", Some("heartbeat")),
             ("listener.tcp.default", Some("listeners.tcp.default")),
@@ -202,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_may_hold_dots() {
+    fn names_may_contain_dots() {
         for (key, pattern, name) in [
             (
                 "loopback_users.first.last",

@@ -1,115 +1,116 @@
-//! Which files there are, and what they say, in order.
+//! Finds the configuration files and reads them in order of precedence.
 //!
-//! Lines of `key = value` first, then files in Erlang terms; below both stand the arguments that were meant for Erlang.
+//! Erlang arguments have the lowest precedence, then `key = value` files, then files in Erlang terms.
 
 use std::fs;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
-use super::classic::Classic;
+use super::classic::ClassicSettings;
 use super::environment::Env;
-use super::file::{Assignment, ConfigError, Place, Statement, statements};
+use super::file::{Assignment, ConfigError, ConfigLocation, Statement, statements};
 use super::references;
 use super::source::{Note, Sources};
-use super::terms::Wrong;
+use super::terms::TermError;
 use leveret_base::text;
 
-/// Without its ending.
-const FILE: &str = "/etc/rabbitmq/rabbitmq";
-const ADVANCED: &str = "/etc/rabbitmq/advanced.config";
-const FOLDER: &str = "/etc/rabbitmq/conf.d";
-/// Arguments of Erlang's, as RabbitMQ's scripts take them.
-const ARGUMENTS: [&str; 3] = [
+/// The default main file, without its extension.
+const DEFAULT_FILE: &str = "/etc/rabbitmq/rabbitmq";
+const DEFAULT_ADVANCED_FILE: &str = "/etc/rabbitmq/advanced.config";
+const DEFAULT_CONF_DIR: &str = "/etc/rabbitmq/conf.d";
+/// The variables from which RabbitMQ's scripts take Erlang arguments.
+const ERLANG_ARGUMENT_VARIABLES: [&str; 3] = [
     "RABBITMQ_SERVER_ERL_ARGS",
     "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
     "RABBITMQ_SERVER_START_ARGS",
 ];
 
-/// What files say.
+/// The settings read from files and Erlang arguments.
 #[derive(Default)]
-pub struct Said {
-    /// Each assignment, included files in the place of their line.
+pub struct FileSettings {
+    /// All assignments in order, with included files expanded in place.
     pub assignments: Vec<Assignment>,
     /// Files read, in order.
     pub files: Vec<PathBuf>,
-    /// What has no effect.
+    /// Notes about settings that have no effect.
     pub notes: Vec<Note>,
-    /// What is wrong.
+    /// The errors found.
     pub problems: Vec<ConfigError>,
-    /// What all nodes share, if an argument of Erlang's says it.
+    /// The Erlang cookie, if a `-setcookie` argument specifies it.
     pub cookie: Option<String>,
-    /// Files that are being read, each included by the one before.
-    way: Vec<PathBuf>,
+    /// The files being read, each included by the previous one. Used to detect cycles.
+    include_stack: Vec<PathBuf>,
 }
 
-/// A file's text, in the encoding it marks, each line ended by a line feed.
+/// Reads a text file in the encoding indicated by its byte order mark, and normalises line endings to `\n`.
 ///
 /// # Errors
-/// As for reading, or the encoding is another.
+/// The file cannot be read, or has an unsupported encoding.
 pub fn text_of(path: &Path) -> io::Result<String> {
     let bytes = fs::read(path)?;
     match text::decode(&bytes) {
         Ok(text) => Ok(text.replace("\r\n", "\n").replace('\r', "\n")),
-        Err(foreign) => Err(io::Error::new(
+        Err(error) => Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            foreign.to_string(),
+            error.to_string(),
         )),
     }
 }
 
-impl Said {
-    /// Reads what is named, or what is there.
+impl FileSettings {
+    /// Reads the specified files, or the default files that exist, and the Erlang arguments.
     pub fn all(sources: &Sources<'_>, env: &Env<'_>) -> Self {
-        let mut said = Self::default();
-        let files = said.files(sources, env);
+        let mut settings = Self::default();
+        let files = settings.files(sources, env);
         for path in &files.lines {
-            said.read(path);
+            settings.read(path);
         }
-        references::resolve(&mut said.assignments, env, &mut said.problems);
+        references::resolve(&mut settings.assignments, env, &mut settings.problems);
         for path in &files.terms {
-            said.read_terms(path);
+            settings.read_terms(path);
         }
-        for name in ARGUMENTS {
-            let arguments = env(name).map(|text| Classic::arguments(name, &text));
+        for name in ERLANG_ARGUMENT_VARIABLES {
+            let arguments = env(name).map(|text| ClassicSettings::arguments(name, &text));
             match arguments {
                 None => {}
                 Some(Ok((classic, cookie))) => {
-                    said.notes.extend(classic.notes);
-                    let above = std::mem::replace(&mut said.assignments, classic.said);
-                    said.assignments.extend(above);
-                    said.cookie = cookie.or(said.cookie);
+                    settings.notes.extend(classic.notes);
+                    let overriding =
+                        std::mem::replace(&mut settings.assignments, classic.assignments);
+                    settings.assignments.extend(overriding);
+                    settings.cookie = cookie.or(settings.cookie);
                 }
-                Some(Err(wrong)) => said.wrong(name, wrong),
+                Some(Err(error)) => settings.add_syntax_error(name, error),
             }
         }
-        said
+        settings
     }
 
-    /// The files there are, or those that are named.
+    /// Returns the specified files, or the default files that exist.
     fn files(&mut self, sources: &Sources<'_>, env: &Env<'_>) -> Files {
         let mut files = Files::default();
         let named = sources.file.clone();
         match named.or_else(|| env("RABBITMQ_CONFIG_FILE").map(PathBuf::from)) {
-            // What is not there is told when it is read.
-            Some(path) if !files.main(&path) => files.lines.push(path),
+            // A missing file is reported when it is read.
+            Some(path) if !files.add_main_file(&path) => files.lines.push(path),
             Some(_) => {}
             None => {
-                files.main(Path::new(FILE));
+                files.add_main_file(Path::new(DEFAULT_FILE));
             }
         }
         let named = env("RABBITMQ_ADVANCED_CONFIG_FILE");
         let path = match (&named, &sources.file) {
             (Some(path), _) => Some(path.as_str()),
-            // A file named on the command line stands alone, unless others are named as well.
+            // `--config` replaces the other default files, but not those specified in the environment.
             (None, Some(_)) => None,
-            (None, None) => Some(ADVANCED),
+            (None, None) => Some(DEFAULT_ADVANCED_FILE),
         };
-        let with_ending = path.map(|path| PathBuf::from(format!("{path}.config")));
-        let mut advanced = path.map(PathBuf::from).into_iter().chain(with_ending);
+        let with_extension = path.map(|path| PathBuf::from(format!("{path}.config")));
+        let mut advanced = path.map(PathBuf::from).into_iter().chain(with_extension);
         match (advanced.find(|path| path.is_file()), named) {
             (Some(path), _) => files.terms.push(path),
             (None, Some(path)) => self.notes.push(Note {
-                place: Place {
+                place: ConfigLocation {
                     source: "environment".into(),
                     line: 0,
                 },
@@ -119,25 +120,25 @@ impl Said {
             (None, None) => {}
         }
         let named = env("RABBITMQ_CONFIG_FILES");
-        let folder = match &named {
-            Some(folder) => PathBuf::from(folder.trim_end_matches("*.conf")),
+        let directory = match &named {
+            Some(directory) => PathBuf::from(directory.trim_end_matches("*.conf")),
             None if sources.file.is_some() => return files,
-            None => PathBuf::from(FOLDER),
+            None => PathBuf::from(DEFAULT_CONF_DIR),
         };
-        match folder_files(&folder) {
+        match conf_files_in(&directory) {
             Ok(mut more) => files.lines.append(&mut more),
             Err(error) if named.is_none() && error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => self.problems.push(ConfigError::Read {
-                path: folder,
+                path: directory,
                 error,
             }),
         }
         files
     }
 
-    fn wrong(&mut self, source: &str, (line, why): Wrong) {
+    fn add_syntax_error(&mut self, source: &str, (line, why): TermError) {
         let source = source.into();
-        let place = Place { source, line };
+        let place = ConfigLocation { source, line };
         self.problems.push(ConfigError::Syntax { place, why });
     }
 
@@ -151,25 +152,25 @@ impl Said {
             }
         };
         self.files.push(path.to_owned());
-        match Classic::file(&source, &text) {
+        match ClassicSettings::file(&source, &text) {
             Ok(classic) => {
-                let below = |one: &Assignment, key: &String| {
+                let is_under = |one: &Assignment, key: &String| {
                     let rest = one.key.strip_prefix(key.as_str());
                     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
                 };
                 let replaced =
-                    |one: &Assignment| classic.replaced.iter().any(|key| below(one, key));
+                    |one: &Assignment| classic.replaced.iter().any(|key| is_under(one, key));
                 self.assignments.retain(|one| !replaced(one));
-                self.assignments.extend(classic.said);
+                self.assignments.extend(classic.assignments);
                 self.notes.extend(classic.notes);
             }
-            Err(wrong) => self.wrong(&source, wrong),
+            Err(error) => self.add_syntax_error(&source, error),
         }
     }
 
     fn read(&mut self, path: &Path) {
-        let known = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-        let text = match self.way.contains(&known) {
+        let canonical = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let text = match self.include_stack.contains(&canonical) {
             true => Err(io::Error::other("it includes itself")),
             false => text_of(path),
         };
@@ -181,16 +182,16 @@ impl Said {
             }
         };
         self.files.push(path.to_owned());
-        self.way.push(known);
+        self.include_stack.push(canonical);
         let source = path.display().to_string();
         for statement in statements(&source, &text, &mut self.problems) {
             match statement {
                 Statement::Set(one) => self.assignments.push(one),
-                Statement::Include(what, place) => {
-                    let folder = path.parent().unwrap_or(Path::new(""));
-                    let found = matching(&folder.join(&what));
+                Statement::Include(pattern, place) => {
+                    let directory = path.parent().unwrap_or(Path::new(""));
+                    let found = expand_glob(&directory.join(&pattern));
                     if found.is_empty() {
-                        let key = format!("include {what}");
+                        let key = format!("include {pattern}");
                         let why = "there is no such file";
                         self.notes.push(Note { place, key, why });
                     }
@@ -200,12 +201,12 @@ impl Said {
                 }
             }
         }
-        self.way.pop();
+        self.include_stack.pop();
     }
 }
 
-/// The files that a path stands for, in order; `*` in a name stands for any signs.
-fn matching(path: &Path) -> Vec<PathBuf> {
+/// Returns the files that match a path, in sorted order. `*` in a name matches any characters.
+fn expand_glob(path: &Path) -> Vec<PathBuf> {
     let mut found = vec![PathBuf::new()];
     for part in path.components() {
         let name = match part {
@@ -219,33 +220,33 @@ fn matching(path: &Path) -> Vec<PathBuf> {
             found.iter_mut().for_each(|path| path.push(&*name));
             continue;
         }
-        let below = |folder: &PathBuf| {
-            let here: &Path = match folder.as_os_str().is_empty() {
+        let matches_in = |directory: &PathBuf| {
+            let here: &Path = match directory.as_os_str().is_empty() {
                 true => Path::new("."),
-                false => folder,
+                false => directory,
             };
             let entries = fs::read_dir(here).into_iter().flatten().flatten();
             let names = entries.map(|entry| entry.file_name());
             let mut names: Vec<_> = names
-                .filter(|entry| fits(&name, &entry.to_string_lossy()))
+                .filter(|entry| glob_matches(&name, &entry.to_string_lossy()))
                 .collect();
             names.sort();
-            let paths = names.iter().map(|entry| folder.join(entry));
+            let paths = names.iter().map(|entry| directory.join(entry));
             paths.collect::<Vec<_>>()
         };
-        found = found.iter().flat_map(below).collect();
+        found = found.iter().flat_map(matches_in).collect();
     }
     found.retain(|path| path.is_file());
     found
 }
 
-fn fits(pattern: &str, name: &str) -> bool {
+fn glob_matches(pattern: &str, name: &str) -> bool {
     let mut parts: Vec<&str> = pattern.split('*').collect();
     let last = parts.pop().unwrap_or_default();
     let Some((first, between)) = parts.split_first() else {
         return last == name;
     };
-    // What a file manager hides is not meant.
+    // As in a shell, a leading `*` does not match hidden files.
     if first.is_empty() && name.starts_with('.') {
         return false;
     }
@@ -261,7 +262,7 @@ fn fits(pattern: &str, name: &str) -> bool {
     rest.ends_with(last)
 }
 
-/// Files by their form, each in order.
+/// The files to read, grouped by format and in order.
 #[derive(Default)]
 struct Files {
     lines: Vec<PathBuf>,
@@ -269,17 +270,17 @@ struct Files {
 }
 
 impl Files {
-    /// The main file: by its name, or by its name without the ending; then there may be one of each form, of which the
-    /// older wins, as in RabbitMQ.
-    fn main(&mut self, path: &Path) -> bool {
+    /// Adds the main file, and returns whether it exists. If `path` has no extension, both `.conf` and `.config` may exist. The latter then
+    /// overrides the former, as in RabbitMQ.
+    fn add_main_file(&mut self, path: &Path) -> bool {
         if path.exists() && !path.is_dir() {
-            match is_in_terms(path) {
+            match is_erlang_terms_file(path) {
                 true => self.terms.push(path.to_owned()),
                 false => self.lines.push(path.to_owned()),
             }
             return true;
         }
-        let with = |ending| PathBuf::from(format!("{}.{ending}", path.display()));
+        let with = |extension| PathBuf::from(format!("{}.{extension}", path.display()));
         let (lines, terms) = (with("conf"), with("config"));
         self.lines.extend(Some(lines).filter(|path| path.is_file()));
         self.terms.extend(Some(terms).filter(|path| path.is_file()));
@@ -287,11 +288,11 @@ impl Files {
     }
 }
 
-fn is_in_terms(path: &Path) -> bool {
-    match path.extension().and_then(|ending| ending.to_str()) {
+fn is_erlang_terms_file(path: &Path) -> bool {
+    match path.extension().and_then(|extension| extension.to_str()) {
         Some("conf") => false,
         Some("config") => true,
-        // A pipe can be read once only.
+        // Inspect only regular files, because a FIFO can be read only once.
         _ => {
             path.is_file()
                 && text_of(path).is_ok_and(|text| {
@@ -303,9 +304,9 @@ fn is_in_terms(path: &Path) -> bool {
     }
 }
 
-fn folder_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
+fn conf_files_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if path.extension().is_some_and(|e| e == "conf") {
             files.push(path);
@@ -320,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_star_stands_for_any_signs_but_a_dot_in_front() {
+    fn star_matches_anything_except_a_leading_dot() {
         for (pattern, name, want) in [
             ("a.conf", "a.conf", true),
             ("*.conf", "a.conf", true),
@@ -330,7 +331,7 @@ mod tests {
             ("1*-x*.conf", "10-y.conf", false),
             ("*", "x", true),
         ] {
-            assert_eq!(fits(pattern, name), want, "{pattern} {name}");
+            assert_eq!(glob_matches(pattern, name), want, "{pattern} {name}");
         }
     }
 }

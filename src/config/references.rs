@@ -1,29 +1,32 @@
-//! What `$(…)` in values stands for: `$(<file)` for a file's content, `$(NAME)` for another key's value or, where there is no
-//! such key, for an environment variable.
+//! Expands `$(…)` in values. `$(<file)` is a file's content. `$(NAME)` is another key's value or, if there is no such key, an environment
+//! variable.
 //!
-//! What a file or the environment holds is taken as it is, whatever signs are in it.
+//! Text from a file or the environment is not expanded further.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::environment::Env;
-use super::file::{Assignment, ConfigError, Place};
+use super::file::{Assignment, ConfigError, ConfigLocation};
 use leveret_base::text;
 
-const OPENS: &str = "$(";
+const REFERENCE_START: &str = "$(";
 
-/// Puts in what references stand for. Assignments whose references lead nowhere are taken out and reported.
-pub fn resolve(said: &mut Vec<Assignment>, env: &Env<'_>, problems: &mut Vec<ConfigError>) {
-    if !said.iter().any(|one| one.value.contains(OPENS)) {
+/// Expands all references. An assignment with an unresolvable reference is removed and reported.
+pub fn resolve(assignments: &mut Vec<Assignment>, env: &Env<'_>, problems: &mut Vec<ConfigError>) {
+    if !assignments
+        .iter()
+        .any(|one| one.value.contains(REFERENCE_START))
+    {
         return;
     }
-    let values: BTreeMap<String, (String, Place)> = said
+    let values: BTreeMap<String, (String, ConfigLocation)> = assignments
         .iter()
         .map(|one| (one.key.clone(), (one.value.clone(), one.place.clone())))
         .collect();
-    said.retain_mut(|one| {
-        let mut way = vec![one.key.clone()];
-        match resolved(&one.value, &one.place, &values, env, &mut way) {
+    assignments.retain_mut(|one| {
+        let mut chain = vec![one.key.clone()];
+        match expand(&one.value, &one.place, &values, env, &mut chain) {
             Ok(value) => {
                 one.value = value;
                 true
@@ -37,34 +40,34 @@ pub fn resolve(said: &mut Vec<Assignment>, env: &Env<'_>, problems: &mut Vec<Con
     });
 }
 
-/// `way` holds the keys that led here.
-fn resolved(
+/// Expands one value. `chain` holds the keys being expanded, to detect cycles.
+fn expand(
     value: &str,
-    place: &Place,
-    values: &BTreeMap<String, (String, Place)>,
+    place: &ConfigLocation,
+    values: &BTreeMap<String, (String, ConfigLocation)>,
     env: &Env<'_>,
-    way: &mut Vec<String>,
+    chain: &mut Vec<String>,
 ) -> Result<String, String> {
     let inner = value.strip_prefix("$(<").and_then(|v| v.strip_suffix(')'));
     if let Some(file) = inner.filter(|file| !file.is_empty()) {
-        return content(file.trim(), place);
+        return read_referenced_file(file.trim(), place);
     }
     let (mut out, mut rest) = (String::with_capacity(value.len()), value);
-    while let Some((before, after)) = rest.split_once(OPENS) {
-        // One that is not closed stands for itself.
+    while let Some((before, after)) = rest.split_once(REFERENCE_START) {
+        // An unclosed `$(` is literal text.
         let Some((name, after)) = after.split_once(')') else {
             break;
         };
         out.push_str(before);
         let name = name.trim();
-        if way.iter().any(|other| other == name) {
+        if chain.iter().any(|other| other == name) {
             return Err(format!("`$({name})` refers to itself"));
         }
         match (values.get(name), env(name)) {
             (Some((value, place)), _) => {
-                way.push(name.to_owned());
-                out.push_str(&resolved(value, place, values, env, way)?);
-                way.pop();
+                chain.push(name.to_owned());
+                out.push_str(&expand(value, place, values, env, chain)?);
+                chain.pop();
             }
             (None, Some(value)) => out.push_str(&value),
             (None, None) => {
@@ -79,12 +82,12 @@ fn resolved(
     Ok(out)
 }
 
-/// A file's text without the end of its last line. Its name is relative to the folder of the file that names it.
-fn content(file: &str, place: &Place) -> Result<String, String> {
-    let folder = Path::new(&*place.source).parent();
-    let path = folder.unwrap_or(Path::new("")).join(file);
+/// Reads a file and strips its final newline. The path is relative to the directory of the file that refers to it.
+fn read_referenced_file(file: &str, place: &ConfigLocation) -> Result<String, String> {
+    let directory = Path::new(&*place.source).parent();
+    let path = directory.unwrap_or(Path::new("")).join(file);
     let bytes = std::fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-    let text = text::decode(&bytes).map_err(|foreign| format!("{}: {foreign}", path.display()))?;
+    let text = text::decode(&bytes).map_err(|error| format!("{}: {error}", path.display()))?;
     let text = text.strip_suffix('\n').unwrap_or(&text);
     Ok(text.strip_suffix('\r').unwrap_or(text).to_owned())
 }
@@ -94,11 +97,11 @@ mod tests {
     use super::*;
 
     fn load(lines: &[(&str, &str)], source: &str) -> Result<Vec<String>, String> {
-        let place = |line| Place {
+        let place = |line| ConfigLocation {
             source: source.into(),
             line,
         };
-        let mut said = lines
+        let mut assignments = lines
             .iter()
             .enumerate()
             .map(|(at, (key, value))| Assignment {
@@ -113,10 +116,10 @@ mod tests {
             _ => None,
         };
         let mut problems = Vec::new();
-        resolve(&mut said, &env, &mut problems);
+        resolve(&mut assignments, &env, &mut problems);
         match problems.first() {
             Some(problem) => Err(problem.to_string()),
-            None => Ok(said.into_iter().map(|one| one.value).collect()),
+            None => Ok(assignments.into_iter().map(|one| one.value).collect()),
         }
     }
 
@@ -147,16 +150,16 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_named_from_the_folder_of_the_configuration() {
-        let folder = tempfile::tempdir().unwrap();
-        let source = folder.path().join("x.conf").display().to_string();
+    fn file_reference_is_relative_to_the_configuration_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let source = directory.path().join("x.conf").display().to_string();
         for (written, read) in [
             (&b"s3cret\n"[..], "s3cret"),
             (b"a $(b) #\r\n", "a $(b) #"),
             (b"two\n lines\n\n", "two\n lines\n"),
             (b"\xff\xfeg\0\xfc\0", "gü"),
         ] {
-            std::fs::write(folder.path().join("pass"), written).unwrap();
+            std::fs::write(directory.path().join("pass"), written).unwrap();
             assert_eq!(load(&[("a", "$(<pass)")], &source).unwrap(), [read]);
         }
         assert_eq!(load(&[("a", "x $(<")], &source).unwrap(), ["x $(<"]);

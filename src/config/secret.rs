@@ -1,8 +1,9 @@
-//! Encrypted values, as RabbitMQ's tools make and read them (`credentials_obfuscation_pbe.erl`).
+//! Encrypted configuration values, compatible with RabbitMQ's tools (`credentials_obfuscation_pbe.erl`).
 //!
-//! Shape: base64 of salt (16 bytes), initial vector (16), and the value as an Erlang term, encrypted by AES in CBC with
-//! PKCS #7's padding. The key is the passphrase's, by PBKDF2. Limits: terms are strings, binaries, atoms and small integers;
-//! keys of 128 and 256 bits; hashes SHA-256 and SHA-512.
+//! A value is the base64 of a 16-byte salt, a 16-byte IV, and an Erlang term encrypted with AES-CBC and PKCS #7 padding. The key is derived
+//! from the passphrase with PBKDF2.
+//!
+//! Supported are strings, binaries, atoms and 32-bit integers, 128-bit and 256-bit keys, and SHA-256 and SHA-512.
 
 use aes::cipher::block_padding::Pkcs7;
 use aes::cipher::{BlockDecryptMut, BlockEncryptMut, KeyIvInit};
@@ -12,9 +13,9 @@ use base64::engine::general_purpose::STANDARD;
 use sha2::{Sha256, Sha512};
 
 const SALT_BYTES: usize = 16;
-const VECTOR_BYTES: usize = 16;
+const IV_BYTES: usize = 16;
 const KEY_BYTES_MAX: usize = 32;
-/// Versions and tags of Erlang's external term format.
+/// The version byte and tags of Erlang's external term format.
 const VERSION: u8 = 131;
 const SMALL_INTEGER: u8 = 97;
 const INTEGER: u8 = 98;
@@ -24,34 +25,34 @@ const ATOM: u8 = 100;
 const STRING: u8 = 107;
 const BINARY: u8 = 109;
 
-/// What is encrypted.
+/// An Erlang term that can be encrypted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Term {
+pub enum SecretTerm {
     /// `<<"…">>`
     Binary(Vec<u8>),
     /// `"…"`
     Text(Vec<u8>),
     /// A bare word.
     Atom(String),
-    /// A number of 32 bits.
+    /// A 32-bit integer.
     Integer(i32),
 }
 
-/// How the key is made of the passphrase.
+/// A passphrase and the parameters that derive a key from it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Passphrase {
     /// The passphrase; never shown.
     pub text: String,
-    /// Rounds, from 1.
+    /// The number of PBKDF2 iterations, at least 1.
     pub iterations: u32,
-    /// SHA-512 in place of SHA-256.
+    /// Use SHA-512 instead of SHA-256.
     pub sha512: bool,
-    /// A key of 256 bits in place of 128.
+    /// Use a 256-bit key instead of a 128-bit key.
     pub long: bool,
 }
 
 impl Passphrase {
-    /// As RabbitMQ's tools use it when they are told no more: found from what those of 4.0.5 wrote.
+    /// Uses the default parameters of RabbitMQ's tools, as observed in the output of 4.0.5.
     #[must_use]
     pub fn new(text: &str) -> Self {
         Self {
@@ -76,53 +77,53 @@ impl Passphrase {
         key
     }
 
-    fn sealed(&self, salt: &[u8], vector: &[u8], plain: &[u8]) -> Option<Vec<u8>> {
+    fn encrypt_bytes(&self, salt: &[u8], iv: &[u8], plain: &[u8]) -> Option<Vec<u8>> {
         let key = self.key(salt);
         Some(match self.long {
-            true => cbc::Encryptor::<Aes256>::new_from_slices(&key, vector)
+            true => cbc::Encryptor::<Aes256>::new_from_slices(&key, iv)
                 .ok()?
                 .encrypt_padded_vec_mut::<Pkcs7>(plain),
-            false => cbc::Encryptor::<Aes128>::new_from_slices(&key, vector)
+            false => cbc::Encryptor::<Aes128>::new_from_slices(&key, iv)
                 .ok()?
                 .encrypt_padded_vec_mut::<Pkcs7>(plain),
         })
     }
 
-    fn opened(&self, salt: &[u8], vector: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+    fn decrypt_bytes(&self, salt: &[u8], iv: &[u8], ciphertext: &[u8]) -> Option<Vec<u8>> {
         let key = self.key(salt);
-        let opened = match self.long {
-            true => cbc::Decryptor::<Aes256>::new_from_slices(&key, vector)
+        let decrypt_bytes = match self.long {
+            true => cbc::Decryptor::<Aes256>::new_from_slices(&key, iv)
                 .ok()?
-                .decrypt_padded_vec_mut::<Pkcs7>(sealed),
-            false => cbc::Decryptor::<Aes128>::new_from_slices(&key, vector)
+                .decrypt_padded_vec_mut::<Pkcs7>(ciphertext),
+            false => cbc::Decryptor::<Aes128>::new_from_slices(&key, iv)
                 .ok()?
-                .decrypt_padded_vec_mut::<Pkcs7>(sealed),
+                .decrypt_padded_vec_mut::<Pkcs7>(ciphertext),
         };
-        opened.ok()
+        decrypt_bytes.ok()
     }
 
-    /// Encrypts, with dice for salt and vector.
+    /// Encrypts a term. `random` supplies the salt and the IV.
     #[must_use]
-    pub fn encrypt(&self, term: &Term, dice: [u8; SALT_BYTES + VECTOR_BYTES]) -> String {
-        let (salt, vector) = dice.split_at(SALT_BYTES);
-        let mut out = dice.to_vec();
-        // Salt and vector are as long as they must be.
-        let sealed = self.sealed(salt, vector, &term.encoded());
-        out.extend(sealed.unwrap_or_default());
+    pub fn encrypt(&self, term: &SecretTerm, random: [u8; SALT_BYTES + IV_BYTES]) -> String {
+        let (salt, iv) = random.split_at(SALT_BYTES);
+        let mut out = random.to_vec();
+        // This cannot fail, because the salt and the IV have the required lengths.
+        let ciphertext = self.encrypt_bytes(salt, iv, &term.encode());
+        out.extend(ciphertext.unwrap_or_default());
         STANDARD.encode(out)
     }
 
-    /// Decrypts; `None` for another passphrase, or what is none of ours.
+    /// Decrypts a value. Returns `None` if the passphrase is wrong or the value is malformed.
     #[must_use]
-    pub fn decrypt(&self, text: &str) -> Option<Term> {
+    pub fn decrypt(&self, text: &str) -> Option<SecretTerm> {
         let bytes = STANDARD.decode(text.trim()).ok()?;
         let (salt, rest) = bytes.split_at_checked(SALT_BYTES)?;
-        let (vector, rest) = rest.split_at_checked(VECTOR_BYTES)?;
-        Term::decoded(&self.opened(salt, vector, rest)?)
+        let (iv, rest) = rest.split_at_checked(IV_BYTES)?;
+        SecretTerm::decode(&self.decrypt_bytes(salt, iv, rest)?)
     }
 }
 
-impl Term {
+impl SecretTerm {
     /// The value without its quotes.
     #[must_use]
     pub fn plain(&self) -> Option<String> {
@@ -133,11 +134,11 @@ impl Term {
         }
     }
 
-    fn encoded(&self) -> Vec<u8> {
+    fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
         let length = |bytes: &[u8]| u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes();
         match self {
-            // The short form of a string holds 65535 bytes at most; a binary says the same to who reads it here.
+            // An Erlang string holds at most 65535 bytes. Longer text is encoded as a binary, which Leveret treats the same.
             Self::Text(bytes) if u16::try_from(bytes.len()).is_ok() => {
                 out.push(STRING);
                 out.extend(&length(bytes)[2..]);
@@ -161,7 +162,7 @@ impl Term {
         out
     }
 
-    fn decoded(bytes: &[u8]) -> Option<Self> {
+    fn decode(bytes: &[u8]) -> Option<Self> {
         let (head, rest) = bytes.split_at_checked(2)?;
         let [VERSION, tag] = *head else { return None };
         let sized = |width: usize| -> Option<&[u8]> {
@@ -196,29 +197,29 @@ mod test {
     }
 
     #[test]
-    fn what_rabbitmqs_tools_encrypted_is_read() {
+    fn decrypts_values_from_rabbitmq_tools() {
         let hello = b"hello".to_vec();
         for (text, iterations, want) in [
             (
                 "DGRTWzyKa17fwzBxHbFaVh/5gbUh+jcnv5Nt2OM968hyOkir+0+2368RU7OiyDwJ",
                 1,
-                Term::Binary(hello.clone()),
+                SecretTerm::Binary(hello.clone()),
             ),
             (
                 "IZBUsqWoW3Hj+mxqiVdD3HjGxLiUqKC7oRvxledO5NBUAljujJ0SzaFFk9oQiLuX",
                 1,
-                Term::Atom("hello".to_owned()),
+                SecretTerm::Atom("hello".to_owned()),
             ),
             (
                 "VrFnxjpIrERIaa6XV/R7aXqDBEEStm3aXx56ahd6QK/A6T2HYJE224Ho7fodV+ru",
                 5,
-                Term::Text(hello),
+                SecretTerm::Text(hello),
             ),
-            // `encrypt_conf_value`, told nothing more; then with another cipher and another hash.
+            // From `encrypt_conf_value` with its defaults. The value after the loop uses another cipher and hash.
             (
                 "z3m3O+tBIl5/52vwBoCFKPhueaaFM3P1N9WC3fwiDpKjbYH4UgCMXAwctMYfz2+C",
                 1,
-                Term::Atom("hello".to_owned()),
+                SecretTerm::Atom("hello".to_owned()),
             ),
         ] {
             assert_eq!(passphrase(iterations).decrypt(text), Some(want));
@@ -231,26 +232,26 @@ mod test {
         };
         assert_eq!(
             strong.decrypt("++Z5g6DQTsGMOuQhaqtzCdShN+pjzmzQcaliL424w6d7InzObOWMlFkTtG2jKa4S"),
-            Some(Term::Binary(b"hello".to_vec()))
+            Some(SecretTerm::Binary(b"hello".to_vec()))
         );
     }
 
     #[test]
-    fn what_is_encrypted_here_is_read_here_and_nothing_else_is() {
+    fn encryption_round_trips_and_invalid_input_is_rejected() {
         for term in [
-            Term::Binary("ü".into()),
-            Term::Text(b"a b".to_vec()),
-            Term::Text(vec![b'x'; 70_000]),
-            Term::Atom("infinity".to_owned()),
-            Term::Integer(-7),
+            SecretTerm::Binary("ü".into()),
+            SecretTerm::Text(b"a b".to_vec()),
+            SecretTerm::Text(vec![b'x'; 70_000]),
+            SecretTerm::Atom("infinity".to_owned()),
+            SecretTerm::Integer(-7),
         ] {
             let text = passphrase(3).encrypt(&term, [7; 32]);
             let found = passphrase(3).decrypt(&text).unwrap();
             assert_eq!(found.plain(), term.plain());
-            for (sha512, long) in [(true, false), (false, true)] {
+            for (sha512, aes256) in [(true, false), (false, true)] {
                 let other = Passphrase {
                     sha512,
-                    long,
+                    long: aes256,
                     ..passphrase(3)
                 };
                 assert_eq!(other.decrypt(&text), None);

@@ -1,62 +1,62 @@
-//! The sources in their order: files, folder, environment, command line.
+//! Loads the configuration from its sources, in order: files, the `conf.d` directory, the environment, the command line.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use super::draft::Draft;
+use super::draft::ConfigDraft;
 use super::environment::{self, Env};
-use super::file::{Assignment, ConfigError, Place, Problems};
-use super::in_force::InForce;
+use super::file::{Assignment, ConfigError, ConfigErrors, ConfigLocation};
+use super::in_force::EffectiveConfig;
 use super::keys::Effect;
 use super::lookup::{find, mistyped_name, nearest};
-use super::read::Said;
+use super::read::FileSettings;
 use super::value::Expected;
 use super::{Config, LogLevel};
 
-/// Where the command line wants something served over HTTP.
+/// A command-line override for an HTTP listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Door {
-    /// Here.
+pub enum ListenerOverride {
+    /// Listen on this address.
     At(SocketAddr),
-    /// Nowhere, whatever the configuration says.
+    /// Disable the listener, regardless of the configuration.
     Off,
 }
 
-/// What the command line says, and the environment.
+/// The command-line options and the environment.
 pub struct Sources<'a> {
-    /// `--config`; must exist. Without it `RABBITMQ_CONFIG_FILE`, or what there is of `/etc/rabbitmq/rabbitmq.conf`, and
-    /// `.config`.
+    /// `--config`, which must exist. The default is `RABBITMQ_CONFIG_FILE`, or else `/etc/rabbitmq/rabbitmq.conf` and `rabbitmq.config` if
+    /// they exist.
     pub file: Option<PathBuf>,
     /// `--data-dir`.
     pub data_dir: Option<PathBuf>,
-    /// `--listen`; if any, the only listeners.
+    /// `--listen`. If not empty, it replaces the configured listeners.
     pub listen: Vec<SocketAddr>,
     /// `--management`.
-    pub management: Option<Door>,
+    pub management: Option<ListenerOverride>,
     /// `--prometheus`.
-    pub prometheus: Option<Door>,
+    pub prometheus: Option<ListenerOverride>,
     /// `--http`.
-    pub http: Option<Door>,
+    pub http: Option<ListenerOverride>,
     /// `--log-level`.
     pub log_level: Option<LogLevel>,
     /// Environment variables.
     pub env: &'a dyn Fn(&str) -> Option<String>,
 }
 
-/// A key that was accepted and has no effect, or not the full one.
+/// A key that was accepted, but has no effect or only a partial one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
-    /// Where.
-    pub place: Place,
-    /// Which key.
+    /// The location of the key.
+    pub place: ConfigLocation,
+    /// The key.
     pub key: String,
-    /// Why.
+    /// The reason.
     pub why: &'static str,
 }
 
-/// A configuration and what is to be said about it.
+/// A loaded configuration, with its notes and warnings.
 #[derive(Clone, Debug)]
 pub struct Loaded {
     /// The configuration.
@@ -67,48 +67,48 @@ pub struct Loaded {
     pub warnings: Vec<String>,
     /// Files read, in order.
     pub files: Vec<PathBuf>,
-    /// What all sources say, key by key.
-    pub in_force: InForce,
+    /// The effective value and source of each key.
+    pub in_force: EffectiveConfig,
 }
 
-/// Reads and checks all sources.
+/// Reads and validates all sources.
 ///
 /// # Errors
-/// Everything that is wrong, at once.
-pub fn load(sources: &Sources<'_>) -> Result<Loaded, Problems> {
+/// Returns all errors together.
+pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
     let mut problems = Vec::new();
     let mut notes = Vec::new();
-    let named = environment::env_file(sources.env, &mut problems);
-    let env = |name: &str| (sources.env)(name).or_else(|| named.get(name).cloned());
+    let env_file_vars = environment::read_env_file(sources.env, &mut problems);
+    let env = |name: &str| (sources.env)(name).or_else(|| env_file_vars.get(name).cloned());
     let env: &Env<'_> = &env;
-    let mut draft = Draft::new(env("RABBITMQ_NODENAME").unwrap_or_else(|| node_name(env)));
-    let mut said = Said::all(sources, env);
-    problems.append(&mut said.problems);
-    notes.append(&mut said.notes);
-    let files = said.files;
-    draft.cluster.cookie = said.cookie;
-    let said = latest(said.assignments);
-    let in_force = InForce::new(&said, env, sources);
-    let warnings = said.iter().flat_map(warnings).collect();
-    // What values are decrypted with may stand behind them.
-    let (decoder, said) = said
+    let mut draft = ConfigDraft::new(env("RABBITMQ_NODENAME").unwrap_or_else(|| node_name(env)));
+    let mut settings = FileSettings::all(sources, env);
+    problems.append(&mut settings.problems);
+    notes.append(&mut settings.notes);
+    let files = settings.files;
+    draft.cluster.cookie = settings.cookie;
+    let settings = keep_last_per_key(settings.assignments);
+    let in_force = EffectiveConfig::new(&settings, env, sources);
+    let warnings = settings.iter().flat_map(warnings).collect();
+    // Apply the decoder keys first, because they may follow the values that they decrypt.
+    let (decoder, settings) = settings
         .into_iter()
         .partition(|one: &Assignment| one.key.starts_with("config_entry_decoder."));
     assign(&mut draft, decoder, &mut notes, &mut problems);
-    assign(&mut draft, said, &mut notes, &mut problems);
+    assign(&mut draft, settings, &mut notes, &mut problems);
     environment::apply(&mut draft, env, &mut notes, &mut problems);
     if !problems.is_empty() {
-        return Err(Problems(problems));
+        return Err(ConfigErrors(problems));
     }
     let mut config = match draft.finish() {
         Ok(config) => config,
         Err((key, expected)) => {
-            let place = Place {
+            let place = ConfigLocation {
                 source: "configuration".into(),
                 line: 0,
             };
             let key = key.to_owned();
-            return Err(Problems(vec![ConfigError::BadValue {
+            return Err(ConfigErrors(vec![ConfigError::BadValue {
                 place,
                 key,
                 expected,
@@ -121,14 +121,14 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, Problems> {
     if !sources.listen.is_empty() {
         config.listeners.clone_from(&sources.listen);
     }
-    for (door, doors) in [
+    for (listener_override, addresses) in [
         (sources.management, &mut config.management),
         (sources.prometheus, &mut config.prometheus),
         (sources.http, &mut config.http),
     ] {
-        match door {
-            Some(Door::At(address)) => doors[0] = Some(address),
-            Some(Door::Off) => *doors = [None, None],
+        match listener_override {
+            Some(ListenerOverride::At(address)) => addresses[0] = Some(address),
+            Some(ListenerOverride::Off) => *addresses = [None, None],
             None => {}
         }
     }
@@ -178,17 +178,17 @@ fn warnings(Assignment { key, value, place }: &Assignment) -> Vec<String> {
 }
 
 /// Keeps the last of several lines with the same key.
-fn latest(mut said: Vec<Assignment>) -> Vec<Assignment> {
+fn keep_last_per_key(mut assignments: Vec<Assignment>) -> Vec<Assignment> {
     let mut seen = BTreeSet::new();
-    said.reverse();
-    said.retain(|one| seen.insert(one.key.clone()));
-    said.reverse();
-    said
+    assignments.reverse();
+    assignments.retain(|one| seen.insert(one.key.clone()));
+    assignments.reverse();
+    assignments
 }
 
-/// Puts assignments into the draft.
+/// Applies assignments to the draft.
 fn assign(
-    draft: &mut Draft,
+    draft: &mut ConfigDraft,
     found: Vec<Assignment>,
     notes: &mut Vec<Note>,
     problems: &mut Vec<ConfigError>,
@@ -203,7 +203,7 @@ fn assign(
             });
             continue;
         };
-        let value = match decrypted(draft, value) {
+        let value = match decrypt_value(draft, value) {
             Ok(value) => value,
             Err(expected) => {
                 problems.push(ConfigError::BadValue {
@@ -235,8 +235,8 @@ fn assign(
     }
 }
 
-/// A value as it is meant; an encrypted one is `encrypted:` and base64.
-fn decrypted(draft: &Draft, value: String) -> Result<String, Expected> {
+/// Decrypts a value of the form `encrypted:` followed by base64. Other values are returned unchanged.
+fn decrypt_value(draft: &ConfigDraft, value: String) -> Result<String, Expected> {
     let Some(text) = value.strip_prefix("encrypted:") else {
         return Ok(value);
     };

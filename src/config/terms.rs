@@ -1,10 +1,10 @@
-//! Erlang terms as people write them in `rabbitmq.config`, `advanced.config` and `enabled_plugins`.
+//! A parser for the Erlang terms in `rabbitmq.config`, `advanced.config` and `enabled_plugins`.
 //!
-//! Atoms, strings, binaries, numbers, lists, tuples and maps; a term ends with a dot. Nothing is evaluated.
+//! It supports atoms, strings, binaries, numbers, lists, tuples and maps. A term ends with a dot. Nothing is evaluated.
 
 /// One term.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Term {
+pub enum ErlangTerm {
     /// `word` or `'a word'`
     Atom(String),
     /// `"text"` or `<<"text">>`
@@ -12,44 +12,44 @@ pub enum Term {
     /// A number as it was written, without its underscores.
     Number(String),
     /// `[a, b]`, and the pairs of a map.
-    List(Vec<Term>),
+    List(Vec<ErlangTerm>),
     /// `{a, b}`, and the line it begins on.
-    Tuple(Vec<Term>, usize),
+    Tuple(Vec<ErlangTerm>, usize),
 }
 
-/// What is wrong, and on which line.
-pub type Wrong = (usize, String);
+/// A syntax error: the line number and a description.
+pub type TermError = (usize, String);
 
-/// How deep lists and tuples may stand in each other.
+/// Maximum nesting depth of lists and tuples.
 const DEPTH_MAX: usize = 64;
 
-/// All terms of a text; the last may lack its dot.
+/// Parses all terms in a text. The last one may omit its dot.
 ///
 /// # Errors
-/// The first thing that is no term.
-pub fn read(text: &str) -> Result<Vec<Term>, Wrong> {
-    let mut reader = Reader::new(text);
+/// Returns the first syntax error.
+pub fn read(text: &str) -> Result<Vec<ErlangTerm>, TermError> {
+    let mut reader = TermReader::new(text);
     let mut terms = Vec::new();
-    reader.blank();
+    reader.skip_whitespace();
     while !reader.rest.is_empty() {
         terms.push(reader.term(0)?);
-        reader.blank();
+        reader.skip_whitespace();
         if !reader.take(".") && !reader.rest.is_empty() {
-            return Err(reader.wrong("expected a dot after the term"));
+            return Err(reader.error("expected a dot after the term"));
         }
-        reader.blank();
+        reader.skip_whitespace();
     }
     Ok(terms)
 }
 
 /// Reads terms one after the other.
-pub struct Reader<'t> {
+pub struct TermReader<'t> {
     rest: &'t str,
     line: usize,
 }
 
-impl<'t> Reader<'t> {
-    /// At the beginning of a text.
+impl<'t> TermReader<'t> {
+    /// Creates a reader at the start of `text`.
     #[must_use]
     pub fn new(text: &'t str) -> Self {
         Self {
@@ -58,16 +58,16 @@ impl<'t> Reader<'t> {
         }
     }
 
-    fn wrong(&self, why: &str) -> Wrong {
-        (self.line, why.to_owned())
+    fn error(&self, reason: &str) -> TermError {
+        (self.line, reason.to_owned())
     }
 
     fn next(&mut self) -> Option<char> {
-        let mut signs = self.rest.chars();
-        let sign = signs.next()?;
-        self.rest = signs.as_str();
-        self.line += usize::from(sign == '\n');
-        Some(sign)
+        let mut chars = self.rest.chars();
+        let ch = chars.next()?;
+        self.rest = chars.as_str();
+        self.line += usize::from(ch == '\n');
+        Some(ch)
     }
 
     fn take(&mut self, word: &str) -> bool {
@@ -76,8 +76,8 @@ impl<'t> Reader<'t> {
         after.is_some()
     }
 
-    /// Passes over blanks and comments.
-    fn blank(&mut self) {
+    /// Skips whitespace and comments.
+    fn skip_whitespace(&mut self) {
         while self
             .rest
             .starts_with(|c: char| c.is_whitespace() || c == '%')
@@ -89,7 +89,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// What stands before the next blank; empty at the end.
+    /// Returns the next whitespace-delimited word, or an empty string at the end.
     pub fn argument(&mut self) -> &'t str {
         self.rest = self.rest.trim_start();
         let end = self.rest.find(char::is_whitespace);
@@ -106,89 +106,89 @@ impl<'t> Reader<'t> {
         word
     }
 
-    /// The next term; `depth` stand around it.
+    /// Parses the next term, which is nested `depth` levels deep.
     ///
     /// # Errors
-    /// There is none.
-    pub fn term(&mut self, depth: usize) -> Result<Term, Wrong> {
-        self.blank();
+    /// The text does not continue with a valid term.
+    pub fn term(&mut self, depth: usize) -> Result<ErlangTerm, TermError> {
+        self.skip_whitespace();
         if depth > DEPTH_MAX {
-            return Err(self.wrong("terms are nested too deeply"));
+            return Err(self.error("terms are nested too deeply"));
         }
         let line = self.line;
         if self.take("<<") {
             return self.binary();
         }
         if self.take("#{") {
-            return Ok(Term::List(self.members('}', depth)?));
+            return Ok(ErlangTerm::List(self.members('}', depth)?));
         }
-        let sign = self.rest.chars().next();
-        match sign {
+        let ch = self.rest.chars().next();
+        match ch {
             Some('[') => {
                 self.next();
-                Ok(Term::List(self.members(']', depth)?))
+                Ok(ErlangTerm::List(self.members(']', depth)?))
             }
             Some('{') => {
                 self.next();
-                Ok(Term::Tuple(self.members('}', depth)?, line))
+                Ok(ErlangTerm::Tuple(self.members('}', depth)?, line))
             }
             Some('"') => {
                 let mut text = String::new();
                 while self.take("\"") {
                     text.push_str(&self.quoted('"')?);
-                    self.blank();
+                    self.skip_whitespace();
                 }
-                Ok(Term::Text(text))
+                Ok(ErlangTerm::Text(text))
             }
             Some('\'') => {
                 self.next();
-                self.quoted('\'').map(Term::Atom)
+                self.quoted('\'').map(ErlangTerm::Atom)
             }
             Some('$') => {
                 self.next();
                 let code = self.next().map(|letter| u32::from(letter).to_string());
-                code.map(Term::Number)
-                    .ok_or_else(|| self.wrong("expected a letter after `$`"))
+                code.map(ErlangTerm::Number)
+                    .ok_or_else(|| self.error("expected a letter after `$`"))
             }
             Some(c) if c.is_ascii_digit() || c == '-' || c == '+' => self.number(),
-            Some(c) if c.is_lowercase() => Ok(Term::Atom(self.word().to_owned())),
-            Some(_) => Err(self.wrong("expected an Erlang term")),
-            None => Err(self.wrong("a term is cut off")),
+            Some(c) if c.is_lowercase() => Ok(ErlangTerm::Atom(self.word().to_owned())),
+            Some(_) => Err(self.error("expected an Erlang term")),
+            None => Err(self.error("a term is cut off")),
         }
     }
 
-    fn members(&mut self, end: char, depth: usize) -> Result<Vec<Term>, Wrong> {
+    fn members(&mut self, end: char, depth: usize) -> Result<Vec<ErlangTerm>, TermError> {
         let mut members = Vec::new();
         loop {
-            self.blank();
+            self.skip_whitespace();
             if self.rest.starts_with(end) {
                 self.next();
                 return Ok(members);
             }
             let (line, term) = (self.line, self.term(depth + 1)?);
-            self.blank();
+            self.skip_whitespace();
             members.push(match self.take("=>") || self.take(":=") {
-                true => Term::Tuple(vec![term, self.term(depth + 1)?], line),
+                true => ErlangTerm::Tuple(vec![term, self.term(depth + 1)?], line),
                 false => term,
             });
-            self.blank();
+            self.skip_whitespace();
             let more = self.take(",");
-            self.blank();
+            self.skip_whitespace();
             match (more, self.rest.starts_with(end)) {
                 (true, false) | (false, true) => {}
-                (true, true) => return Err(self.wrong("expected a term after the comma")),
-                (false, false) => return Err(self.wrong(&format!("expected `,` or `{end}`"))),
+                (true, true) => return Err(self.error("expected a term after the comma")),
+                (false, false) => return Err(self.error(&format!("expected `,` or `{end}`"))),
             }
         }
     }
 
-    fn number(&mut self) -> Result<Term, Wrong> {
+    fn number(&mut self) -> Result<ErlangTerm, TermError> {
         let minus = self.take("-");
         let mut text = if minus { "-" } else { "" }.to_owned();
         self.take("+");
-        let whole = self.word().replace('_', "");
-        let Some((base, digits)) = whole.split_once('#') else {
-            text.push_str(&whole);
+        let integer_part = self.word().replace('_', "");
+        let Some((base, digits)) = integer_part.split_once('#') else {
+            text.push_str(&integer_part);
             let mut after = self.rest.chars();
             // A dot that no digit follows ends the term.
             if after.next() == Some('.') && after.next().is_some_and(|c| c.is_ascii_digit()) {
@@ -201,18 +201,18 @@ impl<'t> Reader<'t> {
                 }
             }
             return match text.parse::<f64>() {
-                Ok(_) => Ok(Term::Number(text)),
-                Err(_) => Err(self.wrong("expected a number")),
+                Ok(_) => Ok(ErlangTerm::Number(text)),
+                Err(_) => Err(self.error("expected a number")),
             };
         };
         let base = base.parse().ok().filter(|base| (2..=36).contains(base));
         let number = base.and_then(|base| i64::from_str_radix(digits, base).ok());
-        let number = number.ok_or_else(|| self.wrong("expected a number"))?;
-        Ok(Term::Number(format!("{text}{number}")))
+        let number = number.ok_or_else(|| self.error("expected a number"))?;
+        Ok(ErlangTerm::Number(format!("{text}{number}")))
     }
 
-    /// What stands before the closing mark.
-    fn quoted(&mut self, mark: char) -> Result<String, Wrong> {
+    /// Reads quoted text up to the closing `mark`.
+    fn quoted(&mut self, mark: char) -> Result<String, TermError> {
         let opened = self.line;
         let mut text = String::new();
         loop {
@@ -245,31 +245,31 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// Texts and bytes between `<<` and `>>`; how they are coded is passed over.
-    fn binary(&mut self) -> Result<Term, Wrong> {
+    /// Parses the strings and bytes between `<<` and `>>`. Type specifiers such as `/utf8` are ignored.
+    fn binary(&mut self) -> Result<ErlangTerm, TermError> {
         let mut bytes = Vec::new();
         loop {
-            self.blank();
+            self.skip_whitespace();
             if self.take(">>") {
                 let text = String::from_utf8(bytes);
                 return text
-                    .map(Term::Text)
-                    .map_err(|_| self.wrong("a binary is not valid text"));
+                    .map(ErlangTerm::Text)
+                    .map_err(|_| self.error("a binary is not valid text"));
             }
             match self.term(DEPTH_MAX)? {
-                Term::Text(text) => bytes.extend(text.into_bytes()),
-                Term::Number(number) => {
-                    let byte = number.parse().map_err(|_| self.wrong("expected a byte"));
+                ErlangTerm::Text(text) => bytes.extend(text.into_bytes()),
+                ErlangTerm::Number(number) => {
+                    let byte = number.parse().map_err(|_| self.error("expected a byte"));
                     bytes.push(byte?);
                 }
-                _ => return Err(self.wrong("expected a text between << and >>")),
+                _ => return Err(self.error("expected a text between << and >>")),
             }
             if self.take("/") {
                 self.word();
             }
-            self.blank();
+            self.skip_whitespace();
             if !self.take(",") && !self.rest.starts_with(">>") {
-                return Err(self.wrong("expected `,` or `>>`"));
+                return Err(self.error("expected `,` or `>>`"));
             }
         }
     }
@@ -279,16 +279,16 @@ impl<'t> Reader<'t> {
 mod tests {
     use super::*;
 
-    fn atom(name: &str) -> Term {
-        Term::Atom(name.to_owned())
+    fn atom(name: &str) -> ErlangTerm {
+        ErlangTerm::Atom(name.to_owned())
     }
 
-    fn text(text: &str) -> Term {
-        Term::Text(text.to_owned())
+    fn text(text: &str) -> ErlangTerm {
+        ErlangTerm::Text(text.to_owned())
     }
 
-    fn number(text: &str) -> Term {
-        Term::Number(text.to_owned())
+    fn number(text: &str) -> ErlangTerm {
+        ErlangTerm::Number(text.to_owned())
     }
 
     #[test]
@@ -310,17 +310,20 @@ mod tests {
             ("1.5e-3.", number("1.5e-3")),
             ("16#fF.", number("255")),
             ("$a.", number("97")),
-            ("[].", Term::List(vec![])),
+            ("[].", ErlangTerm::List(vec![])),
             (
                 "%% all\n[{a, [1,b]},\n {'c' ,<<\"d\">>} ] .\n%% end",
-                Term::List(vec![
-                    Term::Tuple(vec![atom("a"), Term::List(vec![number("1"), atom("b")])], 2),
-                    Term::Tuple(vec![atom("c"), text("d")], 3),
+                ErlangTerm::List(vec![
+                    ErlangTerm::Tuple(
+                        vec![atom("a"), ErlangTerm::List(vec![number("1"), atom("b")])],
+                        2,
+                    ),
+                    ErlangTerm::Tuple(vec![atom("c"), text("d")], 3),
                 ]),
             ),
             (
                 "#{a => 1}.",
-                Term::List(vec![Term::Tuple(vec![atom("a"), number("1")], 1)]),
+                ErlangTerm::List(vec![ErlangTerm::Tuple(vec![atom("a"), number("1")], 1)]),
             ),
         ] {
             assert_eq!(read(written), Ok(vec![want]), "{written}");
@@ -330,9 +333,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_term_is_told_with_its_line() {
+    fn syntax_error_is_reported_with_its_line() {
         let deep = "[".repeat(100);
-        for (written, line, why) in [
+        for (written, line, reason) in [
             ("[a\n b].", 2, "expected `,`"),
             ("[a,\n", 2, "cut off"),
             ("{a,\n}.", 2, "after the comma"),
@@ -345,7 +348,10 @@ mod tests {
             (&deep, 1, "nested too deeply"),
         ] {
             let (at, found) = read(written).unwrap_err();
-            assert!(at == line && found.contains(why), "{written}: {at} {found}");
+            assert!(
+                at == line && found.contains(reason),
+                "{written}: {at} {found}"
+            );
         }
     }
 }

@@ -1,10 +1,11 @@
-//! Values: numbers, sizes with units, switches, addresses. Each reader answers what it expected when it fails.
+//! Parsers for configuration values: numbers, sizes, durations, switches and addresses. On failure, each returns a description of the
+//! expected value.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use super::{Door, LogLevel, Threshold};
+use super::{ListenerOverride, LogLevel, Threshold};
 
-/// What a value should have been.
+/// A description of the expected value, for error messages.
 pub type Expected = String;
 
 /// `true`/`false`, also `on`/`off` and `yes`/`no`.
@@ -66,32 +67,32 @@ pub fn limit(value: &str) -> Result<Option<u32>, Expected> {
         .map_err(|e| format!("{e}, or infinity"))
 }
 
-/// Bytes, for keys where RabbitMQ reads a unit so: `kB`, `MB`, … and bare letters are powers of ten, `KiB`, `MiB`, … of two.
+/// Parses a size like most RabbitMQ keys: `kB`, `MB`, … and bare letters are powers of ten, and `KiB`, `MiB`, … are powers of two.
 ///
 /// # Errors
-/// Another form, or more than 64 bits.
+/// The value is malformed or exceeds 64 bits.
 pub fn bytes(value: &str) -> Result<u64, Expected> {
-    sized(value, [1_000, 1_000])
+    parse_size(value, [1_000, 1_000])
 }
 
-/// Bytes, for the few keys where every unit is a power of two in RabbitMQ.
+/// Parses a size for the few RabbitMQ keys in which every unit is a power of two.
 ///
 /// # Errors
 /// As [`bytes`].
 pub fn binary_bytes(value: &str) -> Result<u64, Expected> {
-    sized(value, [1_024, 1_024])
+    parse_size(value, [1_024, 1_024])
 }
 
-/// Bytes, for keys that take no unit in RabbitMQ, or are our own: as [`bytes`], but bare letters are powers of two.
+/// Parses a size for Leveret's own keys, and for RabbitMQ keys that take no unit there. Like [`bytes`], but bare letters are powers of two.
 ///
 /// # Errors
 /// As [`bytes`].
 pub fn own_bytes(value: &str) -> Result<u64, Expected> {
-    sized(value, [1_024, 1_000])
+    parse_size(value, [1_024, 1_000])
 }
 
-/// `bases` are those of a bare letter, and of one with `B`.
-fn sized(value: &str, bases: [u64; 2]) -> Result<u64, Expected> {
+/// `bases` holds the base for a bare letter (`M`), and for a letter followed by `B` (`MB`).
+fn parse_size(value: &str, bases: [u64; 2]) -> Result<u64, Expected> {
     let expected = || "a size such as 1048576, 512MiB, 2GB".to_owned();
     let digits = value
         .find(|c: char| !c.is_ascii_digit())
@@ -117,10 +118,10 @@ fn sized(value: &str, bases: [u64; 2]) -> Result<u64, Expected> {
     bytes.ok_or_else(expected)
 }
 
-/// What was read, if it is within a range.
+/// Checks that a parsed size is within a range.
 ///
 /// # Errors
-/// Those of the reading, or out of the range.
+/// Parsing failed, or the size is out of range.
 pub fn within(read: Result<u64, Expected>, min: u64, max: u64) -> Result<u64, Expected> {
     match read? {
         n if (min..=max).contains(&n) => Ok(n),
@@ -128,38 +129,40 @@ pub fn within(read: Result<u64, Expected>, min: u64, max: u64) -> Result<u64, Ex
     }
 }
 
-/// Milliseconds, from `min`: a number, or numbers with units from weeks to milliseconds (`1w2d3h4m5s6ms`), as in RabbitMQ.
+/// Parses a duration of at least `min` milliseconds. As in RabbitMQ, it is a number of milliseconds, or numbers with units
+/// (`1w2d3h4m5s6ms`).
 ///
 /// # Errors
-/// Another form, fewer than `min`, or more than 32 bits.
+/// The value is malformed, less than `min`, or exceeds 32 bits.
 pub fn duration_ms(value: &str, min: u64) -> Result<u64, Expected> {
-    let most = u64::from(u32::MAX);
-    let ms = leveret_base::text::parse_duration_ms(value).filter(|ms| (min..=most).contains(ms));
-    ms.ok_or_else(|| format!("a duration such as 90s, 1h30m or 500ms, of {min} to {most} ms"))
+    let max = u64::from(u32::MAX);
+    let ms = leveret_base::text::parse_duration_ms(value).filter(|ms| (min..=max).contains(ms));
+    ms.ok_or_else(|| format!("a duration such as 90s, 1h30m or 500ms, of {min} to {max} ms"))
 }
 
-/// A part of memory, more than 0 and at most `max`.
+/// Parses a fraction of memory, greater than 0 and at most `max`.
 ///
 /// # Errors
-/// Not a number, or out of the range.
+/// The value is not a number, or is out of range.
 pub fn part(value: &str, max: f64) -> Result<Threshold, Expected> {
     let read: Option<f64> = value.parse().ok();
-    let within = read.filter(|part| part.is_finite() && *part > 0.0 && *part <= max);
+    let within =
+        read.filter(|fraction| fraction.is_finite() && *fraction > 0.0 && *fraction <= max);
     within
         .map(Threshold::Relative)
         .ok_or_else(|| format!("a number greater than 0, at most {max}"))
 }
 
-/// A [`Threshold`] as the command line hands it on: `relative 0.4` (from 0 to `max`) or `absolute 1GB`.
+/// Parses a [`Threshold`] as sent by the CLI: `relative 0.4` (from 0 to `max`) or `absolute 1GB`.
 ///
 /// # Errors
-/// Another form.
+/// The value is malformed.
 pub fn threshold(value: &str, max: f64) -> Result<Threshold, Expected> {
     match value.split_once(' ') {
         Some(("absolute", size)) => bytes(size).map(Threshold::Absolute),
-        Some(("relative", part)) => {
-            let read: Option<f64> = part.parse().ok();
-            let within = read.filter(|part| (0.0..=max).contains(part));
+        Some(("relative", fraction)) => {
+            let read: Option<f64> = fraction.parse().ok();
+            let within = read.filter(|fraction| (0.0..=max).contains(fraction));
             let expected = || format!("a number from 0 to {max}");
             within.map(Threshold::Relative).ok_or_else(expected)
         }
@@ -167,10 +170,10 @@ pub fn threshold(value: &str, max: f64) -> Result<Threshold, Expected> {
     }
 }
 
-/// A port, `ip:port`, or `localhost:port`. A port alone listens on `ip`.
+/// Parses a port, `ip:port` or `localhost:port`. A port alone is combined with `ip`.
 ///
 /// # Errors
-/// Anything else, names included: which address a name means is not decided here.
+/// Any other value, including other host names, which are not resolved.
 pub fn address(value: &str, ip: IpAddr) -> Result<SocketAddr, Expected> {
     if let Ok(port) = value.parse::<u16>() {
         return Ok(SocketAddr::new(ip, port));
@@ -211,12 +214,12 @@ pub fn level(value: &str) -> Result<LogLevel, Expected> {
 ///
 /// # Errors
 /// Anything else.
-pub fn door(value: &str) -> Result<Door, Expected> {
+pub fn listener_override(value: &str) -> Result<ListenerOverride, Expected> {
     match value {
-        "off" => Ok(Door::Off),
+        "off" => Ok(ListenerOverride::Off),
         _ => value
             .parse()
-            .map(Door::At)
+            .map(ListenerOverride::At)
             .map_err(|_| "an address and a port such as 127.0.0.1:15672, or off".to_owned()),
     }
 }
@@ -240,7 +243,7 @@ mod tests {
     #[test]
     fn sizes_have_rabbitmqs_units() {
         let same = |n| Some([n, n, n]);
-        // As `bytes`, `binary_bytes` and `own_bytes` read it.
+        // The expected results of `bytes`, `binary_bytes` and `own_bytes`.
         let cases = [
             ("0", same(0)),
             ("1048576", same(1_048_576)),
@@ -318,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_memory_is_positive_and_bounded() {
+    fn memory_fraction_is_positive_and_bounded() {
         for bad in ["0", "-0.1", "1.01", "NaN", "inf", "x"] {
             assert!(part(bad, 1.0).is_err(), "{bad}");
         }

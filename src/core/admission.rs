@@ -1,6 +1,6 @@
 //! Decides whether the broker accepts a message from a publisher that has no AMQP connection.
 //!
-//! The management API, `leveret publish`, SQS, SNS, CMQ and topic subscriptions all publish through [`Direct::send`], which applies
+//! The management API, `leveret publish`, SQS, SNS, CMQ and topic subscriptions all publish through [`DirectClient::send`], which applies
 //! the checks below. The rules for a message are those of [`leveret_session::admission`], which AMQP sessions call as well. An AMQP
 //! connection stops reading its socket during an alarm or while an outbox is full. A request cannot be paused like that, so it is
 //! refused during an alarm and waits for outbox space until its deadline.
@@ -18,7 +18,7 @@ use leveret_session::SessionConfig;
 use leveret_session::admission::{self, Admitted};
 use leveret_topology::OPERATOR;
 
-use super::direct::Direct;
+use super::direct::DirectClient;
 
 /// Bytes of messages that may wait for stalled broker sets on one node. Further publishers are refused.
 const STALLED_BYTES_MAX: usize = OUTBOX_BYTES_MAX;
@@ -56,7 +56,7 @@ impl Drop for StalledBytes<'_> {
 }
 
 impl BackPressure {
-    /// Returns the time from which `set` counts as stalled unless it gets beyond the command `applied`.
+    /// Returns the time from which `set` counts as stalled, unless it applies a command after `applied`.
     fn stalls_at(&self, set: SetId, applied: u64, now: Instant) -> Instant {
         let mut sets = self.applied.lock();
         let seen = sets.entry(set).or_insert((applied, now));
@@ -73,7 +73,7 @@ impl BackPressure {
     }
 }
 
-impl Direct {
+impl DirectClient {
     /// Refuses publishers while any node has a memory or disk alarm.
     pub(super) fn check_alarms(&self, origin: MessageOrigin) -> Result<(), ProtocolError> {
         let alarm = self.0.node.alarm.borrow().reason();
@@ -135,7 +135,7 @@ impl Direct {
                     None => break,
                 },
             };
-            if timeout_at(until, outbox.room()).await.is_ok() {
+            if timeout_at(until, outbox.wait_for_room()).await.is_ok() {
                 return Ok(());
             }
         }

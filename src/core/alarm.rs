@@ -1,6 +1,7 @@
-//! Memory and disk alarms: while one is raised on any node of the cluster, connections that publish are not read, and are
-//! told so. Segments of the log go after snapshots, which come with what is published: so a node whose disk is short asks for
-//! them. Not here: how other nodes are asked for their alarms.
+//! Memory and disk alarms. While one is raised on any node of the cluster, publishing connections are blocked and notified.
+//!
+//! Log segments are deleted only after a snapshot, and snapshots are normally triggered by publishes. A node with a disk alarm therefore
+//! triggers them itself. Polling other nodes for their alarms is left to the caller of [`Alarms::set_remote`].
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 use leveret_cluster::Cluster;
 use leveret_runtime::Supervisor;
 
-/// Which resources are short.
+/// The resource alarms of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Alarm {
     /// Resident memory is above its watermark.
@@ -24,11 +25,11 @@ pub struct Alarm {
 }
 
 impl Alarm {
-    /// The names of what is short.
-    pub fn short(self) -> impl Iterator<Item = &'static str> {
+    /// Returns the names of the resources whose alarm is raised.
+    pub fn raised_names(self) -> impl Iterator<Item = &'static str> {
         let all = [(self.memory, "memory"), (self.disk, "disk")];
         all.into_iter()
-            .filter_map(|(short, name)| short.then_some(name))
+            .filter_map(|(raised_names, name)| raised_names.then_some(name))
     }
 
     fn changes(self, now: Self) -> [(&'static str, bool, bool); 2] {
@@ -38,7 +39,7 @@ impl Alarm {
         ]
     }
 
-    /// What connection.blocked says.
+    /// Returns the reason to send in `connection.blocked`.
     #[must_use]
     pub fn reason(self) -> Option<&'static str> {
         match (self.memory, self.disk) {
@@ -50,47 +51,47 @@ impl Alarm {
     }
 }
 
-/// This node's alarm, those of others by their names, and what they come to.
+/// This node's alarms, those of other nodes by name, and their combination.
 #[derive(Debug, Default)]
 pub struct Alarms {
     raised: Mutex<(Alarm, BTreeMap<String, Alarm>)>,
-    any: watch::Sender<Alarm>,
-    /// Whoever measures judges by the limits of that moment, one after the other.
+    combined: watch::Sender<Alarm>,
+    /// Serialises measurements, so that each uses the limits in effect at that moment.
     measuring: Mutex<()>,
 }
 
 impl Alarms {
-    /// What blocks publishers here: what is short on any node.
+    /// Subscribes to the combined alarms of all nodes, which block publishers here.
     #[must_use]
-    pub fn any(&self) -> watch::Receiver<Alarm> {
-        self.any.subscribe()
+    pub fn subscribe(&self) -> watch::Receiver<Alarm> {
+        self.combined.subscribe()
     }
 
-    /// What is short on this node.
+    /// Returns this node's alarms.
     #[must_use]
     pub fn own(&self) -> Alarm {
         self.raised.lock().0
     }
 
-    /// What is short on others, by name; only those with an alarm.
+    /// Returns the other nodes that have an alarm, by name.
     #[must_use]
     pub fn others(&self) -> BTreeMap<String, Alarm> {
         self.raised.lock().1.clone()
     }
 
-    /// Measures this node.
-    pub fn measure(&self, limits: &Limits) {
-        let _turn = self.measuring.lock();
+    /// Measures this node's resources and updates its alarms.
+    pub fn measure(&self, limits: &AlarmLimits) {
+        let _guard = self.measuring.lock();
         let usage = measure(&limits.data_dir);
-        let now = judge(usage, limits);
+        let now = alarm_for(usage, limits);
         let mut raised = self.raised.lock();
-        tell(raised.0, now, usage, limits);
+        log_alarm_changes(raised.0, now, usage, limits);
         raised.0 = now;
-        self.sum(&raised);
+        self.update_combined(&raised);
     }
 
-    /// What the others say; those that are not named have no alarm, or cannot be asked.
-    pub fn hear(&self, mut others: BTreeMap<String, Alarm>) {
+    /// Replaces the alarms of the other nodes. A node that is not listed has no alarm or is unreachable.
+    pub fn set_remote(&self, mut others: BTreeMap<String, Alarm>) {
         others.retain(|_, alarm| *alarm != Alarm::default());
         let mut raised = self.raised.lock();
         if raised.1 == others {
@@ -98,10 +99,11 @@ impl Alarms {
         }
         let known = others.keys().chain(raised.1.keys());
         for node in known.collect::<std::collections::BTreeSet<_>>() {
-            let of = |all: &BTreeMap<String, Alarm>| all.get(node).copied().unwrap_or_default();
-            for (resource, was, is) in of(&raised.1).changes(of(&others)) {
+            let alarm_in =
+                |all: &BTreeMap<String, Alarm>| all.get(node).copied().unwrap_or_default();
+            for (resource, was, is) in alarm_in(&raised.1).changes(alarm_in(&others)) {
                 if was != is {
-                    // A node that is lost has no alarm either.
+                    // An unreachable node's alarm is also cleared.
                     let state = match is {
                         true => "set on another node",
                         false => "cleared on another node, or that node gives no answer",
@@ -111,33 +113,33 @@ impl Alarms {
             }
         }
         raised.1 = others;
-        self.sum(&raised);
+        self.update_combined(&raised);
     }
 
-    fn sum(&self, (own, others): &(Alarm, BTreeMap<String, Alarm>)) {
+    fn update_combined(&self, (own, others): &(Alarm, BTreeMap<String, Alarm>)) {
         let all = others.values().fold(*own, |all, one| Alarm {
             memory: all.memory || one.memory,
             disk: all.disk || one.disk,
         });
-        self.any.send_if_modified(|any| {
-            let changed = *any != all;
-            *any = all;
+        self.combined.send_if_modified(|combined| {
+            let changed = *combined != all;
+            *combined = all;
             changed
         });
     }
 }
 
-/// When to raise an alarm. Clones share the figures, which may change while the node runs.
+/// The alarm thresholds. Clones share the values, which can change while the node runs.
 #[derive(Clone, Debug)]
-pub struct Limits {
+pub struct AlarmLimits {
     memory_bytes: Arc<AtomicU64>,
     disk_free_bytes: Arc<AtomicU64>,
-    /// The data folder.
+    /// The data directory.
     pub data_dir: PathBuf,
 }
 
-impl Limits {
-    /// Resident memory and free space on the data folder's disk, bytes.
+impl AlarmLimits {
+    /// Creates limits on resident memory and on the free space of the data directory's disk, in bytes.
     #[must_use]
     pub fn new(memory_bytes: u64, disk_free_bytes: u64, data_dir: PathBuf) -> Self {
         Self {
@@ -170,22 +172,22 @@ impl Limits {
     }
 }
 
-/// What was measured.
+/// Measured resource usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct ResourceUsage {
     /// Resident memory, bytes.
     pub memory_bytes: u64,
     /// Free disk space, bytes.
     pub disk_free_bytes: u64,
 }
 
-const MEASURE_EVERY: Duration = Duration::from_millis(1_000);
-/// Pause before a disk that stays short has its logs tidied again: each time costs a snapshot.
-const TIDY_AGAIN: Duration = Duration::from_secs(10);
+const MEASURE_INTERVAL: Duration = Duration::from_millis(1_000);
+/// The delay between compactions while the disk alarm lasts. Each costs a snapshot.
+const COMPACT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The alarms for a usage.
+/// Returns the alarms that `usage` raises.
 #[must_use]
-pub fn judge(usage: Usage, limits: &Limits) -> Alarm {
+pub fn alarm_for(usage: ResourceUsage, limits: &AlarmLimits) -> Alarm {
     Alarm {
         memory: usage.memory_bytes > limits.memory_bytes(),
         disk: usage.disk_free_bytes < limits.disk_free_bytes(),
@@ -193,25 +195,29 @@ pub fn judge(usage: Usage, limits: &Limits) -> Alarm {
 }
 
 /// Measures until the node stops.
-pub async fn watch(limits: Limits, alarms: Arc<Alarms>, supervisor: Supervisor) {
-    let mut every = tokio::time::interval(MEASURE_EVERY);
+pub async fn watch(limits: AlarmLimits, alarms: Arc<Alarms>, supervisor: Supervisor) {
+    let mut interval = tokio::time::interval(MEASURE_INTERVAL);
     loop {
         tokio::select! {
-            _ = every.tick() => {}
+            _ = interval.tick() => {}
             () = supervisor.stopping() => return,
         }
         alarms.measure(&limits);
     }
 }
 
-/// Frees what disk space it can while this node's disk is short, until the node stops.
-pub async fn make_room(cluster: Arc<Cluster>, alarms: Arc<Alarms>, supervisor: Supervisor) {
+/// Compacts the logs while this node has a disk alarm, until the node stops.
+pub async fn reclaim_disk_space(
+    cluster: Arc<Cluster>,
+    alarms: Arc<Alarms>,
+    supervisor: Supervisor,
+) {
     loop {
         let round = async {
-            let mut pause = MEASURE_EVERY;
+            let mut pause = MEASURE_INTERVAL;
             if alarms.own().disk {
-                cluster.make_room().await;
-                pause = TIDY_AGAIN;
+                cluster.reclaim_disk_space().await;
+                pause = COMPACT_INTERVAL;
             }
             tokio::time::sleep(pause).await;
         };
@@ -222,7 +228,7 @@ pub async fn make_room(cluster: Arc<Cluster>, alarms: Arc<Alarms>, supervisor: S
     }
 }
 
-fn tell(before: Alarm, now: Alarm, usage: Usage, limits: &Limits) {
+fn log_alarm_changes(before: Alarm, now: Alarm, usage: ResourceUsage, limits: &AlarmLimits) {
     let (memory, disk) = (usage.memory_bytes, usage.disk_free_bytes);
     if now.memory != before.memory {
         let state = if now.memory { "set" } else { "cleared" };
@@ -236,10 +242,10 @@ fn tell(before: Alarm, now: Alarm, usage: Usage, limits: &Limits) {
     }
 }
 
-/// Resident memory and free disk space. What cannot be read counts as plenty.
+/// Measures resident memory and free disk space. A value that cannot be read raises no alarm.
 #[must_use]
-pub fn measure(data_dir: &Path) -> Usage {
-    Usage {
+pub fn measure(data_dir: &Path) -> ResourceUsage {
+    ResourceUsage {
         memory_bytes: resident_bytes().unwrap_or(0),
         disk_free_bytes: fs4::available_space(data_dir).unwrap_or(u64::MAX),
     }
@@ -256,10 +262,10 @@ pub fn resident_bytes() -> Option<u64> {
     Some(kib * 1024)
 }
 
-/// Memory the process may have: the machine's, or its control group's if that is less.
+/// Returns the memory available to the process: the host's, or its cgroup's limit if that is lower.
 #[must_use]
 pub fn total_memory_bytes() -> u64 {
-    let machine = std::fs::read_to_string("/proc/meminfo")
+    let host = std::fs::read_to_string("/proc/meminfo")
         .ok()
         .and_then(|info| {
             let line = info
@@ -272,7 +278,7 @@ pub fn total_memory_bytes() -> u64 {
                 .ok()
                 .map(|kib| kib * 1024)
         });
-    let group = [
+    let cgroup = [
         "/sys/fs/cgroup/memory.max",
         "/sys/fs/cgroup/memory/memory.limit_in_bytes",
     ]
@@ -284,8 +290,8 @@ pub fn total_memory_bytes() -> u64 {
             .parse::<u64>()
             .ok()
     });
-    let machine = machine.unwrap_or(1 << 30);
-    group.map_or(machine, |group| group.min(machine))
+    let host = host.unwrap_or(1 << 30);
+    cgroup.map_or(host, |cgroup| cgroup.min(host))
 }
 
 #[cfg(test)]
@@ -293,8 +299,8 @@ mod test {
     use super::*;
 
     #[test]
-    fn an_alarm_names_what_is_short() {
-        let limits = Limits::new(100, 50, PathBuf::from("."));
+    fn alarm_reason_names_the_low_resource() {
+        let limits = AlarmLimits::new(100, 50, PathBuf::from("."));
         let rows = [
             (100, 50, None),
             (101, 50, Some("low on memory")),
@@ -302,33 +308,33 @@ mod test {
             (101, 49, Some("low on memory & disk")),
         ];
         for (memory_bytes, disk_free_bytes, reason) in rows {
-            let usage = Usage {
+            let usage = ResourceUsage {
                 memory_bytes,
                 disk_free_bytes,
             };
-            assert_eq!(judge(usage, &limits).reason(), reason, "{usage:?}");
+            assert_eq!(alarm_for(usage, &limits).reason(), reason, "{usage:?}");
         }
     }
 
     #[test]
-    fn what_is_short_on_another_node_blocks_here_until_it_says_otherwise_or_nothing() {
+    fn remote_alarm_blocks_until_cleared_or_no_longer_reported() {
         let alarms = Alarms::default();
-        let reason = || alarms.any().borrow().reason();
+        let reason = || alarms.subscribe().borrow().reason();
         let disk = Alarm {
             memory: false,
             disk: true,
         };
-        alarms.hear(BTreeMap::from([
+        alarms.set_remote(BTreeMap::from([
             ("a".to_owned(), disk),
             ("b".to_owned(), Alarm::default()),
         ]));
         assert_eq!(reason(), Some("low on disk"));
         assert_eq!(alarms.others(), BTreeMap::from([("a".to_owned(), disk)]));
         assert_eq!(alarms.own(), Alarm::default());
-        let limits = Limits::new(1, 0, PathBuf::from("."));
+        let limits = AlarmLimits::new(1, 0, PathBuf::from("."));
         alarms.measure(&limits);
         assert_eq!(reason(), Some("low on memory & disk"));
-        alarms.hear(BTreeMap::new());
+        alarms.set_remote(BTreeMap::new());
         assert_eq!(reason(), Some("low on memory"));
         limits.set_memory_bytes(u64::MAX);
         alarms.measure(&limits);

@@ -1,4 +1,4 @@
-//! What a connection's own tasks, and those who reply to its client, have posted to it.
+//! Handles the results that a connection's own tasks post to it, and direct replies for its client.
 
 use leveret_queue::batch::{Message, MessageFlags};
 use leveret_session::ChannelAnswer;
@@ -13,7 +13,7 @@ impl Connection {
             Posted::Got(channel, queue, mut answer) => {
                 let receipted = self.add_receipt(queue, &mut answer);
                 match &answer {
-                    ChannelAnswer::Got {
+                    ChannelAnswer::GetOk {
                         lease,
                         redelivered,
                         exchange,
@@ -26,35 +26,35 @@ impl Connection {
                         if *traced {
                             let number = lease.map(|lease| lease.no);
                             let mut one = Vec::new();
-                            self.delivered(queue, number, properties, &mut one);
+                            self.collect_traced_delivery(queue, number, properties, &mut one);
                             let to = (channel, queue, lease.map(|lease| lease.consumer));
-                            self.note_deliveries(to, *redelivered, &mut one);
+                            self.record_deliveries(to, *redelivered, &mut one);
                         }
-                        if self.is_traced() {
+                        if self.firehose_enabled() {
                             let message = Message {
                                 flags: MessageFlags::default(),
                                 exchange: exchange.clone(),
                                 routing_key: routing_key.clone(),
-                                blind_keys: Vec::new(),
+                                bcc_keys: Vec::new(),
                                 properties: properties.0.clone(),
                                 body: body.clone(),
                             };
-                            self.trace_delivery(channel, queue, *redelivered, &message);
+                            self.firehose_delivery(channel, queue, *redelivered, &message);
                         }
                         let found = Some((lease.is_none(), *redelivered));
-                        self.tally.got(channel, found);
+                        self.tally.record_get(channel, found);
                         if let Some(lease) = lease
                             && let Some(holder) = self.consumers.all.get_mut(&lease.consumer)
                         {
                             holder.next_no = lease.no + 1;
                         }
                     }
-                    ChannelAnswer::GotNothing => self.tally.got(channel, None),
+                    ChannelAnswer::GetEmpty => self.tally.record_get(channel, None),
                     _ => {}
                 }
                 self.session.answer_channel(channel, answer);
                 if let Some(lease) = receipted {
-                    self.receipted(channel, lease);
+                    self.remember_receipt_tag(channel, lease);
                 }
             }
             Posted::Declared {
@@ -70,13 +70,13 @@ impl Connection {
                 consumer,
                 answer,
             } => {
-                // With a hard error nobody knows whether the set has it; what ends with the connection includes it.
-                let refused = match &answer {
+                // After a hard error, the broker set may or may not have the consumer. Closing the connection removes it either way.
+                let hard_error = match &answer {
                     ChannelAnswer::Failed(error) => Some(error.code.is_hard()),
                     _ => None,
                 };
                 self.session.answer_channel(channel, answer);
-                match refused {
+                match hard_error {
                     None => self.open_consumer(consumer),
                     Some(false) => self.forget_consumer(consumer),
                     Some(true) => {}
@@ -84,17 +84,17 @@ impl Connection {
             }
             Posted::Unsubscribed { channel, consumer } => {
                 self.session.answer_channel(channel, ChannelAnswer::Done);
-                let attached = self.attached(consumer);
-                self.say_sent(|one, _| attached.contains(&one));
+                let attached = self.part_consumers(consumer);
+                self.report_sent(|one, _| attached.contains(&one));
                 for one in attached {
-                    self.detached(one);
+                    self.detach_consumer(one);
                 }
             }
-            Posted::Committed(channel) => self.committed(channel),
+            Posted::Committed(channel) => self.finish_commit(channel),
             Posted::ChannelClosed(channel) => self.channel_closed(channel),
             Posted::AllClosed => self.session.answer(leveret_session::ConnectionAnswer::Done),
             Posted::Connection(answer) => self.connection_answer(answer),
-            Posted::Reply(reply) => self.reply(&reply),
+            Posted::Reply(reply) => self.direct_reply(&reply),
         }
     }
 
@@ -104,12 +104,12 @@ impl Connection {
         };
         entry.kind = HolderKind::Open;
         let set = entry.set;
-        let more = entry.config.is_some();
+        let has_config = entry.config.is_some();
         for (delivery, body) in std::mem::take(&mut entry.early).into_iter().rev() {
             self.work.push_front(Work::Deliver(set, delivery, body));
         }
-        if more {
-            self.follow_queue(consumer);
+        if has_config {
+            self.attach_to_new_parts(consumer);
         }
     }
 }

@@ -1,35 +1,37 @@
-//! Receives that may be asked for again: whoever lost the answer gets the same messages, with the same receipts.
+//! Retryable receives: a client that lost the response gets the same messages again, with the same receipts.
 //!
-//! Need: a program's connection breaks while it receives; without this the groups of what it never saw would wait until its leases end.
-//! Shape: every node remembers what each gave to whom, for who asks again may do so elsewhere; it renews the leases, and if all of them
-//! still run it reads the messages anew. Limits: [`KEPT`] receives, each for [`KEPT_FOR`]. A node that starts, or does not hear of one,
-//! takes a repeat for a receive like any. Not here: how nodes tell each other.
+//! Without this, the message groups in a lost response would be blocked until their leases expire. Every node remembers the batch of each
+//! attempt ID, because the retry may reach another node. A retry renews the leases, and reads the messages again if all of them were still
+//! valid.
+//!
+//! Up to [`ATTEMPTS_MAX`] attempts are kept, each for [`ATTEMPT_TTL`]. A node that has restarted or missed an attempt treats the retry as a
+//! new receive. The caller sends attempts to the other nodes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::direct::Direct;
-use super::receive::{Receive, Received};
+use super::direct::DirectClient;
+use super::receive::{ReceiveRequest, ReceivedMessage};
 use leveret_amqp::ProtocolError;
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ConsumerId, HashMap, Millis, Position, QueueId, SetId};
-use leveret_queue::set::{Claim, Command, Delivery, Outcome, ReceivedRun, Reply};
+use leveret_queue::set::{Command, Delivery, Outcome, ReceiptClaim, ReceivedRun, Reply};
 use leveret_topology::QueueRecord;
 use parking_lot::Mutex;
 
-const KEPT: usize = 10_000;
-/// Amazon's time for a repeat.
-const KEPT_FOR: Duration = Duration::from_secs(300);
+const ATTEMPTS_MAX: usize = 10_000;
+/// The retry window of Amazon SQS.
+const ATTEMPT_TTL: Duration = Duration::from_secs(300);
 
-/// Messages that were given together: where, when by the set's clock, and their leases.
-pub(super) type Gift = Vec<(SetId, Millis, ReceivedRun)>;
-type Name = (QueueId, String);
+/// The messages of one receive. Each run has its set, the time by that set's clock, and its leases.
+pub(super) type ReceivedBatch = Vec<(SetId, Millis, ReceivedRun)>;
+type AttemptKey = (QueueId, String);
 
-/// A gift as other nodes are told of it.
-fn encode(gift: &Gift) -> Vec<u8> {
+/// Encodes a batch for other nodes.
+fn encode(batch: &ReceivedBatch) -> Vec<u8> {
     let mut out = Vec::new();
-    for (set, at, run) in gift {
+    for (set, at, run) in batch {
         let delivery = &run.delivery;
         for number in [
             u64::from(set.0),
@@ -51,130 +53,136 @@ fn encode(gift: &Gift) -> Vec<u8> {
     out
 }
 
-fn decode(told: &[u8]) -> Result<Gift, Truncated> {
-    let (mut reader, mut gift) = (Reader::new(told), Vec::new());
-    let small = |number: u64| u32::try_from(number).map_err(|_| Truncated);
+fn decode(encoded: &[u8]) -> Result<ReceivedBatch, Truncated> {
+    let (mut reader, mut batch) = (Reader::new(encoded), Vec::new());
+    let to_u32 = |number: u64| u32::try_from(number).map_err(|_| Truncated);
     while !reader.is_empty() {
-        let (set, at) = (SetId(small(reader.varint()?)?), Millis(reader.varint()?));
+        let (set, at) = (SetId(to_u32(reader.varint()?)?), Millis(reader.varint()?));
         let delivery = Delivery {
             consumer: ConsumerId(reader.varint()?),
             first_no: reader.varint()?,
             first: Position(reader.varint()?),
-            count: small(reader.varint()?)?,
-            size: small(reader.varint()?)?,
+            count: to_u32(reader.varint()?)?,
+            size: to_u32(reader.varint()?)?,
             redelivered: reader.varint()? > 0,
-            acquired: small(reader.varint()?)?,
-            failed: small(reader.varint()?)?,
-            ahead: false,
+            acquired: to_u32(reader.varint()?)?,
+            failed: to_u32(reader.varint()?)?,
+            read_ahead: false,
             offset: None,
         };
         let run = ReceivedRun {
             delivery,
-            receives: small(reader.varint()?)?,
+            receives: to_u32(reader.varint()?)?,
             first: Millis(reader.varint()?),
         };
-        gift.push((set, at, run));
+        batch.push((set, at, run));
     }
-    Ok(gift)
+    Ok(batch)
 }
 
-/// See the module's head.
+/// A cache of recent receives, by queue and attempt ID.
 #[derive(Debug, Default)]
-pub struct Attempts(Mutex<Known>);
+pub struct ReceiveAttempts(Mutex<AttemptCache>);
 
 #[derive(Debug, Default)]
-struct Known {
-    gifts: HashMap<Name, (Instant, Arc<Gift>)>,
-    /// In their order; one that was given anew stands here twice.
-    order: VecDeque<(Instant, Name)>,
+struct AttemptCache {
+    batches: HashMap<AttemptKey, (Instant, Arc<ReceivedBatch>)>,
+    /// The keys in insertion order. A key that was inserted again appears twice.
+    order: VecDeque<(Instant, AttemptKey)>,
 }
 
-impl Known {
-    fn forget(&mut self, now: Instant) {
+impl AttemptCache {
+    fn evict(&mut self, now: Instant) {
         while let Some((since, name)) = self.order.front()
-            && (self.order.len() > KEPT || *since + KEPT_FOR <= now)
+            && (self.order.len() > ATTEMPTS_MAX || *since + ATTEMPT_TTL <= now)
         {
-            if self.gifts.get(name).is_some_and(|(at, _)| at == since) {
-                self.gifts.remove(name);
+            if self.batches.get(name).is_some_and(|(at, _)| at == since) {
+                self.batches.remove(name);
             }
             self.order.pop_front();
         }
     }
 }
 
-impl Attempts {
-    fn find(&self, name: &Name, now: Instant) -> Option<Arc<Gift>> {
+impl ReceiveAttempts {
+    fn find(&self, name: &AttemptKey, now: Instant) -> Option<Arc<ReceivedBatch>> {
         let mut known = self.0.lock();
-        known.forget(now);
-        known.gifts.get(name).map(|(_, gift)| Arc::clone(gift))
+        known.evict(now);
+        known.batches.get(name).map(|(_, batch)| Arc::clone(batch))
     }
 
-    /// Remembers what another node gave.
-    pub fn learn(&self, queue: QueueId, attempt: &str, told: &[u8]) {
-        if let Ok(gift) = decode(told) {
-            self.keep((queue, attempt.to_owned()), gift, Instant::now());
+    /// Stores an attempt that another node served.
+    pub fn insert_from_peer(&self, queue: QueueId, attempt: &str, encoded: &[u8]) {
+        if let Ok(batch) = decode(encoded) {
+            self.insert((queue, attempt.to_owned()), batch, Instant::now());
         }
     }
 
-    fn keep(&self, name: Name, gift: Gift, now: Instant) {
+    fn insert(&self, name: AttemptKey, batch: ReceivedBatch, now: Instant) {
         let mut known = self.0.lock();
         known.order.push_back((now, name.clone()));
-        known.gifts.insert(name, (now, Arc::new(gift)));
-        known.forget(now);
+        known.batches.insert(name, (now, Arc::new(batch)));
+        known.evict(now);
     }
 }
 
-impl Direct {
-    /// As [`Self::receive`], but whoever asks again under the same name gets what it was given before, if nothing became of that.
-    /// `tell` gets what other nodes are to [learn](Attempts::learn).
+impl DirectClient {
+    /// Like [`Self::receive`], but a retry with the same `attempt` ID returns the same messages if their leases are still valid.
+    /// `broadcast` is called with the bytes that other nodes must pass to [`ReceiveAttempts::insert_from_peer`].
     ///
     /// # Errors
-    /// As a client would get them.
-    pub async fn receive_as(
+    /// Returns the error to send to the client.
+    pub async fn receive_with_attempt_id(
         &self,
         attempt: &str,
         queue: &QueueRecord,
-        wish: &Receive,
-        tell: impl FnOnce(Vec<u8>),
-    ) -> Result<Vec<Received>, ProtocolError> {
+        options: &ReceiveRequest,
+        broadcast: impl FnOnce(Vec<u8>),
+    ) -> Result<Vec<ReceivedMessage>, ProtocolError> {
         let attempts = &self.0.node.attempts;
         let name = (queue.id, attempt.to_owned());
-        if let Some(gift) = attempts.find(&name, Instant::now())
-            && self.renew(&gift, wish).await?
+        if let Some(batch) = attempts.find(&name, Instant::now())
+            && self.renew(&batch, options).await?
         {
-            return self.read_again(queue, &gift).await;
+            return self.read_again(queue, &batch).await;
         }
-        let (received, gift) = self.receive_gift(&queue.name, wish).await?;
+        let (received, batch) = self.receive_batch(&queue.name, options).await?;
         if !received.is_empty() {
-            tell(encode(&gift));
-            attempts.keep(name, gift, Instant::now());
+            broadcast(encode(&batch));
+            attempts.insert(name, batch, Instant::now());
         }
         Ok(received)
     }
 
-    /// Lets leases run from now on; whether all of them still did.
-    async fn renew(&self, gift: &Gift, wish: &Receive) -> Result<bool, ProtocolError> {
-        let mut asked = Vec::new();
-        for (set, at, run) in gift {
-            let usual = wish.visibility.unwrap_or_default();
+    /// Restarts the batch's leases. Returns whether all of them were still valid.
+    async fn renew(
+        &self,
+        batch: &ReceivedBatch,
+        options: &ReceiveRequest,
+    ) -> Result<bool, ProtocolError> {
+        let mut pending = Vec::new();
+        for (set, at, run) in batch {
+            let visibility = options.visibility.unwrap_or_default();
             for slot in 0..run.delivery.count {
-                let redeem = Command::Redeem {
+                let extend = Command::SettleByReceipt {
                     consumer: run.delivery.consumer,
                     no: run.delivery.first_no + u64::from(slot),
-                    outcome: Outcome::Extend { visibility: usual },
-                    claim: Some(Claim {
+                    outcome: Outcome::Extend {
+                        visibility: visibility,
+                    },
+                    claim: Some(ReceiptClaim {
                         position: run.delivery.first.plus(slot),
                         at: *at,
                     }),
                 };
-                asked.push(self.0.set(*set)?.asking(&redeem));
+                pending.push(self.0.set(*set)?.send_request(&extend));
             }
         }
-        let mut all = true;
-        for asked in asked {
-            all &= asked.answer_once().await? == Reply::Done;
+        let mut all_renewed = true;
+        for pending in pending {
+            all_renewed &= pending.reply_without_retry().await? == Reply::Done;
         }
-        Ok(all)
+        Ok(all_renewed)
     }
 }
 
@@ -183,7 +191,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn other_nodes_learn_what_was_given() {
+    fn attempt_from_a_peer_is_decoded_and_stored() {
         let delivery = Delivery {
             consumer: ConsumerId(1 << 50),
             first_no: 7,
@@ -193,7 +201,7 @@ mod test {
             redelivered: true,
             acquired: 4,
             failed: 5,
-            ahead: false,
+            read_ahead: false,
             offset: None,
         };
         let run = ReceivedRun {
@@ -201,29 +209,32 @@ mod test {
             receives: 6,
             first: Millis(1 << 41),
         };
-        let gift = vec![(SetId(1), Millis(8), run), (SetId(2), Millis(9), run)];
-        let attempts = Attempts::default();
-        attempts.learn(QueueId(1), "a", &encode(&gift));
-        attempts.learn(QueueId(1), "b", &encode(&gift)[1..]);
+        let batch = vec![(SetId(1), Millis(8), run), (SetId(2), Millis(9), run)];
+        let attempts = ReceiveAttempts::default();
+        attempts.insert_from_peer(QueueId(1), "a", &encode(&batch));
+        attempts.insert_from_peer(QueueId(1), "b", &encode(&batch)[1..]);
         let known = |name: &str| attempts.find(&(QueueId(1), name.to_owned()), Instant::now());
-        assert_eq!(known("a").as_deref(), Some(&gift));
+        assert_eq!(known("a").as_deref(), Some(&batch));
         assert_eq!(known("b"), None);
     }
 
     #[test]
-    fn what_was_given_is_known_for_five_minutes_and_the_last_counts() {
-        let (attempts, begun) = (Attempts::default(), Instant::now());
+    fn attempts_expire_after_their_last_insert_and_are_bounded() {
+        let (attempts, begun) = (ReceiveAttempts::default(), Instant::now());
         let name = |name: &str| (QueueId(1), name.to_owned());
-        let half = KEPT_FOR / 2;
+        let half = ATTEMPT_TTL / 2;
         let knows = |one, at| attempts.find(&name(one), at).is_some();
-        attempts.keep(name("a"), Vec::new(), begun);
-        attempts.keep(name("a"), Vec::new(), begun + half);
+        attempts.insert(name("a"), Vec::new(), begun);
+        attempts.insert(name("a"), Vec::new(), begun + half);
         assert!(knows("a", begun + half * 2) && !knows("b", begun));
         assert!(!knows("a", begun + half * 3));
-        for number in 0..=KEPT {
-            attempts.keep(name(&number.to_string()), Vec::new(), begun);
+        for number in 0..=ATTEMPTS_MAX {
+            attempts.insert(name(&number.to_string()), Vec::new(), begun);
         }
         let known = attempts.0.lock();
-        assert_eq!((known.gifts.len(), known.order.len()), (KEPT, KEPT));
+        assert_eq!(
+            (known.batches.len(), known.order.len()),
+            (ATTEMPTS_MAX, ATTEMPTS_MAX)
+        );
     }
 }

@@ -1,9 +1,8 @@
-//! The open connections of this node: what others may know of each and ask of it, and how many there may be.
+//! The registry of this node's open connections, with their details, commands and limits.
 //!
-//! Need: limits by vhost and user, the management API, and connections that end with their user or vhost. Shape: one
-//! table under one lock, touched when a connection opens and ends; what changes with every frame is in atomics of its
-//! own, the rest is asked of the connection's task. Limits hold per node: a cluster takes as many on each.
-//! Not here: who may close whose connection.
+//! It serves the vhost and user limits and the management API, and closes connections whose user or vhost is deleted. One table under one
+//! lock is updated when a connection opens or closes. Per-frame counters are atomics, and other details are requested from the connection's
+//! task. Limits apply per node, not per cluster. Callers authorise the closing of connections.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,28 +15,28 @@ use tokio::sync::{mpsc, oneshot};
 use leveret_amqp::{FieldTable, ProtocolError, ReplyCode};
 use leveret_base::{ChannelId, Clock, ConsumerId, HashMap, Millis, QueueId, SessionId, WallClock};
 use leveret_session::ChannelState;
-use leveret_topology::{OPERATOR, Topology, user_shown};
+use leveret_topology::{OPERATOR, Topology, display_user_name};
 
 use super::connection::Connection;
 use super::consumer::HolderKind;
 use super::meters::ChannelMeter;
-use super::node::Node;
+use super::node::Broker;
 use leveret_net::wire::TlsView;
 
-/// What others ask of a connection's task.
+/// A command for a connection's task.
 #[derive(Debug)]
-pub enum Order {
-    /// 320 with this text.
+pub enum ConnectionCommand {
+    /// Close the connection with code 320 and this text.
     Close(String),
-    /// Somebody holds it back, or no longer.
+    /// A hold on the connection's publishing was set or cleared.
     Hold,
-    /// Its channels and consumers as they are; kept short, as it is answered between two frames.
-    Describe(oneshot::Sender<Described>),
+    /// Report the current channels and consumers. This must be quick, because it runs between two frames.
+    Describe(oneshot::Sender<ConnectionDetails>),
 }
 
 /// A connection's channels.
 #[derive(Debug, Default)]
-pub struct Described {
+pub struct ConnectionDetails {
     /// By number.
     pub channels: Vec<ChannelView>,
 }
@@ -45,7 +44,7 @@ pub struct Described {
 /// A channel as listings show it.
 #[derive(Debug)]
 pub struct ChannelView {
-    /// What the session knows.
+    /// The session's state of the channel.
     pub state: ChannelState,
     /// Its consumers.
     pub consumers: Vec<ConsumerView>,
@@ -62,7 +61,7 @@ pub struct ConsumerView {
     pub queue: QueueId,
     /// No acknowledgements are expected.
     pub no_ack: bool,
-    /// It alone consumes.
+    /// Whether it is the queue's exclusive consumer.
     pub exclusive: bool,
     /// Its prefetch; 0 = unlimited.
     pub prefetch: u32,
@@ -79,19 +78,19 @@ pub struct Client {
     pub session: SessionId,
     /// The client's address.
     pub peer: SocketAddr,
-    /// Ours.
+    /// The broker's address.
     pub local: SocketAddr,
     /// Its TLS, if any.
     pub tls: Option<Arc<TlsView>>,
     /// The SASL mechanism it logged in by.
     pub mechanism: String,
-    /// Who logged in; `none` for the broker itself.
+    /// The authenticated user, or `none` for the broker itself.
     pub user: Arc<str>,
-    /// It is one of the broker's own.
-    pub inner: bool,
-    /// Where.
+    /// Whether the broker opened this connection itself.
+    pub internal: bool,
+    /// Its vhost.
     pub vhost: Arc<str>,
-    /// What the client says of itself.
+    /// The client properties from `connection.start-ok`.
     pub properties: Arc<FieldTable>,
     /// Since the epoch.
     pub connected_at: Millis,
@@ -111,15 +110,15 @@ pub struct Client {
     pub reads: AtomicU64,
     /// Writes to it.
     pub writes: AtomicU64,
-    /// An alarm, or who operates the broker, stops it: nothing it publishes is read.
+    /// Whether an alarm or an operator blocks it, so that its publishes are not read.
     pub blocked: AtomicBool,
-    /// Why somebody holds back what it publishes, alarm or not.
+    /// The reason for which an operator has blocked its publishing, independently of alarms.
     held: Mutex<Option<String>>,
-    /// What its channels counted, in the order they were opened.
+    /// The counters of its channels, in the order in which they were opened.
     meters: Mutex<Vec<Arc<ChannelMeter>>>,
-    /// Which user and vhost of these names.
-    born: (u64, u64),
-    order: mpsc::UnboundedSender<Order>,
+    /// The creation versions of its user and vhost, which distinguish them from later ones with the same names.
+    created_versions: (u64, u64),
+    command: mpsc::UnboundedSender<ConnectionCommand>,
 }
 
 impl Client {
@@ -131,43 +130,46 @@ impl Client {
 
     /// Ends it with 320 CONNECTION_FORCED and this text.
     pub fn close(&self, text: &str) {
-        // One that is gone is closed.
-        drop(self.order.send(Order::Close(text.to_owned())));
+        // If the task has ended, the connection is already closed.
+        drop(self.command.send(ConnectionCommand::Close(text.to_owned())));
     }
 
-    /// Stops it from publishing and tells it why, until this is called without a reason.
+    /// Blocks the connection's publishing and sends it the reason. `None` lifts the block.
     pub fn hold(&self, reason: Option<String>) {
         *self.held.lock() = reason;
-        // One that is gone publishes nothing.
-        drop(self.order.send(Order::Hold));
+        // If the task has ended, there is nothing to block.
+        drop(self.command.send(ConnectionCommand::Hold));
     }
 
-    /// Why it is held back.
+    /// Returns the reason for which an operator has blocked its publishing.
     #[must_use]
     pub fn held(&self) -> Option<String> {
         self.held.lock().clone()
     }
 
-    /// Its channels; `None` if it does not say within `limit`.
-    pub async fn describe(&self, limit: Duration) -> Option<Described> {
-        let (tell, told) = oneshot::channel();
-        self.order.send(Order::Describe(tell)).ok()?;
-        tokio::time::timeout(limit, told).await.ok()?.ok()
+    /// Returns its channels, or `None` if its task does not respond within `limit`.
+    pub async fn describe(&self, limit: Duration) -> Option<ConnectionDetails> {
+        let (sender, receiver) = oneshot::channel();
+        self.command
+            .send(ConnectionCommand::Describe(sender))
+            .ok()?;
+        tokio::time::timeout(limit, receiver).await.ok()?.ok()
     }
 
-    /// What its open channels counted.
+    /// Returns the counters of its open channels.
     #[must_use]
     pub fn meters(&self) -> Vec<Arc<ChannelMeter>> {
         self.meters.lock().clone()
     }
 
-    fn is_orphan(&self, topology: &Topology) -> Option<String> {
+    fn revocation_reason(&self, topology: &Topology) -> Option<String> {
         let vhost = topology.vhost_settings(&self.vhost);
-        if vhost.is_none_or(|vhost| vhost.born != self.born.1) {
+        if vhost.is_none_or(|vhost| vhost.created_version != self.created_versions.1) {
             return Some(format!("vhost '{}' is deleted", self.vhost));
         }
         let user = topology.user(&self.user);
-        if !self.inner && user.is_none_or(|user| user.born != self.born.0) {
+        if !self.internal && user.is_none_or(|user| user.created_version != self.created_versions.0)
+        {
             return Some(format!("user '{}' is deleted", self.user));
         }
         None
@@ -181,7 +183,7 @@ struct Table {
     by_vhost: HashMap<Arc<str>, u32>,
 }
 
-/// See the module's head.
+/// The open connections of this node.
 #[derive(Debug, Default)]
 pub struct Clients(Mutex<Table>);
 
@@ -189,7 +191,7 @@ fn count(counts: &HashMap<Arc<str>, u32>, name: &str) -> i64 {
     counts.get(name).map_or(0, |count| i64::from(*count))
 }
 
-fn down(counts: &mut HashMap<Arc<str>, u32>, name: &Arc<str>) {
+fn decrement(counts: &mut HashMap<Arc<str>, u32>, name: &Arc<str>) {
     if let Some(count) = counts.get_mut(name) {
         *count -= 1;
         if *count == 0 {
@@ -198,37 +200,37 @@ fn down(counts: &mut HashMap<Arc<str>, u32>, name: &Arc<str>) {
     }
 }
 
-/// The limit, if so many reach it.
-fn reached(limit: Option<i64>, count: i64) -> Option<i64> {
+/// Returns the limit if `count` has reached it.
+fn reached_limit(limit: Option<i64>, count: i64) -> Option<i64> {
     limit.filter(|limit| *limit >= 0 && count >= *limit)
 }
 
 impl Clients {
-    /// Adds one unless that is one too many.
+    /// Adds a connection, unless it exceeds a limit or its user has no access to the vhost.
     fn add(&self, client: &Arc<Client>, topology: &Topology) -> Result<(), String> {
         let (user, vhost) = (&client.user, &client.vhost);
         let of_vhost = topology.vhost_settings(vhost);
-        let of_user = topology.user(user).filter(|_| !client.inner);
+        let of_user = topology.user(user).filter(|_| !client.internal);
         let mut table = self.0.lock();
         let limit = of_vhost.and_then(|vhost| vhost.max_connections);
-        if let Some(limit) = reached(limit, count(&table.by_vhost, vhost)) {
+        if let Some(limit) = reached_limit(limit, count(&table.by_vhost, vhost)) {
             return Err(format!(
                 "access to vhost '{vhost}' refused for user '{user}': vhost connection limit ({limit}) is reached"
             ));
         }
         let limit = of_user.and_then(|user| user.max_connections);
-        if let Some(limit) = reached(limit, count(&table.by_user, user)) {
+        if let Some(limit) = reached_limit(limit, count(&table.by_user, user)) {
             return Err(format!(
                 "connection refused for user '{user}': user connection limit ({limit}) is reached"
             ));
         }
-        let who = if client.inner { OPERATOR } else { user };
-        if !topology.vhost_access(who, vhost) {
+        let access_user = if client.internal { OPERATOR } else { user };
+        if !topology.vhost_access(access_user, vhost) {
             return Err(format!(
                 "access to vhost '{vhost}' refused for user '{user}'"
             ));
         }
-        if !client.inner {
+        if !client.internal {
             *table.by_user.entry(Arc::clone(user)).or_default() += 1;
         }
         *table.by_vhost.entry(Arc::clone(vhost)).or_default() += 1;
@@ -239,14 +241,14 @@ impl Clients {
     pub(super) fn remove(&self, client: &Client) {
         let mut table = self.0.lock();
         if table.open.remove(&client.session).is_some() {
-            if !client.inner {
-                down(&mut table.by_user, &client.user);
+            if !client.internal {
+                decrement(&mut table.by_user, &client.user);
             }
-            down(&mut table.by_vhost, &client.vhost);
+            decrement(&mut table.by_vhost, &client.vhost);
         }
     }
 
-    /// All of them, oldest first.
+    /// Returns all connections, oldest first.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<Client>> {
         let mut all: Vec<_> = self.0.lock().open.values().cloned().collect();
@@ -254,24 +256,24 @@ impl Clients {
         all
     }
 
-    /// One of them.
+    /// Returns the connection of a session.
     #[must_use]
     pub fn get(&self, session: SessionId) -> Option<Arc<Client>> {
         self.0.lock().open.get(&session).cloned()
     }
 
-    /// How many there are.
+    /// Returns the number of connections.
     #[must_use]
     pub fn count(&self) -> usize {
         self.0.lock().open.len()
     }
 
-    /// How many somebody holds back.
+    /// Returns the number of connections that an operator has blocked.
     #[must_use]
-    pub fn held(&self) -> usize {
+    pub fn held_count(&self) -> usize {
         let table = self.0.lock();
-        let held = table.open.values().filter(|client| client.held().is_some());
-        held.count()
+        let held_count = table.open.values().filter(|client| client.held().is_some());
+        held_count.count()
     }
 
     fn channels_of(&self, user: &str) -> i64 {
@@ -282,25 +284,24 @@ impl Clients {
     }
 }
 
-/// Closes the connections of users and vhosts that are deleted, and sees what the cluster is called; runs until the node
-/// stops.
-pub async fn watch_access(node: Arc<Node>) {
+/// Closes the connections of deleted users and vhosts, and keeps the cluster name up to date, until the node stops.
+pub async fn watch_access(node: Arc<Broker>) {
     let topology = &node.cluster.topology;
     let mut changed = topology.changes();
     let mut seen = topology.access_version();
-    node.tell_cluster_name();
+    node.advertise_cluster_name();
     loop {
         tokio::select! {
             more = changed.changed() => if more.is_err() { return },
             () = node.supervisor.stopping() => return,
         }
-        node.tell_cluster_name();
+        node.advertise_cluster_name();
         let version = topology.access_version();
         if std::mem::replace(&mut seen, version) == version {
             continue;
         }
         for client in node.clients.all() {
-            if let Some(text) = topology.read(|topology| client.is_orphan(topology)) {
+            if let Some(text) = topology.read(|topology| client.revocation_reason(topology)) {
                 tracing::info!(connection = client.name(), text, "closing AMQP connection");
                 client.close(&text);
             }
@@ -309,26 +310,26 @@ pub async fn watch_access(node: Arc<Node>) {
 }
 
 impl Connection {
-    /// Makes it one of the node's open connections.
+    /// Adds the connection to the node's registry.
     ///
     /// # Errors
-    /// Why it may not be one, in RabbitMQ's words (530).
+    /// Returns RabbitMQ's error text for code 530 if the connection is not allowed.
     pub(super) fn register(&mut self, user: &str, vhost: &str) -> Result<(), String> {
         let topology = Arc::clone(&self.node.cluster.topology);
         let client = topology.read(|topology| {
             let Some(settings) = topology.vhost_settings(vhost) else {
                 return Err(format!("vhost {vhost} not found"));
             };
-            let born = topology.user(user).map_or(0, |user| user.born);
-            let inner = user == OPERATOR;
+            let user_version = topology.user(user).map_or(0, |user| user.created_version);
+            let internal = user == OPERATOR;
             let client = Arc::new(Client {
                 session: self.id,
                 peer: self.peer,
                 local: self.local,
                 tls: self.tls.clone(),
                 mechanism: self.session.mechanism().to_owned(),
-                user: Arc::from(user_shown(user)),
-                inner,
+                user: Arc::from(display_user_name(user)),
+                internal,
                 vhost: Arc::from(vhost),
                 properties: Arc::clone(self.session.client_properties()),
                 connected_at: WallClock.now(),
@@ -343,23 +344,23 @@ impl Connection {
                 blocked: AtomicBool::new(false),
                 held: Mutex::default(),
                 meters: Mutex::default(),
-                born: (born, settings.born),
-                order: self.order(),
+                created_versions: (user_version, settings.created_version),
+                command: self.command_sender(),
             });
-            // Under the topology's lock: whoever is deleted after this is found in the table.
+            // This runs under the topology's lock, so a later deletion of the user or vhost finds the connection in the table.
             self.node.clients.add(&client, topology)?;
             Ok(client)
         })?;
         self.client = Some(client);
-        self.tally.of_vhost(self.node.meters.vhost(vhost));
+        self.tally.set_vhost(self.node.meters.vhost(vhost));
         Ok(())
     }
 
-    /// One more channel.
+    /// Counts a new channel and checks the channel limits.
     ///
     /// # Errors
-    /// 530 if the user may have no more.
-    pub(super) fn count_channel(&mut self, channel: ChannelId) -> Result<(), ProtocolError> {
+    /// Fails with 530 if the user's or the node's limit is exceeded.
+    pub(super) fn register_channel(&mut self, channel: ChannelId) -> Result<(), ProtocolError> {
         let Some(client) = &self.client else {
             return Ok(());
         };
@@ -398,8 +399,8 @@ impl Connection {
         }
     }
 
-    /// Adds up what was done since the last time.
-    pub(super) fn report(&mut self) {
+    /// Adds the activity since the last call to the shared counters.
+    pub(super) fn flush_stats(&mut self) {
         if let Some(client) = &self.client {
             let tally = &self.tally;
             client.bytes_in.fetch_add(tally.bytes_in, Ordering::Relaxed);
@@ -412,33 +413,34 @@ impl Connection {
             client.blocked.store(blocked, Ordering::Relaxed);
         }
         let session = &mut self.session;
-        self.tally
-            .flush(&self.node.stats, |channel| session.load(channel));
+        self.tally.flush(&self.node.stats, |channel| {
+            session.outstanding_counts(channel)
+        });
     }
 
-    pub(super) fn obey(&mut self, order: Order) {
-        match order {
-            Order::Close(text) => self.session.shutdown(&text),
-            Order::Hold => self.obey_alarm(),
-            // Whoever asked may have given up.
-            Order::Describe(tell) => drop(tell.send(self.described())),
+    pub(super) fn handle_command(&mut self, command: ConnectionCommand) {
+        match command {
+            ConnectionCommand::Close(text) => self.session.shutdown(&text),
+            ConnectionCommand::Hold => self.update_blocked(),
+            // The requester may have timed out.
+            ConnectionCommand::Describe(sender) => drop(sender.send(self.details())),
         }
     }
 
-    /// Stops what it publishes, or lets it go on, as alarms and whoever holds it back say.
-    pub(super) fn obey_alarm(&mut self) {
+    /// Blocks or unblocks publishing according to the alarms and any operator's hold.
+    pub(super) fn update_blocked(&mut self) {
         let held = self.client.as_ref().and_then(|client| client.held());
         let alarm = self.node.alarm.borrow().reason();
         self.session.set_blocked(held.as_deref().or(alarm));
     }
 
-    fn described(&self) -> Described {
+    fn details(&self) -> ConnectionDetails {
         let states = self.session.channel_states();
         let view = |state: ChannelState| ChannelView {
             consumers: self.consumers_of(&state),
             state,
         };
-        Described {
+        ConnectionDetails {
             channels: states.into_iter().map(view).collect(),
         }
     }

@@ -1,26 +1,26 @@
-//! What a channel or a connection leaves behind, and its end: consumers detached, leases released at once, auto-delete
-//! and exclusive queues deleted, all before close-ok goes out.
+//! Cleanup when a channel or connection closes. Consumers are detached, leases are released, and auto-delete and exclusive queues are
+//! deleted, all before close-ok is sent.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use leveret_base::{ChannelId, ConsumerId, QueueId, SetId};
-use leveret_cluster::Refusal;
+use leveret_cluster::SetUnavailable;
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::TopologyCommand;
 
 use super::clients::Client;
 use super::connection::{Connection, Posted, Work};
 use super::consumer::HolderKind;
-use super::queues::Asker;
+use super::queues::Caller;
 
 /// Requests get this long to finish after their client has left, such as a queue.delete with no-wait just before the close.
-const FINISH_WITHIN: Duration = Duration::from_secs(1);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The queues that went with what was ended.
-fn deleted(answer: Result<Reply, Refusal>) -> Vec<QueueId> {
-    match answer {
+/// Returns the queues that were auto-deleted by a close or a cancel.
+fn deleted_queues(reply: Result<Reply, SetUnavailable>) -> Vec<QueueId> {
+    match reply {
         Ok(Reply::Closed { deleted }) => deleted,
         Ok(Reply::Unsubscribed { deleted }) => deleted.into_iter().collect(),
         _ => Vec::new(),
@@ -28,7 +28,7 @@ fn deleted(answer: Result<Reply, Refusal>) -> Vec<QueueId> {
 }
 
 impl Connection {
-    /// The sets that know a consumer or holder of this channel (or of any).
+    /// Returns the sets in which this channel, or any channel, has a consumer or lease holder.
     fn sets_of(&self, channel: Option<ChannelId>) -> Vec<SetId> {
         let mut sets: Vec<SetId> = self
             .consumers
@@ -43,14 +43,15 @@ impl Connection {
         sets
     }
 
-    /// What waits for consumers goes back, and what is on its way to those whose leases outlive them: nobody else would end those.
+    /// Recalls messages that were leased ahead, and returns the unsent deliveries of consumers whose leases outlive them. Nothing else
+    /// would end those leases.
     fn return_unsent(&mut self, channel: Option<ChannelId>) {
         self.recall_all(channel);
         let outlived = |id: &ConsumerId| {
             let entry = self.consumers.all.get(id)?;
             let main = self.consumers.all.get(&entry.main)?;
             let of_channel = channel.is_none_or(|channel| entry.channel == channel);
-            (of_channel && main.config?.outlived).then_some(entry.set)
+            (of_channel && main.config?.keep_leases).then_some(entry.set)
         };
         let waiting = self.work.iter().filter_map(|work| match work {
             Work::Deliver(_, delivery, _) => Some(*delivery),
@@ -60,7 +61,7 @@ impl Connection {
         let waiting = waiting.chain(early.map(|(delivery, _)| *delivery));
         let unsent = waiting.filter_map(|one| Some((outlived(&one.consumer)?, one)));
         for (set, delivery) in unsent.collect::<Vec<_>>() {
-            self.hand_back(set, &delivery);
+            self.requeue_delivery(set, &delivery);
         }
     }
 
@@ -69,28 +70,30 @@ impl Connection {
         self.publisher.confirms.forget(channel);
         self.publisher.tx_refused.remove(&channel);
         self.publisher.tx_routes.remove(&channel);
-        let ended = self.end_automatic(|entry| entry.channel == channel);
+        let ended = self.cancel_no_ack_consumers(|entry| entry.channel == channel);
         let close = Command::CloseSession {
             session: self.id,
             channel: Some(channel.0),
         };
         let sets = self.sets_of(Some(channel)).into_iter();
         let closed = sets.filter_map(|set| self.node.cluster.set(set));
-        let closed = closed.map(|handle| handle.asking(&close));
-        let answers: Vec<_> = ended.into_iter().chain(closed).collect();
-        if answers.is_empty() {
+        let closed = closed.map(|handle| handle.send_request(&close));
+        let replies: Vec<_> = ended.into_iter().chain(closed).collect();
+        if replies.is_empty() {
             return self.channel_closed(channel);
         }
-        let asker = self.asker();
-        self.task(async move {
-            for answer in answers {
-                asker.forget_queues(deleted(answer.answer().await)).await;
+        let caller = self.caller();
+        self.spawn_task(async move {
+            for reply in replies {
+                caller
+                    .forget_queues(deleted_queues(reply.reply().await))
+                    .await;
             }
             Some(Posted::ChannelClosed(channel))
         });
     }
 
-    /// Nothing of the channel is left: the number may be used again.
+    /// Completes the close of a channel, after which its number may be reused.
     pub(super) fn channel_closed(&mut self, channel: ChannelId) {
         let gone: Vec<_> = self
             .consumers
@@ -103,7 +106,9 @@ impl Connection {
             self.forget_consumer(*consumer);
         }
         self.consumers.rejected.forget(channel);
-        self.consumers.holders.retain(|(of, ..), _| *of != channel);
+        self.consumers
+            .holders
+            .retain(|(holder_channel, ..), _| *holder_channel != channel);
         self.work.retain(
             |work| !matches!(work, Work::Deliver(_, delivery, _) if gone.contains(&delivery.consumer)),
         );
@@ -114,40 +119,42 @@ impl Connection {
             .answer_channel(channel, leveret_session::ChannelAnswer::Done);
     }
 
-    /// The session wants everything gone; its close or close-ok goes out after it.
+    /// Releases all of the session's resources. Its close or close-ok is sent afterwards.
     pub(super) fn close_all(&mut self) {
         let release = self.release();
-        self.task(async move {
+        self.spawn_task(async move {
             release.await;
             Some(Posted::AllClosed)
         });
     }
 
-    /// Sends what ends the session in each set, now; the rest when the returned future is awaited.
+    /// Sends the commands that close the session in each set at once. The returned future does the remaining cleanup.
     fn release(&mut self) -> impl Future<Output = ()> + Send + 'static {
         self.return_unsent(None);
-        let ended = self.end_automatic(|_| true);
+        let ended = self.cancel_no_ack_consumers(|_| true);
         let close = Command::CloseSession {
             session: self.id,
             channel: None,
         };
         let sets = self.sets_of(None).into_iter();
         let closed = sets.filter_map(|set| self.node.cluster.set(set));
-        let closed = closed.map(|handle| handle.asking(&close));
-        let answers: Vec<_> = ended.into_iter().chain(closed).collect();
+        let closed = closed.map(|handle| handle.send_request(&close));
+        let replies: Vec<_> = ended.into_iter().chain(closed).collect();
         let exclusive: Vec<QueueId> = self.exclusive.drain().collect();
-        let asker = self.asker();
+        let caller = self.caller();
         async move {
-            for answer in answers {
-                asker.forget_queues(deleted(answer.answer().await)).await;
+            for reply in replies {
+                caller
+                    .forget_queues(deleted_queues(reply.reply().await))
+                    .await;
             }
             for queue in exclusive {
-                if asker
-                    .drop_contents(asker.node.cluster.local(), queue)
+                if caller
+                    .drop_contents(caller.node.cluster.local(), queue)
                     .await
                     .is_ok()
                 {
-                    asker.forget_queues(vec![queue]).await;
+                    caller.forget_queues(vec![queue]).await;
                 }
             }
         }
@@ -163,9 +170,9 @@ impl Connection {
             }
         }
         // A node that was frozen or cut off may only now have read a request whose client left long ago.
-        let is_current = cluster.sets().all(|(set, _)| cluster.is_sure(set));
+        let is_current = cluster.sets().all(|(set, _)| cluster.leases_valid(set));
         let limit = if is_current {
-            FINISH_WITHIN
+            FINISH_TIMEOUT
         } else {
             Duration::ZERO
         };
@@ -176,10 +183,10 @@ impl Connection {
         }
     }
 
-    /// The socket is gone: requests under way come to their end, then everything is released.
+    /// Cleans up after the socket has closed: ends the requests in progress, then releases everything.
     pub(super) async fn clean_up(mut self) {
         self.end_requests().await;
-        while let Ok(posted) = self.posted_now() {
+        while let Ok(posted) = self.try_recv_posted() {
             if let Posted::Declared {
                 exclusive: Some(queue),
                 ..
@@ -188,19 +195,19 @@ impl Connection {
                 self.exclusive.insert(queue);
             }
         }
-        self.kick();
-        self.kick_later();
+        self.flush_commands();
+        self.flush_deferred();
         self.release().await;
-        self.leave();
-        self.over = true;
+        self.unregister();
+        self.cleaned_up = true;
         let node = Arc::clone(&self.node);
         drop(self);
         node.connection_closed();
     }
 
-    /// Nobody on this node knows of it any more.
-    fn leave(&mut self) {
-        // Those that did not close by themselves, whoever closed the connection.
+    /// Removes the connection from the node's registries and statistics.
+    fn unregister(&mut self) {
+        // Count the channels that were still open, regardless of which side closed the connection.
         let open = |client: &Arc<Client>| client.channels.swap(0, Ordering::Relaxed);
         let channels = self.client.as_ref().map_or(0, open);
         self.node.stats.channels.sub(i64::from(channels));
@@ -209,8 +216,8 @@ impl Connection {
         for consumer in consumers {
             self.forget_consumer(consumer);
         }
-        self.tell_story();
-        self.report();
+        self.flush_trace();
+        self.flush_stats();
         self.tally.end(&self.node.stats);
         if let Some(client) = self.client.take() {
             self.node.clients.remove(&client);
@@ -218,29 +225,32 @@ impl Connection {
     }
 }
 
-/// A connection whose task panicked: what it held would stay held for as long as the node lives.
+/// Cleans up after a connection's task has panicked. Otherwise its resources would be held until the node stops.
 impl Drop for Connection {
     fn drop(&mut self) {
-        // A node that stops drops what did not end in time.
-        if self.over || self.node.supervisor.is_stopping() {
+        // A stopping node drops the connections that did not end in time.
+        if self.cleaned_up || self.node.supervisor.is_stopping() {
             return;
         }
-        tracing::error!(peer = %self.peer, "a connection ended by a fault of the broker");
+        tracing::error!(peer = %self.peer, "a connection ended because of an internal error");
         let release = self.release();
         self.node.supervisor.spawn("release", release);
-        self.leave();
+        self.unregister();
         self.node.connection_closed();
     }
 }
 
-impl Asker {
-    /// Queues that ended with their last consumer leave the topology too.
+impl Caller {
+    /// Removes auto-deleted queues from the topology.
     async fn forget_queues(&self, queues: Vec<QueueId>) {
         for id in queues {
             self.node.stats.queues_deleted.inc();
             self.drop_parts(id);
-            if let Err(error) = self.change(TopologyCommand::DeleteQueue { id }).await {
-                tracing::warn!(queue = %id, %error, "a deleted queue stays in the topology");
+            if let Err(error) = self
+                .change_topology(TopologyCommand::DeleteQueue { id })
+                .await
+            {
+                tracing::warn!(queue = %id, %error, "failed to remove a deleted queue from the topology");
             }
         }
     }

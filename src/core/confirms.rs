@@ -1,8 +1,8 @@
-//! Which publishes of this connection wait for which pipe, in the order they were sent.
+//! Tracks the publishes of a connection that wait for a confirm.
 //!
-//! One deque per set, in sequence order: when the pipe has been applied up to a number, everything before it is
-//! confirmed. Neighbouring publishes of one channel in one batch share an item, so a streaming publisher costs one
-//! item per batch. What was refused is found by its number, so a refusal costs the same however many there are.
+//! There is one deque per set, in sequence order. When the pipe has been applied up to a number, all publishes up to it are confirmed.
+//! Consecutive publishes of one channel in one batch share an item, so a streaming publisher costs one item per batch. Rejected publishes
+//! are looked up by sequence number, so many rejections do not slow each other down.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -10,14 +10,14 @@ use std::ops::RangeInclusive;
 use leveret_base::{ChannelId, HashMap, SetId};
 use leveret_cluster::Pushed;
 
-/// One verdict on neighbouring publishes.
+/// The ack or nack of consecutive publishes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Verdict {
+pub(super) struct ConfirmOutcome {
     pub channel: ChannelId,
     /// Their numbers on the channel.
     pub numbers: RangeInclusive<u64>,
     pub accepted: bool,
-    /// It belongs to a transaction, not to a confirming channel.
+    /// Whether they belong to a transaction instead of a channel in confirm mode.
     pub tx: bool,
 }
 
@@ -33,32 +33,32 @@ struct PendingRun {
     tx: bool,
 }
 
-/// What waits for the pipe to one set.
+/// The publishes that wait in the pipe to one set.
 #[derive(Debug)]
 struct PendingInSet {
     set: SetId,
     items: VecDeque<PendingRun>,
-    /// Numbers in the pipe, up to which it is not applied yet.
+    /// The sequence numbers of rejected publishes whose batch has not been reported as applied yet.
     refused: BTreeSet<u64>,
 }
 
-/// See the module's head.
+/// The unconfirmed publishes of one connection.
 #[derive(Debug, Default)]
 pub(super) struct PendingConfirms {
     sets: Vec<PendingInSet>,
-    /// Publishes that went to several sets: parts still out, and whether all were accepted so far.
+    /// For each publish to several sets: the number of outstanding results, and whether all so far were accepted.
     shared: HashMap<(ChannelId, u64), (usize, bool)>,
 }
 
 impl PendingConfirms {
-    /// A publish went to `sets` places.
-    pub fn share(&mut self, channel: ChannelId, number: u64, sets: usize) {
+    /// Records that a publish needs results from `sets` sets.
+    pub fn expect_sets(&mut self, channel: ChannelId, number: u64, sets: usize) {
         self.shared.insert((channel, number), (sets, true));
     }
 
-    /// A publish waits for `pushed` in the pipe to `set`.
+    /// Records a publish that waits for `pushed` to be applied in `set`.
     #[inline]
-    pub fn wait(
+    pub fn add(
         &mut self,
         set: SetId,
         pushed: Pushed,
@@ -106,28 +106,28 @@ impl PendingConfirms {
         });
     }
 
-    /// The publish at `seq` was refused; its verdict follows with [`Self::applied`].
+    /// Marks the publish at `seq` as rejected. [`Self::applied`] reports its outcome.
     pub fn refused(&mut self, set: SetId, seq: u64) {
-        if let Some(waiting) = self.to(set) {
+        if let Some(waiting) = self.pending_in(set) {
             waiting.refused.insert(seq);
         }
     }
 
-    fn to(&mut self, set: SetId) -> Option<&mut PendingInSet> {
+    fn pending_in(&mut self, set: SetId) -> Option<&mut PendingInSet> {
         self.sets.iter_mut().find(|known| known.set == set)
     }
 
-    /// Nothing will be heard of what went to `set` up to `seq`: it counts as refused.
-    pub fn given_up(&mut self, set: SetId, seq: u64) {
-        let Some(PendingInSet { items, refused, .. }) = self.to(set) else {
+    /// Marks all publishes to `set` up to `seq` as rejected, because their results will never arrive.
+    pub fn fail_up_to(&mut self, set: SetId, seq: u64) {
+        let Some(PendingInSet { items, refused, .. }) = self.pending_in(set) else {
             return;
         };
-        let gone = items.iter().take_while(|item| item.last_seq <= seq);
-        refused.extend(gone.flat_map(|item| item.first_seq..=item.last_seq));
+        let failed = items.iter().take_while(|item| item.last_seq <= seq);
+        refused.extend(failed.flat_map(|item| item.first_seq..=item.last_seq));
     }
 
-    /// The pipe to `set` is applied up to `seq`: the verdicts this settles, in order.
-    pub fn applied(&mut self, set: SetId, seq: u64, mut verdict: impl FnMut(Verdict)) {
+    /// Reports, in order, the outcomes that are decided now that the pipe to `set` is applied up to `seq`.
+    pub fn applied(&mut self, set: SetId, seq: u64, mut on_outcome: impl FnMut(ConfirmOutcome)) {
         let waiting = self.sets.iter_mut().find(|known| known.set == set);
         let Some(PendingInSet { items, refused, .. }) = waiting else {
             return;
@@ -138,7 +138,7 @@ impl PendingConfirms {
                 continue;
             };
             if refused.is_empty() && !item.shared {
-                verdict(Verdict {
+                on_outcome(ConfirmOutcome {
                     channel,
                     numbers: item.first_number
                         ..=item.first_number + (item.last_seq - item.first_seq),
@@ -151,18 +151,19 @@ impl PendingConfirms {
                 let number = item.first_number + offset as u64;
                 let mut accepted = !refused.remove(&at);
                 if item.shared {
-                    let Some((left, all)) = self.shared.get_mut(&(channel, number)) else {
+                    let Some((remaining, all_accepted)) = self.shared.get_mut(&(channel, number))
+                    else {
                         continue;
                     };
-                    *left -= 1;
-                    *all &= accepted;
-                    if *left > 0 {
+                    *remaining -= 1;
+                    *all_accepted &= accepted;
+                    if *remaining > 0 {
                         continue;
                     }
-                    accepted = *all;
+                    accepted = *all_accepted;
                     self.shared.remove(&(channel, number));
                 }
-                verdict(Verdict {
+                on_outcome(ConfirmOutcome {
                     channel,
                     numbers: number..=number,
                     accepted,
@@ -170,13 +171,13 @@ impl PendingConfirms {
                 });
             }
         }
-        // Of publishes that nobody waits for.
+        // Drop the rejections of publishes that need no confirm.
         while refused.first().is_some_and(|at| *at <= seq) {
             refused.pop_first();
         }
     }
 
-    /// The sequence numbers of the publishes that have no verdict yet, by set.
+    /// Returns the sequence numbers of the unconfirmed publishes, by set.
     pub fn unconfirmed(&self) -> impl Iterator<Item = (SetId, impl Iterator<Item = u64>)> {
         let waiting = self.sets.iter().filter(|waiting| !waiting.items.is_empty());
         waiting.map(|waiting| {
@@ -190,14 +191,15 @@ impl PendingConfirms {
         })
     }
 
-    /// A channel is closed: its publishes get no verdict, also when its number is used again.
+    /// Discards the pending confirms of a closed channel, so that a new channel with its number does not get them.
     pub fn forget(&mut self, channel: ChannelId) {
         for item in self.sets.iter_mut().flat_map(|waiting| &mut waiting.items) {
             if item.channel == Some(channel) {
                 item.channel = None;
             }
         }
-        self.shared.retain(|(of, _), _| *of != channel);
+        self.shared
+            .retain(|(pending_channel, _), _| *pending_channel != channel);
     }
 }
 
@@ -225,9 +227,9 @@ mod test {
     fn a_batch_confirms_what_it_carried_and_nothing_later() {
         let mut confirms = PendingConfirms::default();
         for number in 1..=3 {
-            confirms.wait(SET, pushed(10 + number, 1), ONE, number, false, false);
+            confirms.add(SET, pushed(10 + number, 1), ONE, number, false, false);
         }
-        confirms.wait(SET, pushed(20, 2), ONE, 4, false, false);
+        confirms.add(SET, pushed(20, 2), ONE, 4, false, false);
         assert_eq!(
             settle(&mut confirms, SET, 13),
             [(1, true), (2, true), (3, true)]
@@ -240,7 +242,7 @@ mod test {
     fn a_refused_publish_is_the_only_one_refused() {
         let mut confirms = PendingConfirms::default();
         for number in 1..=3 {
-            confirms.wait(SET, pushed(number, 1), ONE, number, false, false);
+            confirms.add(SET, pushed(number, 1), ONE, number, false, false);
         }
         confirms.refused(SET, 2);
         assert_eq!(
@@ -253,20 +255,20 @@ mod test {
     #[test]
     fn a_publish_to_two_sets_waits_for_both_and_one_refusal_refuses_it() {
         let mut confirms = PendingConfirms::default();
-        confirms.share(ONE, 1, 2);
-        confirms.wait(SET, pushed(1, 1), ONE, 1, true, false);
-        confirms.wait(OTHER, pushed(9, 4), ONE, 1, true, false);
+        confirms.expect_sets(ONE, 1, 2);
+        confirms.add(SET, pushed(1, 1), ONE, 1, true, false);
+        confirms.add(OTHER, pushed(9, 4), ONE, 1, true, false);
         confirms.refused(OTHER, 9);
         assert_eq!(settle(&mut confirms, OTHER, 9), []);
         assert_eq!(settle(&mut confirms, SET, 1), [(1, false)]);
     }
 
     #[test]
-    fn a_closed_channel_gets_no_verdict_even_when_its_number_is_used_again() {
+    fn closed_channel_gets_no_confirm_after_its_number_is_reused() {
         let mut confirms = PendingConfirms::default();
-        confirms.wait(SET, pushed(1, 1), ONE, 1, false, false);
+        confirms.add(SET, pushed(1, 1), ONE, 1, false, false);
         confirms.forget(ONE);
-        confirms.wait(SET, pushed(2, 1), ONE, 1, false, false);
+        confirms.add(SET, pushed(2, 1), ONE, 1, false, false);
         assert_eq!(settle(&mut confirms, SET, 2), [(1, true)]);
     }
 }

@@ -1,8 +1,8 @@
-//! The loop around one session: bytes and answers in, bytes and requests out. Everything that can happen to a
-//! connection is in the one `select!` of [`Session::wait`].
+//! The event loop of one connection. It feeds bytes and results to the session, and takes bytes and requests from it. All events are
+//! handled by the one `select!` in [`Connection::drive`].
 //!
-//! Bounds: the read buffer, the output (deliveries stop at [`DELIVER_HIGH`], reading at [`OUTPUT_HIGH`]), one mailbox bounded by
-//! credit, one request in flight per channel. When an outbox this connection feeds is full its socket is not read.
+//! The read buffer is bounded. Deliveries stop at [`DELIVER_HIGH`] bytes of output, and reading stops at [`OUTPUT_HIGH`]. Credit bounds the
+//! mailbox, and each channel has at most one request in flight. The socket is not read while an outbox that this connection feeds is full.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,40 +22,40 @@ use leveret_base::{ChannelId, Clock, ConsumerId, HashSet, QueueId, SessionId, Se
 use leveret_cluster::{Event, Mailbox, ReadError, SharedTopology};
 use leveret_queue::set::Delivery;
 use leveret_session::{self as session, ChannelAnswer, ConnectionAnswer};
-use leveret_topology::user_shown;
+use leveret_topology::display_user_name;
 
-use super::clients::{Client, Order};
+use super::clients::{Client, ConnectionCommand};
 use super::consumer::Consumers;
-use super::firehose::Traced;
-use super::node::Node;
-use super::publish::Publisher;
-use super::pushed::TouchedSets;
+use super::firehose::FirehoseState;
+use super::flush::UnflushedSets;
+use super::message_trace::ConnectionTrace;
+use super::node::Broker;
+use super::publish::PublisherState;
 use super::replies::DirectReply;
 use super::socket::READ_BYTES_MIN;
-use super::story::Story;
 use super::tally::Tally;
-use leveret_net::wire::{TlsView, UNREAD_COUNTED, Wire};
+use leveret_net::wire::{TlsView, UNREAD_COUNT_MAX, Wire};
 
-/// Past this much unsent output nothing is delivered: it goes to the socket while it is still in the processor's cache.
+/// Deliveries stop above this much unsent output, so that it reaches the socket while it is still in the CPU cache.
 const DELIVER_HIGH: usize = 120 * 1024;
-/// Past this much nothing is read either.
+/// Reading also stops above this much unsent output.
 const OUTPUT_HIGH: usize = 1024 * 1024;
 
-/// The socket of a publisher that trickles is read again when anything else happens, or after this time.
-const GATHER: Duration = Duration::from_millis(1);
+/// A publisher that sends many small writes is read again at the connection's next event, or after this delay.
+const READ_COALESCE_DELAY: Duration = Duration::from_millis(1);
 
-/// After reading so much a connection lets other tasks run. The proposer that it woke waits on the same thread: else the disk would
-/// stand still until a publisher's whole window is read.
-const TURN_BYTES: usize = 256 * 1024;
+/// A connection yields after reading this many bytes. The proposer that it woke runs on the same thread, so the disk would otherwise be
+/// idle until the publisher's whole window has been read.
+const YIELD_AFTER_BYTES: usize = 256 * 1024;
 
-/// What a connection's own tasks, and repliers, post to it.
+/// A message to a connection from its own tasks, or from the sender of a direct reply.
 #[derive(Debug)]
 pub(super) enum Posted {
-    /// The end of a request.
+    /// The result of a request.
     Answer(ChannelId, ChannelAnswer),
-    /// The end of a basic.get on this queue.
+    /// The result of a `basic.get` on this queue.
     Got(ChannelId, QueueId, ChannelAnswer),
-    /// consume-ok, or why not.
+    /// The result of a `basic.consume`.
     Consuming {
         channel: ChannelId,
         consumer: ConsumerId,
@@ -72,89 +72,89 @@ pub(super) enum Posted {
         answer: ChannelAnswer,
         exclusive: Option<QueueId>,
     },
-    /// The transaction is through.
+    /// The transaction has been committed.
     Committed(ChannelId),
-    /// The channel's leftovers are gone.
+    /// The channel's resources have been released.
     ChannelClosed(ChannelId),
-    /// The connection's leftovers are gone.
+    /// The connection's resources have been released.
     AllClosed,
-    /// The login is decided, or the vhost opened.
+    /// The result of a login or of opening the vhost.
     Connection(ConnectionAnswer),
     /// A direct reply.
     Reply(DirectReply),
 }
 
-/// Deliveries and answers, in order.
+/// An item in the connection's ordered queue of deliveries and results.
 #[derive(Debug)]
 pub(super) enum Work {
     Deliver(SetId, Delivery, Option<Bytes>),
-    /// What waits for this consumer, as far as its client may have it.
+    /// Send this consumer's buffered messages, as far as its prefetch allows.
     Next(ConsumerId),
     Posted(Posted),
 }
 
-/// Between whom a connection is.
+/// The two ends of a connection.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Ends {
-    /// The client's address, as a balancer says it if one does.
+pub(super) struct Endpoints {
+    /// The client's address, as reported by a load balancer if there is one.
     pub peer: SocketAddr,
-    /// Ours.
+    /// The broker's address.
     pub local: SocketAddr,
-    /// It is the broker itself: its login is not checked.
+    /// Whether the client is the broker itself, whose login is not checked.
     pub trusted: bool,
 }
 
 /// One client connection.
 pub(super) struct Connection {
-    pub node: Arc<Node>,
+    pub node: Arc<Broker>,
     pub session: session::Session,
     pub id: SessionId,
     pub peer: SocketAddr,
-    /// Its address here.
+    /// The broker's address.
     pub local: SocketAddr,
     pub trusted: bool,
     /// Its TLS, if any.
     pub tls: Option<Arc<TlsView>>,
-    /// Since it is open: what others may know of it and ask of it.
+    /// Its entry in the node's connection registry, once it is open.
     pub client: Option<Arc<Client>>,
-    order: mpsc::UnboundedSender<Order>,
-    orders: mpsc::UnboundedReceiver<Order>,
+    command_sender: mpsc::UnboundedSender<ConnectionCommand>,
+    commands: mpsc::UnboundedReceiver<ConnectionCommand>,
     pub user: Arc<str>,
     pub vhost: Arc<str>,
     pub mailbox: Arc<Mailbox>,
-    /// In boxes: a channel keeps room for 32, also while it is empty.
+    /// Messages are boxed, because a tokio channel reserves space for 32 even while it is empty.
     pub post: mpsc::UnboundedSender<Box<Posted>>,
     posted: mpsc::UnboundedReceiver<Box<Posted>>,
     pub work: VecDeque<Work>,
     events: Vec<Event>,
     pub consumers: Consumers,
-    pub publisher: Publisher,
-    pub pushed: TouchedSets,
-    pub traced: Traced,
-    pub story: Story,
+    pub publisher: PublisherState,
+    pub pushed: UnflushedSets,
+    pub traced: FirehoseState,
+    pub trace_events: ConnectionTrace,
     pub exclusive: HashSet<QueueId>,
     pub reply_bytes: Arc<AtomicUsize>,
     pub tasks: JoinSet<()>,
     /// Cancelled when the client has left and its unfinished requests are abandoned.
     pub abandoned: CancellationToken,
-    /// A delivery's entry on its way from the disk.
+    /// The disk read in progress for a delivery's entry.
     pub loading: Option<Loading>,
-    /// The entry that came, held until its run is delivered.
+    /// The entry that was read, kept until its run has been delivered.
     pub loaded: Option<(SetId, u64, Bytes)>,
     pub tally: Tally,
-    /// Nothing of it is left anywhere.
-    pub over: bool,
+    /// Whether its resources have all been released.
+    pub cleaned_up: bool,
     pub input: BytesMut,
     /// The session did not want all of the input when it was last offered.
     pub input_refused: bool,
     pub read_bytes: usize,
-    /// Bytes read since it last let others run for [`TURN_BYTES`].
-    pub read_in_turn: usize,
-    /// What lay unread when that was last looked at, bytes.
+    /// Bytes read since it last yielded. See [`YIELD_AFTER_BYTES`].
+    pub read_since_yield: usize,
+    /// The number of unread bytes in the socket at the last check.
     pub unread: usize,
 }
 
-/// An entry on its way from the disk.
+/// A disk read of an entry that is in progress.
 #[derive(Debug)]
 pub(super) struct Loading {
     pub set: SetId,
@@ -163,10 +163,10 @@ pub(super) struct Loading {
 }
 
 /// Runs a connection to its end.
-pub(super) async fn run(node: Arc<Node>, mut wire: Wire, ends: Ends) {
+pub(super) async fn run(node: Arc<Broker>, mut wire: Wire, endpoints: Endpoints) {
     let now = SystemClock.now();
     let (post, posted) = mpsc::unbounded_channel();
-    let (order, orders) = mpsc::unbounded_channel();
+    let (command_sender, commands) = mpsc::unbounded_channel();
     let access = node.access.load();
     let tls = wire.view(access.name_from);
     let config = Arc::clone(match tls {
@@ -175,15 +175,15 @@ pub(super) async fn run(node: Arc<Node>, mut wire: Wire, ends: Ends) {
     });
     drop(access);
     let mut connection = Connection {
-        id: node.cluster.registry.session(),
+        id: node.cluster.registry.new_session_id(),
         session: session::Session::new(config, now),
-        peer: ends.peer,
-        local: ends.local,
-        trusted: ends.trusted,
+        peer: endpoints.peer,
+        local: endpoints.local,
+        trusted: endpoints.trusted,
         tls,
         client: None,
-        order,
-        orders,
+        command_sender,
+        commands,
         user: Arc::from(""),
         vhost: Arc::from(""),
         mailbox: Arc::default(),
@@ -195,10 +195,10 @@ pub(super) async fn run(node: Arc<Node>, mut wire: Wire, ends: Ends) {
             parts_version: node.cluster.topology.parts_version(),
             ..Consumers::default()
         },
-        publisher: Publisher::default(),
-        pushed: TouchedSets::default(),
-        traced: Traced::default(),
-        story: Story::default(),
+        publisher: PublisherState::default(),
+        pushed: UnflushedSets::default(),
+        traced: FirehoseState::default(),
+        trace_events: ConnectionTrace::default(),
         exclusive: HashSet::default(),
         reply_bytes: Arc::default(),
         tasks: JoinSet::new(),
@@ -206,23 +206,23 @@ pub(super) async fn run(node: Arc<Node>, mut wire: Wire, ends: Ends) {
         loading: None,
         loaded: None,
         tally: Tally::default(),
-        over: false,
+        cleaned_up: false,
         input: BytesMut::new(),
         input_refused: false,
         read_bytes: READ_BYTES_MIN,
-        read_in_turn: 0,
+        read_since_yield: 0,
         unread: 0,
         node,
     };
     let ended = connection.drive(&mut wire).await;
-    // In a box: an open connection does not keep the room for it.
+    // Boxed, so that an open connection does not reserve space for this future.
     Box::pin(finish(connection, wire, ended)).await;
 }
 
-async fn finish(connection: Connection, wire: Wire, ended: End) {
-    connection.note_end(&ended);
+async fn finish(connection: Connection, wire: Wire, ended: CloseCause) {
+    connection.log_close(&ended);
     match (ended, connection.session.linger()) {
-        (End::Closed, Some(limit)) => {
+        (CloseCause::Closed, Some(limit)) => {
             let stopped = connection.node.supervisor.stopped();
             let linger = async {
                 tokio::select! {
@@ -234,50 +234,50 @@ async fn finish(connection: Connection, wire: Wire, ended: End) {
             tokio::join!(connection.clean_up(), linger);
             return;
         }
-        (End::GivenUp, _) => wire.reset(),
+        (CloseCause::Unresponsive, _) => wire.reset(),
         _ => wire.close(),
     }
     connection.clean_up().await;
 }
 
-/// Why the loop ended.
+/// The reason that the connection's loop ended.
 #[derive(Debug)]
-pub(super) enum End {
-    /// Both sides closed as the protocol says.
+pub(super) enum CloseCause {
+    /// Both sides completed the close handshake.
     Closed,
     /// The client closed the socket, or it broke.
     Lost(Option<io::Error>),
-    /// The client neither reads nor speaks.
-    GivenUp,
+    /// The client neither reads nor sends anything.
+    Unresponsive,
 }
 
 impl Connection {
-    async fn drive(&mut self, wire: &mut Wire) -> End {
+    async fn drive(&mut self, wire: &mut Wire) -> CloseCause {
         let mut alarm = self.node.alarm.clone();
         alarm.mark_unchanged();
-        self.obey_alarm();
+        self.update_blocked();
         let mut timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let mut armed = None;
         let supervisor = self.node.supervisor.clone();
-        let mut told_to_stop = false;
+        let mut stop_requested = false;
         loop {
             if self.session.is_abandoned() {
-                return End::GivenUp;
+                return CloseCause::Unresponsive;
             }
             self.step();
             match self.write(wire) {
-                // There is room again: what waited for it goes on before anything else.
-                Ok(true) if self.can_go_on() => continue,
+                // The output has room again, so the work that waited for it goes first.
+                Ok(true) if self.can_resume() => continue,
                 Ok(_) => {}
-                Err(error) => return End::Lost(Some(error)),
+                Err(error) => return CloseCause::Lost(Some(error)),
             }
-            if self.read_in_turn >= TURN_BYTES {
-                self.read_in_turn = 0;
+            if self.read_since_yield >= YIELD_AFTER_BYTES {
+                self.read_since_yield = 0;
                 tokio::task::yield_now().await;
             }
-            let output_empty = self.session.output().is_empty() && !wire.owes();
+            let output_empty = self.session.output().is_empty() && !wire.has_pending_output();
             if self.session.is_closed() && output_empty {
-                return End::Closed;
+                return CloseCause::Closed;
             }
             self.session
                 .note_unsent(!output_empty, || SystemClock.now());
@@ -296,9 +296,9 @@ impl Connection {
                 && self.session.wants_input()
                 && !self.session.is_closed()
                 && self.session.output().len() < OUTPUT_HIGH;
-            self.rest_small();
-            let gathers = std::mem::take(&mut self.publisher.trickles);
-            let interest = match (may_read && !gathers, output_empty) {
+            self.release_small_buffers();
+            let coalesce_reads = std::mem::take(&mut self.publisher.sends_small_writes);
+            let interest = match (may_read && !coalesce_reads, output_empty) {
                 (true, true) => Some(Interest::READABLE),
                 (true, false) => Some(Interest::READABLE | Interest::WRITABLE),
                 (false, false) => Some(Interest::WRITABLE),
@@ -308,48 +308,48 @@ impl Connection {
                 ready = wire.ready(interest) => match ready {
                     Ok(ready) if ready.is_readable() && may_read => match self.read(wire) {
                         Ok(true) => {}
-                        Ok(false) => return End::Lost(None),
-                        Err(error) => return End::Lost(Some(error)),
+                        Ok(false) => return CloseCause::Lost(None),
+                        Err(error) => return CloseCause::Lost(Some(error)),
                     },
                     Ok(_) => {}
-                    Err(error) => return End::Lost(Some(error)),
+                    Err(error) => return CloseCause::Lost(Some(error)),
                 },
                 () = self.mailbox.ready() => {}
                 Some(posted) = self.posted.recv() => {
                     self.take_events();
                     self.work.push_back(Work::Posted(*posted));
                 }
-                Some(order) = self.orders.recv() => self.obey(order),
-                (set, index, read) = loaded(&mut self.loading) => self.loading_done(set, index, read),
-                () = room(full.as_deref()) => {}
-                () = switched(&self.node.cluster.topology, paused) => {}
-                () = until(self.consumers.say_at) => {
-                    self.consumers.say_at = None;
-                    self.say_sent(|_, _| true);
+                Some(command) = self.commands.recv() => self.handle_command(command),
+                (set, index, read) = wait_for_load(&mut self.loading) => self.loading_done(set, index, read),
+                () = outbox_room(full.as_deref()) => {}
+                () = topology_changed(&self.node.cluster.topology, paused) => {}
+                () = until(self.consumers.report_sent_at) => {
+                    self.consumers.report_sent_at = None;
+                    self.report_sent(|_, _| true);
                 }
-                () = until(self.consumers.tires_at) => self.tire(),
-                () = until(self.pushed.later_at) => self.kick_later(),
-                () = until(gathers.then(|| Instant::now() + GATHER)) => {}
-                () = wire.left(), if self.session.is_blocked() => return End::Lost(None),
+                () = until(self.consumers.recall_at) => self.recall_overdue(),
+                () = until(self.pushed.deferred_deadline) => self.flush_deferred(),
+                () = until(coalesce_reads.then(|| Instant::now() + READ_COALESCE_DELAY)) => {}
+                () = wire.peer_closed(), if self.session.is_blocked() => return CloseCause::Lost(None),
                 () = &mut timer => {
                     armed = None;
                     let now = SystemClock.now();
-                    // While nothing is read, what comes still shows that the client lives.
+                    // While the socket is not read, newly arrived bytes still show that the client is alive.
                     if !may_read {
                         let before = std::mem::replace(&mut self.unread, wire.unread());
-                        if self.unread > before || self.unread == UNREAD_COUNTED {
+                        if self.unread > before || self.unread == UNREAD_COUNT_MAX {
                             self.session.note_received(now);
                         }
                     }
                     self.session.handle_timeout(now);
-                    self.give_buffers_back();
+                    self.release_large_buffers();
                     timer.as_mut().reset(tokio::time::Instant::now() + Duration::from_secs(3_600));
                 }
                 changed = alarm.changed() => if changed.is_ok() {
-                    self.obey_alarm();
+                    self.update_blocked();
                 },
-                () = supervisor.stopping(), if !told_to_stop => {
-                    told_to_stop = true;
+                () = supervisor.stopping(), if !stop_requested => {
+                    stop_requested = true;
                     self.session.stop();
                 }
             }
@@ -363,46 +363,46 @@ impl Connection {
         let parts = self.node.cluster.topology.parts_version();
         if parts != self.consumers.parts_version {
             self.consumers.parts_version = parts;
-            self.follow_queues();
+            self.attach_consumers_to_new_parts();
         }
-        self.do_work();
+        self.process_work_queue();
         self.handle_requests();
         if self.input_refused && self.wants_input() {
-            self.take_input(SystemClock.now());
+            self.process_input(SystemClock.now());
         }
         self.session.flush_confirms();
-        self.kick();
-        // A kick of the local set may have answered at once.
+        self.flush_commands();
+        // Kicking the local set may have produced results already.
         self.take_events();
-        self.do_work();
+        self.process_work_queue();
         self.session.flush_confirms();
-        self.kick();
-        self.report();
+        self.flush_commands();
+        self.flush_stats();
     }
 
-    /// Sorts what replicas sent: verdicts are cheap and done at once, deliveries wait their turn.
+    /// Handles the events from replicas. Confirms are cheap and handled at once, and deliveries are added to the work queue.
     fn take_events(&mut self) {
         let mut events = std::mem::take(&mut self.events);
         self.mailbox.take(&mut events);
         for event in events.drain(..) {
             match event {
-                Event::Deliver(set, delivery, body) => match self.consumers.quick {
-                    true => self.comes(set, delivery, body),
+                Event::Deliver(set, delivery, body) => match self.consumers.leases_ahead {
+                    true => self.enqueue_delivery(set, delivery, body),
                     false => self.work.push_back(Work::Deliver(set, delivery, body)),
                 },
-                Event::GivenUp(set, seq) => self.publisher.confirms.given_up(set, seq),
-                Event::Lost(set) => self.lost(set),
-                Event::Skipped(set, skipped) => self.skipped(set, &skipped),
+                Event::OutcomeUnknown(set, seq) => self.publisher.confirms.fail_up_to(set, seq),
+                Event::Lost(set) => self.handle_set_lost(set),
+                Event::SkippedEntries(set, skipped) => self.skipped(set, &skipped),
                 Event::Refused(set, seq) => {
                     self.publisher.confirms.refused(set, seq);
-                    self.note_refused(set, seq);
+                    self.record_refused(set, seq);
                 }
-                Event::Applied(set, seq) => self.applied(set, seq),
+                Event::Applied(set, seq) => self.on_pipe_applied(set, seq),
                 Event::Cancelled(consumer) => self.cancelled(consumer),
-                Event::TimedOut(late) => self.timed_out(late),
-                Event::Redeemed(consumer, no) => self.redeemed(consumer, no),
+                Event::TimedOut(timed_out) => self.timed_out(timed_out),
+                Event::SettledByReceipt(consumer, no) => self.on_settled_by_receipt(consumer, no),
                 Event::Recalled(consumer) => self.recalled(consumer),
-                Event::Available(_) | Event::Repeats(..) => {}
+                Event::Available(_) | Event::Duplicate(..) => {}
             }
         }
         self.events = events;
@@ -421,47 +421,47 @@ impl Connection {
         self.node.cluster.full_outbox(&self.mailbox)
     }
 
-    pub(super) fn posted_now(&mut self) -> Result<Posted, mpsc::error::TryRecvError> {
+    pub(super) fn try_recv_posted(&mut self) -> Result<Posted, mpsc::error::TryRecvError> {
         self.posted.try_recv().map(|posted| *posted)
     }
 
-    fn note_end(&self, end: &End) {
+    fn log_close(&self, end: &CloseCause) {
         let name = self.session.name().unwrap_or_default();
         let (peer, local, user, vhost) = (self.peer, self.local, &*self.user, &*self.vhost);
-        let user = user_shown(user);
-        let ends = format!("{peer} -> {local}, vhost: '{vhost}', user: '{user}'");
+        let user = display_user_name(user);
+        let endpoints = format!("{peer} -> {local}, vhost: '{vhost}', user: '{user}'");
         match end {
-            End::Closed => tracing::info!(name, "closing AMQP connection ({ends})"),
-            End::Lost(_) if user.is_empty() => {
+            CloseCause::Closed => tracing::info!(name, "closing AMQP connection ({endpoints})"),
+            CloseCause::Lost(_) if user.is_empty() => {
                 tracing::debug!(%peer, "client left before it logged in")
             }
-            End::Lost(None) => {
+            CloseCause::Lost(None) => {
                 tracing::warn!(
                     name,
-                    "closing AMQP connection ({ends}): client unexpectedly closed TCP connection"
+                    "closing AMQP connection ({endpoints}): client unexpectedly closed TCP connection"
                 );
             }
-            End::GivenUp => {
+            CloseCause::Unresponsive => {
                 let reason = self.session.close_reason().unwrap_or_default();
-                tracing::warn!(name, "closing AMQP connection ({ends}): {reason}");
+                tracing::warn!(name, "closing AMQP connection ({endpoints}): {reason}");
             }
-            End::Lost(Some(error)) => {
-                tracing::warn!(name, %error, "closing AMQP connection ({ends})");
+            CloseCause::Lost(Some(error)) => {
+                tracing::warn!(name, %error, "closing AMQP connection ({endpoints})");
             }
         }
     }
 
-    /// Who gives it orders.
-    pub(super) fn order(&self) -> mpsc::UnboundedSender<Order> {
-        self.order.clone()
+    /// Returns a sender of commands to this connection.
+    pub(super) fn command_sender(&self) -> mpsc::UnboundedSender<ConnectionCommand> {
+        self.command_sender.clone()
     }
 
-    pub(super) fn replied(&self, size: usize) {
+    pub(super) fn release_reply_bytes(&self, size: usize) {
         self.reply_bytes.fetch_sub(size, Ordering::Relaxed);
     }
 }
 
-async fn loaded(loading: &mut Option<Loading>) -> (SetId, u64, Result<Bytes, ReadError>) {
+async fn wait_for_load(loading: &mut Option<Loading>) -> (SetId, u64, Result<Bytes, ReadError>) {
     match loading {
         Some(task) => {
             let read = (&mut task.read).await.unwrap_or(Err(ReadError::Stopping));
@@ -480,7 +480,7 @@ async fn until(at: Option<Instant>) {
     }
 }
 
-async fn switched(topology: &SharedTopology, paused_at: Option<u64>) {
+async fn topology_changed(topology: &SharedTopology, paused_at: Option<u64>) {
     match paused_at {
         // Boxed, because few connections ever wait here.
         Some(version) => Box::pin(topology.changed_since(version)).await,
@@ -488,9 +488,9 @@ async fn switched(topology: &SharedTopology, paused_at: Option<u64>) {
     }
 }
 
-async fn room(full: Option<&leveret_cluster::Outbox<leveret_queue::set::Reply>>) {
+async fn outbox_room(full: Option<&leveret_cluster::Outbox<leveret_queue::set::Reply>>) {
     match full {
-        Some(outbox) => outbox.room().await,
+        Some(outbox) => outbox.wait_for_room().await,
         None => std::future::pending().await,
     }
 }

@@ -1,4 +1,4 @@
-//! basic.consume and basic.cancel: a consumer is attached to its queue's set, and leaves it.
+//! `basic.consume` and `basic.cancel`: attaches a consumer to its queue's set, and detaches it.
 
 use std::sync::Arc;
 
@@ -11,15 +11,15 @@ use leveret_topology::{ConsumerArguments, Permission, QueueKind, QueueRecord, To
 
 use super::connection::{Connection, Posted};
 use super::consumer::{HolderKind, LocalConsumer};
-use super::look::not_known_yet;
 use super::node::random_name;
-use super::parts::share;
-use super::queues::{no_queue, soft};
-use super::requests::stopping;
+use super::parts::prefetch_per_part;
+use super::peek::consumer_features_unavailable;
+use super::queues::{channel_error, no_queue};
+use super::requests::shutdown_error;
 use super::stream::check_consume;
 
 impl Connection {
-    /// A holder of leases on a queue, known to the registry and to this connection.
+    /// Registers a new lease holder for a queue, in the node's registry and in this connection.
     pub(super) fn add_consumer(
         &mut self,
         channel: ChannelId,
@@ -27,14 +27,14 @@ impl Connection {
         set: SetId,
         kind: HolderKind,
     ) -> ConsumerId {
-        let consumer = self.node.cluster.registry.consumer(&self.mailbox);
+        let consumer = self.node.cluster.registry.register_consumer(&self.mailbox);
         let parts = match kind {
             HolderKind::Opening => vec![(set, consumer)],
             _ => Vec::new(),
         };
         let entry = LocalConsumer {
             parts,
-            counts: record.kind == QueueKind::Quorum,
+            has_delivery_counts: record.kind == QueueKind::Quorum,
             stream: record.kind == QueueKind::Stream,
             ..LocalConsumer::new(channel, set, kind, record.id, consumer)
         };
@@ -44,12 +44,12 @@ impl Connection {
 
     pub(super) fn consume(&mut self, channel: ChannelId, request: &ConsumeRequest) {
         let checked = self
-            .asker()
-            .find(&request.queue, Permission::Read)
+            .caller()
+            .find_queue(&request.queue, Permission::Read)
             .and_then(|record| {
                 let arguments = ConsumerArguments::parse(&record, &request.arguments)?;
                 check_consume(&record, request)?;
-                self.check_third(&record, &arguments)?;
+                self.check_consumer_features(&record, &arguments)?;
                 Ok((record, arguments))
             });
         let (record, arguments) = match checked {
@@ -63,10 +63,10 @@ impl Connection {
         let consumer = self.add_consumer(channel, &record, record.set(), HolderKind::Opening);
         self.node.stats.consumers.inc();
         let window = request.no_ack || request.prefetch == 0;
-        let reads = arguments.reads_past(&record);
+        let reads = arguments.reads_retained(&record);
         let receipts = arguments.receipts && !request.no_ack && self.level() >= ClusterLevel::THIRD;
         if let Some(entry) = self.consumers.all.get_mut(&consumer) {
-            (entry.reads, entry.receipts) = (reads, receipts && !reads);
+            (entry.reads_retained, entry.receipts) = (reads, receipts && !reads);
             entry.groups = record.has_groups();
             entry.no_ack = request.no_ack;
             entry.window = window;
@@ -78,20 +78,23 @@ impl Connection {
             session: self.id,
             channel: channel.0,
             no_ack: request.no_ack,
-            // A set in memory gives its entries along with deliveries.
+            // An in-memory set sends its entries with the deliveries, so it need not keep them until they are sent.
             until_sent: request.no_ack && !reads && !record.set().is_local(),
-            reads,
-            outlived: arguments.outlived && !request.no_ack,
+            read_only: reads,
+            keep_leases: arguments.keep_leases && !request.no_ack,
             exclusive: request.exclusive && record.kind == QueueKind::Classic,
             priority: arguments.priority,
             credit: if window {
                 Credit::Window(WINDOW_MESSAGES)
             } else {
-                Credit::Prefetch(share(request.prefetch, record.active_sets().count()))
+                Credit::Prefetch(prefetch_per_part(
+                    request.prefetch,
+                    record.active_sets().count(),
+                ))
             },
             visibility: arguments.visibility,
             start: arguments.start,
-            overdue: arguments.overdue,
+            timeout_action: arguments.timeout_action,
         };
         if let Some(entry) = self.consumers.all.get_mut(&consumer) {
             entry.config = Some(config);
@@ -105,13 +108,13 @@ impl Connection {
         let Some(handle) = self.node.cluster.set(set) else {
             return;
         };
-        let reply = handle.asking(&Command::Subscribe {
+        let reply = handle.send_request(&Command::Subscribe {
             consumer,
             queue: record.id,
             config,
         });
-        self.task(async move {
-            let answer = match reply.answer().await {
+        self.spawn_task(async move {
+            let answer = match reply.reply().await {
                 Ok(Reply::Subscribed) => ChannelAnswer::Consuming {
                     consumer,
                     tag,
@@ -120,11 +123,11 @@ impl Connection {
                 },
                 Ok(Reply::ExclusiveUse) => {
                     let text = format!("{} in exclusive use", record.title());
-                    ChannelAnswer::Failed(soft(ReplyCode::AccessRefused, text))
+                    ChannelAnswer::Failed(channel_error(ReplyCode::AccessRefused, text))
                 }
-                Ok(Reply::Late) => ChannelAnswer::Failed(not_known_yet()),
+                Ok(Reply::Late) => ChannelAnswer::Failed(consumer_features_unavailable()),
                 Ok(_) => ChannelAnswer::Failed(no_queue(&record.name, &record.vhost)),
-                Err(_) => ChannelAnswer::Failed(stopping()),
+                Err(_) => ChannelAnswer::Failed(shutdown_error()),
             };
             Some(Posted::Consuming {
                 channel,
@@ -135,7 +138,7 @@ impl Connection {
     }
 
     pub(super) fn consume_replies(&mut self, channel: ChannelId, tag: String) {
-        let consumer = self.node.cluster.registry.consumer(&self.mailbox);
+        let consumer = self.node.cluster.registry.register_consumer(&self.mailbox);
         let (set, queue) = (self.node.cluster.local(), QueueId(0));
         let entry = LocalConsumer {
             no_ack: true,
@@ -143,7 +146,7 @@ impl Connection {
         };
         self.consumers.all.insert(consumer, entry);
         self.node.stats.consumers.inc();
-        self.node.expect_replies();
+        self.node.start_reply_relay();
         let token = self.node.replies.open(
             self.node.cluster.node(),
             &self.vhost,
@@ -180,31 +183,31 @@ impl Connection {
             self.forget_consumer(consumer);
             return self.session.answer_channel(channel, ChannelAnswer::Done);
         };
-        // The consumer itself may have left its first part.
-        for part in self.attached(consumer) {
+        // The consumer may already have been detached from its first partition.
+        for part in self.part_consumers(consumer) {
             if let Some(entry) = self.consumers.all.get_mut(&part) {
-                entry.leaving = true;
+                entry.cancelling = true;
             }
         }
         let replies: Vec<_> = parts
             .into_iter()
             .filter_map(|(set, consumer)| {
                 let handle = self.node.cluster.set(set)?;
-                Some(handle.asking(&Command::Unsubscribe { consumer }))
+                Some(handle.send_request(&Command::Unsubscribe { consumer }))
             })
             .collect();
-        let asker = self.asker();
-        self.task(async move {
-            let mut gone = None;
+        let caller = self.caller();
+        self.spawn_task(async move {
+            let mut deleted_queue = None;
             for reply in replies {
-                if let Ok(Reply::Unsubscribed { deleted }) = reply.answer().await {
-                    gone = gone.or(deleted);
+                if let Ok(Reply::Unsubscribed { deleted }) = reply.reply().await {
+                    deleted_queue = deleted_queue.or(deleted);
                 }
             }
-            if let Some(queue) = gone {
-                asker.drop_parts(queue);
+            if let Some(queue) = deleted_queue {
+                caller.drop_parts(queue);
                 let delete = TopologyCommand::DeleteQueue { id: queue };
-                if let Err(error) = asker.change(delete).await {
+                if let Err(error) = caller.change_topology(delete).await {
                     return Some(Posted::Answer(channel, ChannelAnswer::Failed(error)));
                 }
             }

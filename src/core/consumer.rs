@@ -1,4 +1,4 @@
-//! A consumer as its connection sees it: where it is attached, what it still holds, and the window it lives by.
+//! The connection's side of a consumer: its partitions, its unsettled messages and its credit window.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,26 +10,28 @@ use tokio::time::Instant;
 use leveret_amqp::{FieldTable, ProtocolError, ReplyCode};
 use leveret_base::limits::WINDOW_MESSAGES;
 use leveret_base::{ChannelId, ConsumerId, HashMap, QueueId, SetId};
-use leveret_cluster::{PendingReply, Skipped};
-use leveret_queue::set::{Command, ConsumerConfig, Credit, Delivery, Held, Outcome, TimedOut};
+use leveret_cluster::{PendingReply, SkippedEntries};
+use leveret_queue::set::{
+    Command, ConsumerConfig, Credit, Delivery, HeldMessages, Outcome, TimedOut,
+};
 use leveret_session::ChannelAnswer;
 use leveret_topology::StreamFilter;
 
-use super::ahead::Ahead;
 use super::connection::{Connection, Posted, Work};
+use super::lease_ahead::LeaseAhead;
 use super::stats::QueueType;
 
-/// Bytes that may have been sent to a consumer without acks before its set is told.
+/// The number of bytes sent to a no-ack consumer after which they are reported to its broker set.
 const SENT_BYTES_MAX: usize = 1024 * 1024;
 
-/// What was sent to a consumer without acks is told to its set within this time, however little it is: until then it would
-/// come again if the node were lost.
-const SAY_WITHIN: Duration = Duration::from_secs(1);
+/// Messages sent to a no-ack consumer are reported to its broker set within this time, however few they are. Until then, they would be
+/// redelivered if the node were lost.
+const REPORT_SENT_WITHIN: Duration = Duration::from_secs(1);
 
-/// What kind of holder of leases it is.
+/// The kind and state of a lease holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HolderKind {
-    /// basic.consume, not answered yet: deliveries wait for consume-ok.
+    /// A `basic.consume` that is still pending. Deliveries wait for consume-ok.
     Opening,
     /// basic.consume.
     Open,
@@ -39,68 +41,68 @@ pub(super) enum HolderKind {
     Holder,
     /// Direct reply-to.
     Replies,
-    /// Takes what one more part of a queue has for another consumer.
+    /// Receives the messages of an additional partition on behalf of another consumer.
     Part,
 }
 
-/// See the module's head.
+/// The connection's state of one consumer or other lease holder.
 #[derive(Debug)]
 pub(super) struct LocalConsumer {
     pub channel: ChannelId,
     pub set: SetId,
     pub kind: HolderKind,
     pub queue: QueueId,
-    /// Whose tag its deliveries have: itself, or for a part the consumer.
+    /// The consumer whose tag its deliveries carry: itself, or for a `Part` the main consumer.
     pub main: ConsumerId,
-    /// Where a consumer is attached, itself included; empty for a part.
+    /// The sets and IDs under which a main consumer is attached, including its own. Empty for a `Part`.
     pub parts: Vec<(SetId, ConsumerId)>,
-    /// How it is attached to further parts.
+    /// The configuration with which it is attached to further partitions.
     pub config: Option<ConsumerConfig>,
     pub no_ack: bool,
     /// Deliveries carry x-delivery-count and x-acquired-count (quorum queues).
-    pub counts: bool,
+    pub has_delivery_counts: bool,
     /// Its queue is a stream.
     pub stream: bool,
-    /// It reads its queue's past, and takes nothing.
-    pub reads: bool,
-    /// Its deliveries carry receipts; of those that are not settled, the channel's tag by their number.
+    /// It reads the queue's retained messages without consuming them.
+    pub reads_retained: bool,
+    /// Whether its deliveries carry receipts.
     pub receipts: bool,
-    /// See `receipts`.
+    /// With receipts, the delivery tag of each unsettled message, by delivery number.
     pub tags: BTreeMap<u64, u64>,
-    /// Tags of what was ended by receipt, in that order.
-    pub redeemed: VecDeque<u64>,
-    /// Which messages of a stream it wants.
+    /// The delivery tags of messages that were settled by receipt, oldest first.
+    pub settled_by_receipt: VecDeque<u64>,
+    /// Its stream filter.
     pub filter: Option<Arc<StreamFilter>>,
-    /// Lives by a window renewed as messages are sent, not by a prefetch.
+    /// Whether its credit is a window that is renewed as messages are sent, instead of a prefetch.
     pub window: bool,
-    /// Sent since the window was last renewed, messages and bytes.
+    /// Messages sent since the window was last renewed.
     pub sent: u32,
-    /// See `sent`.
+    /// Bytes sent since the window was last renewed.
     pub sent_bytes: usize,
-    /// As basic.qos said; 0 = unlimited.
+    /// The prefetch from `basic.qos`. 0 means unlimited.
     pub prefetch: u32,
     /// Arguments of basic.consume.
     pub arguments: FieldTable,
     /// Delivered and not settled.
     pub unsettled: u64,
-    /// The number after those it was given, what waits in the line aside.
+    /// The next delivery number to send, not counting deliveries in the work queue.
     pub next_no: u64,
-    /// The number, in the pipe, of the command that attached a part.
-    pub since: u64,
-    /// Its client cancels it.
-    pub leaving: bool,
-    /// Came before consume-ok.
+    /// For a `Part`, the sequence number of the command that attached it.
+    pub attach_seq: u64,
+    /// Whether its client is cancelling it.
+    pub cancelling: bool,
+    /// Deliveries that arrived before consume-ok.
     pub early: Vec<(Delivery, Option<Bytes>)>,
-    /// What waits until its client may have it.
-    pub ahead: Ahead,
+    /// Messages leased beyond its prefetch.
+    pub ahead: LeaseAhead,
     /// Its queue has message groups.
     pub groups: bool,
-    /// Settled, and perhaps not on its way to the set yet.
-    pub owed: u64,
+    /// Settlements that may not have been sent to the set yet.
+    pub unflushed_settlements: u64,
 }
 
 impl LocalConsumer {
-    /// One that was not told anything yet.
+    /// Creates a consumer with default settings and no deliveries.
     pub(super) fn new(
         channel: ChannelId,
         set: SetId,
@@ -117,12 +119,12 @@ impl LocalConsumer {
             parts: Vec::new(),
             config: None,
             no_ack: false,
-            counts: false,
+            has_delivery_counts: false,
             stream: false,
-            reads: false,
+            reads_retained: false,
             receipts: false,
             tags: BTreeMap::new(),
-            redeemed: VecDeque::new(),
+            settled_by_receipt: VecDeque::new(),
             filter: None,
             window: false,
             sent: 0,
@@ -131,38 +133,42 @@ impl LocalConsumer {
             arguments: FieldTable::default(),
             unsettled: 0,
             next_no: 1,
-            since: 0,
-            leaving: false,
+            attach_seq: 0,
+            cancelling: false,
             early: Vec::new(),
-            ahead: Ahead::default(),
+            ahead: LeaseAhead::default(),
             groups: false,
-            owed: 0,
+            unflushed_settlements: 0,
         }
     }
 
-    /// Its set keeps what it was given until it hears that it was sent. One in memory does not, and would only give more.
+    /// Returns whether its set keeps delivered messages until they are reported as sent. An in-memory set does not.
     fn keeps_unsent(&self) -> bool {
-        self.window && self.no_ack && !self.reads && !self.set.is_local()
+        self.window && self.no_ack && !self.reads_retained && !self.set.is_local()
     }
 
-    /// Whether somebody may wait for the room that `settled` more settlements make: itself, as the set has half of its prefetch
-    /// with it and little is ahead, or who may have the next of a group.
-    pub(super) fn waits(&mut self, settled: u64) -> bool {
-        self.owed += settled;
+    /// Counts `settled` more settlements, and returns whether they must be sent at once. That is so if the set counts half of the prefetch
+    /// as used and little is buffered ahead, if the next message of a group may be waiting, or if the set is local.
+    pub(super) fn needs_flush(&mut self, settled: u64) -> bool {
+        self.unflushed_settlements += settled;
         let full = match self.config.map(|config| config.credit) {
-            Some(Credit::Prefetch(prefetch)) => (self.unsettled + self.owed) * 2 >= prefetch.into(),
+            Some(Credit::Prefetch(prefetch)) => {
+                (self.unsettled + self.unflushed_settlements) * 2 >= prefetch.into()
+            }
             Some(Credit::Window(_)) => false,
             None => true,
         };
-        let waits = (full && !self.ahead.covers(self.owed)) || self.groups || self.set.is_local();
-        if waits {
-            self.owed = 0;
+        let needs_flush = (full && !self.ahead.has_enough_buffered(self.unflushed_settlements))
+            || self.groups
+            || self.set.is_local();
+        if needs_flush {
+            self.unflushed_settlements = 0;
         }
-        waits
+        needs_flush
     }
 
     pub(super) fn queue_type(&self) -> QueueType {
-        match (self.stream, self.counts) {
+        match (self.stream, self.has_delivery_counts) {
             (true, _) => QueueType::Stream,
             (false, true) => QueueType::Quorum,
             (false, false) => QueueType::Classic,
@@ -173,29 +179,29 @@ impl LocalConsumer {
 /// The consumers of a connection.
 #[derive(Default)]
 pub(super) struct Consumers {
-    /// Also those that have ended and hold something.
+    /// All consumers, including cancelled ones that still have unsettled messages.
     pub all: BTreeMap<ConsumerId, LocalConsumer>,
-    /// Who holds what basic.get took of a queue's part.
+    /// The holder of the `basic.get` leases for each channel, queue and partition.
     pub holders: HashMap<(ChannelId, QueueId, SetId), ConsumerId>,
     /// The queues in which each channel has rejected messages recently.
     pub rejected: super::rejected::Rejections,
-    /// What the direct replies of each are sent to.
+    /// The direct reply-to token of each reply consumer.
     pub reply_tokens: HashMap<ConsumerId, String>,
-    /// What was known when they were last attached to the parts of their queues.
+    /// The placement version at which the consumers were last attached to their queues' partitions.
     pub parts_version: u64,
-    /// One of the channels has a limit of its own.
-    pub limited: bool,
-    /// When what was sent without acks is told at the latest.
-    pub say_at: Option<Instant>,
-    /// One of them was leased messages ahead.
-    pub quick: bool,
-    /// When it is looked whether clients come to what waits for them.
-    pub tires_at: Option<Instant>,
+    /// Whether any channel has its own prefetch limit.
+    pub has_channel_limit: bool,
+    /// The deadline for reporting messages that were sent to no-ack consumers.
+    pub report_sent_at: Option<Instant>,
+    /// Whether any consumer has been leased messages ahead.
+    pub leases_ahead: bool,
+    /// The next time to check for buffered messages that must be recalled.
+    pub recall_at: Option<Instant>,
 }
 
 impl Connection {
-    /// Counts a sent message against the window, and renews that by quarters.
-    pub(super) fn sent(&mut self, consumer: ConsumerId, bytes: usize) {
+    /// Counts a sent message. A window is renewed each time a quarter of it has been used.
+    pub(super) fn record_sent(&mut self, consumer: ConsumerId, bytes: usize) {
         let Some(entry) = self.consumers.all.get_mut(&consumer) else {
             return;
         };
@@ -204,67 +210,67 @@ impl Connection {
         }
         if !entry.window {
             if entry.unsettled == 1 {
-                entry.ahead.begins();
+                entry.ahead.start_processing();
             }
             return;
         }
         entry.sent += 1;
         entry.sent_bytes += bytes;
-        // What was sent without acks is kept until this is said, so it is said by bytes too.
+        // The set keeps no-ack messages until they are reported as sent, so a byte limit also triggers the report.
         let large = entry.no_ack && entry.sent_bytes >= SENT_BYTES_MAX;
         if large || entry.sent >= WINDOW_MESSAGES / 4 {
             entry.sent_bytes = 0;
             let add = std::mem::take(&mut entry.sent);
             let set = entry.set;
             self.push(set, &Command::Grant { consumer, add });
-        } else if self.consumers.say_at.is_none() && entry.keeps_unsent() {
-            self.consumers.say_at = Some(Instant::now() + SAY_WITHIN);
+        } else if self.consumers.report_sent_at.is_none() && entry.keeps_unsent() {
+            self.consumers.report_sent_at = Some(Instant::now() + REPORT_SENT_WITHIN);
         }
     }
 
-    /// Ends the consumers without acks to which something was sent that their set does not know of yet, and tells it: the
-    /// rest is not consumed. They end first, so that they are given no more.
-    pub(super) fn end_automatic(
+    /// Cancels the selected no-ack consumers that have unreported sent messages, and then reports those. Messages that were not sent stay
+    /// in the queue. Cancelling first keeps the report from granting more credit.
+    pub(super) fn cancel_no_ack_consumers(
         &mut self,
-        of: impl Fn(&LocalConsumer) -> bool,
+        selected: impl Fn(&LocalConsumer) -> bool,
     ) -> Vec<PendingReply> {
         let ending = self
             .consumers
             .all
             .iter()
-            .filter(|(_, entry)| entry.keeps_unsent() && entry.sent > 0 && of(entry));
+            .filter(|(_, entry)| entry.keeps_unsent() && entry.sent > 0 && selected(entry));
         let mut ending: Vec<_> = ending.map(|(id, entry)| (*id, entry.set)).collect();
         ending.sort_unstable();
         let ends = ending.iter().filter_map(|(consumer, set)| {
             let handle = self.node.cluster.set(*set)?;
             let consumer = *consumer;
-            Some(handle.asking(&Command::Unsubscribe { consumer }))
+            Some(handle.send_request(&Command::Unsubscribe { consumer }))
         });
         let ends = ends.collect();
-        self.say_sent(|consumer, _| ending.iter().any(|(id, _)| *id == consumer));
+        self.report_sent(|consumer, _| ending.iter().any(|(id, _)| *id == consumer));
         ends
     }
 
-    /// Says how much really went to consumers without acks: the rest is not consumed.
-    pub(super) fn say_sent(&mut self, of: impl Fn(ConsumerId, &LocalConsumer) -> bool) {
-        let mut said = Vec::new();
+    /// Reports how many messages were actually sent to the selected no-ack consumers. Only those count as consumed.
+    pub(super) fn report_sent(&mut self, selected: impl Fn(ConsumerId, &LocalConsumer) -> bool) {
+        let mut grants = Vec::new();
         for (consumer, entry) in &mut self.consumers.all {
-            if entry.keeps_unsent() && entry.sent > 0 && of(*consumer, entry) {
+            if entry.keeps_unsent() && entry.sent > 0 && selected(*consumer, entry) {
                 entry.sent_bytes = 0;
-                said.push((entry.set, *consumer, std::mem::take(&mut entry.sent)));
+                grants.push((entry.set, *consumer, std::mem::take(&mut entry.sent)));
             }
         }
-        for (set, consumer, add) in said {
+        for (set, consumer, add) in grants {
             self.push(set, &Command::Grant { consumer, add });
         }
     }
 
-    /// A set elsewhere has forgotten this node's consumers: they end, and what they held is visible again.
-    pub(super) fn lost(&mut self, set: SetId) {
-        let here = self.consumers.all.iter().filter(|(_, entry)| {
+    /// Cancels the consumers of a set that has lost track of them, which makes their messages available again.
+    pub(super) fn handle_set_lost(&mut self, set: SetId) {
+        let in_set = self.consumers.all.iter().filter(|(_, entry)| {
             entry.set == set && !matches!(entry.kind, HolderKind::Replies | HolderKind::Opening)
         });
-        let gone: Vec<ConsumerId> = here.map(|(consumer, _)| *consumer).collect();
+        let gone: Vec<ConsumerId> = in_set.map(|(consumer, _)| *consumer).collect();
         if gone.is_empty() {
             return;
         }
@@ -278,73 +284,77 @@ impl Connection {
         }
     }
 
-    /// This node's replica of a set was brought up to date at once. What it gave to this connection's consumers meanwhile
-    /// is delivered now, and those it ended meanwhile end.
-    pub(super) fn skipped(&mut self, set: SetId, skipped: &Skipped) {
-        let here = self
+    /// Reconciles the consumers after this node's replica has installed a snapshot. Delivers the messages that were leased in the skipped
+    /// entries, and cancels the consumers that were cancelled in them.
+    pub(super) fn skipped(&mut self, set: SetId, skipped: &SkippedEntries) {
+        let in_set = self
             .consumers
             .all
             .iter()
             .filter(|(_, entry)| entry.set == set);
-        let mut here: Vec<ConsumerId> = here.map(|(consumer, _)| *consumer).collect();
-        here.sort_unstable();
-        for consumer in here {
+        let mut in_set: Vec<ConsumerId> = in_set.map(|(consumer, _)| *consumer).collect();
+        in_set.sort_unstable();
+        for consumer in in_set {
             let Some(entry) = self.consumers.all.get(&consumer) else {
                 continue;
             };
             let (kind, main) = (entry.kind, entry.main);
-            let stream = entry.stream || entry.reads;
-            self.recalled_by(consumer, skipped.applied);
+            let stream = entry.stream || entry.reads_retained;
+            self.complete_recall_if_applied(consumer, skipped.applied);
             let Some(entry) = self.consumers.all.get(&consumer) else {
                 continue;
             };
-            let applied = entry.since <= skipped.applied;
+            let applied = entry.attach_seq <= skipped.applied;
             let live = matches!(
                 kind,
                 HolderKind::Opening | HolderKind::Open | HolderKind::Part
             );
             match skipped.held(self.id, consumer) {
                 Some(held) if live && held.attached && !stream => {
-                    let unseen = self.unseen(consumer, held);
-                    let unseen = unseen.map(|delivery| Work::Deliver(set, delivery, None));
-                    self.work.extend(unseen.collect::<Vec<_>>());
+                    let missed_deliveries = self.missed_deliveries(consumer, held);
+                    let missed_deliveries =
+                        missed_deliveries.map(|delivery| Work::Deliver(set, delivery, None));
+                    self.work.extend(missed_deliveries.collect::<Vec<_>>());
                 }
-                Some(held) if live && held.attached => self.begin_anew(set, consumer, held.next_no),
-                // Detached: by its client, who hears of it, or because it was too slow.
+                Some(held) if live && held.attached => {
+                    self.resubscribe_or_cancel(set, consumer, held.next_no)
+                }
+                // The consumer was detached, either by its client, which gets a reply, or by a timeout.
                 Some(held) => {
-                    let leaves = entry.leaving || !live;
-                    let unseen: Vec<Delivery> = self.unseen(consumer, held).collect();
-                    for delivery in unseen {
-                        self.hand_back(set, &delivery);
+                    let client_knows = entry.cancelling || !live;
+                    let missed_deliveries: Vec<Delivery> =
+                        self.missed_deliveries(consumer, held).collect();
+                    for delivery in missed_deliveries {
+                        self.requeue_delivery(set, &delivery);
                     }
-                    if !leaves {
+                    if !client_knows {
                         self.stop_consumer(main);
                     }
                 }
-                // A part, or one that is being opened, may not have come there yet.
+                // The subscription of a `Part` or an opening consumer may not have been applied yet.
                 None if kind == HolderKind::Open || (kind == HolderKind::Part && applied) => {
                     self.cancelled(consumer);
                 }
                 None => {}
             }
         }
-        for (consumer, held) in skipped.of(self.id) {
+        for (consumer, held) in skipped.held_by_session(self.id) {
             if !self.consumers.all.contains_key(&consumer) {
                 for delivery in &held.deliveries {
-                    self.hand_back(set, delivery);
+                    self.requeue_delivery(set, delivery);
                 }
             }
         }
     }
 
-    /// Of a stream, and of the past, it is not kept which offsets a consumer was given: it begins again where its client asked
-    /// for, if that does not know of it yet, and ends otherwise.
-    fn begin_anew(&mut self, set: SetId, consumer: ConsumerId, next_no: u64) {
+    /// Handles a consumer of a stream or of retained messages, for which the delivered offsets are not recorded. It restarts at the
+    /// requested offset if consume-ok has not been sent yet, and is cancelled otherwise.
+    fn resubscribe_or_cancel(&mut self, set: SetId, consumer: ConsumerId, next_no: u64) {
         self.push(set, &Command::Unsubscribe { consumer });
         let settle = Command::Settle {
             consumer,
             first: 1,
-            // What came since the snapshot is within its credit.
+            // Deliveries since the snapshot are bounded by the consumer's credit.
             last: next_no + u64::from(u16::MAX),
             outcome: Outcome::Requeue { failed: false },
         };
@@ -368,11 +378,11 @@ impl Connection {
         }
     }
 
-    /// Of what a consumer holds, that which has not been handed to this connection.
-    fn unseen<'h>(
+    /// Returns the leases of a consumer that this connection has not received.
+    fn missed_deliveries<'h>(
         &self,
         consumer: ConsumerId,
-        held: &'h Held,
+        held: &'h HeldMessages,
     ) -> impl Iterator<Item = Delivery> + use<'h> {
         let end = |delivery: &Delivery| delivery.first_no + u64::from(delivery.count);
         let entry = self.consumers.all.get(&consumer);
@@ -385,7 +395,7 @@ impl Connection {
                 Work::Posted(Posted::Got(
                     _,
                     _,
-                    ChannelAnswer::Got {
+                    ChannelAnswer::GetOk {
                         lease: Some(got), ..
                     },
                 )) if got.consumer == consumer => {
@@ -394,7 +404,7 @@ impl Connection {
                 _ => {}
             }
         }
-        let waiting = entry.iter().flat_map(|entry| entry.ahead.waiting());
+        let waiting = entry.iter().flat_map(|entry| entry.ahead.buffered());
         let early = entry.iter().flat_map(|entry| &entry.early);
         for (delivery, _) in early.chain(waiting) {
             next = next.max(end(delivery));
@@ -403,7 +413,7 @@ impl Connection {
         all.filter_map(move |delivery| delivery.from_no(next))
     }
 
-    /// The set has ended a consumer.
+    /// Handles a set's cancellation of a consumer.
     pub(super) fn cancelled(&mut self, consumer: ConsumerId) {
         let Some(entry) = self.consumers.all.get(&consumer) else {
             return;
@@ -413,8 +423,8 @@ impl Connection {
             self.consumers
                 .holders
                 .retain(|_, holder| *holder != consumer);
-        } else if self.leaves_parts(main, consumer) {
-            // The queue lives on elsewhere.
+        } else if self.remove_consumer_part(main, consumer) {
+            // The queue still has other partitions.
             if consumer != main {
                 self.forget_consumer(consumer);
             }
@@ -426,26 +436,26 @@ impl Connection {
         self.forget_consumer(consumer);
     }
 
-    /// A consumer was too slow: it is cancelled if its client can take that, otherwise its channel closes.
-    pub(super) fn timed_out(&mut self, late: TimedOut) {
-        let Some(entry) = self.consumers.all.get(&late.consumer) else {
+    /// Handles a consumer timeout: cancels the consumer if its client supports that, and closes its channel otherwise.
+    pub(super) fn timed_out(&mut self, event: TimedOut) {
+        let Some(entry) = self.consumers.all.get(&event.consumer) else {
             return;
         };
         let (channel, main) = (entry.channel, entry.main);
-        tracing::info!(%channel, timeout_ms = late.timeout.0, close = late.close, "consumer timed out");
-        if !late.close && self.session.takes_cancel() {
+        tracing::info!(%channel, timeout_ms = event.timeout.0, close = event.close, "consumer timed out");
+        if !event.close && self.session.supports_cancel_notify() {
             return self.stop_consumer(main);
         }
         let text = format!(
             "delivery acknowledgement on channel {channel} timed out. Timeout value used: {} ms. This timeout value can \
              be configured, see consumers doc guide to learn more",
-            late.timeout.0
+            event.timeout.0
         );
         let error = ProtocolError::new(ReplyCode::PreconditionFailed, text);
         self.session.fail_channel(channel, error, (0, 0));
     }
 
-    /// Ends a consumer by the broker's wish, in every part of its queue; what it holds may still be settled.
+    /// Cancels a consumer on the broker's initiative, in every partition of its queue. Its unsettled messages may still be settled.
     pub(super) fn stop_consumer(&mut self, main: ConsumerId) {
         let Some(entry) = self.consumers.all.get(&main) else {
             return;
@@ -459,17 +469,17 @@ impl Connection {
             self.push(set, &Command::Unsubscribe { consumer });
         }
         self.session.cancel_consumer(channel, main);
-        let attached = self.attached(main);
-        self.say_sent(|one, _| attached.contains(&one));
+        let attached = self.part_consumers(main);
+        self.report_sent(|one, _| attached.contains(&one));
         for one in attached {
-            self.detached(one);
+            self.detach_consumer(one);
         }
     }
 
-    /// Nothing of this consumer is left.
+    /// Removes all of the connection's state for a consumer.
     pub(super) fn forget_consumer(&mut self, consumer: ConsumerId) {
-        self.note_released(consumer);
-        self.node.cluster.registry.forget(consumer);
+        self.record_released(consumer);
+        self.node.cluster.registry.unregister(consumer);
         if let Some(entry) = self.consumers.all.remove(&consumer)
             && matches!(
                 entry.kind,
@@ -491,7 +501,7 @@ mod test {
     use leveret_queue::set::StreamStart;
 
     #[test]
-    fn room_is_asked_for_before_a_prefetch_is_used_up() {
+    fn settlements_are_flushed_before_the_prefetch_is_used_up() {
         let config = ConsumerConfig {
             session: SessionId(1),
             channel: 1,
@@ -502,20 +512,20 @@ mod test {
             credit: Credit::Prefetch(10),
             visibility: None,
             start: StreamStart::Next,
-            reads: false,
-            outlived: false,
-            overdue: None,
+            read_only: false,
+            keep_leases: false,
+            timeout_action: None,
         };
         let (channel, set, queue) = (ChannelId(1), SetId(1), QueueId(1));
         let mut consumer = LocalConsumer {
             config: Some(config),
             ..LocalConsumer::new(channel, set, HolderKind::Open, queue, ConsumerId(1))
         };
-        // Of ten that a quick client settles one by one, each half makes room by itself.
-        let waits: Vec<bool> = (0..10).map(|_| consumer.waits(1)).collect();
+        // A fast client settles ten messages one by one. Each half of the prefetch triggers one flush.
+        let waits: Vec<bool> = (0..10).map(|_| consumer.needs_flush(1)).collect();
         assert_eq!(waits.iter().filter(|waits| **waits).count(), 2);
         assert!(waits[4] && waits[9]);
         consumer.unsettled = 9;
-        assert!(consumer.waits(1));
+        assert!(consumer.needs_flush(1));
     }
 }

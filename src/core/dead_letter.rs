@@ -1,8 +1,9 @@
-//! The leader's side of a set's effects: dead letters are routed and published through this node's own pipes, and
-//! forgotten by their queue only once they are applied where they went. At least once by construction.
+//! Runs the effects of the sets that this node leads. Dead letters are routed and published through this node's own pipes. The source queue
+//! removes one only after the target has applied it, so delivery is at least once.
 //!
-//! One task. Of each queue so many are under way, the rest waits in its machine; for a set that takes no more, only those
-//! wait that go there. One that cannot be read is tried again. Which letters have their turn: retained.rs.
+//! One task does the work. Each queue has a bounded number of dead letters in flight, and the rest wait in its state machine. A full target
+//! set delays only the dead letters bound for it. A dead letter that cannot be read is retried. `retained` decides which ones are sent
+//! next.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,34 +20,34 @@ use leveret_cluster::{Event, Mailbox, ReadError, SetEffect};
 use leveret_queue::batch::{self, Message, MessageFlags, MessageParts, PublishOptions};
 use leveret_queue::set::{Command, DeadLetter, DeathReason};
 use leveret_topology::route::{QueueTarget, RouteInput};
-use leveret_topology::{QueueRecord, TopologyCommand, Traces};
+use leveret_topology::{QueueRecord, TopologyCommand, TraceMode};
 
-use super::death::{Death, Obituary, routing_keys};
-use super::node::Node;
+use super::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
+use super::death::{DeadLetterProperties, Death, routing_keys};
+use super::message_trace;
+use super::node::Broker;
 use super::parts::drop_parts;
+use super::publish_options::group_key;
 use super::replies::{ADDRESS_PREFIX, ReplyMessage};
-use super::retained::{LetterKey, Retained};
-use super::routes::{by_set, switching_version};
-use super::story;
-use super::wishes::group;
+use super::routes::{group_by_set, switching_version};
 
-/// Dead letters of one queue that are under way at once.
-const OF_QUEUE_MAX: usize = 512;
-/// Publishes of dead letters under way to one set; what else goes there waits.
-const TO_SET_MAX: usize = 1024;
-/// A retained dead letter that found no queue, or one that refused it, is tried again after this long.
+/// The maximum number of dead letters of one queue in flight.
+const IN_FLIGHT_PER_QUEUE_MAX: usize = 512;
+/// The maximum number of dead-letter publishes in flight to one set. Further ones wait.
+const IN_FLIGHT_PER_SET_MAX: usize = 1024;
+/// A retained dead letter that was unroutable or rejected is retried after this delay.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// One that cannot be read, for as long as the replicas that have it whole may be away.
-const READ_AFTER: Duration = Duration::from_secs(15);
+/// An unreadable dead letter is retried after this delay, because the replicas with an intact copy may be down for a while.
+const READ_RETRY_AFTER: Duration = Duration::from_secs(15);
 
 /// Runs until the node stops.
-pub async fn run(node: Arc<Node>, effects: mpsc::Receiver<SetEffect>) {
+pub async fn run(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
     let worker = Worker {
         node,
         mailbox: Arc::default(),
-        flights: HashMap::default(),
+        in_flight: HashMap::default(),
         waiting: BTreeMap::new(),
-        retained: Retained::default(),
+        retained: DeadLetterTracker::default(),
         ready: VecDeque::new(),
         held: BTreeMap::new(),
         paused: VecDeque::new(),
@@ -58,68 +59,68 @@ pub async fn run(node: Arc<Node>, effects: mpsc::Receiver<SetEffect>) {
 
 /// One publish of a dead letter.
 #[derive(Debug)]
-struct Sent {
+struct SentPublish {
     seq: u64,
-    key: LetterKey,
+    key: DeadLetterKey,
     to: Vec<QueueId>,
     refused: bool,
-    given_up: bool,
+    outcome_unknown: bool,
 }
 
-/// A dead letter under way.
+/// A dead letter whose publishes are in flight.
 #[derive(Debug)]
-struct LetterUnderWay {
+struct InFlightLetter {
     letter: DeadLetter,
     retains: bool,
-    left: usize,
+    remaining: usize,
     refused: bool,
-    given_up: bool,
+    outcome_unknown: bool,
 }
 
 struct Worker {
-    node: Arc<Node>,
+    node: Arc<Broker>,
     mailbox: Arc<Mailbox>,
-    flights: HashMap<LetterKey, LetterUnderWay>,
+    in_flight: HashMap<DeadLetterKey, InFlightLetter>,
     /// Per target set, in the order of the pipe.
-    waiting: BTreeMap<SetId, VecDeque<Sent>>,
-    retained: Retained,
+    waiting: BTreeMap<SetId, VecDeque<SentPublish>>,
+    retained: DeadLetterTracker,
     /// To be sent now.
     ready: VecDeque<(SetId, DeadLetter)>,
-    /// To be sent when fewer are under way to this set.
+    /// Dead letters that wait for room in this target set.
     held: BTreeMap<SetId, VecDeque<(SetId, DeadLetter)>>,
     /// To be sent when their target queue has been switched to another set.
     paused: VecDeque<(SetId, DeadLetter)>,
-    /// The version of the queues' parts by which letters are being routed.
+    /// The placement version with which dead letters are being routed.
     parts_version: u64,
     events: Vec<Event>,
 }
 
-/// What to publish.
-struct Letter {
+/// A dead letter that has been read and routed.
+struct OutgoingLetter {
     message: Message,
     properties: RawProperties,
     exchange: Bytes,
     routing_key: Bytes,
-    /// Its queue has a key of its own for it, or one before had.
+    /// Whether this or an earlier dead-lettering replaced its routing key.
     rekeyed: bool,
     sets: Vec<(SetId, Vec<QueueId>)>,
-    /// The key of its message group, if a queue there needs it.
+    /// The key of its message group, if a target queue needs it.
     group: u32,
-    /// Whether a queue there is being switched to another set.
+    /// Whether a target queue is being switched to another set.
     switching: bool,
     /// For the trace, if it is traced.
-    story: Option<story::TracedDeath>,
+    trace: Option<message_trace::TracedDeath>,
 }
 
-/// What is to become of a dead letter.
+/// The result of reading and routing a dead letter.
 enum Prepared {
-    /// Nothing more.
-    Over,
+    /// Nothing is left to publish.
+    Discard,
     /// There is no queue for it.
-    Nowhere,
+    Unroutable,
     /// It cannot be read now.
     Unreadable,
-    Letter(Box<Letter>),
+    OutgoingLetter(Box<OutgoingLetter>),
 }
 
 impl Worker {
@@ -132,19 +133,19 @@ impl Worker {
             let cluster = &self.node.cluster;
             let applied = |set| cluster.set(set).map_or(0, |set| set.outbox().applied_seq());
             self.retained.sweep(applied);
-            let due = self.retained.next();
+            let due = self.retained.next_retry();
             tokio::select! {
                 effect = effects.recv() => match effect {
-                    Some(SetEffect::DeadLetter(set, letter)) => self.hear(set, &letter),
+                    Some(SetEffect::DeadLetter(set, letter)) => self.add_letter(set, &letter),
                     Some(SetEffect::QueueGone(queue)) => self.queue_gone(queue).await,
                     None => return,
                 },
-                () = self.mailbox.ready() => self.settle(),
-                () = until(due) => self.try_again(),
+                () = self.mailbox.ready() => self.handle_events(),
+                () = until(due) => self.retry_due(),
                 () = self.node.cluster.topology.changed_since(version), if !self.paused.is_empty() => {}
             }
             if effects.is_empty() && self.node.cluster.effects.take_missed() {
-                self.ask_again();
+                self.recover_missed_effects();
             }
         }
     }
@@ -159,48 +160,52 @@ impl Worker {
         self.ready.pop_front()
     }
 
-    /// Some effects did not fit the channel; the state has them all.
-    fn ask_again(&mut self) {
+    /// Reads the pending dead letters from the state machines, after some effects did not fit in the channel.
+    fn recover_missed_effects(&mut self) {
         let node = Arc::clone(&self.node);
         for (set, handle) in node.cluster.sets() {
-            let pending = handle.with(|replica| match replica.leads() {
+            let pending = handle.with(|replica| match replica.is_leader() {
                 true => replica.machine().pending_dead_letters(),
                 false => Vec::new(),
             });
             for letter in pending.unwrap_or_default() {
-                self.hear(set, &letter);
+                self.add_letter(set, &letter);
             }
         }
     }
 
-    fn hear(&mut self, set: SetId, letter: &DeadLetter) {
-        self.retained.hear((set, letter.queue, letter.id));
+    fn add_letter(&mut self, set: SetId, letter: &DeadLetter) {
+        self.retained.notify_pending((set, letter.queue, letter.id));
         self.begin_next(set, letter.queue);
     }
 
-    /// Takes the next letters of a queue from its machine, if it has some and there is room.
+    /// Takes a queue's next dead letters from its state machine, if there is room.
     fn begin_next(&mut self, set: SetId, queue: QueueId) {
-        // The smaller of the two bounds says whether there can be room at all.
-        if self.retained.wanted(set, queue, OF_QUEUE_MAX).is_none() {
+        // Check against the in-flight limit first, to avoid reading the record when there is no room.
+        if self
+            .retained
+            .next_fetch(set, queue, IN_FLIGHT_PER_QUEUE_MAX)
+            .is_none()
+        {
             return;
         }
         let max = match self.record(queue) {
             Some(record) if record.retains_dead_letters() => RETAINED_IN_FLIGHT_MAX,
-            _ => OF_QUEUE_MAX,
+            _ => IN_FLIGHT_PER_QUEUE_MAX,
         };
-        let Some((last, room)) = self.retained.wanted(set, queue, max) else {
+        let Some((last, room)) = self.retained.next_fetch(set, queue, max) else {
             return;
         };
-        // Another leader sees to what is left; if this node leads again, it is told of it again.
+        // If leadership has moved, the new leader handles the rest. This node gets them again if it is re-elected.
         let next = self.node.cluster.set(set).and_then(|handle| {
-            handle.with(|replica| match replica.leads() {
+            handle.with(|replica| match replica.is_leader() {
                 true => replica.machine().dead_letters_after(queue, last, room),
                 false => Vec::new(),
             })
         });
         let next = next.unwrap_or_default();
         let ids: Vec<u64> = next.iter().map(|letter| letter.id).collect();
-        self.retained.begin(set, queue, &ids, room);
+        self.retained.start(set, queue, &ids, room);
         self.ready
             .extend(next.into_iter().map(|letter| (set, letter)));
     }
@@ -214,31 +219,35 @@ impl Worker {
         self.node.stats.queues_deleted.inc();
         drop_parts(&self.node.cluster, queue);
         let delete = TopologyCommand::DeleteQueue { id: queue };
-        if let Err(error) = self.node.cluster.ask_topology(&delete).await {
-            tracing::warn!(%queue, %error, "a deleted queue stays in the topology");
+        if let Err(error) = self.node.cluster.submit_topology_command(&delete).await {
+            tracing::warn!(%queue, %error, "failed to remove a deleted queue from the topology");
         }
     }
 
-    /// Publishes a dead letter to wherever it has not gone yet.
+    /// Publishes a dead letter to the target queues that have not accepted it yet.
     async fn send(&mut self, set: SetId, letter: DeadLetter) {
         let key = (set, letter.queue, letter.id);
         let record = self.record(letter.queue);
         let prepared = match &record {
             Some(record) => self.prepare(set, record, &letter).await,
-            None => Prepared::Over,
+            None => Prepared::Discard,
         };
-        let mut flight = LetterUnderWay {
+        let mut flight = InFlightLetter {
             letter,
             retains: record.is_some_and(|record| record.retains_dead_letters()),
-            left: 0,
+            remaining: 0,
             refused: false,
-            given_up: false,
+            outcome_unknown: false,
         };
         match prepared {
-            Prepared::Over => {}
-            Prepared::Nowhere => flight.refused = true,
-            Prepared::Unreadable => return self.retained.again(key, Instant::now() + READ_AFTER),
-            Prepared::Letter(ready) => {
+            Prepared::Discard => {}
+            Prepared::Unroutable => flight.refused = true,
+            Prepared::Unreadable => {
+                return self
+                    .retained
+                    .retry_at(key, Instant::now() + READ_RETRY_AFTER);
+            }
+            Prepared::OutgoingLetter(ready) => {
                 let topology = Arc::clone(&self.node.cluster.topology);
                 let _publishing = topology.publishing();
                 if ready.switching || topology.parts_version() != self.parts_version {
@@ -249,69 +258,70 @@ impl Worker {
                     self.held.entry(to).or_default().push_back((set, letter));
                     return;
                 }
-                flight.left = self.publish(key, &ready, flight.retains);
+                flight.remaining = self.publish(key, &ready, flight.retains);
             }
         }
-        if flight.left == 0 {
-            self.landed(key, &flight);
+        if flight.remaining == 0 {
+            self.finish_letter(key, &flight);
         } else {
-            self.flights.insert(key, flight);
+            self.in_flight.insert(key, flight);
         }
     }
 
-    /// Whether what goes there must wait. Only while something of this is under way, of whose end it will hear.
+    /// Returns whether publishes to the set must wait. That is only so while this worker has one in flight there, whose completion will
+    /// wake it.
     fn is_full(&self, to: SetId) -> bool {
         let waiting = self.waiting.get(&to).map_or(0, VecDeque::len);
         let has_room = |to| {
             let handle = self.node.cluster.set(to);
             handle.is_none_or(|handle| handle.outbox().has_room())
         };
-        waiting >= TO_SET_MAX || (waiting > 0 && !has_room(to))
+        waiting >= IN_FLIGHT_PER_SET_MAX || (waiting > 0 && !has_room(to))
     }
 
-    /// Every publish of it is through.
-    fn landed(&mut self, key: LetterKey, flight: &LetterUnderWay) {
+    /// Retries or completes a dead letter once all its publishes have a result.
+    fn finish_letter(&mut self, key: DeadLetterKey, flight: &InFlightLetter) {
         let (set, queue, id) = key;
-        if flight.retains && (flight.refused || flight.given_up) {
-            return self.retained.again(key, Instant::now() + RETRY_AFTER);
+        if flight.retains && (flight.refused || flight.outcome_unknown) {
+            return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
         }
-        if flight.given_up {
+        if flight.outcome_unknown {
             return self.ready.push_back((set, flight.letter));
         }
-        let told = self.node.cluster.set(set).map_or(0, |handle| {
-            let told = handle.push(&Command::DeadLettered { queue, id });
+        let command = self.node.cluster.set(set).map_or(0, |handle| {
+            let command = handle.push(&Command::DeadLettered { queue, id });
             handle.kick();
-            told.seq
+            command.seq
         });
-        self.retained.end(key, told);
+        self.retained.finish(key, command);
         self.begin_next(set, queue);
     }
 
-    /// Tries what is due, unless it has gone; what another node sees to by now is looked at again.
-    fn try_again(&mut self) {
-        for key in self.retained.due(Instant::now()) {
+    /// Retries the dead letters that are due and still exist. If another node leads their set now, they are checked again later.
+    fn retry_due(&mut self) {
+        for key in self.retained.take_due(Instant::now()) {
             let (set, queue, id) = key;
             let found = self.node.cluster.set(set).and_then(|handle| {
                 handle.with(|replica| {
                     let next = replica.machine().dead_letters_after(queue, id - 1, 1);
                     let letter = next.first().copied().filter(|letter| letter.id == id);
-                    (letter, replica.leads())
+                    (letter, replica.is_leader())
                 })
             });
             match found {
                 Some((Some(letter), true)) => self.ready.push_back((set, letter)),
                 Some((Some(_), false)) => {
-                    self.retained.again(key, Instant::now() + RETRY_AFTER);
+                    self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
                 }
                 Some((None, _)) | None => {
-                    self.retained.end(key, 0);
+                    self.retained.finish(key, 0);
                     self.begin_next(set, queue);
                 }
             }
         }
     }
 
-    fn settle(&mut self) {
+    fn handle_events(&mut self) {
         let mut events = std::mem::take(&mut self.events);
         self.mailbox.take(&mut events);
         for event in events.drain(..) {
@@ -326,22 +336,22 @@ impl Worker {
                         sent.refused = true;
                     }
                 }
-                Event::GivenUp(set, seq) => {
+                Event::OutcomeUnknown(set, seq) => {
                     let sent = self.waiting.get_mut(&set).into_iter().flatten();
                     for sent in sent.take_while(|sent| sent.seq <= seq) {
-                        sent.given_up = true;
+                        sent.outcome_unknown = true;
                     }
                 }
                 Event::Applied(set, seq) => self.applied(set, seq),
                 Event::Deliver(..)
                 | Event::Lost(_)
-                | Event::Skipped(..)
+                | Event::SkippedEntries(..)
                 | Event::Cancelled(_)
                 | Event::TimedOut(_)
-                | Event::Redeemed(..)
+                | Event::SettledByReceipt(..)
                 | Event::Recalled(_)
                 | Event::Available(_)
-                | Event::Repeats(..) => {}
+                | Event::Duplicate(..) => {}
             }
         }
         self.events = events;
@@ -352,43 +362,43 @@ impl Worker {
             && waiting.front().is_some_and(|sent| sent.seq <= seq)
             && let Some(sent) = waiting.pop_front()
         {
-            let Some(flight) = self.flights.get_mut(&sent.key) else {
+            let Some(flight) = self.in_flight.get_mut(&sent.key) else {
                 continue;
             };
-            flight.left -= 1;
+            flight.remaining -= 1;
             flight.refused |= sent.refused;
-            flight.given_up |= sent.given_up;
-            if flight.retains && !sent.refused && !sent.given_up {
+            flight.outcome_unknown |= sent.outcome_unknown;
+            if flight.retains && !sent.refused && !sent.outcome_unknown {
                 for queue in sent.to {
-                    self.retained.taken(sent.key, queue);
+                    self.retained.mark_accepted(sent.key, queue);
                 }
             }
-            if flight.left == 0
-                && let Some(flight) = self.flights.remove(&sent.key)
+            if flight.remaining == 0
+                && let Some(flight) = self.in_flight.remove(&sent.key)
             {
-                self.landed(sent.key, &flight);
+                self.finish_letter(sent.key, &flight);
             }
         }
         if !self.is_full(set)
             && let Some(held) = self.held.remove(&set)
         {
-            // They are older than what is ready of their queues.
-            let younger = std::mem::replace(&mut self.ready, held);
-            self.ready.extend(younger);
+            // The held dead letters are older than the ready ones of the same queues.
+            let newer = std::mem::replace(&mut self.ready, held);
+            self.ready.extend(newer);
         }
     }
 
-    /// One publish per set; per queue where each queue's word counts. How many.
-    fn publish(&mut self, key: LetterKey, letter: &Letter, retains: bool) -> usize {
+    /// Publishes once per set, or once per queue if each queue's result matters. Returns the number of publishes.
+    fn publish(&mut self, key: DeadLetterKey, letter: &OutgoingLetter, retains: bool) -> usize {
         let parts = MessageParts {
             flags: MessageFlags {
-                died: true,
+                dead_lettered: true,
                 rekeyed: letter.rekeyed,
                 traced: letter.message.flags.traced,
             },
             exchange: &letter.exchange,
             routing_key: &letter.routing_key,
-            blind_keys: &letter.message.blind_keys,
+            bcc_keys: &letter.message.bcc_keys,
             properties: &letter.properties.0,
             body: std::slice::from_ref(&letter.message.body),
         };
@@ -399,7 +409,10 @@ impl Worker {
             key: None,
             group: letter.group,
         };
-        letter.story.iter().for_each(|story| story.note(&self.node));
+        letter
+            .trace
+            .iter()
+            .for_each(|trace| trace.record(&self.node));
         let mut count = 0;
         for (set, queues) in &letter.sets {
             let Some(handle) = self.node.cluster.set(*set) else {
@@ -411,36 +424,42 @@ impl Worker {
                 vec![queues]
             };
             for to in each {
-                if to.iter().all(|queue| self.retained.has_taken(key, *queue)) {
+                if to
+                    .iter()
+                    .all(|queue| self.retained.was_accepted_by(key, *queue))
+                {
                     continue;
                 }
                 let pushed = handle.publish(&self.mailbox, to, options, &parts);
                 count += 1;
-                self.waiting.entry(*set).or_default().push_back(Sent {
-                    seq: pushed.seq,
-                    key,
-                    to: to.to_vec(),
-                    refused: false,
-                    given_up: false,
-                });
+                self.waiting
+                    .entry(*set)
+                    .or_default()
+                    .push_back(SentPublish {
+                        seq: pushed.seq,
+                        key,
+                        to: to.to_vec(),
+                        refused: false,
+                        outcome_unknown: false,
+                    });
             }
             handle.kick();
         }
         count
     }
 
-    /// Reads a dead letter and finds where it goes.
+    /// Reads a dead letter and routes it.
     async fn prepare(&self, set: SetId, record: &QueueRecord, letter: &DeadLetter) -> Prepared {
         let cluster = &self.node.cluster;
         let target = record.dead_letter_for(letter.reason).cloned();
         let (Some(target), Some(handle)) = (target, cluster.set(set)) else {
-            return Prepared::Over;
+            return Prepared::Discard;
         };
         let position = letter.position;
         let payload = match handle.load(position).await {
             Ok(payload) => payload,
-            // Nobody has it any more.
-            Err(ReadError::Gone) => return Prepared::Over,
+            // No copy of the message exists any more.
+            Err(ReadError::Gone) => return Prepared::Discard,
             Err(error) => return self.unreadable(set, record, &error),
         };
         let mut message = match batch::message(&payload, position.slot()) {
@@ -453,22 +472,22 @@ impl Worker {
             reason: letter.reason,
             now,
         };
-        let mut obituary = Obituary::write(&message, &death);
+        let mut death_headers = DeadLetterProperties::record_death(&message, &death);
         let headers = RawProperties(message.properties.clone()).headers();
         let keys = match &target.routing_key {
             Some(key) => {
                 message.flags.rekeyed = true;
-                message.blind_keys.clear();
+                message.bcc_keys.clear();
                 vec![Bytes::copy_from_slice(key.as_bytes())]
             }
             None => {
                 let mut keys = routing_keys(&message, headers.as_ref());
-                keys.extend(message.blind_keys.iter().cloned());
+                keys.extend(message.bcc_keys.iter().cloned());
                 keys
             }
         };
         let exchange = target.exchange.to_string();
-        let routed = self.route(record, &exchange, &keys, &obituary, letter.reason);
+        let routed = self.route(record, &exchange, &keys, &death_headers, letter.reason);
         let (found, sets, traces, groups) = routed.unwrap_or_default();
         let routing_key = keys.into_iter().next().unwrap_or_default();
         let exchange = Bytes::from(exchange);
@@ -476,7 +495,7 @@ impl Worker {
             let reply = ReplyMessage {
                 address: &routing_key,
                 routing_key: &routing_key,
-                properties: &obituary.properties.0,
+                properties: &death_headers.properties.0,
                 body: std::slice::from_ref(&message.body),
             };
             let (vhost, mailbox) = (&record.vhost, &self.mailbox);
@@ -484,44 +503,44 @@ impl Worker {
             if let Some(handle) = set.and_then(|set| self.node.cluster.set(set)) {
                 handle.kick();
             }
-            return Prepared::Over;
+            return Prepared::Discard;
         }
-        let story = story::TracedDeath::new(
+        let trace = message_trace::TracedDeath::new(
             &self.node,
             record,
-            (&mut message.flags, &mut obituary.properties),
+            (&mut message.flags, &mut death_headers.properties),
             traces,
             letter.reason,
             (&target.exchange, &routing_key),
             &sets,
         );
         if sets.is_empty() {
-            story.iter().for_each(|story| story.note(&self.node));
-            // What would only go round in a circle is dropped.
+            trace.iter().for_each(|trace| trace.record(&self.node));
+            // A dead letter that would only cycle is dropped.
             return if found {
-                Prepared::Over
+                Prepared::Discard
             } else {
-                Prepared::Nowhere
+                Prepared::Unroutable
             };
         }
         let targets = sets.iter().flat_map(|(_, queues)| queues.iter().copied());
         let switching = cluster
             .topology
             .read(|topology| switching_version(topology, targets));
-        Prepared::Letter(Box::new(Letter {
+        Prepared::OutgoingLetter(Box::new(OutgoingLetter {
             switching: switching.is_some(),
             rekeyed: message.flags.rekeyed,
             group: if groups {
-                group(&obituary.properties)
+                group_key(&death_headers.properties)
             } else {
                 0
             },
             message,
-            properties: obituary.properties,
+            properties: death_headers.properties,
             exchange,
             routing_key,
             sets,
-            story,
+            trace,
         }))
     }
 
@@ -531,20 +550,21 @@ impl Worker {
         record: &QueueRecord,
         error: &dyn std::fmt::Display,
     ) -> Prepared {
-        tracing::error!(%set, queue = record.name, %error, "a dead letter cannot be read now");
+        tracing::error!(%set, queue = record.name, %error, "failed to read a dead letter; it will be retried");
         self.node.stats.unreadable.inc();
         Prepared::Unreadable
     }
 
-    /// Whether any queue was found, and those that do not begin a cycle; and whether one needs its group.
+    /// Routes a dead letter. Returns whether any queue matched, the targets that do not form a cycle, the trace mode, and whether a target
+    /// needs the message group.
     fn route(
         &self,
         record: &QueueRecord,
         exchange: &str,
         keys: &[Bytes],
-        obituary: &Obituary,
+        death_headers: &DeadLetterProperties,
         reason: DeathReason,
-    ) -> Result<(bool, Vec<(SetId, Vec<QueueId>)>, Traces, bool), ProtocolError> {
+    ) -> Result<(bool, Vec<(SetId, Vec<QueueId>)>, TraceMode, bool), ProtocolError> {
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
         let mut targets: Vec<QueueTarget> = Vec::new();
         let (found, traces, groups) = self.node.cluster.topology.read(|topology| {
@@ -552,8 +572,8 @@ impl Worker {
                 vhost: &record.vhost,
                 exchange: exchange.as_bytes(),
                 keys: &keys,
-                properties: &obituary.properties,
-                dice: rand::random(),
+                properties: &death_headers.properties,
+                random: rand::random(),
             };
             topology.route(&input, &mut targets)?;
             let found = !targets.is_empty();
@@ -561,13 +581,13 @@ impl Worker {
                 let name = topology
                     .queue_by_id(target.queue)
                     .map(|record| &*record.name);
-                name.is_some_and(|name| !obituary.cycles(name, reason))
+                name.is_some_and(|name| !death_headers.would_cycle(name, reason))
             });
-            let traces = topology.traces(&record.vhost, exchange, &targets);
+            let traces = topology.trace_mode(&record.vhost, exchange, &targets);
             let groups = topology.needs_group(&targets);
             Ok::<_, ProtocolError>((found, traces, groups))
         })?;
-        Ok((found, by_set(&targets), traces, groups))
+        Ok((found, group_by_set(&targets), traces, groups))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The time limit for requests that arrive over HTTP or the control socket.
 //!
-//! Without a quorum a replicated command gets no reply, so a listener runs every handler through [`Node::run_request`]. The limit
+//! Without a quorum a replicated command gets no reply, so a listener runs every handler through [`Broker::run_request`]. The limit
 //! applies to time without progress: each completed replicated step restarts it, and a long poll adds its wait time.
 //!
 //! At the deadline the handler is dropped, which withdraws the commands it waits for. The exception is a handler that has already
@@ -15,7 +15,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-use super::node::Node;
+use super::node::Broker;
 use leveret_amqp::{ProtocolError, ReplyCode};
 use leveret_base::{NodeId, SetId};
 
@@ -53,12 +53,12 @@ pub fn allow_wait(wait: Duration) {
 }
 
 /// Restarts the time limit of the current request, which has completed one of its steps.
-pub(super) fn note_progress() {
+pub(super) fn record_progress() {
     allow_wait(Duration::ZERO);
 }
 
 /// Records that the current request has changed the topology and must not be dropped half-way.
-pub fn note_topology_change() {
+pub fn record_topology_change() {
     with_request(|request| {
         request.changed_topology = true;
         request.extend(Duration::ZERO);
@@ -84,7 +84,7 @@ pub(super) async fn optional_step<T>(step: impl Future<Output = T>) -> Option<T>
 #[error("{0}")]
 pub struct RequestTimeout(pub String);
 
-impl Node {
+impl Broker {
     /// Runs a handler until it completes or has made no progress for `limit`. The limit becomes short once `disconnected` completes.
     ///
     /// # Errors
@@ -123,7 +123,8 @@ impl Node {
             }
             tracker.lock().timed_out = true;
             if tracker.lock().changed_topology {
-                self.supervisor.spawn_chore("unfinished request", handler);
+                self.supervisor
+                    .spawn_cancellable("unfinished request", handler);
             }
             Err(match connected {
                 true => self.request_timed_out(limit),
@@ -149,9 +150,9 @@ impl Node {
     /// Returns an error if too many members of a set are unreachable. A read-only request uses it to fail without waiting.
     #[must_use]
     pub fn quorum_error(&self, set: SetId) -> Option<ProtocolError> {
-        let (away, topology) = (self.cluster.away(), &self.cluster.topology);
+        let (unreachable, topology) = (self.cluster.unreachable_nodes(), &self.cluster.topology);
         let members = topology.read(|topology| Some(topology.set(set)?.members.clone()))?;
-        lacks_quorum(&members, &away).then(|| {
+        lacks_quorum(&members, &unreachable).then(|| {
             let text = format!(
                 "The queue is unavailable: {}. Retry when the cluster has recovered.",
                 self.stall_cause()
@@ -162,17 +163,17 @@ impl Node {
 
     /// Explains why replicated commands get no reply, as far as this node can tell.
     pub(super) fn stall_cause(&self) -> String {
-        let away = self.cluster.away();
+        let unreachable = self.cluster.unreachable_nodes();
         let voters = self.cluster.topology_group().members().voters;
         let voters: Vec<NodeId> = voters.into_keys().collect();
         self.cluster.topology.read(|topology| {
-            let missing = topology.nodes().filter(|node| away.contains_key(&node.id));
+            let missing = topology.nodes().filter(|node| unreachable.contains_key(&node.id));
             let missing: Vec<&str> = missing.map(|node| node.name.as_str()).collect();
-            let sets = topology.sets().filter(|set| lacks_quorum(&set.members, &away));
+            let sets = topology.sets().filter(|set| lacks_quorum(&set.members, &unreachable));
             let sets: Vec<String> = sets.map(|set| set.id.to_string()).collect();
             let noun = if sets.len() == 1 { "set" } else { "sets" };
             let (missing, named) = (missing.join(", "), sets.join(", "));
-            let affected = match (lacks_quorum(&voters, &away), sets.is_empty()) {
+            let affected = match (lacks_quorum(&voters, &unreachable), sets.is_empty()) {
                 (true, true) => "the metadata store".to_owned(),
                 (true, false) => format!("the metadata store and broker {noun} {named}"),
                 (false, false) => format!("broker {noun} {named}"),
@@ -185,7 +186,9 @@ impl Node {
     }
 }
 
-fn lacks_quorum(members: &[NodeId], away: &BTreeMap<NodeId, Duration>) -> bool {
-    let missing = members.iter().filter(|node| away.contains_key(*node));
+fn lacks_quorum(members: &[NodeId], unreachable: &BTreeMap<NodeId, Duration>) -> bool {
+    let missing = members
+        .iter()
+        .filter(|node| unreachable.contains_key(*node));
     !members.is_empty() && missing.count() * 2 >= members.len()
 }

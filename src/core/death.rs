@@ -1,7 +1,7 @@
-//! What dead-lettering writes into a message: x-death and its companions (spec/amqp-behaviour.md §12.4). Pure.
+//! Builds the headers that dead-lettering adds to a message: `x-death`, `x-first-death-*` and `x-last-death-*`. Does no I/O.
 //!
-//! The history is the broker's own: a client's x-death in a message the broker has not marked as died is ignored and
-//! replaced (RabbitMQ 4.0 and later).
+//! As in RabbitMQ 4.0 and later, only the broker writes this history. An `x-death` header set by a client is ignored and replaced, unless
+//! the broker has marked the message as dead-lettered.
 
 use bytes::Bytes;
 
@@ -10,21 +10,21 @@ use leveret_base::Millis;
 use leveret_queue::batch::Message;
 use leveret_queue::set::DeathReason;
 
-/// One death.
+/// One dead-lettering event.
 pub(super) struct Death<'a> {
-    /// Queue it died in.
+    /// The queue that dead-lettered the message.
     pub queue: &'a str,
     pub reason: DeathReason,
     pub now: Millis,
 }
 
-/// A dead letter's new properties, and what its history says.
-pub(super) struct Obituary {
+/// The new properties of a dead-lettered message, and its `x-death` entries, most recent first.
+pub(super) struct DeadLetterProperties {
     pub properties: RawProperties,
     history: Vec<FieldTable>,
 }
 
-/// As `x-death` and the metrics name it.
+/// Returns the name of the reason, as used in `x-death` and in metrics.
 #[must_use]
 pub fn death_reason(reason: DeathReason) -> &'static str {
     match reason {
@@ -39,7 +39,7 @@ pub(super) fn text(value: impl AsRef<[u8]>) -> AMQPValue {
     AMQPValue::LongString(LongString::from(value.as_ref().to_vec()))
 }
 
-fn get<'a>(table: &'a FieldTable, key: &str) -> Option<&'a AMQPValue> {
+fn get_field<'a>(table: &'a FieldTable, key: &str) -> Option<&'a AMQPValue> {
     table
         .inner()
         .iter()
@@ -47,31 +47,31 @@ fn get<'a>(table: &'a FieldTable, key: &str) -> Option<&'a AMQPValue> {
         .map(|(_, value)| value)
 }
 
-fn is(table: &FieldTable, key: &str, wanted: &str) -> bool {
-    matches!(get(table, key), Some(AMQPValue::LongString(s)) if s.as_bytes() == wanted.as_bytes())
+fn field_equals(table: &FieldTable, key: &str, expected: &str) -> bool {
+    matches!(get_field(table, key), Some(AMQPValue::LongString(s)) if s.as_bytes() == expected.as_bytes())
 }
 
-impl Obituary {
-    /// Adds a death to a message's history.
-    pub fn write(message: &Message, death: &Death<'_>) -> Self {
+impl DeadLetterProperties {
+    /// Adds a dead-lettering event to the message's history, and removes its `expiration`.
+    pub fn record_death(message: &Message, death: &Death<'_>) -> Self {
         let mut properties: Properties = RawProperties(message.properties.clone()).decode();
         let mut headers = properties.headers.take().unwrap_or_default();
-        let mut history = if message.flags.died {
-            history(&headers)
+        let mut history = if message.flags.dead_lettered {
+            parse_history(&headers)
         } else {
             Vec::new()
         };
         let reason = death_reason(death.reason);
-        let known = history
-            .iter()
-            .position(|entry| is(entry, "queue", death.queue) && is(entry, "reason", reason));
-        let entry = match known {
-            Some(at) => again(history.remove(at)),
-            None => first(message, &headers, properties.expiration.as_ref(), death),
+        let existing = history.iter().position(|entry| {
+            field_equals(entry, "queue", death.queue) && field_equals(entry, "reason", reason)
+        });
+        let entry = match existing {
+            Some(at) => increment_count(history.remove(at)),
+            None => new_entry(message, &headers, properties.expiration.as_ref(), death),
         };
         history.insert(0, entry);
         let exchange = String::from_utf8_lossy(&message.exchange).into_owned();
-        if !message.flags.died || get(&headers, "x-first-death-reason").is_none() {
+        if !message.flags.dead_lettered || get_field(&headers, "x-first-death-reason").is_none() {
             headers.insert("x-first-death-reason".into(), text(reason));
             headers.insert("x-first-death-queue".into(), text(death.queue));
             headers.insert("x-first-death-exchange".into(), text(&exchange));
@@ -92,33 +92,34 @@ impl Obituary {
         }
     }
 
-    /// Whether a target queue would begin a cycle without a reject in it: it is skipped then.
-    pub fn cycles(&self, target: &str, reason: DeathReason) -> bool {
+    /// Returns whether sending the message to `target` would form a cycle that contains no rejection. Such a target is skipped.
+    pub fn would_cycle(&self, target: &str, reason: DeathReason) -> bool {
         if reason == DeathReason::Rejected {
             return false;
         }
         match self
             .history
             .iter()
-            .position(|entry| is(entry, "queue", target))
+            .position(|entry| field_equals(entry, "queue", target))
         {
             Some(at) => !self
                 .history
                 .iter()
                 .take(at + 1)
-                .any(|entry| is(entry, "reason", "rejected")),
+                .any(|entry| field_equals(entry, "reason", "rejected")),
             None => false,
         }
     }
 }
 
-/// The routing keys of a message that its reader may know: its own, and those in CC unless another took their place.
+/// Returns the routing keys that a consumer may see: the message's own key, plus those in `CC` unless the key was replaced.
 pub(super) fn routing_keys(message: &Message, headers: Option<&FieldTable>) -> Vec<Bytes> {
     let mut keys = vec![message.routing_key.clone()];
     if message.flags.rekeyed {
         return keys;
     }
-    if let Some(AMQPValue::FieldArray(more)) = headers.and_then(|headers| get(headers, "CC")) {
+    if let Some(AMQPValue::FieldArray(more)) = headers.and_then(|headers| get_field(headers, "CC"))
+    {
         for value in more.as_slice() {
             if let AMQPValue::LongString(key) = value {
                 keys.push(Bytes::copy_from_slice(key.as_bytes()));
@@ -128,8 +129,8 @@ pub(super) fn routing_keys(message: &Message, headers: Option<&FieldTable>) -> V
     keys
 }
 
-fn history(headers: &FieldTable) -> Vec<FieldTable> {
-    let Some(AMQPValue::FieldArray(entries)) = get(headers, "x-death") else {
+fn parse_history(headers: &FieldTable) -> Vec<FieldTable> {
+    let Some(AMQPValue::FieldArray(entries)) = get_field(headers, "x-death") else {
         return Vec::new();
     };
     let tables = entries.as_slice().iter().filter_map(|entry| match entry {
@@ -139,9 +140,9 @@ fn history(headers: &FieldTable) -> Vec<FieldTable> {
     tables.collect()
 }
 
-/// The same death once more: only its count changes.
-fn again(mut entry: FieldTable) -> FieldTable {
-    let count = match get(&entry, "count") {
+/// Updates the entry for a repeated queue and reason. Only its count changes.
+fn increment_count(mut entry: FieldTable) -> FieldTable {
+    let count = match get_field(&entry, "count") {
         Some(AMQPValue::LongLongInt(count)) => *count,
         _ => 0,
     };
@@ -152,7 +153,7 @@ fn again(mut entry: FieldTable) -> FieldTable {
     entry
 }
 
-fn first(
+fn new_entry(
     message: &Message,
     headers: &FieldTable,
     expiration: Option<&Bytes>,

@@ -1,8 +1,9 @@
-//! Deliveries and answers, in the order the replicas gave them: read the body, check it, write it out.
+//! Processes deliveries and replies in the order that the replicas produced them. For a delivery, it reads the body, verifies it and writes
+//! it out.
 //!
-//! Stops when the output is high, when a body must come from the disk, or when this node was silent for so long that its
-//! leases may be over; goes on when there is room, the body is there, or the set has been asked. A cancel-ok stands in the
-//! same line, so it follows the last delivery of its consumer.
+//! Processing pauses when the output buffer is full, when a body must be read from disk, or when this node was unreachable for so long that
+//! its leases may have been revoked. It resumes when there is room, the body is loaded, or the broker set has confirmed the leases. A
+//! `cancel-ok` goes through the same work queue, so it follows its consumer's last delivery.
 
 use bytes::Bytes;
 
@@ -15,23 +16,23 @@ use leveret_session::Lease;
 
 use super::connection::{Connection, Loading, Work};
 use super::consumer::HolderKind;
-use super::held::Delivered;
 use super::receipt::Receipt;
 use super::replies::DirectReply;
 use super::stats::QueueType;
-use super::stream::{wanted, with_offset};
+use super::stream::{matches_stream_filter, with_offset};
+use super::traced_deliveries::TracedDelivery;
 
 impl Connection {
-    /// Works off the line as far as it goes.
-    pub(super) fn do_work(&mut self) {
+    /// Processes the work queue until it is empty or has to wait.
+    pub(super) fn process_work_queue(&mut self) {
         while self.output_low() {
             match self.work.pop_front() {
                 None => return,
                 Some(Work::Posted(posted)) => self.posted(posted),
-                Some(Work::Next(consumer)) => self.next_ahead(consumer),
+                Some(Work::Next(consumer)) => self.release_buffered(consumer),
                 Some(Work::Deliver(set, delivery, body)) => {
-                    // Woken when the set has been asked whether the lease still runs.
-                    if !self.node.cluster.is_sure(set) {
+                    // The connection is woken once the broker set has confirmed whether the lease is still valid.
+                    if !self.node.cluster.leases_valid(set) {
                         self.work.push_front(Work::Deliver(set, delivery, body));
                         return;
                     }
@@ -44,7 +45,7 @@ impl Connection {
         }
     }
 
-    /// Delivers a run; what is left of it if it must wait.
+    /// Delivers a run. Returns the undelivered remainder if it has to wait.
     fn deliver(
         &mut self,
         set: SetId,
@@ -52,15 +53,15 @@ impl Connection {
         body: Option<&Bytes>,
     ) -> Option<Delivery> {
         let (consumer, redelivered) = (delivery.consumer, delivery.redelivered);
-        let mut noted = std::mem::take(&mut self.story.delivered);
-        let rest = self.deliver_each(set, delivery, body, &mut noted);
-        if !noted.is_empty()
+        let mut traced_deliveries = std::mem::take(&mut self.trace_events.delivered);
+        let rest = self.deliver_each(set, delivery, body, &mut traced_deliveries);
+        if !traced_deliveries.is_empty()
             && let Some(entry) = self.consumers.all.get(&consumer)
         {
             let to = (entry.channel, entry.queue, Some(consumer));
-            self.note_deliveries(to, redelivered, &mut noted);
+            self.record_deliveries(to, redelivered, &mut traced_deliveries);
         }
-        self.story.delivered = noted;
+        self.trace_events.delivered = traced_deliveries;
         rest
     }
 
@@ -69,10 +70,10 @@ impl Connection {
         set: SetId,
         mut delivery: Delivery,
         body: Option<&Bytes>,
-        noted: &mut Vec<Delivered>,
+        traced_deliveries: &mut Vec<TracedDelivery>,
     ) -> Option<Delivery> {
         let Some(entry) = self.consumers.all.get_mut(&delivery.consumer) else {
-            self.hand_back(set, &delivery);
+            self.requeue_delivery(set, &delivery);
             return None;
         };
         if entry.kind == HolderKind::Opening {
@@ -80,21 +81,22 @@ impl Connection {
             return None;
         }
         entry.next_no = delivery.first_no + u64::from(delivery.count);
-        let (channel, no_ack, counts) = (entry.channel, entry.no_ack, entry.counts);
+        let (channel, no_ack, counts) = (entry.channel, entry.no_ack, entry.has_delivery_counts);
         let kind = entry.queue_type();
         let (main, filter) = (entry.main, entry.filter.clone());
         let queue = entry.queue;
-        let (reads, receipts) = (entry.reads, entry.receipts);
-        let rewrites = reads || receipts || is_counted(counts, &delivery);
-        let traced = self.is_traced();
-        let mut unwanted = 0;
-        let known = body.cloned();
-        let Some(payload) = known.or_else(|| self.payload(set, delivery.first)) else {
+        let (reads, receipts) = (entry.reads_retained, entry.receipts);
+        let rewrites = reads || receipts || needs_count_headers(counts, &delivery);
+        let traced = self.firehose_enabled();
+        let mut skipped = 0;
+        let inline_payload = body.cloned();
+        let Some(payload) = inline_payload.or_else(|| self.cached_payload(set, delivery.first))
+        else {
             return Some(delivery);
         };
         while delivery.count > 0 {
             if !self.output_low() {
-                self.skip(&delivery, unwanted);
+                self.settle_skipped(&delivery, skipped);
                 return Some(delivery);
             }
             let message = self.message(set, &payload, delivery.first);
@@ -102,18 +104,18 @@ impl Connection {
             let message = message.filter(|message| {
                 filter
                     .as_ref()
-                    .is_none_or(|filter| wanted(filter, &message.shared()))
+                    .is_none_or(|filter| matches_stream_filter(filter, &message.to_message()))
             });
             if let Some(message) = message {
-                self.skip(&delivery, std::mem::take(&mut unwanted));
+                self.settle_skipped(&delivery, std::mem::take(&mut skipped));
                 let lease = Lease {
                     consumer: delivery.consumer,
                     no: delivery.first_no,
                 };
                 let rewritten = rewrites.then(|| {
                     let properties = match reads {
-                        true => with_moment(&message.shared(), &payload),
-                        false => with_counts(&message.shared(), counts, &delivery),
+                        true => with_publish_time(&message.to_message(), &payload),
+                        false => with_count_headers(&message.to_message(), counts, &delivery),
                     };
                     match receipts {
                         true => {
@@ -134,26 +136,31 @@ impl Connection {
                 );
                 if !sent {
                     if !no_ack {
-                        self.hand_back(set, &delivery);
+                        self.requeue_delivery(set, &delivery);
                     }
                     return None;
                 }
                 if receipts {
-                    self.receipted(channel, lease);
+                    self.remember_receipt_tag(channel, lease);
                 }
                 self.tally
                     .delivered(channel, kind, no_ack, delivery.redelivered);
                 if traced {
-                    self.trace_delivery(channel, queue, delivery.redelivered, &message.shared());
+                    self.firehose_delivery(
+                        channel,
+                        queue,
+                        delivery.redelivered,
+                        &message.to_message(),
+                    );
                 }
                 if message.flags.traced {
                     let number = (!no_ack).then_some(lease.no);
                     let properties = RawProperties(payload.slice_ref(message.properties));
-                    self.delivered(queue, number, &properties, noted);
+                    self.collect_traced_delivery(queue, number, &properties, traced_deliveries);
                 }
-                self.sent(delivery.consumer, message.body.len());
+                self.record_sent(delivery.consumer, message.body.len());
             } else if lost || filter.is_some() {
-                unwanted += 1;
+                skipped += 1;
             }
             delivery.count -= 1;
             delivery.first_no += 1;
@@ -164,22 +171,22 @@ impl Connection {
                 *offset += 1;
             }
         }
-        self.skip(&delivery, unwanted);
+        self.settle_skipped(&delivery, skipped);
         None
     }
 
-    /// The entry, if it is in memory; otherwise it is sent for.
-    fn payload(&mut self, set: SetId, position: Position) -> Option<Bytes> {
+    /// Returns the entry's payload if it is in memory. Otherwise starts loading it from disk.
+    fn cached_payload(&mut self, set: SetId, position: Position) -> Option<Bytes> {
         let index = position.index();
-        if let Some((of, at, payload)) = &self.loaded {
-            if (*of, *at) == (set, index) {
-                return Some(payload.clone());
+        if let Some((entry_set, entry_index, cached_payload)) = &self.loaded {
+            if (*entry_set, *entry_index) == (set, index) {
+                return Some(cached_payload.clone());
             }
             self.loaded = None;
         }
         let handle = self.node.cluster.set(set)?;
-        if let Some(payload) = handle.cached(index) {
-            return Some(payload);
+        if let Some(cached_payload) = handle.cached(index) {
+            return Some(cached_payload);
         }
         if self.loading.is_none() {
             let handle = handle.clone();
@@ -190,23 +197,23 @@ impl Connection {
         None
     }
 
-    /// The entry the head of the line waits for has come, or cannot be had.
+    /// Handles the result of loading the entry that the head of the work queue is waiting for.
     pub(super) fn loading_done(&mut self, set: SetId, index: u64, read: Result<Bytes, ReadError>) {
         match (read, self.work.front()) {
             (Ok(payload), _) => self.loaded = Some((set, index, payload)),
-            (Err(error), Some(Work::Deliver(of, delivery, _)))
-                if (*of, delivery.first.index()) == (set, index) =>
+            (Err(error), Some(Work::Deliver(entry_set, delivery, _)))
+                if (*entry_set, delivery.first.index()) == (set, index) =>
             {
-                // The lease runs: the messages come again when it ends, here or where the bytes are whole.
+                // The lease stays active. When it ends, the messages are redelivered here or on a node with an intact copy.
                 tracing::error!(%set, position = ?delivery.first, %error, "messages cannot be read");
                 self.node.stats.unreadable.inc_by(u64::from(delivery.count));
-                let of_stream = delivery.offset.is_some().then_some(*delivery);
+                let stream_delivery = delivery.offset.is_some().then_some(*delivery);
                 self.work.pop_front();
-                if let Some(delivery) = of_stream {
-                    self.hand_back(set, &delivery);
+                if let Some(delivery) = stream_delivery {
+                    self.requeue_delivery(set, &delivery);
                 }
             }
-            // Whoever waited for it is gone.
+            // The delivery that was waiting for the entry is gone.
             (Err(_), _) => {}
         }
     }
@@ -227,30 +234,30 @@ impl Connection {
         }
     }
 
-    pub(super) fn reply(&mut self, reply: &DirectReply) {
-        self.replied(reply.body.len());
+    pub(super) fn direct_reply(&mut self, direct_reply: &DirectReply) {
+        self.release_reply_bytes(direct_reply.body.len());
         let sent = self.session.deliver(
-            reply.channel,
-            reply.consumer,
+            direct_reply.channel,
+            direct_reply.consumer,
             Lease {
-                consumer: reply.consumer,
+                consumer: direct_reply.consumer,
                 no: 0,
             },
             false,
-            &reply.exchange,
-            &reply.routing_key,
-            &reply.properties,
-            &reply.body,
+            &direct_reply.exchange,
+            &direct_reply.routing_key,
+            &direct_reply.properties,
+            &direct_reply.body,
         );
         if sent {
             self.tally
-                .delivered(reply.channel, QueueType::Classic, true, false);
+                .delivered(direct_reply.channel, QueueType::Classic, true, false);
         }
     }
 }
 
-/// The properties, with when the message was published: a reader of the past can go on from there.
-fn with_moment(message: &Message, payload: &Bytes) -> Bytes {
+/// Returns the properties with `x-published-at` added, so that a consumer of retained messages can resume from that time.
+fn with_publish_time(message: &Message, payload: &Bytes) -> Bytes {
     let published = batch::stamp(payload).unwrap_or_default().0;
     let published = AMQPValue::LongLongInt(i64::try_from(published).unwrap_or(i64::MAX));
     RawProperties(message.properties.clone())
@@ -258,14 +265,14 @@ fn with_moment(message: &Message, payload: &Bytes) -> Bytes {
         .0
 }
 
-/// Whether [`with_counts`] adds anything.
-fn is_counted(counts: bool, delivery: &Delivery) -> bool {
+/// Returns whether [`with_count_headers`] adds any header.
+fn needs_count_headers(counts: bool, delivery: &Delivery) -> bool {
     delivery.offset.is_some() || (counts && delivery.acquired > 0)
 }
 
-/// The properties, with the counts a quorum queue's consumer sees on a message that came back, or a stream's offset.
-pub(super) fn with_counts(message: &Message, counts: bool, delivery: &Delivery) -> Bytes {
-    if !is_counted(counts, delivery) {
+/// Returns the properties with the delivery counts of a redelivered quorum queue message, or with the offset of a stream message.
+pub(super) fn with_count_headers(message: &Message, counts: bool, delivery: &Delivery) -> Bytes {
+    if !needs_count_headers(counts, delivery) {
         return message.properties.clone();
     }
     if let Some(offset) = delivery.offset {

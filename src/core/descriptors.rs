@@ -13,7 +13,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::Instant;
 
 use super::log_limit::LogLimit;
-use super::node::Node;
+use super::node::Broker;
 
 /// The soft limit is not raised beyond this, which is Linux's default ceiling. Some systems report an infinite hard limit.
 const LIMIT_MAX: u64 = 1 << 20;
@@ -118,7 +118,7 @@ impl DescriptorBudget {
     }
 }
 
-impl Node {
+impl Broker {
     /// Decides whether a socket that was just accepted may stay open. A refusal is counted and logged.
     pub fn admit_connection(&self, listener: ListenerKind) -> Option<ConnectionSlot> {
         let (budget, now) = (&self.descriptors, Instant::now());
@@ -148,13 +148,13 @@ impl Node {
 /// The system refused the new limit.
 pub fn raise_descriptor_limit() -> std::io::Result<Option<(u64, u64)>> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let wanted = maximum.unwrap_or(LIMIT_MAX).min(LIMIT_MAX);
-    let Some(before) = current.filter(|current| *current < wanted) else {
+    let target = maximum.unwrap_or(LIMIT_MAX).min(LIMIT_MAX);
+    let Some(before) = current.filter(|current| *current < target) else {
         return Ok(None);
     };
-    let current = Some(wanted);
+    let current = Some(target);
     setrlimit(Resource::Nofile, Rlimit { current, maximum })?;
-    Ok(Some((before, wanted)))
+    Ok(Some((before, target)))
 }
 
 /// Returns the soft limit on open files, if there is one.

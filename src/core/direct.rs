@@ -1,8 +1,8 @@
-//! What is done for a user without a connection: the HTTP APIs' declares and gets, with the same checks and the same words as for
-//! a client.
+//! Declarations and gets for a user without an AMQP connection, as used by the HTTP APIs. They apply the same checks and return the same
+//! error texts as for an AMQP client.
 //!
-//! Shape: an [`Asker`] with a session of its own; a get holds its leases only until the answer is complete. Not here: JSON, tags,
-//! publishing ([`super::send`]).
+//! A [`DirectClient`] is an [`Caller`] with its own session. A get holds its leases only until the response is complete. Publishing is in
+//! [`super::send`], and JSON and user tags are handled by the HTTP layer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,50 +18,50 @@ use leveret_topology::{
     TopologyCommand, TopologyReply,
 };
 
-use super::deadline::{allow_wait, note_progress, optional_step};
-use super::get::Withheld;
+use super::deadline::{allow_wait, optional_step, record_progress};
+use super::get::WithheldRetry;
 use super::holder::LeaseHolder;
-use super::node::Node;
-use super::queues::Asker;
-use super::stream::no_stream;
+use super::node::Broker;
+use super::queues::Caller;
+use super::stream::check_not_stream;
 
-/// Longer than an upgrade takes once the last node runs the new release: definitions are not sent a second time.
-const UPGRADED_WITHIN: Duration = Duration::from_secs(90);
+/// Longer than an upgrade takes once the last node runs the new release. An import waits this long because definitions are not sent twice.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Somebody who acts in a vhost.
-pub struct Direct(pub(super) Asker);
+/// Performs operations as a user in a vhost, without an AMQP connection.
+pub struct DirectClient(pub(super) Caller);
 
-/// What happens to messages after they were got.
+/// The settlement that a get applies to the messages it fetched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Settled {
-    /// They are gone.
+pub enum GetSettlement {
+    /// The messages are removed from the queue.
     Consumed,
-    /// They are visible again.
+    /// The messages become visible again.
     Requeued,
-    /// As rejected: dead-lettered or dropped.
+    /// The messages are rejected: dead-lettered or dropped.
     Rejected,
 }
 
-/// A message that was got.
+/// A message returned by a get.
 #[derive(Debug)]
-pub struct Got {
-    /// Handed out before.
+pub struct FetchedMessage {
+    /// Whether the message was delivered before.
     pub redelivered: bool,
-    /// Where it was published.
+    /// The exchange that it was published to.
     pub exchange: Bytes,
-    /// With which key.
+    /// The routing key that it was published with.
     pub routing_key: Bytes,
-    /// Its properties.
+    /// The message properties.
     pub properties: RawProperties,
-    /// Its body.
+    /// The message body.
     pub body: Bytes,
-    /// Messages ready after it.
-    pub left: u32,
+    /// The number of ready messages left after this one.
+    pub remaining: u32,
 }
 
 /// The reason why a publish was not confirmed.
 #[derive(Clone, Debug)]
-pub enum Refused {
+pub enum PublishFailure {
     /// The message or its destination is invalid, or the broker does not accept messages now (506).
     Error(ProtocolError),
     /// A queue refused it.
@@ -70,34 +70,34 @@ pub enum Refused {
     Timeout(String),
 }
 
-impl From<ProtocolError> for Refused {
+impl From<ProtocolError> for PublishFailure {
     fn from(error: ProtocolError) -> Self {
         Self::Error(error)
     }
 }
 
-impl Direct {
-    /// `user` in `vhost`.
+impl DirectClient {
+    /// Creates a client that acts as `user` in `vhost`.
     #[must_use]
-    pub fn new(node: &Arc<Node>, user: &str, vhost: &str) -> Self {
-        Self(Asker {
+    pub fn new(node: &Arc<Broker>, user: &str, vhost: &str) -> Self {
+        Self(Caller {
             node: Arc::clone(node),
-            session: node.cluster.registry.session(),
+            session: node.cluster.registry.new_session_id(),
             user: Arc::from(user),
             vhost: Arc::from(vhost),
         })
     }
 
-    /// Whoever runs the node, in `vhost`.
+    /// Creates a client that acts as the node's operator in `vhost`.
     #[must_use]
-    pub fn operator(node: &Arc<Node>, vhost: &str) -> Self {
+    pub fn operator(node: &Arc<Broker>, vhost: &str) -> Self {
         Self::new(node, OPERATOR, vhost)
     }
 
-    /// queue.declare.
+    /// Performs `queue.declare`.
     ///
     /// # Errors
-    /// As a client would get them.
+    /// The same as for an AMQP client.
     pub async fn declare_queue(
         &self,
         queue: String,
@@ -116,15 +116,15 @@ impl Direct {
         let (record, created) = self.0.declare_record(request).await?;
         if created {
             self.0.node.stats.queues_created.inc();
-            self.0.create(&record).await?;
+            self.0.create_queue_parts(&record).await?;
         }
         Ok(())
     }
 
-    /// queue.delete; a missing queue is success.
+    /// Performs `queue.delete`. Deleting a missing queue succeeds.
     ///
     /// # Errors
-    /// As a client would get them.
+    /// The same as for an AMQP client.
     pub async fn delete_queue(
         &self,
         queue: &str,
@@ -135,18 +135,18 @@ impl Direct {
         deleted.map(drop)
     }
 
-    /// queue.purge.
+    /// Performs `queue.purge`.
     ///
     /// # Errors
-    /// As a client would get them.
+    /// The same as for an AMQP client.
     pub async fn purge(&self, queue: &str) -> Result<(), ProtocolError> {
         self.0.purge(queue).await.map(drop)
     }
 
-    /// exchange.declare.
+    /// Performs `exchange.declare`.
     ///
     /// # Errors
-    /// As a client would get them.
+    /// The same as for an AMQP client.
     pub async fn declare_exchange(
         &self,
         exchange: String,
@@ -167,10 +167,10 @@ impl Direct {
         self.0.declare_exchange(request).await.map(drop)
     }
 
-    /// exchange.delete; a missing exchange is success.
+    /// Performs `exchange.delete`. Deleting a missing exchange succeeds.
     ///
     /// # Errors
-    /// As a client would get them.
+    /// The same as for an AMQP client.
     pub async fn delete_exchange(
         &self,
         exchange: String,
@@ -180,10 +180,10 @@ impl Direct {
         deleted.map(drop)
     }
 
-    /// queue.bind, exchange.bind, or their opposites.
+    /// Performs `queue.bind` or `exchange.bind`, or the matching unbind if `bind` is false.
     ///
     /// # Errors
-    /// As a client would get them.
+    /// The same as for an AMQP client.
     pub async fn bind(
         &self,
         source: String,
@@ -205,10 +205,10 @@ impl Direct {
         self.0.change_binding(command, bind).await
     }
 
-    /// Makes a queue without asking for rights.
+    /// Creates a queue without checking permissions.
     ///
     /// # Errors
-    /// What the topology refuses.
+    /// The topology rejected the declaration.
     pub async fn import_queue(
         &self,
         name: String,
@@ -216,16 +216,16 @@ impl Direct {
         auto_delete: bool,
         arguments: FieldTable,
     ) -> Result<(), ProtocolError> {
-        if QueueRecord::wants_groups(&arguments) && self.0.node.level() < ClusterLevel::FIFTH {
-            allow_wait(UPGRADED_WITHIN);
+        if QueueRecord::requests_groups(&arguments) && self.0.node.level() < ClusterLevel::FIFTH {
+            allow_wait(UPGRADE_TIMEOUT);
         }
         self.0
-            .await_groups(&name, &arguments, UPGRADED_WITHIN)
+            .require_message_groups(&name, &arguments, UPGRADE_TIMEOUT)
             .await?;
         let cluster = &self.0.node.cluster;
         let sets = match durable {
             true => {
-                let parts = QueueRecord::wanted_parts(&arguments);
+                let parts = QueueRecord::requested_parts(&arguments);
                 cluster.place_new(&self.0.vhost, &name, parts).await
             }
             false => vec![cluster.local()],
@@ -245,19 +245,19 @@ impl Direct {
             sets,
             user: String::new(),
         });
-        if let TopologyReply::Queue { record, created } = self.0.change(command).await?
+        if let TopologyReply::Queue { record, created } = self.0.change_topology(command).await?
             && created
         {
             self.0.node.stats.queues_created.inc();
-            self.0.create(&record).await?;
+            self.0.create_queue_parts(&record).await?;
         }
         Ok(())
     }
 
-    /// Makes an exchange without asking for rights.
+    /// Creates an exchange without checking permissions.
     ///
     /// # Errors
-    /// What the topology refuses.
+    /// The topology rejected the declaration.
     pub async fn import_exchange(
         &self,
         name: String,
@@ -280,14 +280,14 @@ impl Direct {
             node: pipe.node,
             incarnation: pipe.incarnation,
         });
-        self.0.change(command).await?;
-        self.0.keep_history(&history).await
+        self.0.change_topology(command).await?;
+        self.0.create_history_queue(&history).await
     }
 
-    /// Makes a binding without asking for rights.
+    /// Creates a binding without checking permissions.
     ///
     /// # Errors
-    /// What the topology refuses.
+    /// The topology rejected the binding.
     pub async fn import_binding(
         &self,
         source: String,
@@ -303,61 +303,65 @@ impl Direct {
             arguments,
             session: self.0.session,
         });
-        self.0.change(bind).await.map(drop)
+        self.0.change_topology(bind).await.map(drop)
     }
 
-    /// Any other change of the topology, without a check. Contents of queues that went with it go too.
+    /// Applies any other topology command without checking permissions. Also deletes the messages of any queues that it removes.
     ///
     /// # Errors
-    /// What the topology answers.
-    pub async fn change(&self, command: TopologyCommand) -> Result<Removed, ProtocolError> {
-        match self.0.change(command).await? {
+    /// The topology rejected the command.
+    pub async fn change_topology(
+        &self,
+        command: TopologyCommand,
+    ) -> Result<Removed, ProtocolError> {
+        match self.0.change_topology(command).await? {
             TopologyReply::Removed(removed) => Ok(removed),
             _ => Ok(Removed::default()),
         }
     }
 
-    /// Gets up to `count` messages, all before any of them is settled.
+    /// Fetches up to `count` messages, all before any of them is settled.
     ///
     /// # Errors
-    /// As a client would get them.
+    /// The same as for an AMQP client.
     pub async fn get(
         &self,
         queue: &str,
         count: usize,
-        settled: Settled,
+        settlement: GetSettlement,
         bytes_max: usize,
-    ) -> Result<Vec<Got>, ProtocolError> {
-        let record = self.0.find(queue, Permission::Read)?;
-        no_stream(&record, "basic.get")?;
-        self.take(&record, (count, bytes_max), settled).await
+    ) -> Result<Vec<FetchedMessage>, ProtocolError> {
+        let record = self.0.find_queue(queue, Permission::Read)?;
+        check_not_stream(&record, "basic.get")?;
+        self.lease_and_settle(&record, (count, bytes_max), settlement)
+            .await
     }
 
-    /// What is at the head of a queue, which stays there; nobody's rights are asked for.
+    /// Returns the messages at the head of a queue and leaves them in it. Does not check permissions.
     ///
     /// # Errors
-    /// If its set gives no answer.
-    pub(super) async fn look(
+    /// The queue's broker set is unavailable.
+    pub(super) async fn peek(
         &self,
         record: &QueueRecord,
         count: usize,
-    ) -> Result<Vec<Got>, ProtocolError> {
-        self.take(record, (count, usize::MAX), Settled::Requeued)
+    ) -> Result<Vec<FetchedMessage>, ProtocolError> {
+        self.lease_and_settle(record, (count, usize::MAX), GetSettlement::Requeued)
             .await
     }
 
     /// Leases messages and then settles them all. If it fails or is dropped before that, the holders requeue their messages.
-    async fn take(
+    async fn lease_and_settle(
         &self,
         record: &QueueRecord,
         (count, bytes_max): (usize, usize),
-        settled: Settled,
-    ) -> Result<Vec<Got>, ProtocolError> {
-        let no_ack = settled == Settled::Consumed;
+        settlement: GetSettlement,
+    ) -> Result<Vec<FetchedMessage>, ProtocolError> {
+        let no_ack = settlement == GetSettlement::Consumed;
         let (mut messages, mut bytes, mut holders) = (Vec::new(), 0, Vec::new());
         for set in record.sets() {
             let mut holder = LeaseHolder::new(&self.0, set)?;
-            let mut withheld = Withheld::default();
+            let mut withheld = WithheldRetry::default();
             while messages.len() < count && bytes < bytes_max {
                 let get = Command::Get {
                     queue: record.id,
@@ -366,23 +370,23 @@ impl Direct {
                     channel: 1,
                     no_ack,
                 };
-                // Twice would be one message more than is counted.
-                let reply = holder.handle.asking(&get).answer_once();
+                // A retry could take a second message that is never returned to the caller.
+                let reply = holder.handle.send_request(&get).reply_without_retry();
                 let reply = match no_ack && !messages.is_empty() {
-                    // The messages so far have left the queue for good, so the client must get them and not an error.
+                    // The messages so far have been removed from the queue, so the client must get them and not an error.
                     true => match optional_step(reply).await {
                         Some(Ok(reply)) => reply,
                         _ => return Ok(messages),
                     },
                     false => reply.await?,
                 };
-                note_progress();
+                record_progress();
                 // The leases of this call would keep a moving queue from delivering more.
                 let may_wait = no_ack || messages.is_empty();
                 if reply == Reply::Late && may_wait && withheld.retry().await {
                     continue;
                 }
-                // A part may have ended since its place was looked up.
+                // A partition may have been retired since the queue was looked up.
                 if matches!(reply, Reply::GotNothing | Reply::NoQueue | Reply::Late) {
                     break;
                 }
@@ -391,41 +395,41 @@ impl Direct {
                 {
                     holder.last_lease = delivery.first_no;
                 }
-                let got = self
+                let answer = self
                     .0
-                    .got(Some(reply), &holder.handle, record, no_ack)
+                    .build_get_answer(Some(reply), &holder.handle, record, no_ack)
                     .await?;
-                if let ChannelAnswer::Got {
+                if let ChannelAnswer::GetOk {
                     redelivered,
                     exchange,
                     routing_key,
                     properties,
                     body,
-                    messages: left,
+                    messages: remaining,
                     traced,
                     ..
-                } = got
+                } = answer
                 {
                     if traced {
-                        self.note_got(record, redelivered, &properties, settled);
+                        self.record_get(record, redelivered, &properties, settlement);
                     }
                     bytes += body.len();
-                    messages.push(Got {
+                    messages.push(FetchedMessage {
                         redelivered,
                         exchange,
                         routing_key,
                         properties,
                         body,
-                        left,
+                        remaining,
                     });
                 }
             }
             holders.push(holder);
         }
-        let outcome = match settled {
-            Settled::Consumed => return Ok(messages),
-            Settled::Rejected => Outcome::Reject,
-            Settled::Requeued => Outcome::Requeue { failed: false },
+        let outcome = match settlement {
+            GetSettlement::Consumed => return Ok(messages),
+            GetSettlement::Rejected => Outcome::Reject,
+            GetSettlement::Requeued => Outcome::Requeue { failed: false },
         };
         for mut holder in holders {
             holder.settle(outcome);
@@ -434,32 +438,32 @@ impl Direct {
         Ok(messages)
     }
 
-    /// A queue's figures by asking its sets, wherever they are: ready, unsettled, consumers.
+    /// Queries a queue's broker sets, local or remote, for its numbers of ready messages, unsettled messages and consumers.
     ///
     /// # Errors
-    /// If a set gives no answer.
+    /// A broker set is unavailable.
     pub async fn counts(&self, record: &QueueRecord) -> Result<[u64; 3], ProtocolError> {
         let inspect = Command::Inspect {
             queue: record.id,
             touch: false,
         };
-        let mut all = [0; 3];
-        for reply in self.0.ask_parts(record, &inspect).await? {
+        let mut totals = [0; 3];
+        for reply in self.0.request_all_parts(record, &inspect).await? {
             if let Reply::Counts {
                 ready,
                 unsettled,
                 consumers,
             } = reply
             {
-                all[0] += ready;
-                all[1] += unsettled;
-                all[2] = all[2].max(u64::from(consumers));
+                totals[0] += ready;
+                totals[1] += unsettled;
+                totals[2] = totals[2].max(u64::from(consumers));
             }
         }
-        Ok(all)
+        Ok(totals)
     }
 
-    /// The queue's id and record, if it exists and the user may see it.
+    /// Returns the queue's ID and record if it exists. Does not check permissions.
     #[must_use]
     pub fn queue(&self, name: &str) -> Option<(QueueId, QueueRecord)> {
         let topology = &self.0.node.cluster.topology;

@@ -1,42 +1,42 @@
-//! Which messages are meant, where somebody looks for some: by key, id, header or text.
+//! Selects messages by routing key, ID, header or body text, for operations that search a queue.
 
 use bytes::Bytes;
 
-use leveret_amqp::value::reads;
+use leveret_amqp::value::matches_text;
 use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_queue::batch::Message;
 use leveret_topology::route::KeyPattern;
 
-/// All that is set must fit.
+/// Conditions on a message. All conditions that are set must match.
 #[derive(Debug, Default)]
-pub struct Filter {
-    /// A pattern as a topic exchange's.
+pub struct MessageFilter {
+    /// A routing key pattern, in topic exchange syntax.
     pub routing_key: Option<KeyPattern>,
-    /// Their message id.
+    /// The `message_id` property.
     pub message_id: Option<String>,
-    /// Their correlation id.
+    /// The `correlation_id` property.
     pub correlation_id: Option<String>,
     /// A header's name, and its value as text.
     pub header: Option<(String, String)>,
-    /// Part of the body.
+    /// A substring of the body.
     pub text: Option<String>,
 }
 
-/// What a filter looks at of a message.
-pub trait Filtered {
-    /// As it was published with.
+/// The parts of a message that a filter inspects.
+pub trait FilterableMessage {
+    /// Returns the routing key that the message was published with.
     fn routing_key(&self) -> &[u8];
-    /// Message id.
+    /// Returns the `message_id` property.
     fn message_id(&self) -> Option<Bytes>;
-    /// Correlation id.
+    /// Returns the `correlation_id` property.
     fn correlation_id(&self) -> Option<Bytes>;
-    /// The header of this name.
+    /// Returns the header with this name.
     fn header(&self, name: &str) -> Option<AMQPValue>;
-    /// Body.
+    /// Returns the body.
     fn body(&self) -> &[u8];
 }
 
-impl Filtered for Message {
+impl FilterableMessage for Message {
     fn routing_key(&self) -> &[u8] {
         &self.routing_key
     }
@@ -58,29 +58,29 @@ impl Filtered for Message {
     }
 }
 
-impl Filter {
-    /// A header and its value, as people write them: `NAME=VALUE`, or with a colon.
+impl MessageFilter {
+    /// Parses a header condition of the form `NAME=VALUE` or `NAME:VALUE`.
     #[must_use]
-    pub fn pair(text: &str) -> Option<(String, String)> {
+    pub fn parse_header(text: &str) -> Option<(String, String)> {
         let (name, value) = text.split_once('=').or_else(|| text.split_once(':'))?;
         Some((name.trim().to_owned(), value.trim().to_owned()))
     }
 
-    /// Whether the message is one of them.
+    /// Returns whether the message matches all conditions.
     #[must_use]
-    pub fn takes(&self, message: &impl Filtered) -> bool {
+    pub fn matches(&self, message: &impl FilterableMessage) -> bool {
         let key = self.routing_key.as_ref();
-        let is = |wanted: &Option<String>, value: &dyn Fn() -> Option<Bytes>| {
-            let wanted = wanted.as_ref();
-            wanted.is_none_or(|text| value().is_some_and(|id| id == text.as_bytes()))
+        let id_matches = |expected: &Option<String>, value: &dyn Fn() -> Option<Bytes>| {
+            let expected = expected.as_ref();
+            expected.is_none_or(|text| value().is_some_and(|id| id == text.as_bytes()))
         };
         let header = self.header.as_ref();
         key.is_none_or(|pattern| pattern.matches(message.routing_key()))
-            && is(&self.message_id, &|| message.message_id())
-            && is(&self.correlation_id, &|| message.correlation_id())
+            && id_matches(&self.message_id, &|| message.message_id())
+            && id_matches(&self.correlation_id, &|| message.correlation_id())
             && header.is_none_or(|(name, text)| {
                 let value = message.header(name);
-                value.is_some_and(|value| reads(&value, text))
+                value.is_some_and(|value| matches_text(&value, text))
             })
             && self.text.as_ref().is_none_or(|text| {
                 let body = std::str::from_utf8(message.body());
@@ -109,30 +109,30 @@ mod test {
             flags: MessageFlags::default(),
             exchange: Bytes::new(),
             routing_key: Bytes::from_static(b"orders.eu.new"),
-            blind_keys: Vec::new(),
+            bcc_keys: Vec::new(),
             properties: properties.encode().0,
             body: Bytes::from_static("{\"name\": \"Zoë\"}".as_bytes()),
         }
     }
 
     #[test]
-    fn all_that_is_asked_for_must_fit() {
+    fn all_conditions_must_match() {
         let text = |text: &str| Some(text.to_owned());
-        let key = |pattern: &str| Filter {
+        let key = |pattern: &str| MessageFilter {
             routing_key: Some(KeyPattern::new(pattern.as_bytes())),
-            ..Filter::default()
+            ..MessageFilter::default()
         };
-        let header = |name: &str, value: &str| Filter {
+        let header = |name: &str, value: &str| MessageFilter {
             header: Some((name.to_owned(), value.to_owned())),
-            ..Filter::default()
+            ..MessageFilter::default()
         };
-        let id = |id: &str, body: &str| Filter {
+        let id = |id: &str, body: &str| MessageFilter {
             message_id: text(id),
             text: text(body),
-            ..Filter::default()
+            ..MessageFilter::default()
         };
-        for (filter, fits) in [
-            (Filter::default(), true),
+        for (filter, should_match) in [
+            (MessageFilter::default(), true),
             (key("orders.*.new"), true),
             (key("orders.#"), true),
             (key("orders.*"), false),
@@ -145,7 +145,7 @@ mod test {
             (id("m2", "Zoë"), false),
             (id("m1", "Zoe"), false),
         ] {
-            assert_eq!(filter.takes(&message()), fits, "{filter:?}");
+            assert_eq!(filter.matches(&message()), should_match, "{filter:?}");
         }
     }
 }

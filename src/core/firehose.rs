@@ -1,11 +1,13 @@
-//! The firehose: while a vhost is traced (`rabbitmqctl trace_on`), a copy of every message that a client publishes or gets
-//! there goes to the vhost's exchange `amq.rabbitmq.trace` (RabbitMQ: rabbit_trace).
+//! The firehose tracer (`rabbit_trace` in RabbitMQ). While tracing is on for a vhost (`rabbitmqctl trace_on`), a copy of every message that
+//! a client publishes or receives there is published to the vhost's `amq.rabbitmq.trace` exchange.
 //!
-//! Shape: routing key `publish.EXCHANGE` or `deliver.QUEUE`, the message's body, and everything else about it in headers;
-//! the copy has no other properties. Invariants: what went through that exchange is not traced again; a copy is nobody's
-//! to confirm. Cost: without tracing one comparison per publish and per run of deliveries; with it, the topology is read
-//! for each copy. Bounds: copies wait in the outboxes of the connection that made them, whose socket is not read while
-//! one is full; deliveries are bounded by its windows.
+//! A copy has the routing key `publish.EXCHANGE` or `deliver.QUEUE` and the original body. Everything else about the message is in headers,
+//! and the copy has no other properties. Messages that went through the trace exchange are not traced again, and copies are never
+//! confirmed.
+//!
+//! With tracing off, the cost is one comparison per publish and per run of deliveries. With tracing on, the topology is read for each copy.
+//! Copies wait in the outboxes of the connection that made them, whose socket is not read while an outbox is full. Deliveries are bounded
+//! by the connection's windows.
 
 use std::sync::Arc;
 
@@ -15,24 +17,24 @@ use leveret_amqp::{AMQPValue, FieldArray, FieldTable, Properties, RawProperties}
 use leveret_base::{ChannelId, QueueId};
 use leveret_queue::batch::{Message, MessageFlags, MessageParts, PublishOptions};
 use leveret_session::PublishRequest;
+use leveret_topology::display_user_name;
 use leveret_topology::route::RouteInput;
-use leveret_topology::user_shown;
 
 use super::connection::Connection;
 use super::death::{routing_keys, text};
-use super::routes::{Route, by_set, take_spread, with_parts};
+use super::routes::{Route, extract_partitioned, group_by_set, select_partitions};
 
 const EXCHANGE: &str = "amq.rabbitmq.trace";
 
-/// Whether this connection's vhost is traced, and of which version of the topology that was true.
+/// Caches whether the firehose is on for the connection's vhost, with the topology version that this was read from.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Traced {
+pub(super) struct FirehoseState {
     version: u64,
-    on: bool,
+    enabled: bool,
 }
 
-/// What is copied.
-struct Copied<'a> {
+/// The parts of a message that go into its firehose copy.
+struct FirehoseMessage<'a> {
     exchange: &'a [u8],
     keys: Vec<Bytes>,
     properties: &'a RawProperties,
@@ -40,52 +42,52 @@ struct Copied<'a> {
 }
 
 impl Connection {
-    pub(super) fn is_traced(&mut self) -> bool {
+    pub(super) fn firehose_enabled(&mut self) -> bool {
         let topology = &self.node.cluster.topology;
         let version = topology.version();
         if self.traced.version != version {
-            let on = topology.read(|topology| {
+            let enabled = topology.read(|topology| {
                 let settings = topology.vhost_settings(&self.vhost);
                 settings.is_some_and(|settings| settings.tracing)
             });
-            self.traced = Traced { version, on };
+            self.traced = FirehoseState { version, enabled };
         }
-        self.traced.on
+        self.traced.enabled
     }
 
-    /// A message was published, and goes where `route` says.
-    pub(super) fn trace_publish(
+    /// Publishes the firehose copy of a message that was published and routed to `route`.
+    pub(super) fn firehose_publish(
         &mut self,
         channel: ChannelId,
         publish: &PublishRequest,
         route: &Route,
     ) {
-        let mut headers = self.origin(channel);
-        let whole = route.sets.iter().flat_map(|(_, queues)| queues);
-        let parts = route.spread.iter().map(|(queue, _)| queue);
+        let mut headers = self.origin_headers(channel);
+        let unpartitioned = route.sets.iter().flat_map(|(_, queues)| queues);
+        let parts = route.partitioned.iter().map(|(queue, _)| queue);
         let names = self.node.cluster.topology.read(|topology| {
-            let records = whole
+            let records = unpartitioned
                 .chain(parts)
                 .filter_map(|id| topology.queue_by_id(*id));
             records
-                .filter(|record| !record.keeps_history())
+                .filter(|record| !record.is_history_queue())
                 .map(|record| text(record.name.as_bytes()))
                 .collect()
         });
         headers.insert("routed_queues".into(), array(names));
         let mut keys = vec![publish.routing_key.clone()];
-        keys.extend(publish.more_keys.iter().cloned());
-        let copied = Copied {
+        keys.extend(publish.extra_keys.iter().cloned());
+        let original = FirehoseMessage {
             exchange: &publish.exchange,
             keys,
             properties: &publish.properties,
             body: &publish.body.parts,
         };
-        self.trace("publish.", &publish.exchange, headers, &copied);
+        self.publish_firehose_copy("publish.", &publish.exchange, headers, &original);
     }
 
-    /// A message of `queue` is on its way to the client.
-    pub(super) fn trace_delivery(
+    /// Publishes the firehose copy of a message that is being delivered from `queue`.
+    pub(super) fn firehose_delivery(
         &mut self,
         channel: ChannelId,
         queue: QueueId,
@@ -95,39 +97,45 @@ impl Connection {
         let topology = &self.node.cluster.topology;
         let name = topology.read(|topology| Some(topology.queue_by_id(queue)?.name.clone()));
         let Some(name) = name else { return };
-        let mut headers = self.origin(channel);
+        let mut headers = self.origin_headers(channel);
         let redelivered = AMQPValue::LongInt(redelivered.into());
         headers.insert("redelivered".into(), redelivered);
         let properties = RawProperties(message.properties.clone());
-        let copied = Copied {
+        let original = FirehoseMessage {
             exchange: &message.exchange,
             keys: routing_keys(message, properties.headers().as_ref()),
             properties: &properties,
             body: std::slice::from_ref(&message.body),
         };
-        self.trace("deliver.", name.as_bytes(), headers, &copied);
+        self.publish_firehose_copy("deliver.", name.as_bytes(), headers, &original);
     }
 
-    /// Who publishes or gets it.
-    fn origin(&self, channel: ChannelId) -> FieldTable {
+    /// Returns the headers that identify the vhost, connection, channel and user.
+    fn origin_headers(&self, channel: ChannelId) -> FieldTable {
         let mut headers = FieldTable::default();
         let connection = format!("{} -> {}", self.peer, self.local);
         headers.insert("vhost".into(), text(self.vhost.as_bytes()));
         headers.insert("connection".into(), text(connection.as_bytes()));
         headers.insert("channel".into(), AMQPValue::LongInt(channel.0.into()));
-        let user = user_shown(&self.user);
+        let user = display_user_name(&self.user);
         headers.insert("user".into(), text(user.as_bytes()));
         headers
     }
 
-    fn trace(&mut self, prefix: &str, suffix: &[u8], mut headers: FieldTable, copied: &Copied<'_>) {
-        if copied.exchange == EXCHANGE.as_bytes() {
+    fn publish_firehose_copy(
+        &mut self,
+        prefix: &str,
+        suffix: &[u8],
+        mut headers: FieldTable,
+        original: &FirehoseMessage<'_>,
+    ) {
+        if original.exchange == EXCHANGE.as_bytes() {
             return;
         }
-        headers.insert("exchange_name".into(), text(copied.exchange));
-        let keys = copied.keys.iter().map(text).collect();
+        headers.insert("exchange_name".into(), text(original.exchange));
+        let keys = original.keys.iter().map(text).collect();
         headers.insert("routing_keys".into(), array(keys));
-        let properties = AMQPValue::FieldTable(table(&copied.properties.decode()));
+        let properties = AMQPValue::FieldTable(table(&original.properties.decode()));
         headers.insert("properties".into(), properties);
         headers.insert("node".into(), text(self.node.options.name.as_bytes()));
         let properties = Properties {
@@ -145,31 +153,32 @@ impl Connection {
                 exchange: EXCHANGE.as_bytes(),
                 keys: &[&key],
                 properties: &properties,
-                dice: rand::random(),
+                random: rand::random(),
             };
-            // Without the exchange nobody listens.
+            // If the trace exchange does not exist, the copy is dropped.
             if topology.route(&input, &mut targets).is_err() {
                 targets.clear();
             }
-            spread = take_spread(topology, &mut targets);
+            spread = extract_partitioned(topology, &mut targets);
         });
         self.publisher.rotation += u64::from(!spread.is_empty());
         let parts = MessageParts {
             flags: MessageFlags::default(),
             exchange: EXCHANGE.as_bytes(),
             routing_key: &key,
-            blind_keys: &[],
+            bcc_keys: &[],
             properties: &properties.0,
-            body: copied.body,
+            body: original.body,
         };
         for (set, queues) in
-            with_parts(&by_set(&targets), &spread, self.publisher.rotation).into_owned()
+            select_partitions(&group_by_set(&targets), &spread, self.publisher.rotation)
+                .into_owned()
         {
             let node = Arc::clone(&self.node);
             if let Some(handle) = node.cluster.set(set) {
                 let options = PublishOptions::default();
                 handle.publish(&self.mailbox, &queues, options, &parts);
-                self.touch(set);
+                self.mark_for_flush(set);
             }
         }
     }
@@ -179,7 +188,7 @@ fn array(values: Vec<AMQPValue>) -> AMQPValue {
     AMQPValue::FieldArray(FieldArray::from(values))
 }
 
-/// The properties that are there, by RabbitMQ's names.
+/// Converts the properties that are set to a table, using RabbitMQ's names.
 fn table(properties: &Properties) -> FieldTable {
     let mut table = FieldTable::default();
     let texts = [

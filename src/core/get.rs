@@ -1,4 +1,4 @@
-//! basic.get: asks the parts of a queue in turn, and reads what was got.
+//! `basic.get`: tries the partitions of a queue one after another, and reads the message that it gets.
 
 use std::time::Duration;
 
@@ -14,52 +14,52 @@ use leveret_topology::{Permission, QueueKind, QueueRecord};
 
 use super::connection::{Connection, Posted};
 use super::consumer::HolderKind;
-use super::deliver::with_counts;
-use super::queues::{Asker, count, no_queue, soft};
-use super::requests::{answer, stopping};
+use super::deliver::with_count_headers;
+use super::queues::{Caller, channel_error, no_queue, saturating_count};
+use super::requests::{answer_or_failure, shutdown_error};
 use super::stats::QueueType;
-use super::stream::no_stream;
+use super::stream::check_not_stream;
 
-/// A get waits this long for a message that its queue withholds to keep the order. That covers the longest wait of a move for
-/// leases in the old part, and of a queue for messages leased ahead.
-const WITHHELD_WITHIN: Duration = Duration::from_secs(7);
-const WITHHELD_RETRY: Duration = Duration::from_millis(20);
+/// A get waits this long for a message that its queue withholds to preserve order. This covers the longest time that a queue move waits for
+/// leases in the old partition, and that a queue waits for messages leased ahead.
+const WITHHELD_TIMEOUT: Duration = Duration::from_secs(7);
+const WITHHELD_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The retries of a get that was answered with [`Reply::Late`].
 #[derive(Default)]
-pub(super) struct Withheld(Option<Instant>);
+pub(super) struct WithheldRetry(Option<Instant>);
 
-impl Withheld {
+impl WithheldRetry {
     /// Pauses before the next attempt. Returns false if the time is up, and the queue counts as empty.
     pub async fn retry(&mut self) -> bool {
         let since = *self.0.get_or_insert_with(Instant::now);
-        tokio::time::sleep(WITHHELD_RETRY).await;
-        since.elapsed() < WITHHELD_WITHIN
+        tokio::time::sleep(WITHHELD_RETRY_INTERVAL).await;
+        since.elapsed() < WITHHELD_TIMEOUT
     }
 }
 
-/// Sends each part its get until one has a message. `sent` is the first part's get, if it is already on its way.
-/// Returns the last part that was asked and its reply, which is `None` if the reply was lost.
-async fn take_one(
-    asks: &[(SetHandle, Command)],
+/// Sends each partition its get until one returns a message. `sent` is the first partition's get, if that was already sent. Returns the
+/// last partition tried and its reply, which is `None` if the reply was lost.
+async fn get_from_partitions(
+    requests: &[(SetHandle, Command)],
     mut sent: Option<PendingReply>,
 ) -> Option<(&SetHandle, Option<Reply>)> {
-    let mut withheld = Withheld::default();
+    let mut withheld = WithheldRetry::default();
     loop {
         let (mut last, mut late) = (None, false);
-        for (handle, get) in asks {
-            let pending = sent.take().unwrap_or_else(|| handle.asking(get));
+        for (handle, get) in requests {
+            let pending = sent.take().unwrap_or_else(|| handle.send_request(get));
             let reply = match get {
                 // Without acknowledgements, a repeat would consume a second message.
-                Command::Get { no_ack: true, .. } => pending.answer_once().await.ok(),
-                _ => pending.answer().await.ok(),
+                Command::Get { no_ack: true, .. } => pending.reply_without_retry().await.ok(),
+                _ => pending.reply().await.ok(),
             };
             last = Some(match reply {
                 Some(Reply::Late) => {
                     late = true;
                     (handle, Some(Reply::GotNothing))
                 }
-                // A part may have been retired since the queue was looked up.
+                // A partition may have been retired since the queue was looked up.
                 Some(Reply::GotNothing | Reply::NoQueue) => (handle, reply),
                 _ => return Some((handle, reply)),
             });
@@ -72,9 +72,9 @@ async fn take_one(
 
 impl Connection {
     pub(super) fn get(&mut self, channel: ChannelId, queue: &str, no_ack: bool) {
-        let found = self.asker().find(queue, Permission::Read);
+        let found = self.caller().find_queue(queue, Permission::Read);
         let found = found.and_then(|record| {
-            no_stream(&record, "basic.get")?;
+            check_not_stream(&record, "basic.get")?;
             Ok(record)
         });
         let record = match found {
@@ -90,19 +90,19 @@ impl Connection {
                 "cannot obtain access to locked {}. basic.get operations are not supported by quorum queues with single active consumer",
                 record.title()
             );
-            let error = soft(ReplyCode::ResourceLocked, text);
+            let error = channel_error(ReplyCode::ResourceLocked, text);
             return self
                 .session
                 .answer_channel(channel, ChannelAnswer::Failed(error));
         }
-        // The parts of a spread queue take turns. A moving queue is asked oldest part first.
+        // Gets rotate over the partitions of a queue. A queue that is being moved is tried oldest partition first.
         self.publisher.rotation += 1;
         let mut sets: Vec<SetId> = record.sets().collect();
         if !record.is_moving() {
-            let turn = self.publisher.rotation as usize % sets.len().max(1);
-            sets.rotate_left(turn);
+            let start = self.publisher.rotation as usize % sets.len().max(1);
+            sets.rotate_left(start);
         }
-        let mut asks = Vec::new();
+        let mut requests = Vec::new();
         for set in sets {
             let Some(handle) = self.node.cluster.set(set).cloned() else {
                 continue;
@@ -116,25 +116,31 @@ impl Connection {
                 channel: channel.0,
                 no_ack,
             };
-            asks.push((handle, get));
+            requests.push((handle, get));
         }
-        // Sent before anything else of this channel; further parts only if the first has nothing.
-        let first = asks.first().map(|(handle, get)| handle.asking(get));
-        let asker = self.asker();
+        // The first get is sent before any later command of this channel. Other partitions are tried only if the first is empty.
+        let first = requests
+            .first()
+            .map(|(handle, get)| handle.send_request(get));
+        let caller = self.caller();
         let queue = record.id;
-        let rejected = self.consumers.rejected.of(channel);
-        self.abandonable_task(async move {
-            let mut taken = take_one(&asks, first).await;
+        let rejected = self.consumers.rejected.recent(channel);
+        self.spawn_abandonable_task(async move {
+            let mut taken = get_from_partitions(&requests, first).await;
             if !rejected.is_empty() && matches!(taken, Some((_, Some(Reply::GotNothing)))) {
                 // The client may be looking for the messages that it has just rejected.
-                rejected.dead_lettered(&asker.node).await;
-                taken = take_one(&asks, None).await;
+                rejected.wait_for_dead_letters(&caller.node).await;
+                taken = get_from_partitions(&requests, None).await;
             }
-            let got = match taken {
-                Some((handle, reply)) => asker.got(reply, handle, &record, no_ack).await,
-                None => Err(stopping()),
+            let result = match taken {
+                Some((handle, reply)) => {
+                    caller
+                        .build_get_answer(reply, handle, &record, no_ack)
+                        .await
+                }
+                None => Err(shutdown_error()),
             };
-            Some(Posted::Got(channel, queue, answer(got)))
+            Some(Posted::Got(channel, queue, answer_or_failure(result)))
         });
     }
 
@@ -144,7 +150,7 @@ impl Connection {
             return *holder;
         }
         let holder = self.add_consumer(channel, record, set, HolderKind::Holder);
-        let receipts = record.gives_receipts() && self.level() >= ClusterLevel::THIRD;
+        let receipts = record.has_receipts() && self.level() >= ClusterLevel::THIRD;
         if let Some(entry) = self.consumers.all.get_mut(&holder) {
             entry.receipts = receipts;
         }
@@ -153,13 +159,13 @@ impl Connection {
     }
 }
 
-impl Asker {
-    fn exists(&self, record: &QueueRecord) -> bool {
+impl Caller {
+    fn queue_exists(&self, record: &QueueRecord) -> bool {
         let topology = &self.node.cluster.topology;
         topology.read(|topology| topology.queue_by_id(record.id).is_some())
     }
 
-    pub(super) async fn got(
+    pub(super) async fn build_get_answer(
         &self,
         reply: Option<Reply>,
         handle: &SetHandle,
@@ -169,23 +175,23 @@ impl Asker {
         let stats = &self.node.stats;
         let (delivery, ready) = match reply {
             Some(Reply::Got { delivery, ready }) => (delivery, ready),
-            Some(Reply::NoQueue) if !self.exists(record) => {
+            Some(Reply::NoQueue) if !self.queue_exists(record) => {
                 return Err(no_queue(&record.name, &record.vhost));
             }
-            // Not there, but somewhere: it moves, or is being made.
+            // The queue exists but is not in this broker set: it is being moved or created.
             Some(Reply::GotNothing | Reply::NoQueue) => {
                 stats.get_empty.add(QueueType::of(record.kind), 1);
-                return Ok(ChannelAnswer::GotNothing);
+                return Ok(ChannelAnswer::GetEmpty);
             }
             Some(_) => return Err(no_queue(&record.name, &record.vhost)),
-            None => return Err(stopping()),
+            None => return Err(shutdown_error()),
         };
         let position = delivery.first;
         let unreadable = |error: &dyn std::fmt::Display| {
             tracing::error!(?position, %error, "a message cannot be read");
             stats.unreadable.inc();
             let text = format!("failed to read a message of {}", record.title());
-            soft(ReplyCode::InternalError, text)
+            channel_error(ReplyCode::InternalError, text)
         };
         let payload = handle
             .load(position)
@@ -193,21 +199,22 @@ impl Asker {
             .map_err(|error| unreadable(&error))?;
         let message =
             batch::message(&payload, position.slot()).map_err(|error| unreadable(&error))?;
-        stats.got(QueueType::of(record.kind), no_ack, delivery.redelivered);
+        stats.record_get(QueueType::of(record.kind), no_ack, delivery.redelivered);
         let counts = record.kind == QueueKind::Quorum;
-        let properties = leveret_amqp::RawProperties(with_counts(&message, counts, &delivery));
+        let properties =
+            leveret_amqp::RawProperties(with_count_headers(&message, counts, &delivery));
         let lease = Lease {
             consumer: delivery.consumer,
             no: delivery.first_no,
         };
-        Ok(ChannelAnswer::Got {
+        Ok(ChannelAnswer::GetOk {
             lease: (!no_ack).then_some(lease),
             redelivered: delivery.redelivered,
             exchange: message.exchange,
             routing_key: message.routing_key,
             properties,
             body: message.body,
-            messages: count(ready),
+            messages: saturating_count(ready),
             traced: message.flags.traced,
         })
     }

@@ -1,9 +1,10 @@
-//! x-recent-history: an exchange whose last messages go to whatever is bound to it later, oldest first.
+//! The `x-recent-history` exchange, which sends its most recent messages, oldest first, to every destination that is bound to it later.
 //!
-//! Need: the history is as safe as the exchange, and the same on every node. Shape: a classic queue of its own, with a
-//! length limit, made and deleted with the exchange; routing adds it to where a message goes ([`leveret_topology::route`]). A
-//! new binding looks at the queue and publishes what it finds. Limits: a message published while a binding is made may
-//! come both ways; readers of one node take turns.
+//! The history must be as durable as the exchange, and the same on every node. It is therefore kept in a classic queue with a length limit,
+//! which is created and deleted with the exchange. Routing adds that queue to every message's targets ([`leveret_topology::route`]). A new
+//! binding peeks at the queue and publishes its contents.
+//!
+//! A message that is published while a binding is being created may arrive twice. Each node reads one history at a time.
 
 use std::sync::Arc;
 
@@ -16,13 +17,13 @@ use leveret_topology::{
     history_queue,
 };
 
-use super::direct::{Direct, Got};
-use super::queues::Asker;
-use super::routes::by_set;
+use super::direct::{DirectClient, FetchedMessage};
+use super::queues::Caller;
+use super::routes::group_by_set;
 
-impl Asker {
-    /// An exchange was declared: one that keeps a history gets its queue.
-    pub(super) async fn keep_history(&self, exchange: &str) -> Result<(), ProtocolError> {
+impl Caller {
+    /// Creates the history queue of a newly declared exchange, if the exchange keeps a history.
+    pub(super) async fn create_history_queue(&self, exchange: &str) -> Result<(), ProtocolError> {
         let cluster = &self.node.cluster;
         let found = cluster.topology.read(|topology| {
             let exchange = topology.exchange(&self.vhost, exchange)?;
@@ -46,7 +47,7 @@ impl Asker {
             vhost: self.vhost.to_string(),
             name,
             relaxed: false,
-            // No client may take such a name.
+            // The name is reserved, so clients cannot declare it.
             server_named: true,
             durable,
             exclusive: false,
@@ -58,29 +59,32 @@ impl Asker {
             sets,
             user: String::new(),
         });
-        if let TopologyReply::Queue { record, created } = self.change(declare).await?
+        if let TopologyReply::Queue { record, created } = self.change_topology(declare).await?
             && created
         {
-            self.create(&record).await?;
+            self.create_queue_parts(&record).await?;
         }
         Ok(())
     }
 
-    /// Exchanges have gone: so do the queues of their histories.
-    pub(super) async fn drop_histories(&self, removed: &Removed) -> Result<(), ProtocolError> {
-        for gone in &removed.exchanges {
-            let name = history_queue(&gone.name);
+    /// Deletes the history queues of removed exchanges.
+    pub(super) async fn delete_history_queues(
+        &self,
+        removed: &Removed,
+    ) -> Result<(), ProtocolError> {
+        for exchange in &removed.exchanges {
+            let name = history_queue(&exchange.name);
             let topology = &self.node.cluster.topology;
-            let record = topology.read(|topology| topology.queue(&gone.vhost, &name).cloned());
+            let record = topology.read(|topology| topology.queue(&exchange.vhost, &name).cloned());
             let Some(record) = record else { continue };
             let delete = TopologyCommand::DeleteQueue { id: record.id };
-            self.node.cluster.ask_topology(&delete).await?;
+            self.node.cluster.submit_topology_command(&delete).await?;
             self.drop_contents(record.set(), record.id).await?;
         }
         Ok(())
     }
 
-    /// Binds or unbinds; a new binding of an exchange with a history gets that first.
+    /// Binds or unbinds. A new binding to an exchange with a history first receives that history.
     pub(super) async fn change_binding(
         &self,
         binding: Bind,
@@ -88,25 +92,26 @@ impl Asker {
     ) -> Result<(), ProtocolError> {
         if !bind {
             return self
-                .change(TopologyCommand::Unbind(binding))
+                .change_topology(TopologyCommand::Unbind(binding))
                 .await
                 .map(drop);
         }
         let topology = &self.node.cluster.topology;
         let new = topology.read(|topology| {
             let source = topology.exchange(&self.vhost, &binding.source);
-            let keeps = source.is_some_and(|source| source.kind == ExchangeKind::RecentHistory);
-            keeps && !topology.is_bound(&binding)
+            let has_history =
+                source.is_some_and(|source| source.kind == ExchangeKind::RecentHistory);
+            has_history && !topology.is_bound(&binding)
         });
         let (source, destination) = (binding.source.clone(), binding.destination.clone());
-        self.change(TopologyCommand::Bind(binding)).await?;
+        self.change_topology(TopologyCommand::Bind(binding)).await?;
         if new {
             self.replay(&source, &destination).await?;
         }
         Ok(())
     }
 
-    /// Publishes an exchange's history to what was bound to it.
+    /// Publishes an exchange's history to a newly bound destination.
     async fn replay(&self, source: &str, destination: &Destination) -> Result<(), ProtocolError> {
         let topology = &self.node.cluster.topology;
         let found = topology.read(|topology| {
@@ -116,21 +121,21 @@ impl Asker {
         let Some((history, length)) = found else {
             return Ok(());
         };
-        let direct = Direct::new(&self.node, &self.user, &self.vhost);
+        let direct = DirectClient::new(&self.node, &self.user, &self.vhost);
         let length = usize::try_from(length).unwrap_or(usize::MAX);
-        let turn = self.node.histories.lock().await;
-        let messages = direct.look(&history, length).await?;
-        drop(turn);
+        let guard = self.node.history_lock.lock().await;
+        let messages = direct.peek(&history, length).await?;
+        drop(guard);
         let mailbox: Arc<Mailbox> = Arc::default();
         for message in messages {
             let targets = self.targets(destination, &message);
-            for (set, queues) in by_set(&targets) {
+            for (set, queues) in group_by_set(&targets) {
                 let handle = self.set(set)?;
                 let parts = MessageParts {
                     flags: MessageFlags::default(),
                     exchange: &message.exchange,
                     routing_key: &message.routing_key,
-                    blind_keys: &[],
+                    bcc_keys: &[],
                     properties: &message.properties.0,
                     body: std::slice::from_ref(&message.body),
                 };
@@ -148,7 +153,7 @@ impl Asker {
         Ok(())
     }
 
-    fn targets(&self, destination: &Destination, message: &Got) -> Vec<QueueTarget> {
+    fn targets(&self, destination: &Destination, message: &FetchedMessage) -> Vec<QueueTarget> {
         let mut targets = Vec::new();
         self.node
             .cluster
@@ -168,9 +173,9 @@ impl Asker {
                         exchange: name.as_bytes(),
                         keys: &keys,
                         properties: &message.properties,
-                        dice: rand::random(),
+                        random: rand::random(),
                     };
-                    // One that went in the meantime takes nothing.
+                    // An exchange that was deleted in the meantime receives nothing.
                     if topology.route(&input, &mut targets).is_err() {
                         targets.clear();
                     }

@@ -7,8 +7,8 @@ use leveret_base::{ConsumerId, SessionId, SetId};
 use leveret_cluster::SetHandle;
 use leveret_queue::set::{Command, Outcome};
 
-use super::node::Node;
-use super::queues::Asker;
+use super::node::Broker;
+use super::queues::Caller;
 
 /// A temporary consumer in one broker set. Dropping it closes its session there, which requeues every message that it still holds,
 /// including one that a command in flight is about to lease.
@@ -17,20 +17,24 @@ pub(super) struct LeaseHolder {
     pub handle: SetHandle,
     /// The number of the last lease that [`Self::settle`] has to end, or 0.
     pub last_lease: u64,
-    node: Arc<Node>,
+    node: Arc<Broker>,
     session: SessionId,
     closed: bool,
 }
 
 impl LeaseHolder {
-    pub fn new(asker: &Asker, set: SetId) -> Result<Self, ProtocolError> {
-        let handle = asker.set(set)?.clone();
+    pub fn new(caller: &Caller, set: SetId) -> Result<Self, ProtocolError> {
+        let handle = caller.set(set)?.clone();
         Ok(Self {
-            id: asker.node.cluster.registry.consumer(&Arc::default()),
+            id: caller
+                .node
+                .cluster
+                .registry
+                .register_consumer(&Arc::default()),
             handle,
             last_lease: 0,
-            node: Arc::clone(&asker.node),
-            session: asker.session,
+            node: Arc::clone(&caller.node),
+            session: caller.session,
             closed: false,
         })
     }
@@ -48,9 +52,9 @@ impl LeaseHolder {
         }
     }
 
-    /// Closes the session and waits until the set has applied that and every settlement before it.
+    /// Closes the session, and waits until the broker set has applied the close and every settlement before it.
     pub async fn close(mut self) {
-        self.closed = self.handle.ask(&self.close_session()).await.is_ok();
+        self.closed = self.handle.request(&self.close_session()).await.is_ok();
     }
 
     fn close_session(&self) -> Command {
@@ -69,6 +73,6 @@ impl Drop for LeaseHolder {
             self.handle.push(&self.close_session());
             self.handle.kick();
         }
-        self.node.cluster.registry.forget(self.id);
+        self.node.cluster.registry.unregister(self.id);
     }
 }

@@ -1,8 +1,7 @@
-//! Accepts connections and gives each a task of its own; what comes before AMQP is done there: the PROXY header, the
-//! TLS handshake.
+//! Accepts AMQP connections and spawns a task for each. That task first reads the PROXY header and performs the TLS handshake.
 //!
-//! Bounds: both within their timeouts, and a handshake under way holds no more than rustls's buffers. Nothing a client
-//! does here delays another one.
+//! Both steps have a timeout, and a handshake in progress holds no more memory than rustls's buffers. A slow client cannot delay another
+//! one.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,47 +12,48 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::connection::{self, Ends};
+use super::connection::{self, Endpoints};
 use super::descriptors::{ConnectionSlot, ListenerKind};
-use super::node::Node;
+use super::node::Broker;
 use leveret_net::proxy;
 use leveret_net::socket::{SocketOptions, bind, canonical};
 use leveret_net::tls::TlsServer;
 use leveret_net::wire::Wire;
 
-/// After an accept that failed for want of file descriptors or memory.
+/// The pause after `accept` fails for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How clients come in at one listener.
+/// The transport settings of one AMQP listener.
 #[derive(Clone, Debug, Default)]
-pub struct Entrance {
-    /// Under TLS.
+pub struct AmqpListenerOptions {
+    /// The TLS configuration, if the listener uses TLS.
     pub tls: Option<Arc<TlsServer>>,
-    /// Behind a balancer that says whom each is from.
+    /// Whether each connection starts with a PROXY protocol header from a load balancer.
     pub proxy: bool,
-    /// Longest TLS handshake; 0: the default.
+    /// The timeout for the TLS handshake.
     pub tls_timeout: Duration,
-    /// Longest wait for the PROXY header.
+    /// The timeout for the PROXY header.
     pub proxy_timeout: Duration,
-    /// The sockets.
+    /// The socket options.
     pub socket: SocketOptions,
 }
 
-/// Accepts until the node stops. While it takes no clients, nothing listens there: they are refused, and go elsewhere.
-pub async fn accept(node: Arc<Node>, mut listener: TcpListener, entry: Entrance) {
+/// Accepts connections until the node stops. While the node is suspended the socket is closed, so that clients are refused and try another
+/// node.
+pub async fn accept(node: Arc<Broker>, mut listener: TcpListener, options: AmqpListenerOptions) {
     let Ok(address) = listener.local_addr() else {
         return;
     };
-    let entry = Arc::new(entry);
+    let options = Arc::new(options);
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             () = node.suspended(true) => {
                 drop(listener);
-                let Some(again) = resumed(&node, address, &entry.socket).await else {
+                let Some(reopened) = rebind_when_resumed(&node, address, &options.socket).await else {
                     return;
                 };
-                listener = again;
+                listener = reopened;
                 continue;
             }
             () = node.supervisor.stopping() => return,
@@ -63,12 +63,12 @@ pub async fn accept(node: Arc<Node>, mut listener: TcpListener, entry: Entrance)
                 let Some(slot) = node.admit_connection(ListenerKind::Amqp) else {
                     continue;
                 };
-                if let Err(error) = stream.set_nodelay(entry.socket.nodelay) {
+                if let Err(error) = stream.set_nodelay(options.socket.nodelay) {
                     tracing::debug!(%peer, %error, "client disconnected while its connection was being accepted");
                     continue;
                 }
                 node.connection_opened();
-                let serve = serve(Arc::clone(&node), stream, peer, Arc::clone(&entry), slot);
+                let serve = serve(Arc::clone(&node), stream, peer, Arc::clone(&options), slot);
                 node.supervisor.spawn("connection", serve);
             }
             Err(error) => {
@@ -79,8 +79,12 @@ pub async fn accept(node: Arc<Node>, mut listener: TcpListener, entry: Entrance)
     }
 }
 
-/// The listener of an address once clients are taken again; `None` if the node stops before.
-async fn resumed(node: &Node, address: SocketAddr, options: &SocketOptions) -> Option<TcpListener> {
+/// Waits until the node accepts clients again, and rebinds the address. Returns `None` if the node stops first.
+async fn rebind_when_resumed(
+    node: &Broker,
+    address: SocketAddr,
+    options: &SocketOptions,
+) -> Option<TcpListener> {
     loop {
         tokio::select! {
             () = node.suspended(false) => {}
@@ -100,32 +104,32 @@ async fn resumed(node: &Node, address: SocketAddr, options: &SocketOptions) -> O
 }
 
 async fn serve(
-    node: Arc<Node>,
+    node: Arc<Broker>,
     stream: TcpStream,
     peer: SocketAddr,
-    entry: Arc<Entrance>,
+    options: Arc<AmqpListenerOptions>,
     _slot: ConnectionSlot,
 ) {
     let local = stream.local_addr().unwrap_or(peer);
-    let mut ends = Ends {
+    let mut ends = Endpoints {
         peer: canonical(peer),
         local: canonical(local),
         trusted: false,
     };
-    let entered = tokio::select! {
-        // In a box: a handshake of TLS needs more room than all the rest of a connection.
-        entered = Box::pin(enter(stream, &entry, &mut ends)) => entered,
+    let transport = tokio::select! {
+        // Boxed, because the TLS handshake's future is larger than all the rest of a connection.
+        transport = Box::pin(accept_transport(stream, &options, &mut ends)) => transport,
         () = node.supervisor.stopping() => Err(io::ErrorKind::ConnectionAborted.into()),
     };
     let (peer, local) = (ends.peer, ends.local);
-    match entered {
+    match transport {
         Ok(wire) => {
             tracing::debug!("accepting AMQP connection {peer} -> {local}");
             connection::run(node, wire, ends).await;
         }
         Err(error) => {
             use io::ErrorKind::{ConnectionAborted, ConnectionReset, UnexpectedEof};
-            // Health checks open a socket and leave.
+            // Health checks open a socket and close it without sending anything.
             match error.kind() {
                 UnexpectedEof | ConnectionReset | ConnectionAborted => {
                     tracing::debug!(%peer, %error, "client disconnected before the AMQP handshake");
@@ -139,30 +143,34 @@ async fn serve(
     }
 }
 
-/// What comes before AMQP.
-async fn enter(mut stream: TcpStream, entry: &Entrance, ends: &mut Ends) -> io::Result<Wire> {
-    if entry.proxy {
-        let said = proxy::read(&mut stream);
-        let said = timeout(entry.proxy_timeout, said).await;
-        if let proxy::Proxied::Ends(from, to) =
-            said.map_err(|_| late("timed out waiting for the PROXY protocol header"))??
+/// Reads the PROXY header and performs the TLS handshake, if the listener uses them.
+async fn accept_transport(
+    mut stream: TcpStream,
+    options: &AmqpListenerOptions,
+    ends: &mut Endpoints,
+) -> io::Result<Wire> {
+    if options.proxy {
+        let header = proxy::read(&mut stream);
+        let header = timeout(options.proxy_timeout, header).await;
+        if let proxy::ProxyHeader::Addresses(from, to) = header
+            .map_err(|_| timeout_error("timed out waiting for the PROXY protocol header"))??
         {
             ends.peer = canonical(from);
             ends.local = canonical(to);
         }
     }
-    let Some(tls) = &entry.tls else {
+    let Some(tls) = &options.tls else {
         return Ok(Wire::plain(stream));
     };
     let handshake = TlsAcceptor::from(tls.current()).accept(stream);
-    let stream = timeout(entry.tls_timeout, handshake).await;
-    let stream = stream.map_err(|_| late("TLS handshake timeout"))?;
-    let (stream, machine) = stream
+    let stream = timeout(options.tls_timeout, handshake).await;
+    let stream = stream.map_err(|_| timeout_error("TLS handshake timeout"))?;
+    let (stream, tls_session) = stream
         .map_err(|error| io::Error::new(error.kind(), format!("TLS handshake: {error}")))?
         .into_inner();
-    Ok(Wire::tls(stream, machine))
+    Ok(Wire::tls(stream, tls_session))
 }
 
-fn late(text: &'static str) -> io::Error {
+fn timeout_error(text: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, text)
 }

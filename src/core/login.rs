@@ -1,8 +1,8 @@
-//! Login and connection.open. Passwords are checked off the connection's task; secrets never reach the log.
+//! Handles login and `connection.open`. Passwords are checked outside the connection's task, and secrets are never logged.
 //!
-//! A login that fails is answered after a pause once its source has failed more than [`FAILURES_FREE`] times without a
-//! rest, so guessing costs time; good logins from there are not held up. Clients that cannot be told of a refusal wait
-//! anyway (the session's brake).
+//! Once a source address has more than [`UNTHROTTLED_FAILURES`] recent failures, the reply to each further failed login is delayed, which
+//! slows down password guessing. Successful logins from that address are not delayed. The session separately delays clients that do not
+//! support `authentication_failure_close`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,19 +12,19 @@ use leveret_amqp::{ProtocolError, ReplyCode};
 use leveret_base::{Clock, SystemClock};
 use leveret_session::admission::IMPERSONATOR_TAG;
 use leveret_session::{ConnectionAnswer, Credentials};
-use leveret_topology::{OPERATOR, Permission, Resource, user_shown};
+use leveret_topology::{OPERATOR, Permission, Resource, display_user_name};
 
 use super::connection::{Connection, Posted};
 use super::consumer::HolderKind;
-use super::node::{Access, Node};
+use super::node::{AccessConfig, Broker};
 use leveret_net::wire::TlsView;
 
-/// Failures of one source that are answered at once.
-pub const FAILURES_FREE: u32 = 10;
-const FAILURE_PAUSE: Duration = Duration::from_secs(3);
+/// The number of recent failures per source address that are answered without delay.
+pub const UNTHROTTLED_FAILURES: u32 = 10;
+const THROTTLE_DELAY: Duration = Duration::from_secs(3);
 
-/// A login that is good, or why it is not: for the log, never for the client.
-type LoginVerdict = Result<ConnectionAnswer, &'static str>;
+/// A successful login, or the reason for its failure. The reason is logged and never sent to the client.
+type LoginResult = Result<ConnectionAnswer, &'static str>;
 
 impl Connection {
     pub(super) fn login(&mut self, mechanism: String, credentials: Credentials) {
@@ -36,15 +36,15 @@ impl Connection {
         }
         let node = Arc::clone(&self.node);
         let (peer, tls) = (self.peer, self.tls.clone());
-        self.task(async move {
+        self.spawn_task(async move {
             node.stats.auth_attempts.inc();
             let access = node.access.load_full();
-            let claim = claimed(credentials, &access, tls.as_deref());
-            let verdict = match &claim {
-                Ok(claim) => check(&node, claim, access.loopback_users.contains(&claim.user), peer.ip()),
+            let claim = claimed_identity(credentials, &access, tls.as_deref());
+            let result = match &claim {
+                Ok(claim) => authenticate(&node, claim, access.loopback_users.contains(&claim.user), peer.ip()),
                 Err(reason) => Err(*reason),
             };
-            let answer = match verdict {
+            let answer = match result {
                 Ok(answer) => {
                     node.stats.auth_attempts_succeeded.inc();
                     answer
@@ -52,12 +52,12 @@ impl Connection {
                 Err(reason) => {
                     node.stats.auth_attempts_failed.inc();
                     let user = claim.map_or_else(|_| String::new(), |claim| claim.user);
-                    tracing::warn!(%peer, "{mechanism} login refused: user '{}' - {reason}", shown(&user));
+                    tracing::warn!(%peer, "{mechanism} login refused: user '{}' - {reason}", truncate_for_log(&user));
                     let now = SystemClock.now();
-                    node.failures.failed(peer.ip(), now);
-                    if node.failures.count(peer.ip(), now) > FAILURES_FREE {
+                    node.login_failures.record_failure(peer.ip(), now);
+                    if node.login_failures.count(peer.ip(), now) > UNTHROTTLED_FAILURES {
                         tokio::select! {
-                            () = tokio::time::sleep(FAILURE_PAUSE) => {}
+                            () = tokio::time::sleep(THROTTLE_DELAY) => {}
                             () = node.supervisor.stopping() => {}
                         }
                     }
@@ -68,7 +68,7 @@ impl Connection {
         });
     }
 
-    /// The checks of spec/amqp-behaviour.md §3.5, in their order.
+    /// Handles `connection.open`. Checks the node's connection limit first, and then vhost access and the vhost and user limits.
     pub(super) fn open(&mut self, vhost: String) {
         let user = self.session.user().unwrap_or_default().to_owned();
         let refuse = |text: String| {
@@ -87,7 +87,7 @@ impl Connection {
             }
         };
         if matches!(answer, ConnectionAnswer::Opened) {
-            let user_shown = user_shown(&user);
+            let user_shown = display_user_name(&user);
             let (peer, local) = (self.peer, self.local);
             if let Some(name) = self.session.name() {
                 tracing::info!("connection {peer} -> {local} has a client-provided name: {name}");
@@ -101,11 +101,12 @@ impl Connection {
         self.session.answer(answer);
     }
 
-    /// connection.update-secret. Users of the broker's own keep theirs; but who may no longer be here, or no longer read what
-    /// it consumes, is told so now (RabbitMQ 4.3).
+    /// Handles `connection.update-secret`. Internal users keep their password. As in RabbitMQ 4.3, permissions are checked again: the
+    /// connection is closed if the user has lost access to the vhost, and consumers are cancelled on queues that the user may no longer
+    /// read.
     pub(super) fn update_secret(&mut self) {
         let topology = Arc::clone(&self.node.cluster.topology);
-        let lost = topology.read(|topology| {
+        let revoked = topology.read(|topology| {
             if !topology.vhost_access(&self.user, &self.vhost) {
                 return None;
             }
@@ -114,23 +115,23 @@ impl Connection {
                 .all
                 .iter()
                 .filter(|(_, c)| c.kind == HolderKind::Open);
-            let lost = open.filter(|(_, consumer)| {
+            let revoked = open.filter(|(_, consumer)| {
                 topology.queue_by_id(consumer.queue).is_some_and(|record| {
                     let queue = Resource::Queue(&record.name);
                     let read = Permission::Read;
-                    let may = topology.check_permission(&self.user, &self.vhost, queue, read);
-                    may.is_err()
+                    let permitted = topology.check_permission(&self.user, &self.vhost, queue, read);
+                    permitted.is_err()
                 })
             });
-            Some(lost.map(|(id, _)| *id).collect::<Vec<_>>())
+            Some(revoked.map(|(id, _)| *id).collect::<Vec<_>>())
         });
-        let Some(lost) = lost else {
+        let Some(revoked) = revoked else {
             let (vhost, user) = (&self.vhost, &self.user);
             let text = format!("access to vhost '{vhost}' refused for user '{user}'");
             let error = ProtocolError::new(ReplyCode::NotAllowed, text);
             return self.session.answer(ConnectionAnswer::Failed(error));
         };
-        for consumer in lost {
+        for consumer in revoked {
             self.stop_consumer(consumer);
         }
         self.session.answer(ConnectionAnswer::Done);
@@ -141,20 +142,20 @@ impl Connection {
     }
 }
 
-/// Who a client says it is.
-struct Claim {
+/// The identity that a client claims, before it is verified.
+struct ClaimedIdentity {
     user: String,
-    /// `None`: its certificate stands for it.
+    /// `None` if the client authenticates with its certificate.
     password: Option<String>,
 }
 
-fn claimed(
+fn claimed_identity(
     credentials: Credentials,
-    access: &Access,
+    access: &AccessConfig,
     tls: Option<&TlsView>,
-) -> Result<Claim, &'static str> {
+) -> Result<ClaimedIdentity, &'static str> {
     match credentials {
-        Credentials::Password { user, password } => Ok(Claim {
+        Credentials::Password { user, password } => Ok(ClaimedIdentity {
             user,
             password: Some(String::from_utf8_lossy(&password).into_owned()),
         }),
@@ -164,18 +165,23 @@ fn claimed(
             let user = peer.user.clone();
             let user = user.ok_or("the certificate has no name of the configured kind")?;
             let password = None;
-            Ok(Claim { user, password })
+            Ok(ClaimedIdentity { user, password })
         }
-        Credentials::Nothing => {
+        Credentials::Anonymous => {
             let anonymous = access.anonymous.clone();
             let (user, password) = anonymous.ok_or("there is no anonymous user")?;
             let password = Some(password);
-            Ok(Claim { user, password })
+            Ok(ClaimedIdentity { user, password })
         }
     }
 }
 
-fn check(node: &Node, claim: &Claim, only_local: bool, peer: IpAddr) -> LoginVerdict {
+fn authenticate(
+    node: &Broker,
+    claim: &ClaimedIdentity,
+    loopback_only: bool,
+    peer: IpAddr,
+) -> LoginResult {
     let found = node.cluster.topology.read(|topology| {
         let user = match &claim.password {
             Some(password) => topology.authenticate(&claim.user, password),
@@ -184,7 +190,7 @@ fn check(node: &Node, claim: &Claim, only_local: bool, peer: IpAddr) -> LoginVer
         user.map(|user| user.tags.iter().any(|tag| tag == IMPERSONATOR_TAG))
     });
     let impersonator = found.ok_or("invalid credentials")?;
-    if only_local && !peer.to_canonical().is_loopback() {
+    if loopback_only && !peer.to_canonical().is_loopback() {
         return Err("user can only connect via localhost");
     }
     Ok(ConnectionAnswer::LoggedIn {
@@ -193,7 +199,7 @@ fn check(node: &Node, claim: &Claim, only_local: bool, peer: IpAddr) -> LoginVer
     })
 }
 
-/// A name from outside, short enough for the log.
-fn shown(user: &str) -> String {
+/// Truncates a client-supplied user name for the log.
+fn truncate_for_log(user: &str) -> String {
     user.chars().take(64).collect()
 }

@@ -1,8 +1,8 @@
-//! What channels, exchanges and vhosts saw of messages: plain counters for listings, metrics and rates.
+//! Message counters for channels, exchanges and vhosts, used for listings, metrics and rates.
 //!
-//! Shape: a connection counts in its own `Tally` and adds up here once per turn of its loop, so a message costs no atomic
-//! of its own. Invariants: counters only rise. Bounds: an entry per open channel, and one per exchange and vhost that
-//! exists; [`Meters::prune`] forgets the rest. Not here: rates and samples, which are made from these by whoever shows them.
+//! A connection counts in its own `Tally` and adds the totals here once per iteration of its loop, so a message costs no atomic operation.
+//! Counters only increase. There is one entry for each open channel and each existing exchange and vhost; [`Meters::prune`] removes the
+//! rest. Rates and samples are derived by the code that displays them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,55 +12,55 @@ use parking_lot::Mutex;
 
 use leveret_base::HashMap;
 
-/// What is counted.
+/// A kind of message event that is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Count {
+pub enum MessageCounter {
     /// Published by clients.
     Publish,
     /// Confirmed to publishers.
     Confirm,
-    /// Without a queue, returned.
+    /// Unroutable and returned to the publisher.
     ReturnUnroutable,
-    /// Without a queue, dropped.
+    /// Unroutable and dropped.
     DropUnroutable,
-    /// Delivered, to be acknowledged.
+    /// Delivered with manual acknowledgement.
     Deliver,
-    /// Delivered, not to be acknowledged.
+    /// Delivered with automatic acknowledgement.
     DeliverNoAck,
-    /// Got, to be acknowledged.
+    /// Fetched by `basic.get` with manual acknowledgement.
     Get,
-    /// Got, not to be acknowledged.
+    /// Fetched by `basic.get` with automatic acknowledgement.
     GetNoAck,
-    /// Nothing was there to be got.
+    /// A `basic.get` found the queue empty.
     GetEmpty,
-    /// Delivered or got again.
+    /// Redelivered, to a consumer or by `basic.get`.
     Redeliver,
     /// Acknowledged.
     Ack,
 }
 
-/// How many kinds there are.
-pub const COUNTS: usize = 11;
+/// The number of [`MessageCounter`] variants.
+pub const MESSAGE_COUNTERS: usize = 11;
 
-/// A value of each kind.
+/// One value for each [`MessageCounter`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts(pub [u64; COUNTS]);
+pub struct MessageCounts(pub [u64; MESSAGE_COUNTERS]);
 
-impl Counts {
-    /// One more of a kind, or several.
-    pub fn add(&mut self, count: Count, by: u64) {
+impl MessageCounts {
+    /// Increases one counter.
+    pub fn add(&mut self, count: MessageCounter, by: u64) {
         self.0[count as usize] += by;
     }
 
-    /// The value of a kind.
+    /// Returns one counter.
     #[must_use]
-    pub fn get(&self, count: Count) -> u64 {
+    pub fn get(&self, count: MessageCounter) -> u64 {
         self.0[count as usize]
     }
 
-    /// All of them.
-    pub fn join(&mut self, more: &Self) {
-        for (sum, value) in self.0.iter_mut().zip(more.0) {
+    /// Adds all counters of `other`.
+    pub fn merge(&mut self, other: &Self) {
+        for (sum, value) in self.0.iter_mut().zip(other.0) {
             *sum += value;
         }
     }
@@ -72,13 +72,13 @@ impl Counts {
     }
 }
 
-/// Counters several read and few write.
+/// Atomic message counters, shared between many readers and few writers.
 #[derive(Debug, Default)]
-pub struct Meter([AtomicU64; COUNTS]);
+pub struct Meter([AtomicU64; MESSAGE_COUNTERS]);
 
 impl Meter {
-    /// Adds what was counted elsewhere.
-    pub fn add(&self, counts: &Counts) {
+    /// Adds locally accumulated counts.
+    pub fn add(&self, counts: &MessageCounts) {
         for (counter, value) in self.0.iter().zip(counts.0) {
             if value > 0 {
                 counter.fetch_add(value, Ordering::Relaxed);
@@ -86,10 +86,10 @@ impl Meter {
         }
     }
 
-    /// The values.
+    /// Returns the current values.
     #[must_use]
-    pub fn read(&self) -> Counts {
-        Counts(
+    pub fn read(&self) -> MessageCounts {
+        MessageCounts(
             self.0
                 .each_ref()
                 .map(|counter| counter.load(Ordering::Relaxed)),
@@ -97,25 +97,25 @@ impl Meter {
     }
 }
 
-/// A channel.
+/// The counters of one channel.
 #[derive(Debug, Default)]
 pub struct ChannelMeter {
-    /// Its number.
+    /// The channel number.
     pub number: u16,
-    /// Its counters.
+    /// The channel's message counters.
     pub counts: Meter,
-    /// Delivered and not settled, when it last did something.
+    /// The number of unacknowledged deliveries, as of the channel's last activity.
     pub unacked: AtomicU64,
-    /// Published and not confirmed, when it last did something.
+    /// The number of unconfirmed publishes, as of the channel's last activity.
     pub unconfirmed: AtomicU64,
 }
 
-/// An exchange: published to it, routed out of it (once per queue), returned, dropped.
+/// The counters of one exchange: messages published to it, routed out of it (once per queue), returned and dropped.
 #[derive(Debug, Default)]
 pub struct ExchangeMeter([AtomicU64; 4]);
 
 impl ExchangeMeter {
-    /// Adds what was counted elsewhere.
+    /// Adds locally accumulated counts.
     pub fn add(&self, values: [u64; 4]) {
         for (counter, value) in self.0.iter().zip(values) {
             if value > 0 {
@@ -124,7 +124,7 @@ impl ExchangeMeter {
         }
     }
 
-    /// The values.
+    /// Returns the current values.
     #[must_use]
     pub fn read(&self) -> [u64; 4] {
         self.0
@@ -133,10 +133,10 @@ impl ExchangeMeter {
     }
 }
 
-/// A vhost: what all its connections did, closed ones too.
+/// The totals of all connections to one vhost, including closed ones.
 #[derive(Debug, Default)]
 pub struct VhostMeter {
-    /// Messages.
+    /// The message counters.
     pub counts: Meter,
     /// Bytes received.
     pub bytes_in: AtomicU64,
@@ -146,7 +146,7 @@ pub struct VhostMeter {
 
 type Exchanges = HashMap<Arc<str>, HashMap<Bytes, Arc<ExchangeMeter>>>;
 
-/// The exchanges and vhosts of a node.
+/// The exchange and vhost counters of a node.
 #[derive(Debug, Default)]
 pub struct Meters {
     exchanges: Mutex<Exchanges>,
@@ -154,24 +154,24 @@ pub struct Meters {
 }
 
 impl Meters {
-    /// An exchange's, made if it is new.
+    /// Returns an exchange's meter, creating it if necessary.
     pub fn exchange(&self, vhost: &str, name: &Bytes) -> Arc<ExchangeMeter> {
         let mut all = self.exchanges.lock();
-        if let Some(known) = all.get(vhost).and_then(|all| all.get(name)) {
-            return Arc::clone(known);
+        if let Some(existing) = all.get(vhost).and_then(|all| all.get(name)) {
+            return Arc::clone(existing);
         }
         let of_vhost = all.entry_ref(vhost).or_default();
         Arc::clone(of_vhost.entry(Bytes::copy_from_slice(name)).or_default())
     }
 
-    /// An exchange's values, if anything was published to it here.
+    /// Returns an exchange's counters, if anything was published to it on this node.
     #[must_use]
     pub fn exchange_values(&self, vhost: &str, name: &[u8]) -> Option<[u64; 4]> {
         let all = self.exchanges.lock();
         Some(all.get(vhost)?.get(name)?.read())
     }
 
-    /// Every exchange that was published to here: vhost, name, values.
+    /// Returns the vhost, name and counters of every exchange that was published to on this node.
     #[must_use]
     pub fn exchanges(&self) -> Vec<(Arc<str>, Bytes, [u64; 4])> {
         let all = self.exchanges.lock();
@@ -183,12 +183,12 @@ impl Meters {
         all.iter().flat_map(of_vhost).collect()
     }
 
-    /// A vhost's, made if it is new.
+    /// Returns a vhost's meter, creating it if necessary.
     pub fn vhost(&self, name: &str) -> Arc<VhostMeter> {
         Arc::clone(self.vhosts.lock().entry_ref(name).or_default())
     }
 
-    /// Every vhost somebody used here.
+    /// Returns the meter of every vhost that was used on this node.
     #[must_use]
     pub fn vhosts(&self) -> Vec<(Arc<str>, Arc<VhostMeter>)> {
         let all = self.vhosts.lock();
@@ -197,7 +197,7 @@ impl Meters {
             .collect()
     }
 
-    /// Forgets what no longer exists.
+    /// Removes the meters of deleted vhosts and exchanges.
     pub fn prune(
         &self,
         has_vhost: impl Fn(&str) -> bool,

@@ -1,4 +1,4 @@
-//! What every connection of the node shares.
+//! The state that all connections of a node share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -21,75 +21,74 @@ use leveret_trace::Trace;
 
 use super::admission::BackPressure;
 use super::alarm::{Alarm, Alarms};
-use super::attempts::Attempts;
+use super::attempts::ReceiveAttempts;
 use super::clients::Clients;
 use super::descriptors::DescriptorBudget;
-use super::failures::Failures;
 use super::log_limit::LogLimit;
+use super::login_failures::LoginFailures;
 use super::meters::Meters;
-use super::polls::Polls;
-use super::relay::Relay;
-use super::replies::Replies;
+use super::polls::LongPolls;
+use super::replies::ReplyRegistry;
+use super::reply_relay::ReplyRelay;
 use super::stats::Stats;
 use leveret_net::tls::NameFrom;
 
-/// Longer than a cluster that has just begun needs to agree on what its nodes know.
-const AGREED_WITHIN: Duration = Duration::from_secs(10);
+/// Longer than a newly formed cluster needs to agree on its feature level.
+const INITIAL_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What there may be of channels, queues and exchanges; `None` = no limit.
+/// Limits on the number of channels, queues and exchanges. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ObjectLimits {
-    /// Channels of the node.
+    /// The maximum number of channels on this node.
     pub channels: Option<u32>,
-    /// Queues of the cluster.
+    /// The maximum number of queues in the cluster.
     pub queues: Option<u32>,
-    /// Exchanges of the cluster.
+    /// The maximum number of exchanges in the cluster.
     pub exchanges: Option<u32>,
-    /// A quorum queue that is there may be declared as a classic one with the same limits.
+    /// Whether an existing quorum queue may be redeclared as a classic queue with the same limits.
     pub relaxed_redeclaration: bool,
 }
 
-/// What the configuration says once and for all.
+/// Settings that are fixed while the node runs.
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
     /// Name of the node.
     pub name: String,
-    /// The cluster's name as long as it is given no other.
+    /// The cluster name to use unless one is set at runtime.
     pub cluster_name: Option<String>,
-    /// What there may be of channels, queues and exchanges.
+    /// Limits on the number of channels, queues and exchanges.
     pub objects: ObjectLimits,
-    /// What the configuration says about queues.
+    /// The configured defaults for queues.
     pub queue_defaults: QueueDefaults,
 }
 
-/// What the configuration says about connections, and may say otherwise while the node runs. A connection keeps the
-/// session's settings it began with.
+/// Connection settings, which can be reloaded while the node runs. A connection keeps the session settings that it started with.
 #[derive(Clone, Debug)]
-pub struct Access {
-    /// Protocol limits and what the server says of itself.
+pub struct AccessConfig {
+    /// Protocol limits and server properties.
     pub session: Arc<SessionConfig>,
-    /// The same under TLS, where a certificate may stand for a user.
+    /// The same for TLS connections, where a client certificate may authenticate a user.
     pub session_tls: Arc<SessionConfig>,
     /// Users that may only log in over loopback.
     pub loopback_users: Vec<String>,
-    /// Connections the node takes; `None` = no limit.
+    /// The maximum number of connections to this node. `None` means no limit.
     pub connections_max: Option<u32>,
-    /// Name and password of whoever logs in as ANONYMOUS.
+    /// The user name and password used for ANONYMOUS logins.
     pub anonymous: Option<(String, String)>,
-    /// What of a certificate names the user of EXTERNAL.
+    /// The certificate field that provides the user name for EXTERNAL logins.
     pub name_from: NameFrom,
 }
 
-/// The server's property that names the cluster.
+/// The server property that holds the cluster name.
 const CLUSTER_NAME: &str = "cluster_name";
 
-impl Access {
-    fn tells(&self, cluster_name: &str) -> bool {
-        let told = self.session.server_properties.inner().get(CLUSTER_NAME);
-        matches!(told, Some(AMQPValue::LongString(told)) if told.as_bytes() == cluster_name.as_bytes())
+impl AccessConfig {
+    fn advertises_cluster_name(&self, cluster_name: &str) -> bool {
+        let advertised = self.session.server_properties.inner().get(CLUSTER_NAME);
+        matches!(advertised, Some(AMQPValue::LongString(advertised)) if advertised.as_bytes() == cluster_name.as_bytes())
     }
 
-    fn telling(&self, cluster_name: &str) -> Self {
+    fn with_cluster_name(&self, cluster_name: &str) -> Self {
         let named = |config: &SessionConfig| {
             let mut config = config.clone();
             let name = AMQPValue::LongString(LongString::from(cluster_name));
@@ -104,37 +103,37 @@ impl Access {
     }
 }
 
-/// See the module's head.
-pub struct Node {
-    /// Sets and topology.
+/// The broker on one node: the state shared by its connections, HTTP handlers and background workers.
+pub struct Broker {
+    /// The broker sets and the topology.
     pub cluster: Arc<Cluster>,
-    /// Configuration.
+    /// Fixed settings.
     pub options: NodeOptions,
-    /// Configuration that may change.
-    pub access: ArcSwap<Access>,
+    /// Reloadable connection settings.
+    pub access: ArcSwap<AccessConfig>,
     /// Counters.
     pub stats: Arc<Stats>,
-    /// What exchanges and vhosts saw.
+    /// Counters for exchanges and vhosts.
     pub meters: Meters,
     /// Open connections.
     pub clients: Clients,
-    /// Logins that failed.
-    pub failures: Failures,
+    /// Recent failed logins.
+    pub login_failures: LoginFailures,
     /// Direct reply-to consumers of this node.
-    pub replies: Replies,
+    pub replies: ReplyRegistry,
     /// Replies from other nodes.
-    pub(super) relay: Relay,
-    /// Who waits for messages without a connection.
-    pub(super) polls: Polls,
-    /// What was received and may be asked for again.
-    pub attempts: Attempts,
-    /// What is short on any node: it blocks publishers.
+    pub(super) relay: ReplyRelay,
+    /// The long polls that are waiting on this node.
+    pub(super) polls: LongPolls,
+    /// The results of recent receives, kept for clients that retry them.
+    pub attempts: ReceiveAttempts,
+    /// The alarms in effect on any node. They block publishers.
     pub alarm: watch::Receiver<Alarm>,
-    /// What is short where.
+    /// The alarms of each node.
     pub alarms: Arc<Alarms>,
-    /// What becomes of messages that are traced.
+    /// The message trace.
     pub trace: Arc<Trace>,
-    /// Tasks.
+    /// Spawns and tracks the node's tasks.
     pub supervisor: Supervisor,
     connections: AtomicU32,
     /// The file descriptors that client connections may use.
@@ -143,27 +142,27 @@ pub struct Node {
     pub(super) back_pressure: BackPressure,
     /// Limits the log lines about requests that time out.
     pub(super) timeouts_logged: LogLimit,
-    /// Whoever reads an exchange's history holds all of it for a moment.
-    pub(super) histories: tokio::sync::Mutex<()>,
-    /// No client is taken for now.
+    /// Serialises reads of exchange histories, because a reader briefly leases every message in one.
+    pub(super) history_lock: tokio::sync::Mutex<()>,
+    /// Whether new client connections are refused.
     suspended: watch::Sender<bool>,
 }
 
-impl Node {
-    /// What the nodes of the cluster have agreed to know.
+impl Broker {
+    /// Returns the cluster's feature level.
     pub(super) fn level(&self) -> ClusterLevel {
         self.cluster.topology.read(|topology| topology.level())
     }
 
-    /// Whether the cluster has agreed to know message groups. One that has just begun does in a moment, which is waited for; one
-    /// that is being upgraded is given this time.
-    pub async fn knows_groups(&self, upgraded_within: Duration) -> bool {
-        let within = match self.cluster.is_new() {
-            true => AGREED_WITHIN.max(upgraded_within),
-            false => upgraded_within,
+    /// Waits up to `upgrade_timeout` for the feature level that supports message groups, and returns whether it was reached. A newly formed
+    /// cluster is given at least [`INITIAL_LEVEL_TIMEOUT`].
+    pub async fn await_message_groups(&self, upgrade_timeout: Duration) -> bool {
+        let limit = match self.cluster.is_new() {
+            true => INITIAL_LEVEL_TIMEOUT.max(upgrade_timeout),
+            false => upgrade_timeout,
         };
         let mut changes = self.cluster.topology.changes();
-        let agreed = async {
+        let enabled = async {
             while self.level() < ClusterLevel::FIFTH {
                 if changes.changed().await.is_err() {
                     return false;
@@ -171,21 +170,21 @@ impl Node {
             }
             true
         };
-        timeout(within, agreed).await.unwrap_or(false)
+        timeout(limit, enabled).await.unwrap_or(false)
     }
 
-    /// Tells a set what the cluster has agreed to know; it is behind.
-    pub(super) fn raise(&self, set: &SetHandle) {
+    /// Sends the cluster's feature level to a broker set that is still at a lower one.
+    pub(super) fn send_feature_level(&self, set: &SetHandle) {
         let level = self.level();
-        set.push(&Command::Raise { level });
+        set.push(&Command::EnableLevel { level });
     }
 
-    /// A node over its started sets.
+    /// Creates the broker on top of the node's started broker sets.
     #[must_use]
     pub fn new(
         cluster: Arc<Cluster>,
         options: NodeOptions,
-        access: Access,
+        access: AccessConfig,
         stats: Arc<Stats>,
         alarms: Arc<Alarms>,
         trace: Arc<Trace>,
@@ -198,12 +197,12 @@ impl Node {
             stats,
             meters: Meters::default(),
             clients: Clients::default(),
-            failures: Failures::default(),
-            replies: Replies::default(),
-            relay: Relay::default(),
-            polls: Polls::default(),
-            attempts: Attempts::default(),
-            alarm: alarms.any(),
+            login_failures: LoginFailures::default(),
+            replies: ReplyRegistry::default(),
+            relay: ReplyRelay::default(),
+            polls: LongPolls::default(),
+            attempts: ReceiveAttempts::default(),
+            alarm: alarms.subscribe(),
             alarms,
             trace,
             supervisor,
@@ -211,30 +210,30 @@ impl Node {
             descriptors: DescriptorBudget::default(),
             back_pressure: BackPressure::default(),
             timeouts_logged: LogLimit::default(),
-            histories: tokio::sync::Mutex::new(()),
+            history_lock: tokio::sync::Mutex::new(()),
             suspended: watch::Sender::new(false),
         })
     }
 
-    /// Takes no clients from now on, or takes them again. Those that are there stay.
+    /// Stops or resumes accepting client connections. Existing connections stay open.
     pub fn suspend(&self, suspended: bool) {
         self.suspended.send_replace(suspended);
     }
 
-    /// Whether no clients are taken for now.
+    /// Returns whether new client connections are refused.
     #[must_use]
     pub fn is_suspended(&self) -> bool {
         *self.suspended.borrow()
     }
 
-    /// Completes when clients are taken again, or (true) when none are any more.
+    /// Waits until the node is suspended (`true`) or accepting clients (`false`).
     pub(super) async fn suspended(&self, suspended: bool) {
         let mut watch = self.suspended.subscribe();
         // The sender lives as long as the node.
         drop(watch.wait_for(|now| *now == suspended).await);
     }
 
-    /// The cluster's name: as it was set, or configured, or else that of its first node.
+    /// Returns the cluster name: the one set at runtime, otherwise the configured one, otherwise the first node's name.
     #[must_use]
     pub fn cluster_name(&self) -> String {
         let configured = || self.options.cluster_name.clone();
@@ -245,19 +244,20 @@ impl Node {
         })
     }
 
-    /// Replaces what may change while the node runs.
-    pub fn set_access(&self, access: Access) {
+    /// Replaces the reloadable connection settings.
+    pub fn set_access(&self, access: AccessConfig) {
         self.access.store(Arc::new(access));
-        self.tell_cluster_name();
+        self.advertise_cluster_name();
     }
 
-    /// Sees to it that clients that come are told the cluster's name.
-    pub(super) fn tell_cluster_name(&self) {
+    /// Updates the cluster name in the server properties that new connections receive.
+    pub(super) fn advertise_cluster_name(&self) {
         let name = self.cluster_name();
-        self.access.rcu(|access| match access.tells(&name) {
-            true => Arc::clone(access),
-            false => Arc::new(access.telling(&name)),
-        });
+        self.access
+            .rcu(|access| match access.advertises_cluster_name(&name) {
+                true => Arc::clone(access),
+                false => Arc::new(access.with_cluster_name(&name)),
+            });
     }
 
     pub(super) fn connection_opened(&self) {
@@ -277,7 +277,7 @@ impl Node {
     }
 }
 
-/// 16 random bytes in unpadded base64url, 22 characters, as RabbitMQ's generated names end.
+/// Returns 16 random bytes in unpadded base64url (22 characters), like the suffix of RabbitMQ's generated names.
 pub(super) fn random_name() -> String {
     URL_SAFE_NO_PAD.encode(rand::random::<[u8; 16]>())
 }

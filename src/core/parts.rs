@@ -1,8 +1,8 @@
-//! Queues that live in several sets: what concerns a whole queue goes to each of its parts, and a consumer is attached to
-//! all of them, also to those that come while it runs.
+//! Partitioned queues. An operation on the whole queue is sent to each partition, and a consumer is attached to every partition, including
+//! those added later.
 //!
-//! A queue that moves has two parts for a while, one that drains and one that takes what is new; its consumers see one
-//! queue throughout.
+//! A queue that is being moved temporarily has two partitions: one that drains, and one that receives new messages. Its consumers see a
+//! single queue throughout.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,18 +15,18 @@ use leveret_topology::{Part, PartState, QueueRecord};
 
 use super::connection::Connection;
 use super::consumer::HolderKind;
-use super::queues::Asker;
+use super::queues::Caller;
 
-/// Time the records have to say what became of a part that is not there.
-const RECORDS_LIMIT: Duration = Duration::from_secs(1);
+/// The time to wait for the topology to show what happened to a missing partition.
+const TOPOLOGY_UPDATE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A consumer's prefetch in each of `parts`: they share it, each has at least one.
-pub(super) fn share(prefetch: u16, parts: usize) -> u32 {
+/// Returns a consumer's prefetch for each of `parts` partitions. They share the prefetch, and each gets at least one.
+pub(super) fn prefetch_per_part(prefetch: u16, parts: usize) -> u32 {
     let parts = u32::try_from(parts.max(1)).unwrap_or(u32::MAX);
     u32::from(prefetch).div_ceil(parts).max(1)
 }
 
-/// Deletes what several parts of a queue hold; nobody waits for it.
+/// Deletes the contents of every partition of a queue that has several, without waiting for the result.
 pub(super) fn drop_parts(cluster: &Cluster, queue: QueueId) {
     let sets: Vec<SetId> = cluster.topology.read(|topology| {
         let record = topology.queue_by_id(queue);
@@ -47,25 +47,26 @@ pub(super) fn drop_parts(cluster: &Cluster, queue: QueueId) {
     }
 }
 
-impl Asker {
-    /// Asks every part; the answers in the order of the parts.
-    pub(super) async fn ask_parts(
+impl Caller {
+    /// Sends a command to every partition, and returns the replies in partition order.
+    pub(super) async fn request_all_parts(
         &self,
         record: &QueueRecord,
         command: &Command,
     ) -> Result<Vec<Reply>, ProtocolError> {
-        let mut asked = Vec::new();
+        let mut pending = Vec::new();
         for set in record.sets() {
-            asked.push(self.set(set)?.asking(command));
+            pending.push(self.set(set)?.send_request(command));
         }
-        let mut replies = Vec::with_capacity(asked.len());
-        for answer in asked {
-            replies.push(answer.answer().await?);
+        let mut replies = Vec::with_capacity(pending.len());
+        for answer in pending {
+            replies.push(answer.reply().await?);
         }
         Ok(replies)
     }
 
-    /// Deletes a queue; of several parts none if one is in use or not empty, as far as that is known.
+    /// Deletes a queue's partitions. With `if_unused` or `if_empty`, it first checks them all and deletes none if one fails. That check is
+    /// not atomic.
     pub(super) async fn delete_parts(
         &self,
         record: &QueueRecord,
@@ -78,7 +79,7 @@ impl Asker {
                 queue: record.id,
                 touch: false,
             };
-            for reply in self.ask_parts(record, &inspect).await? {
+            for reply in self.request_all_parts(record, &inspect).await? {
                 match reply {
                     Reply::Counts { ready, .. } if if_empty && ready > 0 => {
                         return Ok(Reply::NotEmpty);
@@ -95,14 +96,14 @@ impl Asker {
             if_unused: if_unused && !several,
             if_empty: if_empty && !several,
         };
-        let mut all = 0;
-        for reply in self.ask_parts(record, &delete).await? {
+        let mut total = 0;
+        for reply in self.request_all_parts(record, &delete).await? {
             match reply {
-                Reply::Count(messages) => all += messages,
+                Reply::Count(messages) => total += messages,
                 other => return Ok(other),
             }
         }
-        Ok(Reply::Count(all))
+        Ok(Reply::Count(total))
     }
 
     /// See [`drop_parts`].
@@ -112,8 +113,8 @@ impl Asker {
 }
 
 impl Connection {
-    /// Queues came to live elsewhere: every consumer follows its own.
-    pub(super) fn follow_queues(&mut self) {
+    /// Attaches every open consumer to the new partitions of its queue, after queue placement has changed.
+    pub(super) fn attach_consumers_to_new_parts(&mut self) {
         let open = self
             .consumers
             .all
@@ -121,20 +122,20 @@ impl Connection {
             .filter(|(_, entry)| entry.kind == HolderKind::Open);
         let open: Vec<ConsumerId> = open.map(|(consumer, _)| *consumer).collect();
         for consumer in open {
-            self.follow_queue(consumer);
+            self.attach_to_new_parts(consumer);
         }
     }
 
-    /// Attaches a consumer to the parts of its queue it is not attached to.
-    pub(super) fn follow_queue(&mut self, consumer: ConsumerId) {
-        self.follow(consumer, |_| true);
+    /// Attaches a consumer to the partitions of its queue that it is not attached to yet.
+    pub(super) fn attach_to_new_parts(&mut self, consumer: ConsumerId) {
+        self.attach_to_parts(consumer, |_| true);
     }
 
-    fn follow(&mut self, consumer: ConsumerId, wanted: impl Fn(&Part) -> bool) {
+    fn attach_to_parts(&mut self, consumer: ConsumerId, wanted: impl Fn(&Part) -> bool) {
         let Some(entry) = self.consumers.all.get(&consumer) else {
             return;
         };
-        let Some(config) = entry.config.filter(|_| !entry.leaving) else {
+        let Some(config) = entry.config.filter(|_| !entry.cancelling) else {
             return;
         };
         let Some(record) = self.record_of(entry.queue) else {
@@ -145,14 +146,14 @@ impl Connection {
         let missing = wanted.map(|part| part.set).filter(|set| !attached(set));
         let missing: Vec<SetId> = missing.collect();
         let (channel, no_ack, window) = (entry.channel, entry.no_ack, entry.window);
-        let (reads, receipts) = (entry.reads, entry.receipts);
+        let (reads, receipts) = (entry.reads_retained, entry.receipts);
         for set in missing {
             let part = self.add_consumer(channel, &record, set, HolderKind::Part);
             if let Some(entry) = self.consumers.all.get_mut(&part) {
                 entry.main = consumer;
                 entry.no_ack = no_ack;
                 entry.window = window;
-                (entry.reads, entry.receipts) = (reads, receipts);
+                (entry.reads_retained, entry.receipts) = (reads, receipts);
             }
             if let Some(entry) = self.consumers.all.get_mut(&consumer) {
                 entry.parts.push((set, part));
@@ -164,9 +165,9 @@ impl Connection {
             };
             let since = self.push(set, &subscribe);
             if let Some(entry) = self.consumers.all.get_mut(&part) {
-                entry.since = since;
+                entry.attach_seq = since;
             }
-            self.expect_part(set, record.id, part);
+            self.cancel_if_part_missing(set, record.id, part);
         }
     }
 
@@ -175,32 +176,32 @@ impl Connection {
         topology.read(|topology| topology.queue_by_id(queue).cloned())
     }
 
-    /// A part may end, or its queue be deleted, before a consumer is attached there: that counts as if it had been. First
-    /// the records have their time to say which of the two it was.
-    fn expect_part(&self, set: SetId, queue: QueueId, part: ConsumerId) {
+    /// Cancels the consumer of a partition that was retired, or whose queue was deleted, before the consumer was attached. It first waits
+    /// for the topology to show which of the two happened.
+    fn cancel_if_part_missing(&self, set: SetId, queue: QueueId, part: ConsumerId) {
         let cluster = &self.node.cluster;
         let Some(handle) = cluster.set(set) else {
             return;
         };
         let touch = false;
-        let there = handle.asking(&Command::Inspect { queue, touch });
+        let inspection = handle.send_request(&Command::Inspect { queue, touch });
         let mut changed = cluster.topology.changes();
         let mailbox = Arc::clone(&self.mailbox);
         let supervisor = self.node.supervisor.clone();
         self.node.supervisor.spawn("expect part", async move {
             let gone = tokio::select! {
-                there = there.answer() => there == Ok(Reply::NoQueue),
+                inspection = inspection.reply() => inspection == Ok(Reply::NoQueue),
                 () = supervisor.stopping() => false,
             };
             if gone {
-                drop(tokio::time::timeout(RECORDS_LIMIT, changed.changed()).await);
+                drop(tokio::time::timeout(TOPOLOGY_UPDATE_TIMEOUT, changed.changed()).await);
                 mailbox.post(Event::Cancelled(part));
             }
         });
     }
 
-    /// Where a consumer is attached, itself included.
-    pub(super) fn attached(&self, consumer: ConsumerId) -> Vec<ConsumerId> {
+    /// Returns the consumer's own ID and the IDs of its per-partition consumers.
+    pub(super) fn part_consumers(&self, consumer: ConsumerId) -> Vec<ConsumerId> {
         let mut all = vec![consumer];
         if let Some(entry) = self.consumers.all.get(&consumer) {
             let parts = entry.parts.iter().map(|(_, part)| *part);
@@ -209,8 +210,8 @@ impl Connection {
         all
     }
 
-    /// Detached by the client's wish: it stays until what it holds is settled.
-    pub(super) fn detached(&mut self, consumer: ConsumerId) {
+    /// Handles a consumer that the client cancelled. Its entry stays until its messages are settled.
+    pub(super) fn detach_consumer(&mut self, consumer: ConsumerId) {
         let Some(entry) = self.consumers.all.get_mut(&consumer) else {
             return;
         };
@@ -224,20 +225,20 @@ impl Connection {
         }
     }
 
-    /// One part of a consumer's queue is gone; whether others are left. That may be such as this connection has not
-    /// followed to yet.
-    pub(super) fn leaves_parts(&mut self, main: ConsumerId, part: ConsumerId) -> bool {
+    /// Handles the loss of one partition of a consumer's queue. Returns whether other partitions remain, including ones that this
+    /// connection had not attached to yet.
+    pub(super) fn remove_consumer_part(&mut self, main: ConsumerId, part: ConsumerId) -> bool {
         let Some(entry) = self.consumers.all.get_mut(&main) else {
             return false;
         };
         let at = entry.parts.iter().position(|(_, known)| *known == part);
-        let left = at.map(|at| entry.parts.swap_remove(at));
+        let removed = at.map(|at| entry.parts.swap_remove(at));
         let (queue, open) = (entry.queue, entry.kind == HolderKind::Open);
-        if let Some((set, _)) = left.filter(|_| open) {
+        if let Some((set, _)) = removed.filter(|_| open) {
             let record = self.record_of(queue);
-            // Of a queue that lived there alone nothing is left.
+            // If that was the queue's only partition, there is nothing to attach to.
             if record.is_some_and(|record| record.sets().any(|other| other != set)) {
-                self.follow(main, |part| part.state == PartState::Active);
+                self.attach_to_parts(main, |part| part.state == PartState::Active);
             }
         }
         let entry = self.consumers.all.get(&main);

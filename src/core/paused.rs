@@ -12,7 +12,7 @@ use super::connection::Connection;
 
 /// A request that waits for the end of a switch.
 #[derive(Debug)]
-pub(super) struct Paused {
+pub(super) struct PausedRequest {
     channel: ChannelId,
     publishes: Vec<PublishRequest>,
     /// The settlements of a tx.commit; `None` outside a transaction.
@@ -30,7 +30,7 @@ impl Connection {
         settlements: Option<Vec<Settlement>>,
         version: u64,
     ) {
-        self.publisher.paused = Some(Box::new(Paused {
+        self.publisher.paused = Some(Box::new(PausedRequest {
             channel,
             publishes,
             settlements,
@@ -38,7 +38,7 @@ impl Connection {
         }));
     }
 
-    /// Handles the paused request and then the session's, until one has to wait. Returns whether there was any.
+    /// Handles the paused request and then the session's requests, until one has to wait. Returns whether there was any request.
     pub(super) fn handle_requests(&mut self) -> bool {
         let mut next = None;
         if self.publisher.paused.is_none() {
@@ -50,7 +50,7 @@ impl Connection {
         let node = Arc::clone(&self.node);
         let topology = &node.cluster.topology;
         let _publishing = topology.publishing();
-        let may_resume = |paused: &mut Box<Paused>| {
+        let may_resume = |paused: &mut Box<PausedRequest>| {
             paused.version != topology.version() || node.supervisor.is_stopping()
         };
         if let Some(paused) = self.publisher.paused.take_if(may_resume) {
@@ -62,7 +62,7 @@ impl Connection {
         while self.publisher.paused.is_none()
             && let Some(request) = next.take().or_else(|| self.session.poll_request())
         {
-            self.handle(request);
+            self.handle_request(request);
         }
         true
     }

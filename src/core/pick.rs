@@ -1,7 +1,7 @@
-//! What is done to chosen messages of a queue, wherever they stand in it: deleted, dead-lettered, moved or copied.
+//! Deletes, dead-letters, moves or copies selected messages, at any position in a queue.
 //!
-//! Shape: the messages are leased some at a time ([`AT_ONCE`]); what is moved leaves the queue once its publish is confirmed, and
-//! what is copied is never leased. A request that is dropped requeues the messages that it holds. Not here: who chooses them.
+//! Messages are leased in batches of [`BATCH_SIZE`]. A moved message leaves the queue once its publish is confirmed, and a copied message
+//! is never leased. A request that is dropped requeues the messages that it holds. The caller selects the messages.
 
 use bytes::Bytes;
 
@@ -14,144 +14,154 @@ use leveret_queue::set::{Command, Delivery, Outcome, Reply};
 use leveret_topology::{Permission, QueueRecord};
 
 use super::admission::MessageOrigin;
-use super::deadline::note_progress;
-use super::direct::{Direct, Refused};
+use super::deadline::record_progress;
+use super::direct::{DirectClient, PublishFailure};
 use super::holder::LeaseHolder;
-use super::queues::soft;
-use super::send::{CONFIRM_WAIT, Publication};
-use super::stream::no_stream;
+use super::queues::channel_error;
+use super::send::{CONFIRM_TIMEOUT, Publication};
+use super::stream::check_not_stream;
 
-/// A header that tells how often a message was moved, where that was asked for.
+/// The header that counts how often a message was moved, if the request enables it.
 pub const MOVED_COUNT: &str = "x-moved-count";
-/// Messages that are leased, and held in memory if they go elsewhere, at a time.
-const AT_ONCE: usize = 64;
+/// The number of messages leased at a time, and held in memory while they are republished.
+const BATCH_SIZE: usize = 64;
 
-/// Where a message is, as [`crate::Found`] has it.
-pub type Place = (SetId, Position);
+/// The location of a message, as reported in [`crate::Found`].
+pub type MessageLocation = (SetId, Position);
 
-/// What is to be done to them.
+/// The action to apply to the selected messages.
 #[derive(Clone, Debug)]
 pub enum PickAction {
-    /// They are gone.
+    /// Removes them from the queue.
     Delete,
-    /// As rejected, where the queue has a dead-letter exchange.
+    /// Dead-letters them as rejected. The queue must have a dead-letter exchange.
     DeadLetter,
-    /// They are published to an exchange with a key, and leave the queue unless `stays`.
+    /// Publishes them to an exchange, and removes them from the queue unless `keep_original` is set.
     Publish {
-        /// The exchange.
+        /// The destination exchange.
         exchange: Bytes,
-        /// The key.
+        /// The routing key to publish with.
         routing_key: Bytes,
-        /// The queue keeps them.
-        stays: bool,
-        /// [`MOVED_COUNT`] is one more.
-        counted: bool,
+        /// Whether to copy the messages instead of moving them.
+        keep_original: bool,
+        /// Whether to increment [`MOVED_COUNT`].
+        count_moves: bool,
     },
 }
 
-/// What became of one.
+/// The outcome for one selected message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Picked {
-    /// What was to be done.
+pub enum PickOutcome {
+    /// The action was applied.
     Done,
-    /// Nothing: it is not in the queue, or somebody has it.
+    /// The message is not in the queue, or is leased to a consumer.
     Missing,
-    /// Nothing, and why: it was visible again at once.
-    Kept(&'static str),
+    /// The action failed for this reason, and the message is visible in the queue again.
+    Requeued(&'static str),
 }
 
-impl Direct {
-    /// Does something to chosen messages of a queue; the answers in the order of `places`.
+impl DirectClient {
+    /// Applies an action to selected messages of a queue. Returns the outcomes in the order of `locations`.
     ///
     /// # Errors
-    /// As a client would get them. Of what was done before, nothing is taken back.
+    /// The same as for an AMQP client. Actions applied before the error are not rolled back.
     pub async fn pick(
         &self,
         queue: &str,
-        places: &[Place],
-        deed: &PickAction,
-    ) -> Result<Vec<Picked>, ProtocolError> {
-        let record = self.0.find(queue, Permission::Read)?;
-        no_stream(&record, "actions on individual messages")?;
+        locations: &[MessageLocation],
+        action: &PickAction,
+    ) -> Result<Vec<PickOutcome>, ProtocolError> {
+        let record = self.0.find_queue(queue, Permission::Read)?;
+        check_not_stream(&record, "actions on individual messages")?;
         let node = &self.0.node;
         if node.level() < ClusterLevel::FOURTH {
             let text = "actions on individual messages are not available until every node has been upgraded";
-            return Err(soft(ReplyCode::PreconditionFailed, text.to_owned()));
+            return Err(channel_error(
+                ReplyCode::PreconditionFailed,
+                text.to_owned(),
+            ));
         }
-        if matches!(deed, PickAction::DeadLetter) && !node.cluster.config_of(&record).dead_letters {
+        if matches!(action, PickAction::DeadLetter) && !node.cluster.config_of(&record).dead_letters
+        {
             let text = format!("{} has no dead-letter exchange", record.title());
-            return Err(soft(ReplyCode::PreconditionFailed, text));
+            return Err(channel_error(ReplyCode::PreconditionFailed, text));
         }
-        if let Some((set, _)) = places.iter().find(|(set, _)| !record.lives_in(*set)) {
+        if let Some((set, _)) = locations.iter().find(|(set, _)| !record.has_part_in(*set)) {
             let text = format!("{} has no part in broker set {set}", record.title());
-            return Err(soft(ReplyCode::PreconditionFailed, text));
+            return Err(channel_error(ReplyCode::PreconditionFailed, text));
         }
-        if matches!(deed, PickAction::Publish { .. }) {
+        if matches!(action, PickAction::Publish { .. }) {
             // Checked before any message is leased, so that a refusal does not mark messages as redelivered.
             self.check_alarms(MessageOrigin::Moved)?;
         }
-        self.do_all(&record, places, deed).await
+        self.apply_to_all(&record, locations, action).await
     }
 
-    async fn do_all(
+    async fn apply_to_all(
         &self,
         record: &QueueRecord,
-        places: &[Place],
-        deed: &PickAction,
-    ) -> Result<Vec<Picked>, ProtocolError> {
-        let mut all = vec![Picked::Missing; places.len()];
+        locations: &[MessageLocation],
+        action: &PickAction,
+    ) -> Result<Vec<PickOutcome>, ProtocolError> {
+        let mut outcomes = vec![PickOutcome::Missing; locations.len()];
         for set in record.sets() {
-            let here = (0..places.len()).filter(|at| places[*at].0 == set);
-            let here: Vec<usize> = here.collect();
-            for some in here.chunks(AT_ONCE) {
-                let wanted = some.iter().map(|at| places[*at].1).collect();
-                let done = self.do_some(record, set, wanted, deed).await?;
-                note_progress();
-                for at in some {
-                    let same = |(place, _): &&(Position, Picked)| *place == places[*at].1;
+            let indices = (0..locations.len()).filter(|at| locations[*at].0 == set);
+            let indices: Vec<usize> = indices.collect();
+            for chunk in indices.chunks(BATCH_SIZE) {
+                let positions = chunk.iter().map(|at| locations[*at].1).collect();
+                let done = self.apply_to_batch(record, set, positions, action).await?;
+                record_progress();
+                for at in chunk {
+                    let same = |(place, _): &&(Position, PickOutcome)| *place == locations[*at].1;
                     if let Some((_, picked)) = done.iter().find(same) {
-                        all[*at] = picked.clone();
+                        outcomes[*at] = picked.clone();
                     }
                 }
             }
         }
-        Ok(all)
+        Ok(outcomes)
     }
 
-    async fn do_some(
+    async fn apply_to_batch(
         &self,
         record: &QueueRecord,
         set: SetId,
-        places: Vec<Position>,
-        deed: &PickAction,
-    ) -> Result<Vec<(Position, Picked)>, ProtocolError> {
+        locations: Vec<Position>,
+        action: &PickAction,
+    ) -> Result<Vec<(Position, PickOutcome)>, ProtocolError> {
         let holder = LeaseHolder::new(&self.0, set)?;
         let handle = holder.handle.clone();
-        let take = !matches!(deed, PickAction::Publish { stays: true, .. });
+        let take = !matches!(
+            action,
+            PickAction::Publish {
+                keep_original: true,
+                ..
+            }
+        );
         let pick = Command::Pick {
             queue: record.id,
             holder: holder.id,
             session: self.0.session,
             take,
-            places,
+            positions: locations,
         };
-        let mut reply = handle.asking(&pick).answer_once().await;
+        let mut reply = handle.send_request(&pick).reply_without_retry().await;
         if let Ok(Reply::Late) = reply {
-            self.0.node.raise(&handle);
-            reply = handle.asking(&pick).answer_once().await;
+            self.0.node.send_feature_level(&handle);
+            reply = handle.send_request(&pick).reply_without_retry().await;
         }
         let done = match reply {
-            Ok(Reply::Picked(picked)) => self.settle_picked(&handle, &picked, deed).await,
+            Ok(Reply::Picked(picked)) => self.settle_picked(&handle, &picked, action).await,
             Ok(Reply::Full) => {
                 let text = format!(
                     "too many messages have been removed from the middle of {}; consume or purge the messages ahead of them first",
                     record.title()
                 );
-                Err(soft(ReplyCode::PreconditionFailed, text))
+                Err(channel_error(ReplyCode::PreconditionFailed, text))
             }
-            // A part may have ended since its place was looked up.
+            // A partition may have been retired since the queue was looked up.
             Ok(_) => Ok(Vec::new()),
-            Err(refusal) => Err(refusal.into()),
+            Err(error) => Err(error.into()),
         };
         if take {
             holder.close().await;
@@ -159,48 +169,50 @@ impl Direct {
         done
     }
 
-    /// Does what is to be done, and settles each message by how that went.
+    /// Applies the action, and settles each message according to its outcome.
     async fn settle_picked(
         &self,
         handle: &SetHandle,
         picked: &[Delivery],
-        deed: &PickAction,
-    ) -> Result<Vec<(Position, Picked)>, ProtocolError> {
+        action: &PickAction,
+    ) -> Result<Vec<(Position, PickOutcome)>, ProtocolError> {
         let (mut done, mut error) = (Vec::with_capacity(picked.len()), None);
-        let published = match deed {
+        let published = match action {
             PickAction::Publish {
                 exchange,
                 routing_key,
-                counted,
+                count_moves,
                 ..
             } => {
                 let to = (exchange, routing_key);
-                self.publish_picked(handle, picked, to, *counted).await
+                self.publish_picked(handle, picked, to, *count_moves).await
             }
             PickAction::Delete | PickAction::DeadLetter => {
-                picked.iter().for_each(|one| handle.forget_got(one.first));
-                picked.iter().map(|_| Ok(Picked::Done)).collect()
+                picked
+                    .iter()
+                    .for_each(|delivery| handle.discard_fetched_body(delivery.first));
+                picked.iter().map(|_| Ok(PickOutcome::Done)).collect()
             }
         };
-        for (one, became) in picked.iter().zip(published) {
-            let became = became.unwrap_or_else(|refused| {
-                error = Some(refused);
-                Picked::Kept("refused")
+        for (delivery, result) in picked.iter().zip(published) {
+            let result = result.unwrap_or_else(|failure| {
+                error = Some(failure);
+                PickOutcome::Requeued("refused")
             });
-            let outcome = match (&became, deed) {
-                (Picked::Done, PickAction::DeadLetter) => Outcome::Reject,
-                (Picked::Done, _) => Outcome::Ack,
+            let outcome = match (&result, action) {
+                (PickOutcome::Done, PickAction::DeadLetter) => Outcome::Reject,
+                (PickOutcome::Done, _) => Outcome::Ack,
                 _ => Outcome::Requeue { failed: false },
             };
-            if one.first_no > 0 {
+            if delivery.first_no > 0 {
                 handle.push(&Command::Settle {
-                    consumer: one.consumer,
-                    first: one.first_no,
-                    last: one.first_no,
+                    consumer: delivery.consumer,
+                    first: delivery.first_no,
+                    last: delivery.first_no,
                     outcome,
                 });
             }
-            done.push((one.first, became));
+            done.push((delivery.first, result));
         }
         handle.kick();
         error.map_or(Ok(done), Err)
@@ -211,53 +223,55 @@ impl Direct {
         handle: &SetHandle,
         picked: &[Delivery],
         (exchange, routing_key): (&Bytes, &Bytes),
-        counted: bool,
-    ) -> Vec<Result<Picked, ProtocolError>> {
-        let (mut read_well, mut publications) = (Vec::with_capacity(picked.len()), Vec::new());
-        for one in picked {
-            let message = read(handle, one.first).await;
-            read_well.push(message.is_some());
+        count_moves: bool,
+    ) -> Vec<Result<PickOutcome, ProtocolError>> {
+        let (mut readable, mut publications) = (Vec::with_capacity(picked.len()), Vec::new());
+        for delivery in picked {
+            let message = read_message(handle, delivery.first).await;
+            readable.push(message.is_some());
             publications.extend(message.map(|message| Publication {
                 exchange: exchange.clone(),
                 routing_key: routing_key.clone(),
-                properties: match counted {
-                    true => once_more(&RawProperties(message.properties)),
+                properties: match count_moves {
+                    true => increment_moved_count(&RawProperties(message.properties)),
                     false => RawProperties(message.properties),
                 },
                 body: message.body,
             }));
         }
         let answers = self
-            .publish_all(MessageOrigin::Moved, &publications, CONFIRM_WAIT)
+            .publish_all(MessageOrigin::Moved, &publications, CONFIRM_TIMEOUT)
             .await;
         let mut answers = answers.into_iter();
-        let became = |read: bool| match read.then(|| answers.next()).flatten() {
-            None => Ok(Picked::Kept("the message could not be read from disk")),
-            Some(Ok(true)) => Ok(Picked::Done),
-            Some(Ok(false)) => Ok(Picked::Kept(
+        let result = |read: bool| match read.then(|| answers.next()).flatten() {
+            None => Ok(PickOutcome::Requeued(
+                "the message could not be read from disk",
+            )),
+            Some(Ok(true)) => Ok(PickOutcome::Done),
+            Some(Ok(false)) => Ok(PickOutcome::Requeued(
                 "the exchange did not route the message to any queue",
             )),
-            Some(Err(Refused::Nack)) => {
-                Ok(Picked::Kept("the destination queue rejected the message"))
-            }
-            Some(Err(Refused::Timeout(_))) => Ok(Picked::Kept(
+            Some(Err(PublishFailure::Nack)) => Ok(PickOutcome::Requeued(
+                "the destination queue rejected the message",
+            )),
+            Some(Err(PublishFailure::Timeout(_))) => Ok(PickOutcome::Requeued(
                 "the destination did not confirm the message in time",
             )),
-            Some(Err(Refused::Error(error))) => Err(error),
+            Some(Err(PublishFailure::Error(error))) => Err(error),
         };
-        read_well.into_iter().map(became).collect()
+        readable.into_iter().map(result).collect()
     }
 }
 
-/// The same with another move counted.
-fn once_more(properties: &RawProperties) -> RawProperties {
+/// Returns the properties with [`MOVED_COUNT`] incremented.
+fn increment_moved_count(properties: &RawProperties) -> RawProperties {
     let headers = properties.headers().unwrap_or_default();
     let before = headers.inner().get(MOVED_COUNT).and_then(as_int);
     let count = before.unwrap_or(0).saturating_add(1);
     properties.with_headers_set(&[(MOVED_COUNT, AMQPValue::LongLongInt(count))])
 }
 
-async fn read(handle: &SetHandle, position: Position) -> Option<Message> {
+async fn read_message(handle: &SetHandle, position: Position) -> Option<Message> {
     let payload = handle.load(position).await;
     let message = payload
         .map_err(|error| error.to_string())

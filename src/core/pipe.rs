@@ -6,12 +6,12 @@ use std::sync::Arc;
 pub use leveret_net::pipe::{PipeEnd, pair};
 use leveret_net::wire::Wire;
 
-use super::connection::{self, Ends};
-use super::node::Node;
+use super::connection::{self, Endpoints};
+use super::node::Broker;
 
-/// Serves a client that may do everything. `number` tells it from others of the node.
-pub fn serve(node: &Arc<Node>, end: PipeEnd, number: u16) {
-    let ends = Ends {
+/// Serves a trusted client that has all permissions. `number` distinguishes it from the node's other clients.
+pub fn serve(node: &Arc<Broker>, end: PipeEnd, number: u16) {
+    let ends = Endpoints {
         peer: SocketAddr::from((Ipv4Addr::LOCALHOST, number)),
         local: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
         trusted: true,

@@ -1,9 +1,10 @@
-//! Who waits on this node for messages of which queue, without a connection.
+//! The long polls that are waiting on this node, by queue.
 //!
-//! Need: thousands wait at once, and each costs little. Shape: those of one queue sleep behind one mailbox, in the order in which
-//! they came; whatever concerns the queue wakes the first of them, which asks the queue's sets and says how many more may.
-//! Invariants: whoever is dropped is out of the list, and a wake that was meant for it goes to the next. While some sleep, their
-//! node is noted at each part of the queue, or one of them is awake. Not here: what is asked (receive.rs).
+//! Thousands can wait at once, so each must be cheap. The polls of one queue share a mailbox and wait in arrival order. Any event on the
+//! queue wakes the first poll, which queries the queue's broker sets and then decides how many more to wake.
+//!
+//! A dropped poll leaves the list, and a wakeup meant for it passes to the next. While any poll is waiting, either this node is registered
+//! with every partition of the queue or one poll is awake. The receive itself is in `receive`.
 
 use std::sync::Arc;
 
@@ -13,74 +14,74 @@ use leveret_base::{HashMap, QueueId};
 use leveret_cluster::Mailbox;
 use leveret_queue::set::receiver_of;
 
-use super::node::Node;
+use super::node::Broker;
 
-/// See the module's head.
+/// The waiting long polls of each queue.
 #[derive(Debug, Default)]
-pub(super) struct Polls(Mutex<HashMap<QueueId, Line>>);
+pub(super) struct LongPolls(Mutex<HashMap<QueueId, WaitList>>);
 
 #[derive(Debug)]
-struct Line {
+struct WaitList {
     mailbox: Arc<Mailbox>,
     polls: usize,
 }
 
-/// One that waits for messages of a queue, or may have to.
-pub(super) struct Poll {
-    node: Arc<Node>,
+/// A receive that is waiting for messages from a queue, or may have to.
+pub(super) struct LongPoll {
+    node: Arc<Broker>,
     queue: QueueId,
     mailbox: Arc<Mailbox>,
 }
 
-impl Poll {
-    /// One more for `queue`.
-    pub fn new(node: &Arc<Node>, queue: QueueId) -> Self {
-        let mut lines = node.polls.0.lock();
-        let line = lines.entry(queue).or_insert_with(|| {
+impl LongPoll {
+    /// Registers a poll for `queue`.
+    pub fn new(node: &Arc<Broker>, queue: QueueId) -> Self {
+        let mut lists = node.polls.0.lock();
+        let list = lists.entry(queue).or_insert_with(|| {
             let mailbox = Arc::default();
             let registry = &node.cluster.registry;
             registry.attach(receiver_of(queue), &mailbox);
-            Line { mailbox, polls: 0 }
+            WaitList { mailbox, polls: 0 }
         });
-        line.polls += 1;
+        list.polls += 1;
         Self {
             node: Arc::clone(node),
             queue,
-            mailbox: Arc::clone(&line.mailbox),
+            mailbox: Arc::clone(&list.mailbox),
         }
     }
 
-    /// The queue.
+    /// Returns the queue being polled.
     pub fn queue(&self) -> QueueId {
         self.queue
     }
 
-    /// Completes when it is this one's turn to ask.
-    pub async fn turn(&self) {
+    /// Waits until this poll is woken to query the queue.
+    pub async fn wait_for_wakeup(&self) {
         self.mailbox.ready().await;
-        // What happened does not matter: the sets are asked.
+        // The events themselves do not matter, because the poll queries the broker sets anyway.
         self.mailbox.take(&mut Vec::new());
     }
 
-    /// Lets up to `count` others ask.
+    /// Wakes up to `count` other polls.
     pub fn wake(&self, count: u64) {
-        let lines = self.node.polls.0.lock();
-        let others = lines.get(&self.queue).map_or(0, |line| line.polls) as u64;
+        let lists = self.node.polls.0.lock();
+        let others = lists.get(&self.queue).map_or(0, |list| list.polls) as u64;
         for _ in 0..count.min(others) {
             self.mailbox.wake();
         }
     }
 }
 
-impl Drop for Poll {
+impl Drop for LongPoll {
     fn drop(&mut self) {
-        let mut lines = self.node.polls.0.lock();
-        if let Some(line) = lines.get_mut(&self.queue) {
-            line.polls -= 1;
-            if line.polls == 0 {
-                lines.remove(&self.queue);
+        let mut lists = self.node.polls.0.lock();
+        if let Some(list) = lists.get_mut(&self.queue) {
+            list.polls -= 1;
+            if list.polls == 0 {
+                lists.remove(&self.queue);
                 let registry = &self.node.cluster.registry;
-                registry.forget(receiver_of(self.queue));
+                registry.unregister(receiver_of(self.queue));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Publishing: route, append to the outboxes, and later turn what was applied into confirms.
+//! Publishing: routes messages, appends them to the outboxes, and sends confirms once they have been applied.
 
 use std::sync::Arc;
 
@@ -12,40 +12,40 @@ use leveret_session::{ChannelAnswer, PublishRequest, PublishRun, Settlement};
 
 use super::confirms::PendingConfirms;
 use super::connection::{Connection, Posted};
-use super::meters::Count;
-use super::paused::Paused;
-use super::receipt::EXCHANGE;
+use super::meters::MessageCounter;
+use super::paused::PausedRequest;
+use super::receipt::RECEIPTS_EXCHANGE;
 use super::replies::{ADDRESS_PREFIX, ReplyMessage};
-use super::routes::{Route, Routed, Routes, with_parts};
+use super::routes::{Route, RouteCache, RouteRequest, select_partitions};
 
-use super::wishes::wishes;
+use super::publish_options::publish_options;
 
 const PUBLISH_METHOD: (u16, u16) = (60, 40);
 
-/// What a connection keeps of its publishes.
+/// The publishing state of one connection.
 #[derive(Default)]
-pub(super) struct Publisher {
+pub(super) struct PublisherState {
     pub confirms: PendingConfirms,
-    pub routes: Routes,
-    /// The request that waits for a queue to be switched to another set.
-    pub paused: Option<Box<Paused>>,
-    /// Channels whose transaction has a publish that was refused.
+    pub routes: RouteCache,
+    /// The request that is waiting for a queue to be switched to another broker set.
+    pub paused: Option<Box<PausedRequest>>,
+    /// Channels whose current transaction contains a refused publish.
     pub tx_refused: HashSet<ChannelId>,
-    /// Where the publishes of transactions go, in their order.
+    /// The routes of the publishes in each channel's transaction, in publish order.
     pub tx_routes: HashMap<ChannelId, Vec<Arc<Route>>>,
-    /// Counts publishes to queues that are spread over sets.
+    /// Counts publishes to partitioned queues, to rotate over their partitions.
     pub rotation: u64,
-    /// It has published: a full pipe holds back its socket.
+    /// Whether the connection has published. If so, a full pipe stops its socket from being read.
     pub active: bool,
-    /// Publishes since it last heard that some were applied.
+    /// The number of publishes since the connection was last notified of applied ones.
     pub sent: u64,
-    /// It sends many, in small writes. They would wait behind those that are under way, and do so in the socket for a moment: one
-    /// read then takes them all.
-    pub trickles: bool,
+    /// Whether the client sends many publishes in small writes. They would wait behind those in flight anyway, so they are left in the
+    /// socket briefly and then taken in one read.
+    pub sends_small_writes: bool,
 }
 
 impl Connection {
-    /// basic.publish outside a transaction, until one fails the channel.
+    /// Handles `basic.publish` requests outside a transaction, stopping at the first one that fails the channel.
     pub(super) fn publish_each(
         &mut self,
         channel: ChannelId,
@@ -70,40 +70,44 @@ impl Connection {
         channel: ChannelId,
         publish: &PublishRequest,
     ) -> Result<Option<u64>, ProtocolError> {
-        if publish.exchange == EXCHANGE.as_bytes() {
-            return self.redeem(channel, publish).map(|()| None);
+        if publish.exchange == RECEIPTS_EXCHANGE.as_bytes() {
+            return self.publish_receipt(channel, publish).map(|()| None);
         }
         let route = self.route(publish);
-        if let Some(version) = route.as_ref().ok().and_then(|route| self.waits_for(route)) {
+        if let Some(version) = route
+            .as_ref()
+            .ok()
+            .and_then(|route| self.pending_switch(route))
+        {
             return Ok(Some(version));
         }
-        self.received(channel, publish, publish.confirm.is_some());
-        self.send(channel, publish, &*route?, publish.confirm, false);
+        self.count_received(channel, publish, publish.confirm.is_some());
+        self.send_to_sets(channel, publish, &*route?, publish.confirm, false);
         Ok(None)
     }
 
     /// A node that is shutting down does not wait for a switch.
-    fn waits_for(&self, route: &Route) -> Option<u64> {
+    fn pending_switch(&self, route: &Route) -> Option<u64> {
         route
             .switching
             .filter(|_| !self.node.supervisor.is_stopping())
     }
 
-    /// As [`Self::publish_each`]. Where there is nothing to do but to store them in one set, they are routed once and appended under
-    /// one lock.
+    /// Like [`Self::publish_each`]. If the messages only need to be stored in one broker set, they are routed once and appended under one
+    /// lock.
     pub(super) fn publish_run(&mut self, channel: ChannelId, run: &PublishRun) {
         let method = &run.plain.method;
-        let special = method.exchange == EXCHANGE.as_bytes()
+        let special = method.exchange == RECEIPTS_EXCHANGE.as_bytes()
             || method.routing_key.starts_with(ADDRESS_PREFIX)
-            || self.is_traced();
-        let first = run.each().next().filter(|_| !special);
+            || self.firehose_enabled();
+        let first = run.requests().next().filter(|_| !special);
         let route = first.and_then(|first| self.route(&first).ok());
-        let to = route.as_deref().and_then(|route| {
-            let (set, queues) = route.plain()?;
+        let target = route.as_deref().and_then(|route| {
+            let (set, queues) = route.simple_target()?;
             Some((route, set, queues, self.node.cluster.set(set)?))
         });
-        let Some((route, set, queues, handle)) = to else {
-            return self.publish_each(channel, run.each());
+        let Some((route, set, queues, handle)) = target else {
+            return self.publish_each(channel, run.requests());
         };
         let mut append = handle.outbox().publishing(&self.mailbox);
         for (content, at) in run.plain.contents().zip(0..) {
@@ -115,7 +119,7 @@ impl Connection {
                 flags: MessageFlags::default(),
                 exchange: &method.exchange,
                 routing_key: &method.routing_key,
-                blind_keys: &[],
+                bcc_keys: &[],
                 properties: content.properties,
                 body: &[content.body],
             };
@@ -124,29 +128,29 @@ impl Connection {
                 let (shared, tx) = (false, false);
                 self.publisher
                     .confirms
-                    .wait(set, pushed, channel, first + at, shared, tx);
+                    .add(set, pushed, channel, first + at, shared, tx);
             }
             self.tally
                 .received(channel, content.body.len(), run.confirm.is_some());
-            self.tally.through(&route.meter, route.queues);
+            self.tally.record_routed(&route.meter, route.queues);
         }
         drop(append);
         self.publisher.active = true;
         self.publisher.sent += run.plain.count;
-        self.touch(set);
+        self.mark_for_flush(set);
     }
 
-    fn received(&mut self, channel: ChannelId, publish: &PublishRequest, confirmed: bool) {
+    fn count_received(&mut self, channel: ChannelId, publish: &PublishRequest, confirmed: bool) {
         self.publisher.active = true;
         self.tally.received(channel, publish.body.size, confirmed);
     }
 
-    /// Whether a publish would be let in.
+    /// Checks whether a transactional publish would be accepted, and remembers its route.
     pub(super) fn check_publish(&mut self, channel: ChannelId, publish: &PublishRequest) {
         let answer = match self.route(publish) {
             Ok(route) => {
                 if let Some(number) = publish.confirm {
-                    self.keep_route(channel, number, route);
+                    self.remember_tx_route(channel, number, route);
                 }
                 ChannelAnswer::Done
             }
@@ -155,20 +159,20 @@ impl Connection {
         self.session.answer_channel(channel, answer);
     }
 
-    /// Remembers where a publish of a transaction goes. What a transaction before left behind goes.
-    fn keep_route(&mut self, channel: ChannelId, number: u64, route: Arc<Route>) {
+    /// Remembers the route of a transactional publish. Discards any routes left over from an earlier transaction.
+    fn remember_tx_route(&mut self, channel: ChannelId, number: u64, route: Arc<Route>) {
         let routes = self.publisher.tx_routes.entry(channel).or_default();
         routes.truncate(usize::try_from(number).unwrap_or(usize::MAX));
         routes.push(route);
     }
 
     fn route(&mut self, publish: &PublishRequest) -> Result<Arc<Route>, ProtocolError> {
-        let routed = Routed {
+        let routed = RouteRequest {
             vhost: &self.vhost,
             user: &self.user,
             exchange: &publish.exchange,
             routing_key: &publish.routing_key,
-            more_keys: &publish.more_keys,
+            more_keys: &publish.extra_keys,
             properties: &publish.properties,
             meters: &self.node.meters,
         };
@@ -177,8 +181,8 @@ impl Connection {
             .find(&self.node.cluster.topology, &routed)
     }
 
-    /// Appends one message to the sets it goes to. `number`: who waits for its verdict.
-    fn send(
+    /// Appends one message to the broker sets on its route. `number` identifies the publish if a confirm or a commit waits for its result.
+    fn send_to_sets(
         &mut self,
         channel: ChannelId,
         publish: &PublishRequest,
@@ -186,26 +190,27 @@ impl Connection {
         number: Option<u64>,
         tx: bool,
     ) {
-        self.tally.through(&route.meter, route.queues);
-        // After the check of the right to publish, which replies need too.
+        self.tally.record_routed(&route.meter, route.queues);
+        // This follows the check of the write permission, which direct replies need too.
         let replied = publish.exchange.is_empty() && self.reply_to_requester(publish);
-        if route.nowhere && !replied {
-            self.unroutable(channel, publish);
+        if route.unroutable && !replied {
+            self.handle_unroutable(channel, publish);
         }
-        if self.is_traced() {
-            self.trace_publish(channel, publish, route);
+        if self.firehose_enabled() {
+            self.firehose_publish(channel, publish, route);
         }
-        let uid = self.note_publish(channel, publish, route, route.nowhere && !replied);
-        if route.sets.is_empty() && route.spread.is_empty() {
-            self.accepted(channel, number, tx);
+        let uid = self.record_publish(channel, publish, route, route.unroutable && !replied);
+        if route.sets.is_empty() && route.partitioned.is_empty() {
+            self.confirm_immediately(channel, number, tx);
             return;
         }
-        let seen = publish.more_keys.len() - publish.blind;
+        let visible_keys = publish.extra_keys.len() - publish.bcc_count;
         let ttl = publish.ttl_ms.map(Millis);
-        let (options, stored) = wishes(&publish.properties, ttl, route, || WallClock.now());
-        let mut made = std::mem::take(&mut self.story.named);
+        let (options, stored) =
+            publish_options(&publish.properties, ttl, route, || WallClock.now());
+        let mut id_writer = std::mem::take(&mut self.trace_events.id_writer);
         let properties = match &uid {
-            Some(uid) => made.with(&stored, uid),
+            Some(uid) => id_writer.with_trace_id(&stored, uid),
             None => &stored.0,
         };
         let parts = MessageParts {
@@ -215,19 +220,21 @@ impl Connection {
             },
             exchange: &publish.exchange,
             routing_key: &publish.routing_key,
-            blind_keys: &publish.more_keys[seen..],
+            bcc_keys: &publish.extra_keys[visible_keys..],
             properties,
             body: &publish.body.parts,
         };
-        self.publisher.rotation += u64::from(!route.spread.is_empty());
-        // The part that took it before knows it.
-        let turn = options
+        self.publisher.rotation += u64::from(!route.partitioned.is_empty());
+        // A deduplication key always selects the same partition, which is the only one that knows the key.
+        let rotation = options
             .key
             .map_or(self.publisher.rotation, |key| key.name as u64);
-        let sets = with_parts(&route.sets, &route.spread, turn);
+        let sets = select_partitions(&route.sets, &route.partitioned, rotation);
         let shared = sets.len() > 1;
         if let (true, Some(number)) = (shared, number) {
-            self.publisher.confirms.share(channel, number, sets.len());
+            self.publisher
+                .confirms
+                .expect_sets(channel, number, sets.len());
         }
         for (set, queues) in &*sets {
             let seq = self.append(
@@ -239,10 +246,10 @@ impl Connection {
                 number.map(|n| (n, shared, tx)),
             );
             if let (Some(uid), Some(seq)) = (uid, seq) {
-                self.note_sent(*set, seq, uid);
+                self.track_traced_publish(*set, seq, uid);
             }
         }
-        self.story.named = made;
+        self.trace_events.id_writer = id_writer;
     }
 
     fn append(
@@ -259,22 +266,22 @@ impl Connection {
         if let Some((number, shared, tx)) = wait {
             self.publisher
                 .confirms
-                .wait(set, pushed, channel, number, shared, tx);
+                .add(set, pushed, channel, number, shared, tx);
         }
-        self.touch(set);
+        self.mark_for_flush(set);
         self.publisher.sent += 1;
         Some(pushed.seq)
     }
 
-    /// A publish that needs no queue's word is confirmed at once.
-    fn accepted(&mut self, channel: ChannelId, number: Option<u64>, tx: bool) {
+    /// Confirms a publish immediately, because no queue has to accept it.
+    fn confirm_immediately(&mut self, channel: ChannelId, number: Option<u64>, tx: bool) {
         if let (Some(number), false) = (number, tx) {
-            self.tally.count(channel, Count::Confirm, 1);
+            self.tally.count(channel, MessageCounter::Confirm, 1);
             self.session.confirm(channel, number, false);
         }
     }
 
-    fn unroutable(&mut self, channel: ChannelId, publish: &PublishRequest) {
+    fn handle_unroutable(&mut self, channel: ChannelId, publish: &PublishRequest) {
         self.tally.unroutable(channel, publish.mandatory);
         if !publish.mandatory {
             return;
@@ -291,11 +298,12 @@ impl Connection {
         );
     }
 
-    /// Whether it went, or would have gone, to a direct reply-to address.
+    /// Sends the message to any direct reply-to addresses among its routing keys. Returns whether there was one, even if its requester is
+    /// gone.
     fn reply_to_requester(&mut self, publish: &PublishRequest) -> bool {
         let first = std::iter::once(&publish.routing_key);
         let mut addresses: Vec<&Bytes> = Vec::new();
-        for key in first.chain(&publish.more_keys) {
+        for key in first.chain(&publish.extra_keys) {
             if key.starts_with(ADDRESS_PREFIX) && !addresses.contains(&key) {
                 addresses.push(key);
             }
@@ -309,19 +317,19 @@ impl Connection {
                 body: &publish.body.parts,
             };
             let node = Arc::clone(&self.node);
-            let (known, set) = node.send_reply(&self.mailbox, &self.vhost, &reply);
-            replied |= known;
+            let (is_reply_address, set) = node.send_reply(&self.mailbox, &self.vhost, &reply);
+            replied |= is_reply_address;
             if let Some(set) = set {
-                self.touch(set);
+                self.mark_for_flush(set);
             }
         }
         replied
     }
 
-    /// A pipe of this connection has been applied up to `seq`.
-    pub(super) fn applied(&mut self, set: SetId, seq: u64) {
-        self.note_applied(set, seq);
-        (self.publisher.sent, self.publisher.trickles) = (0, false);
+    /// Sends the confirms that are due now that the pipe to `set` has been applied up to `seq`.
+    pub(super) fn on_pipe_applied(&mut self, set: SetId, seq: u64) {
+        self.forget_applied_publishes(set, seq);
+        (self.publisher.sent, self.publisher.sends_small_writes) = (0, false);
         let (session, tally, refused) = (
             &mut self.session,
             &mut self.tally,
@@ -335,19 +343,23 @@ impl Connection {
                     refused.insert(channel);
                 }
                 (false, true) => {
-                    tally.count(channel, Count::Confirm, numbers.end() - numbers.start() + 1);
+                    tally.count(
+                        channel,
+                        MessageCounter::Confirm,
+                        numbers.end() - numbers.start() + 1,
+                    );
                     session.confirm_run(channel, numbers);
                 }
                 (false, false) => {
                     tally.touch(channel);
-                    numbers.for_each(|number| session.refuse(channel, number));
+                    numbers.for_each(|number| session.nack_publish(channel, number));
                 }
             }
         });
     }
 
-    /// tx.commit: everything goes in order, to where it was routed when it was published, and the answer waits for every
-    /// set it went to.
+    /// Handles `tx.commit`. Sends all messages in order along the routes chosen when they were published, and replies once every broker set
+    /// involved has applied them.
     pub(super) fn commit(
         &mut self,
         channel: ChannelId,
@@ -356,19 +368,19 @@ impl Connection {
     ) {
         let routes = self.publisher.tx_routes.get(&channel).into_iter().flatten();
         let routes: Vec<Route> = routes
-            .map(|route| route.again(&self.node.cluster.topology))
+            .map(|route| route.with_current_placement(&self.node.cluster.topology))
             .collect();
-        if let Some(version) = routes.iter().find_map(|route| self.waits_for(route)) {
+        if let Some(version) = routes.iter().find_map(|route| self.pending_switch(route)) {
             return self.pause(channel, publishes, Some(settlements), version);
         }
         self.publisher.tx_refused.remove(&channel);
         self.publisher.tx_routes.remove(&channel);
         for (number, (publish, route)) in publishes.iter().zip(routes).enumerate() {
-            self.received(channel, publish, false);
-            self.send(channel, publish, &route, Some(number as u64), true);
+            self.count_received(channel, publish, false);
+            self.send_to_sets(channel, publish, &route, Some(number as u64), true);
         }
         self.settle(settlements);
-        // A command that changes nothing comes back once all before it is applied.
+        // A no-op command serves as a barrier: its reply arrives once all earlier commands are applied.
         let barrier = Command::Inspect {
             queue: QueueId(0),
             touch: false,
@@ -376,11 +388,11 @@ impl Connection {
         let sets = self.pushed.sets();
         let answers: Vec<_> = sets
             .filter_map(|set| self.node.cluster.set(set))
-            .map(|handle| handle.asking(&barrier))
+            .map(|handle| handle.send_request(&barrier))
             .collect();
-        self.task(async move {
+        self.spawn_task(async move {
             for answer in answers {
-                if answer.answer().await.is_err() {
+                if answer.reply().await.is_err() {
                     return None;
                 }
             }
@@ -388,7 +400,7 @@ impl Connection {
         });
     }
 
-    pub(super) fn committed(&mut self, channel: ChannelId) {
+    pub(super) fn finish_commit(&mut self, channel: ChannelId) {
         let answer = if self.publisher.tx_refused.remove(&channel) {
             let text = "partial tx completion";
             ChannelAnswer::Failed(ProtocolError::new(ReplyCode::PreconditionFailed, text))

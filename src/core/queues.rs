@@ -1,5 +1,7 @@
-//! Queue methods: declare, delete, purge, consume, cancel. Two steps where both worlds change: the topology says
-//! what exists, the set holds what is in it. A crash between the two is mended when the node starts.
+//! Queue methods: declare, delete and purge.
+//!
+//! Declaring or deleting takes two steps, because the topology records which queues exist and the broker sets hold their messages. A crash
+//! between the steps is repaired later.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,44 +18,44 @@ use leveret_topology::{
 use leveret_trace as trace;
 
 use super::connection::{Connection, Posted};
-use super::node::{Node, random_name};
-use super::replies::Replies;
-use super::requests::stopping;
-use super::stream::no_stream;
+use super::node::{Broker, random_name};
+use super::replies::ReplyRegistry;
+use super::requests::shutdown_error;
+use super::stream::check_not_stream;
 
 const REPLY_TO: &str = "amq.rabbitmq.reply-to";
 
-/// Who asks.
+/// The user, vhost and session on whose behalf a request runs.
 #[derive(Clone)]
-pub(super) struct Asker {
-    pub node: Arc<Node>,
+pub(super) struct Caller {
+    pub node: Arc<Broker>,
     pub session: SessionId,
     pub user: Arc<str>,
     pub vhost: Arc<str>,
 }
 
-pub(super) fn soft(code: ReplyCode, text: String) -> ProtocolError {
+pub(super) fn channel_error(code: ReplyCode, text: String) -> ProtocolError {
     ProtocolError::new(code, text)
 }
 
 pub(super) fn no_queue(queue: &str, vhost: &str) -> ProtocolError {
-    soft(
+    channel_error(
         ReplyCode::NotFound,
         format!("no queue '{queue}' in vhost '{vhost}'"),
     )
 }
 
-pub(super) fn count(value: u64) -> u32 {
+pub(super) fn saturating_count(value: u64) -> u32 {
     u32::try_from(value).unwrap_or(u32::MAX)
 }
 
-impl Asker {
+impl Caller {
     pub(super) fn set(&self, set: SetId) -> Result<&SetHandle, ProtocolError> {
-        self.node.cluster.set(set).ok_or_else(stopping)
+        self.node.cluster.set(set).ok_or_else(shutdown_error)
     }
 
-    /// The queue, if the user may do this to it and no other connection owns it.
-    pub(super) fn find(
+    /// Returns the queue if the user has this permission on it and it is not exclusive to another connection.
+    pub(super) fn find_queue(
         &self,
         queue: &str,
         permission: Permission,
@@ -69,7 +71,7 @@ impl Asker {
         })
     }
 
-    /// queue.declare; the record if it is this connection's own.
+    /// Handles `queue.declare`. Also returns the queue's ID if it is exclusive to this connection.
     async fn declare(
         &self,
         request: session::QueueDeclaration,
@@ -85,76 +87,83 @@ impl Asker {
                     .check_queue_passive(vhost, queue, self.session)
                     .cloned()
             })?;
-            return Ok((self.counts(&record).await?, None));
+            return Ok((self.declare_ok(&record).await?, None));
         }
         let (record, created) = self.declare_record(request).await?;
-        let own = record.exclusive.map(|_| record.id);
+        let exclusive_queue = record.exclusive.map(|_| record.id);
         if !created {
-            return Ok((self.counts(&record).await?, own));
+            return Ok((self.declare_ok(&record).await?, exclusive_queue));
         }
         self.node.stats.queues_created.inc();
-        self.create(&record).await?;
+        self.create_queue_parts(&record).await?;
         Ok((
             ChannelAnswer::QueueDeclared {
                 queue: record.name,
                 messages: 0,
                 consumers: 0,
             },
-            own,
+            exclusive_queue,
         ))
     }
 
-    pub(super) async fn create(&self, record: &QueueRecord) -> Result<(), ProtocolError> {
+    pub(super) async fn create_queue_parts(
+        &self,
+        record: &QueueRecord,
+    ) -> Result<(), ProtocolError> {
         let (queue, defaults) = (record.id, &self.node.options.queue_defaults);
         let topology = &self.node.cluster.topology;
         let config = topology.read(|topology| record.config(defaults, topology.level()));
         if config.groups {
-            // A set that does not know them yet would make a queue without.
+            // A broker set that is still at a lower feature level would create the queue without message groups.
             for set in record.sets() {
-                self.node.raise(self.set(set)?);
+                self.node.send_feature_level(self.set(set)?);
             }
         }
         let config = Box::new(config);
-        let create = Command::Create {
+        let create_queue_parts = Command::Create {
             queue,
             config: config.clone(),
         };
-        self.ask_parts(record, &create).await?;
+        self.request_all_parts(record, &create_queue_parts).await?;
         tracing::debug!(
             vhost = &*record.vhost,
             queue = record.name,
             "queue declared"
         );
-        // Policies that changed in between found no queue to tell.
-        let now = topology.read(|topology| {
+        // A policy change in the meantime could not be applied, because the queue did not exist in its broker sets yet.
+        let current = topology.read(|topology| {
             let record = topology.queue_by_id(queue)?;
             Some(Box::new(record.config(defaults, topology.level())))
         });
-        if let Some(now) = now.filter(|now| *now != config) {
-            let configure = Command::Configure { queue, config: now };
-            self.ask_parts(record, &configure).await?;
+        if let Some(current) = current.filter(|current| *current != config) {
+            let configure = Command::Configure {
+                queue,
+                config: current,
+            };
+            self.request_all_parts(record, &configure).await?;
         }
         Ok(())
     }
 
-    /// A queue never gets message groups later: it is made once the cluster knows them, or not at all.
-    pub(super) async fn await_groups(
+    /// Waits until the cluster supports message groups, if a new queue requests them. They cannot be enabled later, so the declaration
+    /// fails otherwise.
+    pub(super) async fn require_message_groups(
         &self,
         queue: &str,
         arguments: &FieldTable,
-        upgraded_within: Duration,
+        upgrade_timeout: Duration,
     ) -> Result<(), ProtocolError> {
         let topology = &self.node.cluster.topology;
         let exists = || topology.read(|topology| topology.queue(&self.vhost, queue).is_some());
-        let asked = QueueRecord::wants_groups(arguments) && !exists();
-        match !asked || self.node.knows_groups(upgraded_within).await {
+        let needs_groups = QueueRecord::requests_groups(arguments) && !exists();
+        match !needs_groups || self.node.await_message_groups(upgrade_timeout).await {
             true => Ok(()),
             false => {
                 let text = format!(
-                    "queue '{queue}' cannot have x-message-groups yet: it can once every node runs a release that knows them; \
+                    "queue '{queue}' cannot have x-message-groups yet: every node must first be upgraded to a release that supports them; \
                      try again then"
                 );
-                Err(soft(ReplyCode::PreconditionFailed, text))
+                Err(channel_error(ReplyCode::PreconditionFailed, text))
             }
         }
     }
@@ -178,19 +187,19 @@ impl Asker {
                     let text = format!(
                         "cannot declare queue '{name}': queue limit in cluster ({limit}) is reached"
                     );
-                    Err(soft(ReplyCode::PreconditionFailed, text))
+                    Err(channel_error(ReplyCode::PreconditionFailed, text))
                 }
                 _ => Ok(()),
             }
         })?;
-        self.await_groups(&name, &request.arguments, Duration::ZERO)
+        self.require_message_groups(&name, &request.arguments, Duration::ZERO)
             .await?;
         let cluster = &self.node.cluster;
         let transient = request.exclusive || !request.durable;
         let sets = if transient {
             vec![cluster.local()]
         } else {
-            let parts = QueueRecord::wanted_parts(&request.arguments);
+            let parts = QueueRecord::requested_parts(&request.arguments);
             cluster.place_new(&self.vhost, &name, parts).await
         };
         let command = TopologyCommand::DeclareQueue(DeclareQueue {
@@ -209,18 +218,19 @@ impl Asker {
             user: self.user.to_string(),
         });
         self.node.stats.queues_declared.inc();
-        match self.change(command).await? {
+        match self.change_topology(command).await? {
             TopologyReply::Queue { record, created } => Ok((*record, created)),
-            _ => Err(soft(ReplyCode::InternalError, String::new())),
+            _ => Err(channel_error(ReplyCode::InternalError, String::new())),
         }
     }
 
-    /// The pseudo-queue of direct reply-to only answers whether somebody waits.
+    /// Declaring the direct reply-to pseudo-queue only reports whether a requester is waiting.
     fn declare_reply_to(&self, queue: String) -> Result<ChannelAnswer, ProtocolError> {
-        // Of a requester elsewhere only its node is known.
-        let elsewhere = Replies::node_of(queue.as_bytes()).is_some_and(|at| self.node.is_other(at));
-        let here = || self.node.replies.is_open(&self.vhost, queue.as_bytes());
-        let alive = queue == REPLY_TO || elsewhere || here();
+        // For a requester on another node, only the node's existence can be checked.
+        let on_other_node =
+            ReplyRegistry::node_of(queue.as_bytes()).is_some_and(|at| self.node.is_peer(at));
+        let open_here = || self.node.replies.is_open(&self.vhost, queue.as_bytes());
+        let alive = queue == REPLY_TO || on_other_node || open_here();
         if alive {
             Ok(ChannelAnswer::QueueDeclared {
                 queue,
@@ -232,15 +242,15 @@ impl Asker {
         }
     }
 
-    async fn counts(&self, record: &QueueRecord) -> Result<ChannelAnswer, ProtocolError> {
+    async fn declare_ok(&self, record: &QueueRecord) -> Result<ChannelAnswer, ProtocolError> {
         let inspect = Command::Inspect {
             queue: record.id,
             touch: true,
         };
-        let replies = self.ask_parts(record, &inspect).await?;
+        let replies = self.request_all_parts(record, &inspect).await?;
         if replies.iter().all(|reply| *reply == Reply::NoQueue) {
-            // A declare that lost its connection between its two steps: the second is made up for here.
-            self.create(record).await?;
+            // An earlier declaration was interrupted between its two steps, so complete the second step here.
+            self.create_queue_parts(record).await?;
         }
         let (mut messages, mut consumers) = (0, 0);
         for reply in replies {
@@ -251,14 +261,14 @@ impl Asker {
             } = reply
             {
                 messages += ready;
-                // A consumer is attached to every part.
+                // A consumer is attached to every partition.
                 consumers = attached.max(consumers);
             }
         }
         if record.kind == QueueKind::Stream {
             consumers = 0;
         }
-        let messages = count(messages);
+        let messages = saturating_count(messages);
         Ok(ChannelAnswer::QueueDeclared {
             queue: record.name.clone(),
             messages,
@@ -266,34 +276,34 @@ impl Asker {
         })
     }
 
-    /// queue.purge.
+    /// Handles `queue.purge`.
     pub async fn purge(&self, queue: &str) -> Result<ChannelAnswer, ProtocolError> {
-        let record = self.find(queue, Permission::Read)?;
-        no_stream(&record, "queue.purge")?;
+        let record = self.find_queue(queue, Permission::Read)?;
+        check_not_stream(&record, "queue.purge")?;
         let purge = Command::Purge { queue: record.id };
-        let replies = self.ask_parts(&record, &purge).await?;
+        let replies = self.request_all_parts(&record, &purge).await?;
         let counts = replies.iter().filter_map(|reply| match reply {
             Reply::Count(messages) => Some(*messages),
             _ => None,
         });
-        match counts.reduce(|all, one| all + one) {
+        match counts.reduce(|total, part| total + part) {
             Some(messages) => {
                 self.node
-                    .note_queue(trace::Kind::Purged, &record, &self.user, messages);
-                Ok(ChannelAnswer::Count(count(messages)))
+                    .record_queue_event(trace::Kind::Purged, &record, &self.user, messages);
+                Ok(ChannelAnswer::Count(saturating_count(messages)))
             }
             None => Err(no_queue(queue, &self.vhost)),
         }
     }
 
-    /// queue.delete. A missing queue is success.
+    /// Handles `queue.delete`. Deleting a missing queue succeeds.
     pub async fn delete_queue(
         &self,
         queue: &str,
         if_unused: bool,
         if_empty: bool,
     ) -> Result<ChannelAnswer, ProtocolError> {
-        let record = match self.find(queue, Permission::Configure) {
+        let record = match self.find_queue(queue, Permission::Configure) {
             Ok(record) => record,
             Err(error) if error.code == ReplyCode::NotFound => return Ok(ChannelAnswer::Count(0)),
             Err(error) => return Err(error),
@@ -304,20 +314,20 @@ impl Asker {
                 "cannot delete {}. queue.delete operations with {flag} flag set are not supported by quorum queues",
                 record.title()
             );
-            return Err(soft(ReplyCode::NotImplemented, text));
+            return Err(channel_error(ReplyCode::NotImplemented, text));
         }
-        // A stream goes whatever is in it and whoever reads it.
-        let asks = record.kind != QueueKind::Stream;
-        let (if_unused, if_empty) = (if_unused && asks, if_empty && asks);
+        // A stream is deleted regardless of its messages and consumers.
+        let has_conditions = record.kind != QueueKind::Stream;
+        let (if_unused, if_empty) = (if_unused && has_conditions, if_empty && has_conditions);
         let messages = match self.delete_parts(&record, if_unused, if_empty).await? {
             Reply::Count(messages) => messages,
             Reply::InUse => {
                 let text = format!("{} in use", record.title());
-                return Err(soft(ReplyCode::PreconditionFailed, text));
+                return Err(channel_error(ReplyCode::PreconditionFailed, text));
             }
             Reply::NotEmpty => {
                 let text = format!("{} not empty", record.title());
-                return Err(soft(ReplyCode::PreconditionFailed, text));
+                return Err(channel_error(ReplyCode::PreconditionFailed, text));
             }
             _ => 0,
         };
@@ -328,17 +338,17 @@ impl Asker {
             messages,
             "queue deleted"
         );
-        self.change(TopologyCommand::DeleteQueue { id: record.id })
+        self.change_topology(TopologyCommand::DeleteQueue { id: record.id })
             .await?;
-        Ok(ChannelAnswer::Count(count(messages)))
+        Ok(ChannelAnswer::Count(saturating_count(messages)))
     }
 }
 
 impl Connection {
     pub(super) fn declare_queue(&mut self, channel: ChannelId, request: session::QueueDeclaration) {
-        let asker = self.asker();
-        self.task(async move {
-            let (answer, exclusive) = match asker.declare(request).await {
+        let caller = self.caller();
+        self.spawn_task(async move {
+            let (answer, exclusive) = match caller.declare(request).await {
                 Ok((answer, exclusive)) => (answer, exclusive),
                 Err(error) => (ChannelAnswer::Failed(error), None),
             };

@@ -1,13 +1,13 @@
-//! Receipts: texts by which whoever has one ends or extends a lease, from any connection and any node.
+//! Receipts: tokens that let any client settle or extend a lease, from any connection and any node.
 //!
-//! Need: a worker hands a job on, or loses its connection, and the message is settled hours later all the same. Shape: what
-//! names the lease (its set, queue, consumer and delivery number), under a seal that only this cluster can make, in the letters
-//! of URLs. The number is the lease's fencing token: the receipt of a lease that has ended changes nothing, and says so.
+//! A worker can hand a job on, or lose its connection, and the message can still be settled hours later. A receipt identifies the lease
+//! (broker set, queue, consumer and delivery number), is signed with the cluster's key, and is encoded as base64url. The delivery number is
+//! the lease's fencing token: using the receipt of an ended lease changes nothing and is reported as a failure.
 //!
-//! A delivery carries its receipt where consumer or queue ask for it (`x-receipt-handle`). Over AMQP it is redeemed by a
-//! publish to [`EXCHANGE`]: its confirm is "done", its refusal "the lease had ended".
-//! Limits: of what was ended by receipt, the last [`REDEEMED_MAX`] delivery tags of a consumer may still be settled by their
-//! channel, which changes nothing.
+//! A delivery carries its receipt in `x-receipt-handle` if the consumer or the queue requests it. An AMQP client uses a receipt by
+//! publishing it to [`RECEIPTS_EXCHANGE`]. An ack means success, and a nack means that the lease had already ended.
+//!
+//! A channel may still settle the last [`SETTLED_TAGS_MAX`] delivery tags per consumer that were settled by receipt. That has no effect.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -19,39 +19,39 @@ use leveret_base::coding::{Reader, Writer};
 use leveret_base::limits::VISIBILITY_TIMEOUT_MS_MAX;
 use leveret_base::{ChannelId, ClusterLevel, ConsumerId, Millis, Position, QueueId, SetId};
 use leveret_cluster::Cluster;
-use leveret_queue::set::{Claim, Command, Outcome};
+use leveret_queue::set::{Command, Outcome, ReceiptClaim};
 use leveret_session::{ChannelAnswer, Lease, PublishRequest};
 use leveret_topology::{Permission, Resource};
 
 use super::connection::Connection;
-use super::direct::Direct;
-use super::node::Node;
-use super::queues::soft;
-use super::receive::Redeemed;
+use super::direct::DirectClient;
+use super::node::Broker;
+use super::queues::channel_error;
+use super::receive::ReceiptResult;
 
-/// Where receipts are redeemed.
-pub(super) const EXCHANGE: &str = "amq.receipts";
+/// The exchange to which clients publish receipts.
+pub(super) const RECEIPTS_EXCHANGE: &str = "amq.receipts";
 const HEADER: &str = "x-receipt-handle";
 const VERSION: u8 = 1;
-/// With a claim.
+/// The format version of a receipt that includes a claim.
 const VERSION_CLAIMED: u8 = 2;
-const SEAL_BYTES: usize = 16;
-/// Its version, six numbers, the seal.
-const RECEIPT_BYTES_MAX: usize = 1 + 6 * 10 + SEAL_BYTES;
-const REDEEMED_MAX: usize = 10_000;
+const SIGNATURE_BYTES: usize = 16;
+/// A version byte, six varints and the signature.
+const RECEIPT_BYTES_MAX: usize = 1 + 6 * 10 + SIGNATURE_BYTES;
+const SETTLED_TAGS_MAX: usize = 10_000;
 
-/// What a receipt names.
+/// The content of a receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Receipt {
     pub set: SetId,
     pub queue: QueueId,
     pub lease: Lease,
-    /// What more is known of a message that was received without a connection.
-    pub claim: Option<Claim>,
+    /// The position and receive time of a message that was received without a connection.
+    pub claim: Option<ReceiptClaim>,
 }
 
 impl Receipt {
-    /// Of a delivery to a consumer.
+    /// Creates the receipt for a delivery to a consumer.
     pub fn new(set: SetId, queue: QueueId, lease: Lease) -> Self {
         Self {
             set,
@@ -61,12 +61,12 @@ impl Receipt {
         }
     }
 
-    /// As whoever has it gets it.
-    pub fn sealed(&self, cluster: &Cluster) -> String {
-        self.text(|bytes| cluster.seal(bytes))
+    /// Returns the signed text that is sent to the client.
+    pub fn to_signed_string(&self, cluster: &Cluster) -> String {
+        self.encode(|bytes| cluster.seal(bytes))
     }
 
-    fn text(&self, seal: impl Fn(&[u8]) -> [u8; SEAL_BYTES]) -> String {
+    fn encode(&self, sign: impl Fn(&[u8]) -> [u8; SIGNATURE_BYTES]) -> String {
         let mut bytes = Vec::with_capacity(64);
         bytes.push(match self.claim {
             Some(_) => VERSION_CLAIMED,
@@ -80,19 +80,19 @@ impl Receipt {
             bytes.put_varint(claim.position.0);
             bytes.put_varint(claim.at.0);
         }
-        let sealed = seal(&bytes);
-        bytes.extend_from_slice(&sealed);
+        let signature = sign(&bytes);
+        bytes.extend_from_slice(&signature);
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
-    /// What a text names; `None` if it is no receipt of this cluster.
-    fn read(text: &[u8], seal: impl Fn(&[u8]) -> [u8; SEAL_BYTES]) -> Option<Self> {
+    /// Decodes a receipt. Returns `None` if the text is not a valid receipt of this cluster.
+    fn decode(text: &[u8], sign: impl Fn(&[u8]) -> [u8; SIGNATURE_BYTES]) -> Option<Self> {
         let mut bytes = [0; RECEIPT_BYTES_MAX];
         let size = URL_SAFE_NO_PAD
             .decode_slice(text.trim_ascii(), &mut bytes)
             .ok()?;
-        let (bytes, given) = bytes[..size].split_last_chunk::<SEAL_BYTES>()?;
-        let pairs = seal(bytes).into_iter().zip(given);
+        let (bytes, signature) = bytes[..size].split_last_chunk::<SIGNATURE_BYTES>()?;
+        let pairs = sign(bytes).into_iter().zip(signature);
         if pairs.fold(0, |differs, (a, b)| differs | (a ^ b)) != 0 {
             return None;
         }
@@ -108,7 +108,7 @@ impl Receipt {
             },
             claim: match version {
                 VERSION => None,
-                VERSION_CLAIMED => Some(Claim {
+                VERSION_CLAIMED => Some(ReceiptClaim {
                     position: Position(number()?),
                     at: Millis(number()?),
                 }),
@@ -117,21 +117,21 @@ impl Receipt {
         })
     }
 
-    /// The properties of a message, with its receipt.
+    /// Returns the properties with the receipt header added.
     pub fn add_to(&self, cluster: &Cluster, properties: Bytes) -> Bytes {
-        let receipt = AMQPValue::LongString(self.sealed(cluster).into());
+        let receipt = AMQPValue::LongString(self.to_signed_string(cluster).into());
         RawProperties(properties)
             .with_headers_set(&[(HEADER, receipt)])
             .0
     }
 }
 
-/// What is to become of a lease, as a user says it.
+/// Parses the outcome that a user requests for a lease.
 ///
 /// # Errors
-/// The reason, if it is nothing that can.
-pub fn outcome(word: &str, visibility: Option<i64>) -> Result<Outcome, String> {
-    match (word, visibility) {
+/// The action is unknown, or the duration of an extension is missing or out of range.
+pub fn parse_outcome(action: &str, visibility: Option<i64>) -> Result<Outcome, String> {
+    match (action, visibility) {
         ("ack", _) => Ok(Outcome::Ack),
         ("requeue", _) => Ok(Outcome::Requeue { failed: false }),
         ("reject", _) => Ok(Outcome::Reject),
@@ -143,28 +143,30 @@ pub fn outcome(word: &str, visibility: Option<i64>) -> Result<Outcome, String> {
                 "a lease is extended by 0 to {VISIBILITY_TIMEOUT_MS_MAX} ms, not by {ms}"
             )),
         },
-        ("extend", None) => Err("it is not said by how much the lease is extended".to_owned()),
+        ("extend", None) => Err("extending a lease requires a duration".to_owned()),
         _ => Err(format!(
-            "'{word}' is none of ack, requeue, reject and extend"
+            "'{action}' is none of ack, requeue, reject and extend"
         )),
     }
 }
 
-/// The set a receipt's lease is in, and what ends or extends it. `None`: its queue is gone. A receipt of another queue than
-/// `of`, which the user is known to be allowed to read, is refused.
-pub(super) fn redeeming(
-    node: &Node,
+/// Returns the broker set that holds a receipt's lease, and the command that settles or extends it. Returns `None` if the queue no longer
+/// exists.
+///
+/// If `expected_queue` is set, the caller has already checked read permission on it, and a receipt for any other queue is refused.
+pub(super) fn receipt_command(
+    node: &Broker,
     user: &str,
     receipt: &[u8],
-    of: Option<QueueId>,
+    expected_queue: Option<QueueId>,
     outcome: Outcome,
 ) -> Result<Option<(SetId, Command)>, ProtocolError> {
-    let receipt = read(node, receipt)?;
-    if of.is_some_and(|queue| queue != receipt.queue) {
+    let receipt = parse_receipt(node, receipt)?;
+    if expected_queue.is_some_and(|queue| queue != receipt.queue) {
         let text = "this receipt handle is another queue's".to_owned();
-        return Err(soft(ReplyCode::PreconditionFailed, text));
+        return Err(channel_error(ReplyCode::PreconditionFailed, text));
     }
-    let there = of.is_some()
+    let queue_exists = expected_queue.is_some()
         || node.cluster.topology.read(|topology| {
             let Some(record) = topology.queue_by_id(receipt.queue) else {
                 return Ok(false);
@@ -174,45 +176,49 @@ pub(super) fn redeeming(
                 .check_permission(user, &record.vhost, queue, Permission::Read)
                 .map(|()| true)
         })?;
-    let redeem = Command::Redeem {
+    let command = Command::SettleByReceipt {
         consumer: receipt.lease.consumer,
         no: receipt.lease.no,
         outcome,
         claim: receipt.claim,
     };
-    Ok(there.then_some((receipt.set, redeem)))
+    Ok(queue_exists.then_some((receipt.set, command)))
 }
 
-/// What a text names.
+/// Decodes and verifies a receipt.
 ///
 /// # Errors
-/// It is no receipt.
-fn read(node: &Node, receipt: &[u8]) -> Result<Receipt, ProtocolError> {
-    Receipt::read(receipt, |bytes| node.cluster.seal(bytes)).ok_or_else(|| {
+/// The text is not a valid receipt of this cluster.
+fn parse_receipt(node: &Broker, receipt: &[u8]) -> Result<Receipt, ProtocolError> {
+    Receipt::decode(receipt, |bytes| node.cluster.seal(bytes)).ok_or_else(|| {
         let text = "this is no receipt handle of this cluster".to_owned();
-        soft(ReplyCode::PreconditionFailed, text)
+        channel_error(ReplyCode::PreconditionFailed, text)
     })
 }
 
-impl Direct {
-    /// The lease a receipt is of: whose, and which.
+impl DirectClient {
+    /// Returns the consumer and delivery number of a receipt's lease.
     ///
     /// # Errors
-    /// It is no receipt.
+    /// The receipt is invalid.
     pub fn lease_of(&self, receipt: &str) -> Result<(ConsumerId, u64), ProtocolError> {
-        let lease = read(&self.0.node, receipt.as_bytes())?.lease;
+        let lease = parse_receipt(&self.0.node, receipt.as_bytes())?.lease;
         Ok((lease.consumer, lease.no))
     }
 
-    /// Ends or extends a lease for who has its receipt; false if it had ended before.
+    /// Settles or extends a lease by its receipt. Returns false if the lease had already ended.
     ///
     /// # Errors
-    /// As a client would get them: it is no receipt, or the user may not read the queue.
-    pub async fn redeem(&self, receipt: &str, outcome: Outcome) -> Result<bool, ProtocolError> {
-        let one = [(receipt, outcome)];
-        let redeemed = self.redeem_all(None, &one).await;
-        let redeemed = redeemed.into_iter().next().transpose()?;
-        Ok(redeemed == Some(Redeemed::Done))
+    /// As for an AMQP client: the receipt is invalid, or the user may not read the queue.
+    pub async fn settle_by_receipt(
+        &self,
+        receipt: &str,
+        outcome: Outcome,
+    ) -> Result<bool, ProtocolError> {
+        let receipts = [(receipt, outcome)];
+        let results = self.settle_by_receipts(None, &receipts).await;
+        let results = results.into_iter().next().transpose()?;
+        Ok(results == Some(ReceiptResult::Done))
     }
 }
 
@@ -221,13 +227,13 @@ impl Connection {
         self.node.level()
     }
 
-    /// A publish to [`EXCHANGE`].
-    pub(super) fn redeem(
+    /// Handles a publish to [`RECEIPTS_EXCHANGE`].
+    pub(super) fn publish_receipt(
         &mut self,
         channel: ChannelId,
         publish: &PublishRequest,
     ) -> Result<(), ProtocolError> {
-        match self.redeeming(publish)? {
+        match self.command_for_receipt_publish(publish)? {
             Some((set, command)) => {
                 self.publisher.active = true;
                 let Some(handle) = self.node.cluster.set(set) else {
@@ -238,20 +244,20 @@ impl Connection {
                     let (shared, tx) = (false, false);
                     self.publisher
                         .confirms
-                        .wait(set, pushed, channel, number, shared, tx);
+                        .add(set, pushed, channel, number, shared, tx);
                 }
-                self.touch(set);
+                self.mark_for_flush(set);
             }
             None => {
                 if let Some(number) = publish.confirm {
-                    self.session.refuse(channel, number);
+                    self.session.nack_publish(channel, number);
                 }
             }
         }
         Ok(())
     }
 
-    fn redeeming(
+    fn command_for_receipt_publish(
         &self,
         publish: &PublishRequest,
     ) -> Result<Option<(SetId, Command)>, ProtocolError> {
@@ -259,16 +265,16 @@ impl Connection {
             Some(AMQPValue::LongString(text)) => text.as_bytes().to_vec(),
             _ => publish.body.parts.concat(),
         };
-        let span = publish.properties.header(b"x-visibility-timeout");
-        let word = String::from_utf8_lossy(&publish.routing_key);
-        let outcome = outcome(&word, span.as_ref().and_then(as_int));
-        let outcome = outcome.map_err(|text| soft(ReplyCode::PreconditionFailed, text))?;
-        redeeming(&self.node, &self.user, &receipt, None, outcome)
+        let visibility = publish.properties.header(b"x-visibility-timeout");
+        let action = String::from_utf8_lossy(&publish.routing_key);
+        let outcome = parse_outcome(&action, visibility.as_ref().and_then(as_int));
+        let outcome = outcome.map_err(|text| channel_error(ReplyCode::PreconditionFailed, text))?;
+        receipt_command(&self.node, &self.user, &receipt, None, outcome)
     }
 
-    /// Gives what basic.get took its receipt, if its queue gives any.
+    /// Adds a receipt to the result of a `basic.get`, if the queue issues receipts.
     pub(super) fn add_receipt(&self, queue: QueueId, answer: &mut ChannelAnswer) -> Option<Lease> {
-        let ChannelAnswer::Got {
+        let ChannelAnswer::GetOk {
             lease: Some(lease),
             properties,
             ..
@@ -284,23 +290,23 @@ impl Connection {
         Some(lease)
     }
 
-    /// A delivery with a receipt has gone out under the channel's last tag.
-    pub(super) fn receipted(&mut self, channel: ChannelId, lease: Lease) {
+    /// Remembers the delivery tag of the message that was just sent with a receipt.
+    pub(super) fn remember_receipt_tag(&mut self, channel: ChannelId, lease: Lease) {
         let tag = self.session.last_tag(channel);
         if let Some(entry) = self.consumers.all.get_mut(&lease.consumer) {
             entry.tags.insert(lease.no, tag);
         }
     }
 
-    /// A lease was ended by somebody with its receipt. Its channel need not settle it, and may.
-    pub(super) fn redeemed(&mut self, consumer: ConsumerId, no: u64) {
-        self.note_redeemed(consumer, no);
+    /// Handles a lease that was settled by its receipt. The channel may still settle it, but does not have to.
+    pub(super) fn on_settled_by_receipt(&mut self, consumer: ConsumerId, no: u64) {
+        self.record_settled_by_receipt(consumer, no);
         let Some(entry) = self.consumers.all.get_mut(&consumer) else {
             return;
         };
-        entry.redeemed.extend(entry.tags.remove(&no));
-        if entry.redeemed.len() > REDEEMED_MAX
-            && let Some(tag) = entry.redeemed.pop_front()
+        entry.settled_by_receipt.extend(entry.tags.remove(&no));
+        if entry.settled_by_receipt.len() > SETTLED_TAGS_MAX
+            && let Some(tag) = entry.settled_by_receipt.pop_front()
         {
             let channel = entry.channel;
             if self.session.forget_delivery(channel, tag) {
@@ -314,34 +320,34 @@ impl Connection {
 mod test {
     use super::*;
 
-    fn seal(bytes: &[u8]) -> [u8; SEAL_BYTES] {
+    fn sign(bytes: &[u8]) -> [u8; SIGNATURE_BYTES] {
         let sum = crc32fast::hash(bytes).to_le_bytes();
         std::array::from_fn(|at| sum[at % 4])
     }
 
     #[test]
-    fn a_receipt_names_its_lease_and_one_that_was_changed_names_none() {
+    fn receipt_round_trips_and_altered_receipt_is_rejected() {
         let lease = Lease {
             consumer: ConsumerId(1 << 50),
             no: 77,
         };
         let receipt = Receipt::new(SetId(3), QueueId(400), lease);
         let claimed = Receipt {
-            claim: Some(Claim {
+            claim: Some(ReceiptClaim {
                 position: Position::new(1 << 40, 3),
                 at: Millis(1 << 41),
             }),
             ..receipt
         };
         for receipt in [receipt, claimed] {
-            only_itself_is_read(receipt);
+            assert_only_exact_text_decodes(receipt);
         }
     }
 
-    fn only_itself_is_read(receipt: Receipt) {
-        let text = receipt.text(seal);
+    fn assert_only_exact_text_decodes(receipt: Receipt) {
+        let text = receipt.encode(sign);
         assert!(text.len() < 80, "{text}");
-        let read = |text: &str| Receipt::read(text.as_bytes(), seal);
+        let read = |text: &str| Receipt::decode(text.as_bytes(), sign);
         assert_eq!(read(&text), Some(receipt));
         assert_eq!(read(&format!(" {text}\r\n")), Some(receipt));
         for at in 0..text.len() {
@@ -358,16 +364,16 @@ mod test {
     }
 
     #[test]
-    fn what_becomes_of_a_lease_is_said_in_words() {
-        assert_eq!(outcome("ack", None), Ok(Outcome::Ack));
+    fn outcome_is_parsed_from_its_name() {
+        assert_eq!(parse_outcome("ack", None), Ok(Outcome::Ack));
         let half_a_day = Millis(43_200_000);
         let extend = Outcome::Extend {
             visibility: half_a_day,
         };
-        assert_eq!(outcome("extend", Some(43_200_000)), Ok(extend));
-        for (word, span) in [("extend", None), ("extend", Some(-1)), ("delete", None)] {
-            assert!(outcome(word, span).is_err(), "{word}");
+        assert_eq!(parse_outcome("extend", Some(43_200_000)), Ok(extend));
+        for (action, visibility) in [("extend", None), ("extend", Some(-1)), ("delete", None)] {
+            assert!(parse_outcome(action, visibility).is_err(), "{action}");
         }
-        assert!(outcome("extend", Some(43_200_001)).is_err());
+        assert!(parse_outcome("extend", Some(43_200_001)).is_err());
     }
 }

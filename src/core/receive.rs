@@ -1,9 +1,9 @@
-//! Messages received without a connection: several at once, now or as soon as there are some, each with the receipt that settles
-//! it from anywhere.
+//! Receives messages without a connection, for the HTTP APIs. A receive returns several messages, immediately or as soon as any arrive,
+//! each with a receipt that can settle it from any node.
 //!
-//! Need: programs that ask over HTTP. Shape: one command leases what is there in one entry; whoever finds nothing sleeps among
-//! the [`Poll`]s of its queue. Invariant: no lease stays with somebody who is gone: until the messages are handed over, dropping
-//! the future gives them back, also those of a command that is still under way. Not here: receipts (receipt.rs).
+//! One command leases the available messages in a single log entry. A receive that finds none waits among its queue's [`LongPoll`]s. No
+//! lease stays with a caller that has gone: until the messages are handed over, dropping the future requeues them, including those of a
+//! command still in flight. Receipts are in `receipt`.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -12,145 +12,152 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use leveret_amqp::{ProtocolError, RawProperties, ReplyCode};
-use leveret_base::uuid::uuid_of;
+use leveret_base::uuid::uuid_from_bytes;
 use leveret_base::{ClusterLevel, Millis, Position, SetId};
-use leveret_cluster::{PendingReply, Refusal, SetHandle};
+use leveret_cluster::{PendingReply, SetHandle, SetUnavailable};
 use leveret_queue::batch;
-use leveret_queue::set::{Claim, Command, Delivery, Ended, Outcome, ReceivedRun, Reply, Wish};
+use leveret_queue::set::{
+    Command, Delivery, EndedLease, Outcome, ReceiptClaim, ReceiveOptions, ReceivedRun, Reply,
+};
 use leveret_session::Lease;
 use leveret_topology::{Permission, QueueKind, QueueRecord};
 
-use super::attempts::Gift;
-use super::deliver::with_counts;
-use super::direct::{Direct, Got, Settled};
-use super::node::Node;
-use super::polls::Poll;
-use super::queues::{count, soft};
-use super::receipt::{Receipt, redeeming};
+use super::attempts::ReceivedBatch;
+use super::deliver::with_count_headers;
+use super::direct::{DirectClient, FetchedMessage, GetSettlement};
+use super::node::Broker;
+use super::polls::LongPoll;
+use super::queues::{channel_error, saturating_count};
+use super::receipt::{Receipt, receipt_command};
 use super::stats::QueueType;
-use super::stream::no_stream;
+use super::stream::check_not_stream;
 
-/// What is wanted of a queue.
+/// The parameters of a receive.
 #[derive(Clone, Copy, Debug)]
-pub struct Receive {
-    /// Messages, at most.
+pub struct ReceiveRequest {
+    /// The maximum number of messages.
     pub count: u32,
-    /// How long they are leased, if not as the queue says.
+    /// The lease duration. `None` uses the queue's visibility timeout.
     pub visibility: Option<Millis>,
-    /// How long to wait for the first.
+    /// The maximum time to wait for the first message.
     pub wait: Duration,
-    /// Bytes of bodies, at most, but always one message.
+    /// The maximum total body size. At least one message is returned even if it is larger.
     pub bytes_max: usize,
 }
 
 /// A message that was received.
 #[derive(Debug)]
-pub struct Received {
-    /// Settles it, or extends its lease, once.
+pub struct ReceivedMessage {
+    /// The receipt that settles the message or extends its lease.
     pub receipt: String,
-    /// Itself.
-    pub got: Got,
-    /// Where it is.
-    pub place: (SetId, Position),
-    /// Since when its queue has it.
+    /// The message.
+    pub message: FetchedMessage,
+    /// The message's broker set and position.
+    pub location: (SetId, Position),
+    /// The time at which it entered the queue.
     pub published: Millis,
     /// When it was received for the first time.
     pub first_received: Millis,
-    /// When it was received now: its lease runs since.
+    /// The time of this receive, which is the start of the lease.
     pub at: Millis,
     /// How often it was received, this time included.
-    pub receives: u32,
+    pub receive_count: u32,
 }
 
-impl Received {
-    /// What it is called: as its publisher says, or by its place, which is the same each time it is received.
+impl ReceivedMessage {
+    /// Returns the publisher's `message_id`, or else an ID derived from the message's location, which is the same on every receive.
     #[must_use]
     pub fn id(&self) -> Cow<'_, str> {
-        let id = self.got.properties.message_id_in_place();
+        let id = self.message.properties.message_id_slice();
         match id.filter(|id| !id.is_empty()) {
             Some(id) => str::from_utf8(id).map_or_else(|_| String::from_utf8_lossy(id), Cow::from),
             None => {
-                let (set, position) = self.place;
-                uuid_of(&[u64::from(set.0).to_be_bytes(), position.0.to_be_bytes()].concat()).into()
+                let (set, position) = self.location;
+                uuid_from_bytes(
+                    &[u64::from(set.0).to_be_bytes(), position.0.to_be_bytes()].concat(),
+                )
+                .into()
             }
         }
     }
 }
 
-/// What became of a receipt.
+/// The result of using a receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Redeemed {
-    /// Done.
+pub enum ReceiptResult {
+    /// The lease was settled or extended.
     Done,
-    /// Nothing: the lease is over. Nobody has had the message since, and [`Outcome::Delete`] would still delete it.
-    Over,
-    /// Nothing: the lease is over, and somebody else has had the message since, or has it. Of a receipt that came with a
-    /// delivery to a consumer more is not known than that the lease is over.
-    Taken,
-    /// Nothing: the message is not in its queue any more.
-    Gone,
+    /// No effect: the lease has ended. The message has not been delivered since, so [`Outcome::Delete`] would still delete it.
+    Expired,
+    /// No effect: the lease has ended, and the message has been delivered again since. This is also the result for any ended lease of an
+    /// AMQP consumer, where nothing more is known.
+    Redelivered,
+    /// No effect: the message is no longer in its queue.
+    MessageGone,
 }
 
-impl Redeemed {
-    fn of(reply: &Reply) -> Self {
+impl ReceiptResult {
+    fn from_reply(reply: &Reply) -> Self {
         match reply {
             Reply::Done => Self::Done,
-            Reply::Ended(Ended::Free) => Self::Over,
-            Reply::Ended(Ended::Gone) => Self::Gone,
-            _ => Self::Taken,
+            Reply::EndedLease(EndedLease::Requeued) => Self::Expired,
+            Reply::EndedLease(EndedLease::Removed) => Self::MessageGone,
+            _ => Self::Redelivered,
         }
     }
 }
 
-/// A command under way. If nobody waits for its answer any more, what it brings is given back.
-struct Asking {
-    node: Arc<Node>,
+/// A receive command in flight. If it is dropped, any messages that it leases are requeued.
+struct PendingReceive {
+    node: Arc<Broker>,
     handle: SetHandle,
-    asked: Option<PendingReply>,
+    pending: Option<PendingReply>,
 }
 
-impl Asking {
-    fn new(node: &Arc<Node>, handle: &SetHandle, command: &Command) -> Self {
+impl PendingReceive {
+    fn new(node: &Arc<Broker>, handle: &SetHandle, command: &Command) -> Self {
         Self {
             node: Arc::clone(node),
             handle: handle.clone(),
-            asked: Some(handle.asking(command)),
+            pending: Some(handle.send_request(command)),
         }
     }
 
-    async fn answer(mut self) -> Result<Reply, Refusal> {
-        let Some(asked) = &mut self.asked else {
-            return Err(Refusal);
+    async fn answer(mut self) -> Result<Reply, SetUnavailable> {
+        let Some(pending) = &mut self.pending else {
+            return Err(SetUnavailable);
         };
-        let reply = asked.answered().await;
-        self.asked = None;
+        let reply = pending.recv().await;
+        self.pending = None;
         reply
     }
 }
 
-impl Drop for Asking {
+impl Drop for PendingReceive {
     fn drop(&mut self) {
-        let Some(mut asked) = self.asked.take() else {
+        let Some(mut pending) = self.pending.take() else {
             return;
         };
-        asked.abandon();
-        // Without a runtime the node has ended.
+        pending.abandon();
+        // Without a runtime, the node has already stopped.
         if tokio::runtime::Handle::try_current().is_err() {
             return;
         }
         let (handle, supervisor) = (self.handle.clone(), self.node.supervisor.clone());
-        self.node.supervisor.spawn("received in vain", async move {
-            tokio::select! {
-                reply = asked.answered() => if let Ok(Reply::Received { runs, .. }) = reply {
-                    drop(UnclaimedLeases::new(&handle, &runs));
-                },
-                () = supervisor.stopping() => {}
-            }
-        });
+        self.node
+            .supervisor
+            .spawn("requeue abandoned receive", async move {
+                tokio::select! {
+                    reply = pending.recv() => if let Ok(Reply::Received { runs, .. }) = reply {
+                        drop(UnclaimedLeases::new(&handle, &runs));
+                    },
+                    () = supervisor.stopping() => {}
+                }
+            });
     }
 }
 
-/// Leases that nobody has been given yet; given back when they are dropped.
+/// Leases that have not been handed to the client yet. Dropping them requeues the messages.
 struct UnclaimedLeases {
     handle: SetHandle,
     runs: Vec<Delivery>,
@@ -164,7 +171,7 @@ impl UnclaimedLeases {
         }
     }
 
-    /// They are somebody's now.
+    /// Passes the leases to the client, so that they are not requeued.
     fn hand_over(mut self) {
         self.runs.clear();
     }
@@ -173,7 +180,7 @@ impl UnclaimedLeases {
 impl Drop for UnclaimedLeases {
     fn drop(&mut self) {
         for run in &self.runs {
-            self.handle.forget_got(run.first);
+            self.handle.discard_fetched_body(run.first);
             self.handle.push(&Command::Settle {
                 consumer: run.consumer,
                 first: run.first_no,
@@ -187,132 +194,136 @@ impl Drop for UnclaimedLeases {
     }
 }
 
-/// What one round over a queue's parts brought.
+/// The result of one pass over a queue's partitions.
 #[derive(Default)]
-struct Round {
-    received: Vec<Received>,
-    gift: Gift,
-    held: Vec<UnclaimedLeases>,
-    /// Messages that others may have.
-    left: u64,
-    /// A part was not there: the queue moves, is being made, or goes.
+struct ReceiveRound {
+    received: Vec<ReceivedMessage>,
+    batch: ReceivedBatch,
+    leases: Vec<UnclaimedLeases>,
+    /// The number of ready messages left for other polls.
+    remaining: u64,
+    /// Whether a partition was missing because the queue is being moved, created or deleted.
     missing: bool,
 }
 
-impl Direct {
-    /// Receives messages of a queue, from all its parts; waits for the first if there are none.
+impl DirectClient {
+    /// Receives messages from all partitions of a queue. If there are none, waits for the first.
     ///
     /// # Errors
-    /// As a client would get them.
+    /// The same as for an AMQP client.
     pub async fn receive(
         &self,
         queue: &str,
-        wish: &Receive,
-    ) -> Result<Vec<Received>, ProtocolError> {
-        let received = self.receive_gift(queue, wish).await;
+        request: &ReceiveRequest,
+    ) -> Result<Vec<ReceivedMessage>, ProtocolError> {
+        let received = self.receive_batch(queue, request).await;
         received.map(|(received, _)| received)
     }
 
-    /// See [`Self::receive`]; with what the messages can be read by again.
-    pub(super) async fn receive_gift(
+    /// Like [`Self::receive`], but also returns the batch from which the messages can be read again.
+    pub(super) async fn receive_batch(
         &self,
         queue: &str,
-        wish: &Receive,
-    ) -> Result<(Vec<Received>, Gift), ProtocolError> {
+        request: &ReceiveRequest,
+    ) -> Result<(Vec<ReceivedMessage>, ReceivedBatch), ProtocolError> {
         let node = &self.0.node;
-        let until = Instant::now() + wish.wait;
-        let mut poll: Option<Poll> = None;
+        let deadline = Instant::now() + request.wait;
+        let mut poll: Option<LongPoll> = None;
         loop {
             let mut changes = node.cluster.topology.changes();
-            // Each time: it may have moved, or be gone.
-            let record = self.receivable(queue).inspect_err(|_| {
-                // The next one is to hear of it too.
+            // Look the queue up on every pass, because it may have been moved or deleted.
+            let record = self.find_receivable_queue(queue).inspect_err(|_| {
+                // Wake the next poll, so that it gets the error too.
                 poll.iter().for_each(|poll| poll.wake(1));
             })?;
-            if !wish.wait.is_zero() && poll.as_ref().is_none_or(|poll| poll.queue() != record.id) {
-                poll = Some(Poll::new(node, record.id));
+            if !request.wait.is_zero() && poll.as_ref().is_none_or(|poll| poll.queue() != record.id)
+            {
+                poll = Some(LongPoll::new(node, record.id));
             }
-            // In a box of its own: whoever waits does not keep the room for it.
-            let round = Box::pin(self.round(record, wish, poll.as_ref())).await;
+            // Boxed, so that a waiting poll does not hold this future's memory.
+            let round = Box::pin(self.round(record, request, poll.as_ref())).await;
             if let Some(poll) = &poll {
-                let left = round.as_ref().map_or(1, |round| round.left);
-                poll.wake(left.div_ceil(u64::from(wish.count.max(1))));
+                let remaining = round.as_ref().map_or(1, |round| round.remaining);
+                poll.wake(remaining.div_ceil(u64::from(request.count.max(1))));
             }
-            let Round {
+            let ReceiveRound {
                 received,
-                gift,
-                held,
+                batch,
+                leases,
                 missing,
                 ..
             } = round?;
-            held.into_iter().for_each(UnclaimedLeases::hand_over);
+            leases.into_iter().for_each(UnclaimedLeases::hand_over);
             let Some(poll) = poll.as_ref().filter(|_| received.is_empty()) else {
-                return Ok((received, gift));
+                return Ok((received, batch));
             };
             tokio::select! {
-                () = poll.turn() => {}
-                // What became of the queue is told by its record.
+                () = poll.wait_for_wakeup() => {}
+                // The topology will show what happened to the missing partition.
                 _ = changes.changed(), if missing => {}
-                () = sleep_until(until) => return Ok((received, gift)),
-                () = node.supervisor.stopping() => return Ok((received, gift)),
+                () = sleep_until(deadline) => return Ok((received, batch)),
+                () = node.supervisor.stopping() => return Ok((received, batch)),
             }
         }
     }
 
-    fn receivable(&self, queue: &str) -> Result<Arc<QueueRecord>, ProtocolError> {
-        let record = self.0.find(queue, Permission::Read)?;
-        no_stream(&record, "receiving")?;
+    fn find_receivable_queue(&self, queue: &str) -> Result<Arc<QueueRecord>, ProtocolError> {
+        let record = self.0.find_queue(queue, Permission::Read)?;
+        check_not_stream(&record, "receiving")?;
         if self.0.node.level() < ClusterLevel::FOURTH {
-            let text = "messages are received without a connection once every node runs a release that knows how";
-            return Err(soft(ReplyCode::PreconditionFailed, text.to_owned()));
+            let text = "receiving messages without a connection is unavailable until every node has been upgraded";
+            return Err(channel_error(
+                ReplyCode::PreconditionFailed,
+                text.to_owned(),
+            ));
         }
         if record.has_single_active() {
             let text = format!(
                 "{} has a single active consumer: nothing is received beside it",
                 record.title()
             );
-            return Err(soft(ReplyCode::ResourceLocked, text));
+            return Err(channel_error(ReplyCode::ResourceLocked, text));
         }
         Ok(record)
     }
 
-    /// Asks the parts of a queue in turn until there is enough.
+    /// Receives from the queue's partitions one after another, until the request is satisfied.
     async fn round(
         &self,
         record: Arc<QueueRecord>,
-        wish: &Receive,
-        poll: Option<&Poll>,
-    ) -> Result<Round, ProtocolError> {
+        request: &ReceiveRequest,
+        poll: Option<&LongPoll>,
+    ) -> Result<ReceiveRound, ProtocolError> {
         let node = &self.0.node;
-        let mut round = Round::default();
-        let mut bytes = wish.bytes_max;
+        let mut round = ReceiveRound::default();
+        let mut bytes = request.bytes_max;
         let mut sets: Vec<SetId> = record.sets().collect();
         if sets.len() > 1 {
-            // Whichever part is asked first is drained first.
-            let turn = rand::random::<u32>() as usize % sets.len();
-            sets.rotate_left(turn);
+            // Start at a random partition, because the first one tried is drained first.
+            let start = rand::random::<u32>() as usize % sets.len();
+            sets.rotate_left(start);
         }
         for set in sets {
-            let had = u32::try_from(round.received.len()).unwrap_or(u32::MAX);
-            if had > 0 && (had >= wish.count || bytes == 0) {
-                // Nobody has asked there whether there is more.
-                round.left += 1;
+            let received_so_far = u32::try_from(round.received.len()).unwrap_or(u32::MAX);
+            if received_so_far > 0 && (received_so_far >= request.count || bytes == 0) {
+                // This partition was not queried, so assume that it has more messages.
+                round.remaining += 1;
                 continue;
             }
             let handle = self.0.set(set)?;
             let receive = Command::Receive {
                 queue: record.id,
-                wish: Wish {
-                    count: wish.count - had,
+                options: ReceiveOptions {
+                    count: request.count - received_so_far,
                     bytes: bytes as u64,
-                    visibility: wish.visibility,
+                    visibility: request.visibility,
                     wait: poll.is_some(),
                 },
             };
-            let mut reply = Asking::new(node, handle, &receive).answer().await;
+            let mut reply = PendingReceive::new(node, handle, &receive).answer().await;
             if let Ok(Reply::Late) = reply {
-                node.raise(handle);
-                reply = Asking::new(node, handle, &receive).answer().await;
+                node.send_feature_level(handle);
+                reply = PendingReceive::new(node, handle, &receive).answer().await;
             }
             let (runs, at, ready) = match reply {
                 Ok(Reply::Received { runs, at, ready }) => (runs, at, ready),
@@ -320,16 +331,16 @@ impl Direct {
                     round.missing = true;
                     continue;
                 }
-                Err(_) if had > 0 => continue,
-                Err(refusal) => return Err(refusal.into()),
+                Err(_) if received_so_far > 0 => continue,
+                Err(error) => return Err(error.into()),
             };
-            round.held.push(UnclaimedLeases::new(handle, &runs));
-            round.left += ready;
+            round.leases.push(UnclaimedLeases::new(handle, &runs));
+            round.remaining += ready;
             for run in runs {
-                let place = (set, handle);
-                round.gift.push((set, at, run));
-                let read = self.read_run(&record, place, &run, at, ready).await;
-                bytes = bytes.saturating_sub(read.iter().map(|one| one.got.body.len()).sum());
+                let location = (set, handle);
+                round.batch.push((set, at, run));
+                let read = self.read_run(&record, location, &run, at, ready).await;
+                bytes = bytes.saturating_sub(read.iter().map(|one| one.message.body.len()).sum());
                 match round.received.is_empty() {
                     true => round.received = read,
                     false => round.received.extend(read),
@@ -343,21 +354,21 @@ impl Direct {
         Ok(round)
     }
 
-    /// What was given before, as it was.
+    /// Reads the messages of an earlier receive again, with the same receipts.
     pub(super) async fn read_again(
         &self,
         record: &QueueRecord,
-        gift: &Gift,
-    ) -> Result<Vec<Received>, ProtocolError> {
+        batch: &ReceivedBatch,
+    ) -> Result<Vec<ReceivedMessage>, ProtocolError> {
         let mut received = Vec::new();
-        for (set, at, run) in gift {
-            let place = (*set, &self.0.set(*set)?.clone());
-            received.extend(self.read_run(record, place, run, *at, 0).await);
+        for (set, at, run) in batch {
+            let location = (*set, &self.0.set(*set)?.clone());
+            received.extend(self.read_run(record, location, run, *at, 0).await);
         }
         Ok(received)
     }
 
-    /// The messages of a run. One that cannot be read stays leased: it comes again, until its queue's limit ends that.
+    /// Reads the messages of a run. An unreadable message stays leased, and is redelivered until it reaches the queue's delivery limit.
     async fn read_run(
         &self,
         record: &QueueRecord,
@@ -365,7 +376,7 @@ impl Direct {
         run: &ReceivedRun,
         at: Millis,
         ready: u64,
-    ) -> Vec<Received> {
+    ) -> Vec<ReceivedMessage> {
         let node = &self.0.node;
         let delivery = &run.delivery;
         let unreadable = |position: Position, error: &dyn std::fmt::Display| {
@@ -379,7 +390,7 @@ impl Direct {
                 return Vec::new();
             }
         };
-        // Older releases gave no stamp to what was on its way to a leader that fell.
+        // Older releases did not timestamp a batch that was in flight to a leader that failed.
         let published = batch::stamp(&payload).filter(|stamp| stamp.0 > 0);
         let published = published.unwrap_or(run.first);
         let counts = record.kind == QueueKind::Quorum;
@@ -394,10 +405,10 @@ impl Direct {
                 }
             };
             let (kind, redelivered) = (QueueType::of(record.kind), delivery.redelivered);
-            node.stats.got(kind, false, redelivered);
-            let properties = RawProperties(with_counts(&message, counts, delivery));
+            node.stats.record_get(kind, false, redelivered);
+            let properties = RawProperties(with_count_headers(&message, counts, delivery));
             if message.flags.traced {
-                self.note_got(record, redelivered, &properties, Settled::Consumed);
+                self.record_get(record, redelivered, &properties, GetSettlement::Consumed);
             }
             let lease = Lease {
                 consumer: delivery.consumer,
@@ -407,44 +418,46 @@ impl Direct {
                 set,
                 queue: record.id,
                 lease,
-                claim: Some(Claim { position, at }),
+                claim: Some(ReceiptClaim { position, at }),
             };
-            received.push(Received {
-                receipt: receipt.sealed(&node.cluster),
-                got: Got {
+            received.push(ReceivedMessage {
+                receipt: receipt.to_signed_string(&node.cluster),
+                message: FetchedMessage {
                     redelivered,
                     exchange: message.exchange,
                     routing_key: message.routing_key,
                     properties,
                     body: message.body,
-                    left: count(ready),
+                    remaining: saturating_count(ready),
                 },
-                place: (set, position),
+                location: (set, position),
                 published,
                 first_received: run.first,
                 at,
-                receives: run.receives,
+                receive_count: run.receives,
             });
         }
         received
     }
 
-    /// Ends or extends leases for who has their receipts, all at once; the answers in their order. With a `queue`, a receipt of
-    /// another one is refused. They are on their way when this returns.
-    pub fn redeem_all(
+    /// Settles or extends several leases by their receipts, and returns the results in the same order. If `queue` is set, a receipt for
+    /// another queue is refused. The commands have already been sent when this function returns.
+    pub fn settle_by_receipts(
         &self,
         queue: Option<&str>,
         receipts: &[(&str, Outcome)],
-    ) -> impl Future<Output = Vec<Result<Redeemed, ProtocolError>>> + use<> {
-        let of = queue.map(|queue| self.0.find(queue, Permission::Read));
-        let of = of.map(|found| found.map(|record| record.id)).transpose();
-        let (asker, mut sets) = (&self.0, Vec::new());
-        let mut ask = |receipt: &str, outcome| -> Result<_, ProtocolError> {
-            let Some((set, command)) = redeeming(
-                &asker.node,
-                &asker.user,
+    ) -> impl Future<Output = Vec<Result<ReceiptResult, ProtocolError>>> + use<> {
+        let expected_queue = queue.map(|queue| self.0.find_queue(queue, Permission::Read));
+        let expected_queue = expected_queue
+            .map(|found| found.map(|record| record.id))
+            .transpose();
+        let (caller, mut sets) = (&self.0, Vec::new());
+        let mut submit = |receipt: &str, outcome| -> Result<_, ProtocolError> {
+            let Some((set, command)) = receipt_command(
+                &caller.node,
+                &caller.user,
                 receipt.as_bytes(),
-                of.clone()?,
+                expected_queue.clone()?,
                 outcome,
             )?
             else {
@@ -453,30 +466,30 @@ impl Direct {
             if !sets.contains(&set) {
                 sets.push(set);
             }
-            Ok(Some(asker.set(set)?.outbox().ask_later(&command)))
+            Ok(Some(caller.set(set)?.outbox().enqueue_request(&command)))
         };
-        let asked: Vec<_> = receipts
+        let pending: Vec<_> = receipts
             .iter()
-            .map(|(receipt, outcome)| ask(receipt, *outcome))
+            .map(|(receipt, outcome)| submit(receipt, *outcome))
             .collect();
         sets.into_iter()
-            .flat_map(|set| asker.set(set))
+            .flat_map(|set| caller.set(set))
             .for_each(SetHandle::kick);
         async move {
-            let mut redeemed = Vec::with_capacity(asked.len());
-            // When the last has its answer, those before it have theirs: one wake-up.
-            for asked in asked.into_iter().rev() {
-                redeemed.push(match asked {
+            let mut results = Vec::with_capacity(pending.len());
+            // Await the last reply first. The earlier ones have arrived by then, so the task wakes only once.
+            for pending in pending.into_iter().rev() {
+                results.push(match pending {
                     Ok(Some(answer)) => answer
                         .await
-                        .map(|reply| Redeemed::of(&reply))
-                        .map_err(|_| Refusal.into()),
-                    Ok(None) => Ok(Redeemed::Gone),
+                        .map(|reply| ReceiptResult::from_reply(&reply))
+                        .map_err(|_| SetUnavailable.into()),
+                    Ok(None) => Ok(ReceiptResult::MessageGone),
                     Err(error) => Err(error),
                 });
             }
-            redeemed.reverse();
-            redeemed
+            results.reverse();
+            results
         }
     }
 }

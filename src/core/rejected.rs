@@ -11,13 +11,14 @@ use tokio::time::Instant;
 use leveret_base::{ChannelId, ClusterLevel, QueueId, SetId};
 use leveret_queue::set::{Command, Reply};
 
-use super::node::Node;
+use super::node::Broker;
 
 /// Dead letters are awaited until this long after the rejection. Their target queue may be full or unavailable.
-const DEAD_LETTERED_WITHIN: Duration = Duration::from_secs(1);
-const POLL_EVERY: Duration = Duration::from_millis(1);
+const DEAD_LETTER_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The time of each channel's last rejection in each part of a queue. Old entries go at the channel's next basic.get or its close.
+/// The time of each channel's last rejection in each partition of a queue. Old entries are removed at the channel's next `basic.get`, or
+/// when it closes.
 #[derive(Debug, Default)]
 pub(super) struct Rejections(BTreeMap<(ChannelId, SetId, QueueId), Instant>);
 
@@ -25,7 +26,7 @@ pub(super) struct Rejections(BTreeMap<(ChannelId, SetId, QueueId), Instant>);
 pub(super) struct RecentRejections(Vec<(SetId, QueueId, Instant)>);
 
 impl Rejections {
-    pub fn note(&mut self, channel: ChannelId, set: SetId, queue: QueueId) {
+    pub fn record(&mut self, channel: ChannelId, set: SetId, queue: QueueId) {
         let now = Instant::now();
         if self.0.insert((channel, set, queue), now).is_none() {
             self.expire(now);
@@ -33,23 +34,23 @@ impl Rejections {
     }
 
     pub fn forget(&mut self, channel: ChannelId) {
-        self.0.retain(|(of, ..), _| *of != channel);
+        self.0.retain(|(owner, ..), _| *owner != channel);
     }
 
-    pub fn of(&mut self, channel: ChannelId) -> RecentRejections {
+    pub fn recent(&mut self, channel: ChannelId) -> RecentRejections {
         if !self.0.is_empty() {
             self.expire(Instant::now());
         }
         let recent = self.0.iter().filter(|((of, ..), _)| *of == channel);
         RecentRejections(
             recent
-                .map(|((_, set, queue), at)| (*set, *queue, *at + DEAD_LETTERED_WITHIN))
+                .map(|((_, set, queue), at)| (*set, *queue, *at + DEAD_LETTER_TIMEOUT))
                 .collect(),
         )
     }
 
     fn expire(&mut self, now: Instant) {
-        self.0.retain(|_, at| now < *at + DEAD_LETTERED_WITHIN);
+        self.0.retain(|_, at| now < *at + DEAD_LETTER_TIMEOUT);
     }
 }
 
@@ -59,7 +60,7 @@ impl RecentRejections {
     }
 
     /// Completes when the queues have no dead letters waiting to be published, or the deadlines have passed.
-    pub async fn dead_lettered(&self, node: &Node) {
+    pub async fn wait_for_dead_letters(&self, node: &Broker) {
         if node.level() < ClusterLevel::SIXTH {
             return;
         }
@@ -70,9 +71,9 @@ impl RecentRejections {
             // The command follows the rejection in the same pipe.
             let inspect = Command::InspectPart { queue };
             let published = async {
-                while matches!(handle.ask(&inspect).await, Ok(Reply::Part(part)) if part.dead_letters > 0)
+                while matches!(handle.request(&inspect).await, Ok(Reply::Part(part)) if part.dead_letters > 0)
                 {
-                    tokio::time::sleep(POLL_EVERY).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
             drop(tokio::time::timeout_at(deadline, published).await);

@@ -1,8 +1,8 @@
-//! Direct reply-to: which connection waits for replies under which token (spec/amqp-behaviour.md §18).
+//! Direct reply-to: maps each reply token to the connection that is waiting for replies.
 //!
-//! A reply is not stored: it goes straight to the requester's connection, and nowhere if that is gone or has more
-//! than [`PENDING_BYTES_MAX`] of replies it does not take. An address names the node of its requester, so that a reply
-//! published elsewhere finds it (relay.rs).
+//! A reply is not stored, but goes straight to the requester's connection. It is dropped if that connection is gone or has more than
+//! [`PENDING_BYTES_MAX`] of unsent replies. An address contains the requester's node, so that `relay` can forward a reply that is published
+//! on another node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,43 +23,43 @@ const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The prefix of a reply-to address, before its token.
 pub(super) const ADDRESS_PREFIX: &[u8] = b"amq.rabbitmq.reply-to.";
 
-/// What became of a message for a routing key.
+/// The result of sending a reply to a routing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sent {
-    /// The key is no address.
-    NoAddress,
-    /// It went, or its requester is gone (RabbitMQ 4.2: it counts as routed).
-    Here,
-    /// Its requester, if there is one, is at this node.
-    At(NodeId),
+pub(super) enum ReplyRouting {
+    /// The key is not a reply address.
+    NotAnAddress,
+    /// The reply was sent or dropped. As in RabbitMQ 4.2, it counts as routed even if the requester is gone.
+    Handled,
+    /// The requester, if it still exists, is on this node.
+    Remote(NodeId),
 }
 
-/// The first part of a token: the requester's node, and chance.
-fn place(node: NodeId) -> String {
+/// Returns the first part of a token: the requester's node ID and 16 random bytes.
+fn token_prefix(node: NodeId) -> String {
     let mut bytes = node.0.to_be_bytes().to_vec();
     bytes.extend(rand::random::<[u8; 16]>());
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
 fn node_of(token: &[u8]) -> Option<NodeId> {
-    let place = token.split(|byte| *byte == b'.').next()?;
-    let bytes = URL_SAFE_NO_PAD.decode(place).ok()?;
-    let (node, chance) = bytes.split_first_chunk::<8>()?;
-    (chance.len() == 16).then_some(NodeId(u64::from_be_bytes(*node)))
+    let prefix = token.split(|byte| *byte == b'.').next()?;
+    let bytes = URL_SAFE_NO_PAD.decode(prefix).ok()?;
+    let (node, random) = bytes.split_first_chunk::<8>()?;
+    (random.len() == 16).then_some(NodeId(u64::from_be_bytes(*node)))
 }
 
 /// A message for a requester.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplyMessage<'a> {
-    /// Whose: the routing key, or one of CC or BCC.
+    /// The reply address: the routing key, or a key from `CC` or `BCC`.
     pub address: &'a Bytes,
-    /// As it was published.
+    /// The routing key that the reply was published with.
     pub routing_key: &'a Bytes,
     pub properties: &'a Bytes,
     pub body: &'a [Bytes],
 }
 
-/// One reply on its way.
+/// A reply that is waiting to be delivered to its requester.
 #[derive(Debug)]
 pub(super) struct DirectReply {
     pub channel: ChannelId,
@@ -79,12 +79,12 @@ struct Requester {
     pending_bytes: Arc<AtomicUsize>,
 }
 
-/// See the module's head.
+/// The direct reply-to requesters on this node, by token.
 #[derive(Debug, Default)]
-pub struct Replies(RwLock<HashMap<Vec<u8>, Requester>>);
+pub struct ReplyRegistry(RwLock<HashMap<Vec<u8>, Requester>>);
 
-impl Replies {
-    /// Opens an address; its token.
+impl ReplyRegistry {
+    /// Registers a requester and returns its token.
     pub(super) fn open(
         &self,
         node: NodeId,
@@ -94,7 +94,7 @@ impl Replies {
         post: mpsc::UnboundedSender<Box<Posted>>,
         pending_bytes: Arc<AtomicUsize>,
     ) -> String {
-        let token = format!("{}.{}", place(node), random_name());
+        let token = format!("{}.{}", token_prefix(node), random_name());
         let vhost = Arc::clone(vhost);
         let requester = Requester {
             vhost,
@@ -107,12 +107,12 @@ impl Replies {
         token
     }
 
-    /// Closes an address.
+    /// Unregisters a requester.
     pub(super) fn close(&self, token: &str) {
         self.0.write().remove(token.as_bytes());
     }
 
-    /// Whether somebody waits at this routing key.
+    /// Returns whether a requester on this node is waiting at this reply address.
     pub(super) fn is_open(&self, vhost: &str, routing_key: &[u8]) -> bool {
         routing_key
             .strip_prefix(ADDRESS_PREFIX)
@@ -124,23 +124,23 @@ impl Replies {
             })
     }
 
-    /// Which node an address names.
+    /// Returns the node that a reply address identifies.
     pub(super) fn node_of(routing_key: &[u8]) -> Option<NodeId> {
         routing_key.strip_prefix(ADDRESS_PREFIX).and_then(node_of)
     }
 
-    /// Sends a reply to its address, if its requester is here.
-    pub(super) fn send(&self, vhost: &str, reply: &ReplyMessage<'_>) -> Sent {
+    /// Sends a reply to its requester, if that is on this node.
+    pub(super) fn send(&self, vhost: &str, reply: &ReplyMessage<'_>) -> ReplyRouting {
         let Some(token) = reply.address.strip_prefix(ADDRESS_PREFIX) else {
-            return Sent::NoAddress;
+            return ReplyRouting::NotAnAddress;
         };
         let Some(requester) = self.0.read().get(token).cloned() else {
-            return node_of(token).map_or(Sent::Here, Sent::At);
+            return node_of(token).map_or(ReplyRouting::Handled, ReplyRouting::Remote);
         };
         let size: usize = reply.body.iter().map(Bytes::len).sum();
         let pending = requester.pending_bytes.load(Ordering::Relaxed);
         if *requester.vhost != *vhost || pending > PENDING_BYTES_MAX {
-            return Sent::Here;
+            return ReplyRouting::Handled;
         }
         requester.pending_bytes.fetch_add(size, Ordering::Relaxed);
         let reply = DirectReply {
@@ -151,9 +151,9 @@ impl Replies {
             properties: Bytes::copy_from_slice(reply.properties),
             body: Bytes::from(reply.body.concat()),
         };
-        // The requester may close in this moment: its reply is dropped as if it had closed before.
+        // If the requester is closing right now, the reply is dropped as if it had already closed.
         drop(requester.post.send(Box::new(Posted::Reply(reply))));
-        Sent::Here
+        ReplyRouting::Handled
     }
 }
 
@@ -162,8 +162,8 @@ mod test {
     use super::*;
 
     #[test]
-    fn an_address_names_the_node_of_its_requester() {
-        let token = format!("{}.{}", place(NodeId(258)), random_name());
+    fn address_identifies_the_requesters_node() {
+        let token = format!("{}.{}", token_prefix(NodeId(258)), random_name());
         assert_eq!(node_of(token.as_bytes()), Some(NodeId(258)));
         for other in ["", ".", "abc.def", &random_name()] {
             assert_eq!(node_of(other.as_bytes()), None, "{other}");

@@ -1,38 +1,43 @@
-//! A request becomes commands: what needs no answer is done at once, the rest in a task of the connection that posts
-//! its end back. Checks are in RabbitMQ's order: permission, existence, ownership, rules.
+//! Turns the session's requests into commands. A request that needs no reply is handled immediately. Any other runs in a task, which posts
+//! its result back to the connection.
+//!
+//! Checks run in RabbitMQ's order: permission, existence, ownership, then other rules.
 
 use futures_util::StreamExt;
 
 use leveret_amqp::{ProtocolError, ReplyCode};
 use leveret_base::{ChannelId, QueueId};
-use leveret_cluster::Refusal;
+use leveret_cluster::SetUnavailable;
 use leveret_queue::set::Command;
 use leveret_session::{self as session, BindingRequest, ChannelAnswer, ChannelRequest, Request};
 use leveret_topology::{
     Bind, DeclareExchange, Destination, QueueRecord, Resource, TopologyCommand, TopologyReply,
 };
 
+use super::audit_events::run_audited;
 use super::connection::{Connection, Posted};
-use super::deeds::told;
-use super::queues::{Asker, soft};
+use super::queues::{Caller, channel_error};
 
-/// Deletes of queues that went together, under way at a time.
-const DELETES_AT_ONCE: usize = 512;
+/// The maximum number of concurrent deletes when one change removes many queues.
+const CONCURRENT_DELETES_MAX: usize = 512;
 
-/// The node stops before the answer came; the connection ends with it.
-pub(super) fn stopping() -> ProtocolError {
+/// Returns the error for a request that was interrupted by node shutdown. It closes the connection.
+pub(super) fn shutdown_error() -> ProtocolError {
     let text = "broker forced connection closure with reason 'shutdown'";
     ProtocolError::new(ReplyCode::ConnectionForced, text)
 }
 
-/// An answer, or the error it becomes.
-pub(super) fn answer(result: Result<ChannelAnswer, ProtocolError>) -> ChannelAnswer {
+/// Converts a result into a channel answer.
+pub(super) fn answer_or_failure(result: Result<ChannelAnswer, ProtocolError>) -> ChannelAnswer {
     result.unwrap_or_else(ChannelAnswer::Failed)
 }
 
 impl Connection {
-    /// Runs a part of a request that must wait, and posts its end.
-    pub(super) fn task(&mut self, work: impl Future<Output = Option<Posted>> + Send + 'static) {
+    /// Runs the part of a request that has to wait, and posts its result to the connection.
+    pub(super) fn spawn_task(
+        &mut self,
+        work: impl Future<Output = Option<Posted>> + Send + 'static,
+    ) {
         while self.tasks.try_join_next().is_some() {}
         let post = self.post.clone();
         self.tasks.spawn(async move {
@@ -43,27 +48,29 @@ impl Connection {
         });
     }
 
-    /// As [`Self::task`], for work that is dropped if the client has left. Dropping it withdraws its commands.
-    pub(super) fn abandonable_task(
+    /// Like [`Self::spawn_task`], for work that is dropped if the client disconnects. Dropping it withdraws its commands.
+    pub(super) fn spawn_abandonable_task(
         &mut self,
         work: impl Future<Output = Option<Posted>> + Send + 'static,
     ) {
         let abandoned = self.abandoned.clone();
-        self.task(async move { abandoned.run_until_cancelled(work).await.flatten() });
+        self.spawn_task(async move { abandoned.run_until_cancelled(work).await.flatten() });
     }
 
-    /// As [`Self::abandonable_task`], for a channel's answer.
+    /// Like [`Self::spawn_abandonable_task`], for work that produces a channel's answer.
     pub(super) fn answer_later(
         &mut self,
         channel: ChannelId,
         work: impl Future<Output = Result<ChannelAnswer, ProtocolError>> + Send + 'static,
     ) {
-        self.abandonable_task(async move { Some(Posted::Answer(channel, answer(work.await))) });
+        self.spawn_abandonable_task(async move {
+            Some(Posted::Answer(channel, answer_or_failure(work.await)))
+        });
     }
 
-    /// Who asks, for what runs apart from the connection.
-    pub(super) fn asker(&self) -> Asker {
-        Asker {
+    /// Returns the connection's identity, for work that runs outside its task.
+    pub(super) fn caller(&self) -> Caller {
+        Caller {
             node: std::sync::Arc::clone(&self.node),
             session: self.id,
             user: std::sync::Arc::clone(&self.user),
@@ -71,8 +78,8 @@ impl Connection {
         }
     }
 
-    /// The one match over requests.
-    pub(super) fn handle(&mut self, request: Request) {
+    /// Dispatches a request from the session.
+    pub(super) fn handle_request(&mut self, request: Request) {
         match request {
             Request::Login {
                 mechanism,
@@ -94,7 +101,7 @@ impl Connection {
             ChannelRequest::Open => {
                 self.node.stats.channels_opened.inc();
                 self.node.stats.channels.inc();
-                let answer = match self.count_channel(channel) {
+                let answer = match self.register_channel(channel) {
                     Ok(()) => ChannelAnswer::Done,
                     Err(error) => ChannelAnswer::Failed(error),
                 };
@@ -115,34 +122,40 @@ impl Connection {
             ChannelRequest::Get { queue, no_ack } => self.get(channel, &queue, no_ack),
             ChannelRequest::DeclareQueue(request) => self.declare_queue(channel, request),
             ChannelRequest::PurgeQueue { queue } => {
-                let (asker, deed) = (self.asker(), self.deed("purge", Resource::Queue(&queue)));
-                let purge = async move { asker.purge(&queue).await };
-                self.answer_later(channel, told(deed, purge));
+                let (caller, event) = (
+                    self.caller(),
+                    self.audit_event("purge", Resource::Queue(&queue)),
+                );
+                let purge = async move { caller.purge(&queue).await };
+                self.answer_later(channel, run_audited(event, purge));
             }
             ChannelRequest::DeleteQueue {
                 queue,
                 if_unused,
                 if_empty,
             } => {
-                let (asker, deed) = (self.asker(), self.deed("delete", Resource::Queue(&queue)));
-                let delete = async move { asker.delete_queue(&queue, if_unused, if_empty).await };
-                self.answer_later(channel, told(deed, delete));
+                let (caller, event) = (
+                    self.caller(),
+                    self.audit_event("delete", Resource::Queue(&queue)),
+                );
+                let delete = async move { caller.delete_queue(&queue, if_unused, if_empty).await };
+                self.answer_later(channel, run_audited(event, delete));
             }
             ChannelRequest::DeclareExchange(request) => {
-                let asker = self.asker();
+                let caller = self.caller();
                 self.answer_later(
                     channel,
-                    async move { asker.declare_exchange(request).await },
+                    async move { caller.declare_exchange(request).await },
                 );
             }
             ChannelRequest::DeleteExchange {
                 exchange,
                 if_unused,
             } => {
-                let deed = self.deed("delete", Resource::Exchange(&exchange));
-                let asker = self.asker();
-                let delete = async move { asker.delete_exchange(exchange, if_unused).await };
-                self.answer_later(channel, told(deed, delete));
+                let event = self.audit_event("delete", Resource::Exchange(&exchange));
+                let caller = self.caller();
+                let delete = async move { caller.delete_exchange(exchange, if_unused).await };
+                self.answer_later(channel, run_audited(event, delete));
             }
             ChannelRequest::BindQueue(request) => self.bind(channel, request, true, true),
             ChannelRequest::UnbindQueue(request) => self.bind(channel, request, true, false),
@@ -152,14 +165,14 @@ impl Connection {
     }
 
     fn bind(&mut self, channel: ChannelId, request: BindingRequest, queue: bool, bind: bool) {
-        let asker = self.asker();
+        let caller = self.caller();
         self.answer_later(
             channel,
-            async move { asker.bind(request, queue, bind).await },
+            async move { caller.bind(request, queue, bind).await },
         );
     }
 
-    /// The limit holds per set: a channel that consumes from two sets may hold it twice.
+    /// Sets a channel-wide prefetch limit. It applies per broker set, so a channel that consumes from two may hold twice as many messages.
     fn limit_channel(&mut self, channel: ChannelId, prefetch: u16) {
         let limit = Command::LimitChannel {
             session: self.id,
@@ -167,7 +180,7 @@ impl Connection {
             limit: u32::from(prefetch),
         };
         self.recall_all(Some(channel));
-        self.consumers.limited = true;
+        self.consumers.has_channel_limit = true;
         let sets: Vec<_> = self.node.cluster.sets().map(|(set, _)| set).collect();
         for set in sets {
             self.push(set, &limit);
@@ -176,7 +189,7 @@ impl Connection {
     }
 }
 
-impl Asker {
+impl Caller {
     pub(super) async fn declare_exchange(
         &self,
         request: session::ExchangeDeclaration,
@@ -220,8 +233,8 @@ impl Asker {
             node: pipe.node,
             incarnation: pipe.incarnation,
         });
-        self.change(command).await?;
-        self.keep_history(&name).await?;
+        self.change_topology(command).await?;
+        self.create_history_queue(&name).await?;
         Ok(ChannelAnswer::Done)
     }
 
@@ -235,7 +248,7 @@ impl Asker {
             .topology
             .read(|t| t.check_delete_exchange(&self.user, &self.vhost, &name))?;
         let vhost = self.vhost.to_string();
-        self.change(TopologyCommand::DeleteExchange {
+        self.change_topology(TopologyCommand::DeleteExchange {
             vhost,
             name,
             if_unused,
@@ -269,24 +282,27 @@ impl Asker {
         Ok(ChannelAnswer::Done)
     }
 
-    /// Changes the topology, and drops the contents of queues that went with the change.
-    pub(super) async fn change(
+    /// Applies a topology command, and deletes the messages of any queues that it removed.
+    pub(super) async fn change_topology(
         &self,
         command: TopologyCommand,
     ) -> Result<TopologyReply, ProtocolError> {
         let cluster = &self.node.cluster;
-        if command.since() > cluster.topology.read(|topology| topology.level()) {
-            let text = "this is done once every node runs a release that knows it";
-            return Err(soft(ReplyCode::PreconditionFailed, text.to_owned()));
+        if command.required_level() > cluster.topology.read(|topology| topology.level()) {
+            let text = "this operation is unavailable until every node has been upgraded to a release that supports it";
+            return Err(channel_error(
+                ReplyCode::PreconditionFailed,
+                text.to_owned(),
+            ));
         }
-        let reply = cluster.ask_topology(&command).await?;
+        let reply = cluster.submit_topology_command(&command).await?;
         if !matches!(reply, TopologyReply::Failed(_)) {
-            super::deadline::note_topology_change();
+            super::deadline::record_topology_change();
         }
         match reply {
             TopologyReply::Failed(error) => Err(error),
             TopologyReply::Removed(removed) => {
-                self.drop_histories(&removed).await?;
+                self.delete_history_queues(&removed).await?;
                 self.drop_all_contents(&removed.queues).await?;
                 Ok(TopologyReply::Removed(removed))
             }
@@ -294,11 +310,11 @@ impl Asker {
         }
     }
 
-    /// What queues held that are gone from the topology, wherever parts of them are. Many deletes are under way at a time, so
-    /// that they go in few entries: one after the other, each would wait for the disk.
-    async fn drop_all_contents(&self, gone: &[QueueRecord]) -> Result<(), Refusal> {
+    /// Deletes every partition of queues that were removed from the topology. The deletes run concurrently, so that they share a few log
+    /// entries instead of each waiting for the disk.
+    async fn drop_all_contents(&self, deleted: &[QueueRecord]) -> Result<(), SetUnavailable> {
         let mut parts = Vec::new();
-        for record in gone {
+        for record in deleted {
             let local = record.parts.is_empty().then(|| record.set());
             let sets = record.sets().chain(local);
             parts.extend(sets.map(|set| (set, record.id)));
@@ -306,7 +322,7 @@ impl Asker {
         let deletes = futures_util::stream::iter(parts);
         let mut deletes = deletes
             .map(|(set, queue)| self.drop_contents(set, queue))
-            .buffered(DELETES_AT_ONCE);
+            .buffered(CONCURRENT_DELETES_MAX);
         while let Some(done) = deletes.next().await {
             done?;
         }
@@ -317,14 +333,14 @@ impl Asker {
         &self,
         set: leveret_base::SetId,
         queue: QueueId,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), SetUnavailable> {
         if let Some(handle) = self.node.cluster.set(set) {
             let delete = Command::Delete {
                 queue,
                 if_unused: false,
                 if_empty: false,
             };
-            handle.ask(&delete).await?;
+            handle.request(&delete).await?;
         }
         Ok(())
     }

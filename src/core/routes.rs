@@ -1,6 +1,6 @@
-//! What this connection's publishes resolved to, kept until the topology changes.
+//! Caches the routes of a connection's publishes until the topology changes.
 //!
-//! A hit costs two comparisons of short byte strings; a miss takes the topology's read lock.
+//! A hit costs two comparisons of short byte strings. A miss takes the topology's read lock.
 
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
@@ -11,101 +11,108 @@ use leveret_amqp::{ProtocolError, RawProperties};
 use leveret_base::{HashMap, QueueId, SetId};
 use leveret_cluster::SharedTopology;
 use leveret_topology::route::{QueueTarget, RouteInput};
-use leveret_topology::{ExchangeKind, Permission, Resource, Topology, Traces};
+use leveret_topology::{ExchangeKind, Permission, Resource, Topology, TraceMode};
 
 use super::meters::{ExchangeMeter, Meters};
 
-/// Routes kept per connection; past it all are dropped.
+/// The maximum number of cached routes per connection. The cache is cleared when it is full.
 const ROUTES_MAX: usize = 4096;
 
-/// Where a publish goes: per set, its queues there.
+/// The destination of a publish: its queues, grouped by broker set.
 #[derive(Debug, Default)]
 pub(super) struct Route {
     pub sets: Vec<(SetId, Vec<QueueId>)>,
-    /// Queues that are spread over several sets, each with those.
-    pub spread: Vec<(QueueId, Vec<SetId>)>,
-    /// Whether a queue there takes a publish once.
-    pub once: bool,
-    /// Whether a queue there must know which group a message is of.
+    /// The partitioned queues, each with its broker sets.
+    pub partitioned: Vec<(QueueId, Vec<SetId>)>,
+    /// Whether any target queue deduplicates messages.
+    pub deduplicates: bool,
+    /// Whether any target queue needs the message's group.
     pub groups: bool,
-    /// Whether it goes to an exchange of type x-delayed-message.
+    /// Whether the message goes to an exchange of type `x-delayed-message`.
     pub delays: bool,
-    /// To how many queues.
+    /// The number of target queues.
     pub queues: u64,
-    /// What the exchange saw.
+    /// The exchange's counters.
     pub meter: Arc<ExchangeMeter>,
-    /// No queue takes it but such as keep the history of an exchange.
-    pub nowhere: bool,
-    /// Exchange and key alone decide it.
-    pub steady: bool,
-    /// A topology version in which one of its queues is being switched to another set. Publishers wait for the next version.
+    /// Whether the message reaches no queue other than exchange history queues.
+    pub unroutable: bool,
+    /// Whether the route depends only on the exchange and routing key.
+    pub is_cacheable: bool,
+    /// A topology version in which a target queue is being switched to another broker set. Publishers wait for the next version.
     pub switching: Option<u64>,
-    /// Whether it is traced.
-    pub traces: Traces,
-    /// Its queues as the trace names them, once that was needed.
-    pub told: OnceLock<Arc<[u8]>>,
+    /// Whether messages on this route are traced.
+    pub traces: TraceMode,
+    /// The queue names encoded for the message trace, computed on first use.
+    pub traced_queue_names: OnceLock<Arc<[u8]>>,
 }
 
 impl Route {
-    /// Its one set and the queues there, if every publish with the same exchange and key goes to them, and nobody looks into one that
-    /// asks for nothing.
-    pub fn plain(&self) -> Option<(SetId, &[QueueId])> {
-        let looks =
-            self.once || self.groups || self.traces == Traces::Always || self.switching.is_some();
+    /// Returns the route's only broker set and its queues, if every publish with this exchange and key goes to them and a publish without
+    /// special headers needs no inspection.
+    pub fn simple_target(&self) -> Option<(SetId, &[QueueId])> {
+        let needs_inspection = self.deduplicates
+            || self.groups
+            || self.traces == TraceMode::Always
+            || self.switching.is_some();
         match &self.sets[..] {
-            [(set, queues)] if self.steady && self.spread.is_empty() && !self.nowhere && !looks => {
+            [(set, queues)]
+                if self.is_cacheable
+                    && self.partitioned.is_empty()
+                    && !self.unroutable
+                    && !needs_inspection =>
+            {
                 Some((*set, queues))
             }
             _ => None,
         }
     }
 
-    /// The same queues, where they are by now; without those that are gone.
-    pub fn again(&self, topology: &SharedTopology) -> Self {
+    /// Returns a route to the same queues at their current placement, leaving out deleted queues.
+    pub fn with_current_placement(&self, topology: &SharedTopology) -> Self {
         let queues = self.sets.iter().flat_map(|(_, queues)| queues);
-        let queues = queues.chain(self.spread.iter().map(|(queue, _)| queue));
+        let queues = queues.chain(self.partitioned.iter().map(|(queue, _)| queue));
         let mut targets = Vec::new();
-        let mut spread = Vec::new();
+        let mut partitioned = Vec::new();
         let mut switching = None;
         topology.read(|topology| {
             switching = switching_version(topology, queues.clone().copied());
             for queue in queues {
                 match topology.spread(*queue) {
-                    Some(parts) => spread.push((*queue, parts.to_vec())),
-                    None => targets.extend(topology.place(*queue)),
+                    Some(parts) => partitioned.push((*queue, parts.to_vec())),
+                    None => targets.extend(topology.queue_target(*queue)),
                 }
             }
         });
         Self {
-            sets: by_set(&targets),
-            spread,
-            once: self.once,
+            sets: group_by_set(&targets),
+            partitioned,
+            deduplicates: self.deduplicates,
             groups: self.groups,
             delays: self.delays,
             queues: self.queues,
             meter: Arc::clone(&self.meter),
-            nowhere: self.nowhere,
-            steady: self.steady,
+            unroutable: self.unroutable,
+            is_cacheable: self.is_cacheable,
             switching,
             traces: self.traces,
-            told: OnceLock::new(),
+            traced_queue_names: OnceLock::new(),
         }
     }
 }
 
-/// See the module's head.
+/// One connection's cached routes and write permissions, valid for one topology version.
 #[derive(Debug, Default)]
-pub(super) struct Routes {
+pub(super) struct RouteCache {
     version: u64,
     last: Option<(Bytes, Bytes, Arc<Route>)>,
-    known: HashMap<(Bytes, Bytes), Arc<Route>>,
+    cached: HashMap<(Bytes, Bytes), Arc<Route>>,
     allowed: Vec<Bytes>,
     targets: Vec<QueueTarget>,
-    dice: u64,
+    random: u64,
 }
 
-/// A publish, as far as routing goes.
-pub(super) struct Routed<'a> {
+/// The parts of a publish that routing needs.
+pub(super) struct RouteRequest<'a> {
     pub vhost: &'a str,
     pub user: &'a str,
     pub exchange: &'a Bytes,
@@ -115,8 +122,8 @@ pub(super) struct Routed<'a> {
     pub meters: &'a Meters,
 }
 
-/// Targets grouped by the set they live in, sets in the order they are met.
-pub(super) fn by_set(targets: &[QueueTarget]) -> Vec<(SetId, Vec<QueueId>)> {
+/// Groups targets by broker set, in order of first appearance.
+pub(super) fn group_by_set(targets: &[QueueTarget]) -> Vec<(SetId, Vec<QueueId>)> {
     let mut sets: Vec<(SetId, Vec<QueueId>)> = Vec::new();
     for target in targets {
         match sets.iter_mut().find(|(set, _)| *set == target.set) {
@@ -127,7 +134,7 @@ pub(super) fn by_set(targets: &[QueueTarget]) -> Vec<(SetId, Vec<QueueId>)> {
     sets
 }
 
-/// Returns the topology's version if one of `queues` is being switched to another set.
+/// Returns the topology's version if one of `queues` is being switched to another broker set.
 pub(super) fn switching_version(
     topology: &Topology,
     mut queues: impl Iterator<Item = QueueId>,
@@ -137,24 +144,23 @@ pub(super) fn switching_version(
         .then(|| topology.version())
 }
 
-/// Publishes of one connection that go to the same part of a spread queue before the next part has its turn: enough
-/// for batches to stay whole.
-const TURN: u64 = 64;
+/// The number of consecutive publishes that a connection sends to one partition before it moves to the next. This keeps batches large.
+const PUBLISHES_PER_PARTITION: u64 = 64;
 
-/// `sets`, and for each spread queue the part whose turn it is.
-pub(super) fn with_parts<'a>(
+/// Returns `sets` plus, for each partitioned queue, the partition that `count` selects.
+pub(super) fn select_partitions<'a>(
     sets: &'a [(SetId, Vec<QueueId>)],
-    spread: &[(QueueId, Vec<SetId>)],
+    partitioned: &[(QueueId, Vec<SetId>)],
     count: u64,
 ) -> Cow<'a, [(SetId, Vec<QueueId>)]> {
     let mut all = Cow::Borrowed(sets);
-    for (queue, parts) in spread {
-        let turn = (count / TURN) as usize % parts.len().max(1);
-        let Some(set) = parts.get(turn).copied() else {
+    for (queue, parts) in partitioned {
+        let index = (count / PUBLISHES_PER_PARTITION) as usize % parts.len().max(1);
+        let Some(set) = parts.get(index).copied() else {
             continue;
         };
         let all = all.to_mut();
-        match all.iter_mut().find(|(known, _)| *known == set) {
+        match all.iter_mut().find(|(existing, _)| *existing == set) {
             Some((_, queues)) => queues.push(*queue),
             None => all.push((set, vec![*queue])),
         }
@@ -162,35 +168,35 @@ pub(super) fn with_parts<'a>(
     all
 }
 
-/// Takes the queues that are spread over several sets out of `targets`, each with those sets.
-pub(super) fn take_spread(
+/// Removes the partitioned queues from `targets`, and returns each with its broker sets.
+pub(super) fn extract_partitioned(
     topology: &Topology,
     targets: &mut Vec<QueueTarget>,
 ) -> Vec<(QueueId, Vec<SetId>)> {
-    let mut spread = Vec::new();
+    let mut partitioned = Vec::new();
     targets.retain(|target| {
         let parts = topology.spread(target.queue);
-        spread.extend(parts.map(|parts| (target.queue, parts.to_vec())));
+        partitioned.extend(parts.map(|parts| (target.queue, parts.to_vec())));
         parts.is_none()
     });
-    spread
+    partitioned
 }
 
-impl Routes {
-    /// Checks the right to publish, and routes.
+impl RouteCache {
+    /// Checks the permission to publish, and returns the route.
     ///
     /// # Errors
-    /// 403 without the right or to an internal exchange, 404 to none.
+    /// 403 without permission or for an internal exchange, and 404 if the exchange does not exist.
     pub fn find(
         &mut self,
         topology: &SharedTopology,
-        publish: &Routed<'_>,
+        publish: &RouteRequest<'_>,
     ) -> Result<Arc<Route>, ProtocolError> {
         let version = topology.version();
         if version != self.version {
             self.version = version;
             self.last = None;
-            self.known.clear();
+            self.cached.clear();
             self.allowed.clear();
         }
         let cacheable = publish.more_keys.is_empty();
@@ -202,20 +208,20 @@ impl Routes {
                 return Ok(Arc::clone(route));
             }
             let key = (publish.exchange.clone(), publish.routing_key.clone());
-            if let Some((key, route)) = self.known.get_key_value(&key) {
+            if let Some((key, route)) = self.cached.get_key_value(&key) {
                 let route = Arc::clone(route);
-                // The names that were kept: those of the publish would hold the socket's read buffer.
+                // Use the cached names, because those of the publish would keep the socket's read buffer alive.
                 self.last = Some((key.0.clone(), key.1.clone(), Arc::clone(&route)));
                 return Ok(route);
             }
         }
-        self.miss(topology, publish, cacheable)
+        self.resolve(topology, publish, cacheable)
     }
 
-    fn miss(
+    fn resolve(
         &mut self,
         topology: &SharedTopology,
-        publish: &Routed<'_>,
+        publish: &RouteRequest<'_>,
         cacheable: bool,
     ) -> Result<Arc<Route>, ProtocolError> {
         let name = String::from_utf8_lossy(publish.exchange);
@@ -223,11 +229,11 @@ impl Routes {
         keys.extend(publish.more_keys.iter().map(|key| &key[..]));
         let allowed = self.allowed.contains(publish.exchange);
         self.targets.clear();
-        self.dice = rand::random();
-        let mut spread = Vec::new();
+        self.random = rand::random();
+        let mut partitioned = Vec::new();
         let mut found = 0;
-        let (mut once, mut groups, mut delays) = (false, false, false);
-        let mut traces = Traces::Never;
+        let (mut deduplicates, mut groups, mut delays) = (false, false, false);
+        let mut traces = TraceMode::Never;
         let mut switching = None;
         let result = topology.read(|topology| {
             if !allowed {
@@ -251,44 +257,44 @@ impl Routes {
                 exchange: publish.exchange,
                 keys: &keys,
                 properties: publish.properties,
-                dice: self.dice,
+                random: self.random,
             };
             let routed = topology.route(&input, &mut self.targets);
             found = self.targets.len();
-            once = topology.takes_once(&self.targets);
+            deduplicates = topology.any_deduplicates(&self.targets);
             groups = topology.needs_group(&self.targets);
             let exchange = topology.exchange(publish.vhost, &name);
             delays = exchange.is_some_and(|exchange| exchange.kind == ExchangeKind::Delayed);
-            traces = topology.traces(publish.vhost, &name, &self.targets);
+            traces = topology.trace_mode(publish.vhost, &name, &self.targets);
             switching = switching_version(topology, self.targets.iter().map(|to| to.queue));
-            spread = take_spread(topology, &mut self.targets);
+            partitioned = extract_partitioned(topology, &mut self.targets);
             routed
         })?;
         let route = Arc::new(Route {
-            sets: by_set(&self.targets),
+            sets: group_by_set(&self.targets),
             queues: found.saturating_sub(result.histories) as u64,
-            spread,
-            once,
+            partitioned,
+            deduplicates,
             groups,
             delays,
             meter: publish.meters.exchange(publish.vhost, publish.exchange),
-            nowhere: found <= result.histories,
-            steady: cacheable && result.cacheable,
+            unroutable: found <= result.histories,
+            is_cacheable: cacheable && result.cacheable,
             switching,
             traces,
-            told: OnceLock::new(),
+            traced_queue_names: OnceLock::new(),
         });
         // Names must not keep a socket's read buffer alive.
         let exchange = Bytes::copy_from_slice(publish.exchange);
         if !allowed && self.allowed.len() < 64 {
             self.allowed.push(exchange.clone());
         }
-        if route.steady {
-            if self.known.len() >= ROUTES_MAX {
-                self.known.clear();
+        if route.is_cacheable {
+            if self.cached.len() >= ROUTES_MAX {
+                self.cached.clear();
             }
             let key = Bytes::copy_from_slice(publish.routing_key);
-            self.known
+            self.cached
                 .insert((exchange.clone(), key.clone()), Arc::clone(&route));
             self.last = Some((exchange, key, Arc::clone(&route)));
         }

@@ -1,4 +1,4 @@
-//! A client settles what it was delivered.
+//! Handles a client's acknowledgements, rejections and requeues.
 
 use leveret_base::SetId;
 use leveret_queue::set::{Command, Delivery, Outcome};
@@ -8,7 +8,7 @@ use super::connection::Connection;
 use super::consumer::HolderKind;
 
 impl Connection {
-    /// Settles what the client settled.
+    /// Sends the client's settlements to the broker sets.
     pub(super) fn settle(&mut self, settlements: Vec<Settlement>) {
         for settlement in settlements {
             let Settlement {
@@ -17,9 +17,9 @@ impl Connection {
                 last,
                 outcome,
             } = settlement;
-            let returns = !matches!(outcome, SettleOutcome::Ack | SettleOutcome::Reject);
-            if returns {
-                // What comes back is the next message, before all that waits here.
+            let requeues = !matches!(outcome, SettleOutcome::Ack | SettleOutcome::Reject);
+            if requeues {
+                // A requeued message must be delivered next, before any that were leased ahead.
                 self.recall(consumer);
             }
             let Some(entry) = self.consumers.all.get_mut(&consumer) else {
@@ -34,9 +34,9 @@ impl Connection {
             if matches!(outcome, SettleOutcome::Reject) {
                 self.consumers
                     .rejected
-                    .note(entry.channel, set, entry.queue);
+                    .record(entry.channel, set, entry.queue);
             }
-            let waits = self.consumers.limited || returns || entry.waits(count);
+            let urgent = self.consumers.has_channel_limit || requeues || entry.needs_flush(count);
             let (channel, kind) = (entry.channel, entry.queue_type());
             self.tally.touch(channel);
             let done = entry.kind == HolderKind::Cancelled && entry.unsettled == 0;
@@ -49,27 +49,27 @@ impl Connection {
                 SettleOutcome::RequeueFailed => Outcome::Requeue { failed: true },
                 SettleOutcome::Reject => Outcome::Reject,
             };
-            self.note_settled(consumer, (first, last), &outcome);
+            self.record_settled(consumer, (first, last), &outcome);
             let settle = Command::Settle {
                 consumer,
                 first,
                 last,
                 outcome,
             };
-            match waits {
+            match urgent {
                 true => self.push(set, &settle),
-                false => self.push_later(set, &settle),
+                false => self.push_deferred(set, &settle),
             };
             if done {
                 self.forget_consumer(consumer);
-            } else if !returns {
-                self.goes_on(consumer, count);
+            } else if !requeues {
+                self.update_lease_ahead(consumer, count);
             }
         }
     }
 
-    /// Gives back what was leased to a consumer that is no longer there to take it.
-    pub(super) fn hand_back(&mut self, set: SetId, delivery: &Delivery) {
+    /// Requeues messages that were leased to a consumer that no longer exists.
+    pub(super) fn requeue_delivery(&mut self, set: SetId, delivery: &Delivery) {
         let last = delivery.first_no + u64::from(delivery.count) - 1;
         let outcome = Outcome::Requeue { failed: false };
         let (consumer, first) = (delivery.consumer, delivery.first_no);

@@ -1,4 +1,4 @@
-//! The bytes between a connection's socket and its session, and the buffers they are in.
+//! Moves bytes between a connection's socket and its session, and manages the buffers.
 
 use std::io;
 
@@ -9,13 +9,13 @@ use leveret_base::{Clock, Millis, SystemClock};
 use super::connection::Connection;
 use leveret_net::wire::Wire;
 
-/// One read asks for at least and at most this much; it grows while reads fill it.
+/// The bounds of the read size. It grows while reads fill the buffer.
 pub(super) const READ_BYTES_MIN: usize = 8 * 1024;
 const READ_BYTES_MAX: usize = 256 * 1024;
-/// A publisher trickles if a read brings less than this, although it has sent so many since the last were applied.
-const TRICKLE_BYTES: usize = 8 * 1024;
-const TRICKLE_PUBLISHES: u64 = 16;
-/// Buffers above this are given back by a connection that has nothing to do.
+/// A publisher counts as sending small writes if a read returns fewer bytes than this while it has more than this many unapplied publishes.
+const SMALL_READ_BYTES: usize = 8 * 1024;
+const SMALL_READ_PUBLISHES: u64 = 16;
+/// An idle connection frees buffers larger than this.
 const IDLE_BUFFER_MAX: usize = 16 * 1024;
 
 impl Connection {
@@ -30,14 +30,14 @@ impl Connection {
                 }
                 let now = SystemClock.now();
                 self.unread = 0;
-                self.read_in_turn += read;
+                self.read_since_yield += read;
                 self.tally.bytes_in += read as u64;
                 self.tally.reads += 1;
                 self.session.note_received(now);
                 let sent = self.publisher.sent;
-                self.take_input(now);
-                self.publisher.trickles =
-                    read < TRICKLE_BYTES && self.publisher.sent > sent.max(TRICKLE_PUBLISHES);
+                self.process_input(now);
+                self.publisher.sends_small_writes =
+                    read < SMALL_READ_BYTES && self.publisher.sent > sent.max(SMALL_READ_PUBLISHES);
                 Ok(true)
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(true),
@@ -45,15 +45,17 @@ impl Connection {
         }
     }
 
-    /// Feeds the session until it has used or refused what is there.
-    pub(super) fn take_input(&mut self, now: Millis) {
-        self.story.now = now;
+    /// Feeds input to the session until it has consumed it all or accepts no more.
+    pub(super) fn process_input(&mut self, now: Millis) {
+        self.trace_events.now = now;
         loop {
             let before = self.input.len();
             self.session.handle_input(&mut self.input, now);
-            let asked = self.handle_requests();
+            let had_requests = self.handle_requests();
             self.input_refused = !self.session.wants_input() || self.publisher.paused.is_some();
-            if self.input.is_empty() || self.input_refused || (!asked && self.input.len() == before)
+            if self.input.is_empty()
+                || self.input_refused
+                || (!had_requests && self.input.len() == before)
             {
                 return;
             }
@@ -66,18 +68,18 @@ impl Connection {
             && self.publisher.paused.is_none()
     }
 
-    /// Whether what waited for room in the output can go on.
-    pub(super) fn can_go_on(&mut self) -> bool {
+    /// Returns whether work that was waiting for output space can continue.
+    pub(super) fn can_resume(&mut self) -> bool {
         self.output_low()
             && ((!self.work.is_empty() && self.loading.is_none())
                 || (self.input_refused && self.wants_input()))
     }
 
-    /// A connection with little traffic keeps no buffers at all between its frames: thousands of them cost little.
-    pub(super) fn rest_small(&mut self) {
+    /// Frees the buffers of a low-traffic connection between frames, so that thousands of them use little memory.
+    pub(super) fn release_small_buffers(&mut self) {
         if self.read_bytes == READ_BYTES_MIN && self.input.is_empty() {
             self.input = BytesMut::new();
-            self.session.rest();
+            self.session.shrink_buffers();
             while self.tasks.try_join_next().is_some() {}
             if self.work.is_empty() {
                 self.work.shrink_to_fit();
@@ -89,8 +91,8 @@ impl Connection {
         }
     }
 
-    /// An idle connection keeps no large buffers.
-    pub(super) fn give_buffers_back(&mut self) {
+    /// Frees the large buffers of an idle connection.
+    pub(super) fn release_large_buffers(&mut self) {
         if self.input.is_empty() && self.input.capacity() > IDLE_BUFFER_MAX {
             self.input = BytesMut::new();
             self.read_bytes = READ_BYTES_MIN;
@@ -101,7 +103,7 @@ impl Connection {
         }
     }
 
-    /// Writes what the socket takes; whether it took anything.
+    /// Writes as much output as the socket accepts. Returns whether it wrote anything.
     pub(super) fn write(&mut self, wire: &mut Wire) -> io::Result<bool> {
         let mut wrote = false;
         wire.flush()?;

@@ -1,5 +1,7 @@
-//! Counters and gauges of a node under RabbitMQ's names. A connection counts in its own `Tally` and adds it up once per
-//! turn of its loop. Every series is there from the start, at 0, so that rates work from the first scrape.
+//! A node's counters and gauges, under RabbitMQ's metric names.
+//!
+//! A connection counts in its own `Tally` and adds the totals once per iteration of its loop. Every series exists from startup with the
+//! value 0, so that rates work from the first scrape.
 
 use std::time::Duration;
 
@@ -11,7 +13,7 @@ use prometheus::{
 use super::descriptors::ListenerKind;
 use leveret_topology::QueueKind;
 
-/// See the module's head.
+/// The node's Prometheus metrics.
 #[derive(Debug)]
 #[expect(missing_docs, reason = "RabbitMQ's own names")]
 pub struct Stats {
@@ -36,14 +38,14 @@ pub struct Stats {
     pub confirmed: IntCounter,
     pub unroutable_dropped: IntCounter,
     pub unroutable_returned: IntCounter,
-    pub delivered: Typed,
-    pub delivered_manual: Typed,
-    pub delivered_auto: Typed,
-    pub get_manual: Typed,
-    pub get_auto: Typed,
-    pub get_empty: Typed,
-    pub redelivered: Typed,
-    pub acknowledged: Typed,
+    pub delivered: QueueTypeCounter,
+    pub delivered_manual: QueueTypeCounter,
+    pub delivered_auto: QueueTypeCounter,
+    pub get_manual: QueueTypeCounter,
+    pub get_auto: QueueTypeCounter,
+    pub get_empty: QueueTypeCounter,
+    pub redelivered: QueueTypeCounter,
+    pub acknowledged: QueueTypeCounter,
     pub bytes_in: IntCounter,
     pub bytes_out: IntCounter,
     pub packets_in: IntCounter,
@@ -54,13 +56,14 @@ pub struct Stats {
     pub http_auth_attempts_succeeded: IntCounter,
     pub http_auth_attempts_failed: IntCounter,
     pub message_size: Histogram,
-    /// Requests to queues over HTTP, by API, action and whether they were good.
+    /// Durations of SQS, SNS and CMQ requests, by API, action and outcome.
     pub queue_requests: HistogramVec,
-    /// Push deliveries to topic subscriptions, by outcome, by protocol and outcome.
+    /// Push deliveries to topic subscriptions, by protocol and outcome.
     pub pushes: IntCounterVec,
-    /// Died by a length limit, by time, rejected, by the delivery limit; counted by who leads the queue's set.
+    /// Dead-lettered messages by reason: length limit, expiry, rejection and delivery limit. The leader of the queue's broker set counts
+    /// them.
     pub dead_lettered: [IntCounter; 4],
-    /// Messages whose bytes could not be had, or were wrong.
+    /// Messages that could not be read or were corrupt.
     pub unreadable: IntCounter,
     /// Connections closed at once to keep the reserve of file descriptors, indexed by [`ListenerKind`].
     pub connections_refused: [IntCounter; 4],
@@ -68,7 +71,7 @@ pub struct Stats {
     pub requests_timed_out: IntCounter,
 }
 
-/// Types of queues, as metrics tell them apart.
+/// The queue types that metrics distinguish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueueType {
     /// `rabbit_classic_queue`.
@@ -82,7 +85,7 @@ pub enum QueueType {
 impl QueueType {
     pub(super) const ALL: [Self; 3] = [Self::Classic, Self::Quorum, Self::Stream];
 
-    /// Of a queue's record.
+    /// Returns the type for a queue record's kind.
     #[must_use]
     pub fn of(kind: QueueKind) -> Self {
         match kind {
@@ -101,26 +104,26 @@ impl QueueType {
     }
 }
 
-/// A counter by type of queue.
+/// A counter for each queue type.
 #[derive(Debug)]
-pub struct Typed([IntCounter; 3]);
+pub struct QueueTypeCounter([IntCounter; 3]);
 
-impl Typed {
-    /// Counts some of a type.
+impl QueueTypeCounter {
+    /// Increases the counter of one queue type.
     pub fn add(&self, kind: QueueType, by: u64) {
         if by > 0 {
             self.0[kind as usize].inc_by(by);
         }
     }
 
-    /// Of all types.
+    /// Returns the sum over all queue types.
     #[must_use]
     pub fn get(&self) -> u64 {
         self.0.iter().map(IntCounter::get).sum()
     }
 }
 
-/// RabbitMQ's bounds of rabbitmq_message_size_bytes.
+/// RabbitMQ's bucket bounds for `rabbitmq_message_size_bytes`.
 const SIZE_BOUNDS: [f64; 8] = [
     100.0,
     1_000.0,
@@ -132,15 +135,15 @@ const SIZE_BOUNDS: [f64; 8] = [
     100_000_000.0,
 ];
 
-/// Of the time that a request over HTTP takes: a confirm is some milliseconds, a poll up to 30 s.
+/// Bucket bounds for HTTP request durations. A confirm takes a few milliseconds, and a long poll up to 30 s.
 const SECONDS_BOUNDS: [f64; 8] = [0.001, 0.003, 0.01, 0.03, 0.1, 1.0, 10.0, 30.0];
 
-/// Registers metrics as they are made; names are ours, so a clash is a fault of ours.
-struct Maker(Registry);
+/// Creates and registers metrics. The names are fixed, so a clash is a bug.
+struct MetricRegistrar(Registry);
 
-impl Maker {
-    fn add<C: Collector + Clone + 'static>(&self, made: prometheus::Result<C>) -> C {
-        let collector = match made {
+impl MetricRegistrar {
+    fn add<C: Collector + Clone + 'static>(&self, created: prometheus::Result<C>) -> C {
+        let collector = match created {
             Ok(collector) => collector,
             Err(error) => unreachable!("a metric of ours is malformed: {error}"),
         };
@@ -158,19 +161,20 @@ impl Maker {
         self.add(IntGauge::new(name, help))
     }
 
-    fn protocol(&self, name: &str, help: &str) -> IntCounter {
+    fn amqp_counter(&self, name: &str, help: &str) -> IntCounter {
         let family = IntCounterVec::new(Opts::new(name, help), &["protocol"]);
         self.add(family).with_label_values(&["amqp091"])
     }
 
-    /// By protocol: AMQP, HTTP.
-    fn protocols(&self, name: &str, help: &str) -> [IntCounter; 2] {
+    /// Returns the counters for AMQP and HTTP, in that order.
+    fn protocol_counters(&self, name: &str, help: &str) -> [IntCounter; 2] {
         let family = self.add(IntCounterVec::new(Opts::new(name, help), &["protocol"]));
-        ["amqp091", "http"].map(|protocol| family.with_label_values(&[protocol]))
+        ["amqp091", "http"].map(|amqp_counter| family.with_label_values(&[amqp_counter]))
     }
 
-    /// Dead letters. Machines do not tell types of queues and strategies apart: all count as one.
-    fn letters(&self, reason: &str) -> IntCounter {
+    /// Returns the dead-letter counter for a reason. State machines do not distinguish queue types or strategies, so everything is counted
+    /// in one series.
+    fn dead_letter_counter(&self, reason: &str) -> IntCounter {
         let name = format!("rabbitmq_global_messages_dead_lettered_{reason}_total");
         let opts = Opts::new(name, "Messages dead-lettered or dropped");
         let family = self.add(IntCounterVec::new(
@@ -185,16 +189,18 @@ impl Maker {
         family.with_label_values(&["rabbit_quorum_queue", "at_most_once"])
     }
 
-    fn queue_type(&self, name: &str, help: &str) -> Typed {
+    fn queue_type_counter(&self, name: &str, help: &str) -> QueueTypeCounter {
         let family = IntCounterVec::new(Opts::new(name, help), &["protocol", "queue_type"]);
         let family = self.add(family);
-        Typed(QueueType::ALL.map(|kind| family.with_label_values(&["amqp091", kind.label()])))
+        QueueTypeCounter(
+            QueueType::ALL.map(|kind| family.with_label_values(&["amqp091", kind.label()])),
+        )
     }
 }
 
 impl Default for Stats {
     fn default() -> Self {
-        let make = Maker(Registry::new());
+        let registrar = MetricRegistrar(Registry::new());
         let size = HistogramOpts::new("rabbitmq_message_size_bytes", "Size of messages received")
             .buckets(SIZE_BOUNDS.to_vec())
             .const_label("protocol", "amqp091");
@@ -204,118 +210,118 @@ impl Default for Stats {
         );
         let requests = requests.buckets(SECONDS_BOUNDS.to_vec());
         let [auth_attempts, http_auth_attempts] =
-            make.protocols("rabbitmq_auth_attempts_total", "Login attempts");
-        let [auth_attempts_succeeded, http_auth_attempts_succeeded] = make.protocols(
+            registrar.protocol_counters("rabbitmq_auth_attempts_total", "Login attempts");
+        let [auth_attempts_succeeded, http_auth_attempts_succeeded] = registrar.protocol_counters(
             "rabbitmq_auth_attempts_succeeded_total",
             "Logins that succeeded",
         );
-        let [auth_attempts_failed, http_auth_attempts_failed] =
-            make.protocols("rabbitmq_auth_attempts_failed_total", "Logins that failed");
+        let [auth_attempts_failed, http_auth_attempts_failed] = registrar
+            .protocol_counters("rabbitmq_auth_attempts_failed_total", "Logins that failed");
         let refused = Opts::new(
             "leveret_connections_refused_total",
             "Client connections refused because the node was short of file descriptors",
         );
-        let refused = make.add(IntCounterVec::new(refused, &["listener"]));
+        let refused = registrar.add(IntCounterVec::new(refused, &["listener"]));
         Self {
-            connections: make.gauge("rabbitmq_connections", "Connections currently open"),
-            channels: make.gauge("rabbitmq_channels", "Channels currently open"),
-            consumers: make.gauge("rabbitmq_consumers", "Consumers currently connected"),
-            connections_opened: make
+            connections: registrar.gauge("rabbitmq_connections", "Connections currently open"),
+            channels: registrar.gauge("rabbitmq_channels", "Channels currently open"),
+            consumers: registrar.gauge("rabbitmq_consumers", "Consumers currently connected"),
+            connections_opened: registrar
                 .counter("rabbitmq_connections_opened_total", "Connections opened"),
-            connections_closed: make
+            connections_closed: registrar
                 .counter("rabbitmq_connections_closed_total", "Connections closed"),
-            channels_opened: make.counter("rabbitmq_channels_opened_total", "Channels opened"),
-            channels_closed: make.counter("rabbitmq_channels_closed_total", "Channels closed"),
-            queues_declared: make.counter("rabbitmq_queues_declared_total", "Queues declared"),
-            queues_created: make.counter("rabbitmq_queues_created_total", "Queues created"),
-            queues_deleted: make.counter("rabbitmq_queues_deleted_total", "Queues deleted"),
+            channels_opened: registrar.counter("rabbitmq_channels_opened_total", "Channels opened"),
+            channels_closed: registrar.counter("rabbitmq_channels_closed_total", "Channels closed"),
+            queues_declared: registrar.counter("rabbitmq_queues_declared_total", "Queues declared"),
+            queues_created: registrar.counter("rabbitmq_queues_created_total", "Queues created"),
+            queues_deleted: registrar.counter("rabbitmq_queues_deleted_total", "Queues deleted"),
             auth_attempts,
             auth_attempts_succeeded,
             auth_attempts_failed,
             http_auth_attempts,
             http_auth_attempts_succeeded,
             http_auth_attempts_failed,
-            received: make.protocol(
+            received: registrar.amqp_counter(
                 "rabbitmq_global_messages_received_total",
                 "Messages received from publishers",
             ),
-            received_confirm: make.protocol(
+            received_confirm: registrar.amqp_counter(
                 "rabbitmq_global_messages_received_confirm_total",
                 "Messages received from publishers in confirm mode",
             ),
-            routed: make.protocol(
+            routed: registrar.amqp_counter(
                 "rabbitmq_global_messages_routed_total",
                 "Messages routed to queues",
             ),
-            enqueued: make.counter(
+            enqueued: registrar.counter(
                 "rabbitmq_queue_messages_published_total",
                 "Messages published into queues",
             ),
-            confirmed: make.protocol(
+            confirmed: registrar.amqp_counter(
                 "rabbitmq_global_messages_confirmed_total",
                 "Messages confirmed",
             ),
-            unroutable_dropped: make.protocol(
+            unroutable_dropped: registrar.amqp_counter(
                 "rabbitmq_global_messages_unroutable_dropped_total",
                 "Unroutable messages that were dropped",
             ),
-            unroutable_returned: make.protocol(
+            unroutable_returned: registrar.amqp_counter(
                 "rabbitmq_global_messages_unroutable_returned_total",
                 "Unroutable messages that were returned to the publisher",
             ),
-            delivered: make.queue_type(
+            delivered: registrar.queue_type_counter(
                 "rabbitmq_global_messages_delivered_total",
                 "Messages sent to consumers",
             ),
-            delivered_manual: make.queue_type(
+            delivered_manual: registrar.queue_type_counter(
                 "rabbitmq_global_messages_delivered_consume_manual_ack_total",
                 "Messages delivered to consumers in manual acknowledgement mode",
             ),
-            delivered_auto: make.queue_type(
+            delivered_auto: registrar.queue_type_counter(
                 "rabbitmq_global_messages_delivered_consume_auto_ack_total",
                 "Messages delivered to consumers in automatic acknowledgement mode",
             ),
-            get_manual: make.queue_type(
+            get_manual: registrar.queue_type_counter(
                 "rabbitmq_global_messages_delivered_get_manual_ack_total",
                 "Messages fetched with basic.get in manual acknowledgement mode",
             ),
-            get_auto: make.queue_type(
+            get_auto: registrar.queue_type_counter(
                 "rabbitmq_global_messages_delivered_get_auto_ack_total",
                 "Messages fetched with basic.get in automatic acknowledgement mode",
             ),
-            get_empty: make.queue_type(
+            get_empty: registrar.queue_type_counter(
                 "rabbitmq_global_messages_get_empty_total",
                 "basic.get on an empty queue",
             ),
-            redelivered: make.queue_type(
+            redelivered: registrar.queue_type_counter(
                 "rabbitmq_global_messages_redelivered_total",
                 "Messages redelivered",
             ),
-            acknowledged: make.queue_type(
+            acknowledged: registrar.queue_type_counter(
                 "rabbitmq_global_messages_acknowledged_total",
                 "Messages acknowledged",
             ),
-            bytes_in: make.counter("rabbitmq_connection_incoming_bytes_total", "Bytes received"),
-            bytes_out: make.counter("rabbitmq_connection_outgoing_bytes_total", "Bytes sent"),
-            packets_in: make.counter(
+            bytes_in: registrar.counter("rabbitmq_connection_incoming_bytes_total", "Bytes received"),
+            bytes_out: registrar.counter("rabbitmq_connection_outgoing_bytes_total", "Bytes sent"),
+            packets_in: registrar.counter(
                 "rabbitmq_connection_incoming_packets_total",
                 "Reads from clients",
             ),
-            packets_out: make.counter(
+            packets_out: registrar.counter(
                 "rabbitmq_connection_outgoing_packets_total",
                 "Writes to clients",
             ),
-            unacked: make.gauge(
+            unacked: registrar.gauge(
                 "rabbitmq_channel_messages_unacked",
                 "Delivered but not yet acknowledged messages",
             ),
-            unconfirmed: make.gauge(
+            unconfirmed: registrar.gauge(
                 "rabbitmq_channel_messages_unconfirmed",
                 "Published but not yet confirmed messages",
             ),
-            message_size: make.add(Histogram::with_opts(size)),
-            queue_requests: make.add(HistogramVec::new(requests, &["api", "action", "outcome"])),
-            pushes: make.add(IntCounterVec::new(
+            message_size: registrar.add(Histogram::with_opts(size)),
+            queue_requests: registrar.add(HistogramVec::new(requests, &["api", "action", "outcome"])),
+            pushes: registrar.add(IntCounterVec::new(
                 Opts::new(
                     "leveret_pushes_total",
                     "Push deliveries to topic subscriptions, by outcome",
@@ -323,62 +329,63 @@ impl Default for Stats {
                 &["protocol", "outcome"],
             )),
             dead_lettered: ["maxlen", "expired", "rejected", "delivery_limit"]
-                .map(|reason| make.letters(reason)),
-            unreadable: make.counter(
+                .map(|reason| registrar.dead_letter_counter(reason)),
+            unreadable: registrar.counter(
                 "leveret_messages_unreadable_total",
                 "Messages that could not be read back",
             ),
             connections_refused: ListenerKind::ALL.map(|kind| refused.with_label_values(&[kind.label()])),
-            requests_timed_out: make.counter(
+            requests_timed_out: registrar.counter(
                 "leveret_requests_timed_out_total",
                 "HTTP and CLI requests that failed because they made no progress within the time limit",
             ),
-            registry: make.0,
+            registry: registrar.0,
         }
     }
 }
 
 impl Stats {
-    /// How many messages came in by size: up to so many bytes (`None`: any), and more than the class before.
+    /// Returns the number of received messages in each size bucket, with the bucket's upper bound in bytes (`None`: unbounded). Counts are
+    /// not cumulative.
     #[must_use]
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
     pub fn message_sizes(&self) -> Vec<(Option<u64>, u64)> {
         let families = self.message_size.collect();
         let metrics = families.iter().flat_map(|family| family.get_metric());
-        let mut classes = Vec::new();
+        let mut buckets = Vec::new();
         for histogram in metrics.map(|metric| metric.get_histogram()) {
             let mut below = 0;
             for bucket in histogram.get_bucket() {
                 let bound = bucket.upper_bound();
                 let count = bucket.cumulative_count();
-                classes.push((bound.is_finite().then_some(bound as u64), count - below));
+                buckets.push((bound.is_finite().then_some(bound as u64), count - below));
                 below = count;
             }
-            if classes.last().is_none_or(|(bound, _)| bound.is_some()) {
-                classes.push((None, histogram.get_sample_count().saturating_sub(below)));
+            if buckets.last().is_none_or(|(bound, _)| bound.is_some()) {
+                buckets.push((None, histogram.get_sample_count().saturating_sub(below)));
             }
         }
-        classes
+        buckets
     }
 
-    /// Counts a request to queues over HTTP: its API, its action if there is such a one, whether it was good.
-    pub fn queue_request(
+    /// Records an SQS, SNS or CMQ request. `action` is `None` if the action is unknown.
+    pub fn record_queue_request(
         &self,
         api: &str,
         action: Option<&'static str>,
-        good: bool,
-        took: Duration,
+        succeeded: bool,
+        duration: Duration,
     ) {
         let labels = [
             api,
             action.unwrap_or("unknown"),
-            if good { "good" } else { "failed" },
+            if succeeded { "good" } else { "failed" },
         ];
         let requests = self.queue_requests.with_label_values(&labels);
-        requests.observe(took.as_secs_f64());
+        requests.observe(duration.as_secs_f64());
     }
 
-    pub(super) fn got(&self, kind: QueueType, no_ack: bool, redelivered: bool) {
+    pub(super) fn record_get(&self, kind: QueueType, no_ack: bool, redelivered: bool) {
         self.delivered.add(kind, 1);
         if no_ack {
             self.get_auto.add(kind, 1);

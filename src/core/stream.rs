@@ -1,8 +1,7 @@
-//! Streams as a connection sees them: what they refuse, where a consumer begins, which messages it wants, and the offset
-//! each one carries.
+//! A connection's handling of streams: unsupported operations, consumer checks, filters and the offset header.
 //!
-//! A filter is looked at here, message by message, where RabbitMQ looks at blocks: a message that is not wanted is settled
-//! unsent, which gives its credit back. Not here: places and retention, which the set's machine keeps.
+//! Filters are applied per message, whereas RabbitMQ applies them per chunk. A message that does not match is settled without being sent,
+//! which returns its credit. The broker set's state machine handles offsets and retention.
 
 use leveret_amqp::{AMQPValue, ProtocolError, RawProperties, ReplyCode};
 use leveret_queue::batch::Message;
@@ -11,24 +10,24 @@ use leveret_session::ConsumeRequest;
 use leveret_topology::{QueueKind, QueueRecord, StreamFilter};
 
 use super::connection::Connection;
-use super::queues::soft;
+use super::queues::channel_error;
 
-/// Refuses what a stream cannot do.
-pub(super) fn no_stream(record: &QueueRecord, method: &str) -> Result<(), ProtocolError> {
+/// Fails if the queue is a stream, which does not support `method`.
+pub(super) fn check_not_stream(record: &QueueRecord, method: &str) -> Result<(), ProtocolError> {
     if record.kind != QueueKind::Stream {
         return Ok(());
     }
     let text = format!("{method} not supported by stream queues {}", record.title());
-    Err(soft(ReplyCode::NotImplemented, text))
+    Err(channel_error(ReplyCode::NotImplemented, text))
 }
 
-/// What basic.consume needs on this type of queue, in RabbitMQ's order.
+/// Checks the requirements of `basic.consume` for this queue type, in RabbitMQ's order.
 pub(super) fn check_consume(
     record: &QueueRecord,
     request: &ConsumeRequest,
 ) -> Result<(), ProtocolError> {
     let title = record.title();
-    let refuse = |code, text| Err(soft(code, text));
+    let refuse = |code, text| Err(channel_error(code, text));
     if record.kind == QueueKind::Stream {
         if request.prefetch == 0 {
             let text = format!("consumer prefetch count is not set for stream {title}");
@@ -46,7 +45,7 @@ pub(super) fn check_consume(
     Ok(())
 }
 
-/// The properties with the message's offset.
+/// Returns the properties with the `x-stream-offset` header added.
 pub(super) fn with_offset(message: &Message, offset: u64) -> bytes::Bytes {
     let offset = AMQPValue::LongLongInt(i64::try_from(offset).unwrap_or(i64::MAX));
     RawProperties(message.properties.clone())
@@ -54,8 +53,8 @@ pub(super) fn with_offset(message: &Message, offset: u64) -> bytes::Bytes {
         .0
 }
 
-/// Whether a consumer with this filter wants the message.
-pub(super) fn wanted(filter: &StreamFilter, message: &Message) -> bool {
+/// Returns whether the message passes a consumer's stream filter.
+pub(super) fn matches_stream_filter(filter: &StreamFilter, message: &Message) -> bool {
     let value = RawProperties(message.properties.clone()).header(b"x-stream-filter-value");
     let value = value.as_ref().and_then(|value| match value {
         AMQPValue::LongString(value) => Some(value.as_bytes()),
@@ -65,9 +64,9 @@ pub(super) fn wanted(filter: &StreamFilter, message: &Message) -> bool {
 }
 
 impl Connection {
-    /// Settles messages the consumer's filter keeps from it, or that cannot be read: a stream's credit would be lost with
-    /// them, since its leases have no deadline.
-    pub(super) fn skip(&mut self, delivery: &Delivery, count: u32) {
+    /// Settles messages that were filtered out or could not be read. Stream leases have no deadline, so their credit would otherwise be
+    /// lost.
+    pub(super) fn settle_skipped(&mut self, delivery: &Delivery, count: u32) {
         if count == 0 {
             return;
         }
@@ -75,8 +74,8 @@ impl Connection {
             return;
         };
         if entry.no_ack {
-            // A reader's window goes on.
-            return (0..count).for_each(|_| self.sent(delivery.consumer, 0));
+            // Advance the window of a consumer that does not acknowledge.
+            return (0..count).for_each(|_| self.record_sent(delivery.consumer, 0));
         }
         let settle = Command::Settle {
             consumer: delivery.consumer,

@@ -1,39 +1,39 @@
-//! What one connection did since it last reported, counted without an atomic per message.
+//! Counts a connection's activity since its last report, without an atomic operation per message.
 //!
-//! Shape: the counts of the channel in use are kept apart; when another channel's turn comes they go to its meter. The
-//! same for the exchange published to. Bounds: an entry per open channel.
+//! The counts for the current channel are kept separately, and are added to its meter when the connection switches to another channel. The
+//! current exchange is handled in the same way. There is one entry per open channel.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use leveret_base::{ChannelId, HashMap};
 
-use super::meters::{ChannelMeter, Count, Counts, ExchangeMeter, VhostMeter};
+use super::meters::{ChannelMeter, ExchangeMeter, MessageCounter, MessageCounts, VhostMeter};
 use super::stats::{QueueType, Stats};
 
-/// Counts that differ by the type of the queue.
-const TYPES: usize = 3;
+/// The number of queue types.
+const QUEUE_TYPES: usize = 3;
 
 #[derive(Debug)]
-struct Counted {
+struct ChannelEntry {
     meter: Arc<ChannelMeter>,
-    /// Something happened to it since the last report.
+    /// Whether the channel has been active since the last report.
     touched: bool,
 }
 
-/// See the module's head.
+/// The counts of one connection that have not been added to the shared meters yet.
 #[derive(Debug, Default)]
 pub struct Tally {
     channel: ChannelId,
-    now: Counts,
-    all: Counts,
-    channels: HashMap<ChannelId, Counted>,
+    current: MessageCounts,
+    totals: MessageCounts,
+    channels: HashMap<ChannelId, ChannelEntry>,
     touched: Vec<ChannelId>,
     exchange: Option<Arc<ExchangeMeter>>,
-    through: [u64; 4],
+    exchange_counts: [u64; 4],
     vhost: Option<Arc<VhostMeter>>,
     /// Deliver, DeliverNoAck, Redeliver, Ack, by type of queue.
-    typed: [[u64; 4]; TYPES],
+    by_queue_type: [[u64; 4]; QUEUE_TYPES],
     received_confirm: u64,
     routed: u64,
     enqueued: u64,
@@ -41,70 +41,70 @@ pub struct Tally {
     pub bytes_out: u64,
     pub reads: u64,
     pub writes: u64,
-    /// (size, how many) of messages received in a row.
+    /// The sizes of received messages, as (size, number of consecutive messages).
     sizes: Vec<(usize, u32)>,
 }
 
 impl Tally {
-    /// Whose connection it is.
-    pub(super) fn of_vhost(&mut self, vhost: Arc<VhostMeter>) {
+    /// Sets the meter of the connection's vhost.
+    pub(super) fn set_vhost(&mut self, vhost: Arc<VhostMeter>) {
         self.vhost = Some(vhost);
     }
 
-    /// A channel is open; its meter.
+    /// Registers an opened channel and returns its meter.
     pub(super) fn open(&mut self, channel: ChannelId) -> Arc<ChannelMeter> {
         let meter = Arc::new(ChannelMeter {
             number: channel.0,
             ..ChannelMeter::default()
         });
-        let counted = Counted {
+        let entry = ChannelEntry {
             meter: Arc::clone(&meter),
             touched: false,
         };
-        self.channels.insert(channel, counted);
+        self.channels.insert(channel, entry);
         meter
     }
 
-    /// A channel is closed.
+    /// Unregisters a closed channel.
     pub(super) fn close(&mut self, channel: ChannelId, stats: &Stats) {
-        self.turn();
-        if let Some(gone) = self.channels.remove(&channel) {
-            loads(&gone.meter, stats, [0, 0]);
+        self.flush_channel();
+        if let Some(closed) = self.channels.remove(&channel) {
+            update_gauges(&closed.meter, stats, [0, 0]);
         }
     }
 
-    /// One more of a kind on a channel, or several.
-    pub(super) fn count(&mut self, channel: ChannelId, count: Count, by: u64) {
+    /// Increases one counter of a channel.
+    pub(super) fn count(&mut self, channel: ChannelId, count: MessageCounter, by: u64) {
         if self.channel != channel {
-            self.turn();
+            self.flush_channel();
             self.channel = channel;
         }
-        self.now.add(count, by);
+        self.current.add(count, by);
     }
 
-    /// Something happened to a channel that is not counted: what it holds may be another number now.
+    /// Marks a channel as active, so that its unacknowledged and unconfirmed gauges are updated.
     pub(super) fn touch(&mut self, channel: ChannelId) {
-        if let Some(counted) = self.channels.get_mut(&channel)
-            && !std::mem::replace(&mut counted.touched, true)
+        if let Some(entry) = self.channels.get_mut(&channel)
+            && !std::mem::replace(&mut entry.touched, true)
         {
             self.touched.push(channel);
         }
     }
 
-    fn turn(&mut self) {
-        if self.now.is_zero() {
+    fn flush_channel(&mut self) {
+        if self.current.is_zero() {
             return;
         }
-        let now = std::mem::take(&mut self.now);
-        self.all.join(&now);
-        if let Some(counted) = self.channels.get(&self.channel) {
-            counted.meter.counts.add(&now);
+        let current = std::mem::take(&mut self.current);
+        self.totals.merge(&current);
+        if let Some(entry) = self.channels.get(&self.channel) {
+            entry.meter.counts.add(&current);
         }
         self.touch(self.channel);
     }
 
     pub(super) fn received(&mut self, channel: ChannelId, size: usize, confirm: bool) {
-        self.count(channel, Count::Publish, 1);
+        self.count(channel, MessageCounter::Publish, 1);
         self.received_confirm += u64::from(confirm);
         match self.sizes.last_mut() {
             Some((last, count)) if *last == size => *count += 1,
@@ -112,34 +112,34 @@ impl Tally {
         }
     }
 
-    /// A message was published to an exchange and went to so many queues.
-    pub(super) fn through(&mut self, exchange: &Arc<ExchangeMeter>, queues: u64) {
+    /// Counts a message that was published to an exchange and routed to `queues` queues.
+    pub(super) fn record_routed(&mut self, exchange: &Arc<ExchangeMeter>, queues: u64) {
         let same = |known: &Arc<ExchangeMeter>| Arc::ptr_eq(known, exchange);
         if !self.exchange.as_ref().is_some_and(same) {
-            self.leave_exchange();
+            self.flush_exchange();
             self.exchange = Some(Arc::clone(exchange));
         }
-        self.through[0] += 1;
-        self.through[1] += queues;
+        self.exchange_counts[0] += 1;
+        self.exchange_counts[1] += queues;
         self.routed += u64::from(queues > 0);
         self.enqueued += queues;
     }
 
-    fn leave_exchange(&mut self) {
-        let through = std::mem::take(&mut self.through);
+    fn flush_exchange(&mut self) {
+        let exchange_counts = std::mem::take(&mut self.exchange_counts);
         if let Some(exchange) = &self.exchange {
-            exchange.add(through);
+            exchange.add(exchange_counts);
         }
     }
 
-    /// The message that came last has no queue.
+    /// Counts the last published message as unroutable.
     pub(super) fn unroutable(&mut self, channel: ChannelId, returned: bool) {
         let (count, at) = match returned {
-            true => (Count::ReturnUnroutable, 2),
-            false => (Count::DropUnroutable, 3),
+            true => (MessageCounter::ReturnUnroutable, 2),
+            false => (MessageCounter::DropUnroutable, 3),
         };
         self.count(channel, count, 1);
-        self.through[at] += 1;
+        self.exchange_counts[at] += 1;
     }
 
     pub(super) fn delivered(
@@ -150,51 +150,59 @@ impl Tally {
         redelivered: bool,
     ) {
         let (count, at) = match no_ack {
-            true => (Count::DeliverNoAck, 1),
-            false => (Count::Deliver, 0),
+            true => (MessageCounter::DeliverNoAck, 1),
+            false => (MessageCounter::Deliver, 0),
         };
         self.count(channel, count, 1);
-        let typed = &mut self.typed[kind as usize];
-        typed[at] += 1;
+        let by_queue_type = &mut self.by_queue_type[kind as usize];
+        by_queue_type[at] += 1;
         if redelivered {
-            typed[2] += 1;
-            self.now.add(Count::Redeliver, 1);
+            by_queue_type[2] += 1;
+            self.current.add(MessageCounter::Redeliver, 1);
         }
     }
 
     pub(super) fn acked(&mut self, channel: ChannelId, kind: QueueType, by: u64) {
-        self.count(channel, Count::Ack, by);
-        self.typed[kind as usize][3] += by;
+        self.count(channel, MessageCounter::Ack, by);
+        self.by_queue_type[kind as usize][3] += by;
     }
 
-    /// A basic.get was answered; the node has counted it already.
-    pub(super) fn got(&mut self, channel: ChannelId, found: Option<(bool, bool)>) {
+    /// Counts the result of a `basic.get` for the channel. The node's counters already include it.
+    pub(super) fn record_get(&mut self, channel: ChannelId, found: Option<(bool, bool)>) {
         let Some((no_ack, redelivered)) = found else {
-            return self.count(channel, Count::GetEmpty, 1);
+            return self.count(channel, MessageCounter::GetEmpty, 1);
         };
-        let count = if no_ack { Count::GetNoAck } else { Count::Get };
+        let count = if no_ack {
+            MessageCounter::GetNoAck
+        } else {
+            MessageCounter::Get
+        };
         self.count(channel, count, 1);
         if redelivered {
-            self.now.add(Count::Redeliver, 1);
+            self.current.add(MessageCounter::Redeliver, 1);
         }
     }
 
-    /// Adds everything to the node's counters. `load` says what a channel holds: unsettled and unconfirmed messages.
+    /// Adds all counts to the node's counters. `outstanding` returns a channel's unsettled and unconfirmed messages.
     pub(super) fn flush(
         &mut self,
         stats: &Stats,
-        mut load: impl FnMut(ChannelId) -> Option<[u64; 2]>,
+        mut outstanding: impl FnMut(ChannelId) -> Option<[u64; 2]>,
     ) {
-        self.turn();
-        self.leave_exchange();
+        self.flush_channel();
+        self.flush_exchange();
         for channel in self.touched.drain(..) {
-            if let Some(counted) = self.channels.get_mut(&channel) {
-                counted.touched = false;
-                loads(&counted.meter, stats, load(channel).unwrap_or_default());
+            if let Some(entry) = self.channels.get_mut(&channel) {
+                entry.touched = false;
+                update_gauges(
+                    &entry.meter,
+                    stats,
+                    outstanding(channel).unwrap_or_default(),
+                );
             }
         }
         if !self.sizes.is_empty() {
-            // Added to the node's when it is dropped.
+            // A local histogram, which is added to the node's when it is dropped.
             let sizes = stats.message_size.local();
             for (size, count) in self.sizes.drain(..) {
                 (0..count).for_each(|_| sizes.observe(size as f64));
@@ -204,20 +212,20 @@ impl Tally {
             std::mem::take(&mut self.bytes_in),
             std::mem::take(&mut self.bytes_out),
         );
-        let all = std::mem::take(&mut self.all);
+        let totals = std::mem::take(&mut self.totals);
         if let Some(vhost) = &self.vhost {
-            vhost.counts.add(&all);
+            vhost.counts.add(&totals);
             vhost.bytes_in.fetch_add(bytes_in, Ordering::Relaxed);
             vhost.bytes_out.fetch_add(bytes_out, Ordering::Relaxed);
         }
         for (count, counter) in [
-            (Count::Publish, &stats.received),
-            (Count::Confirm, &stats.confirmed),
-            (Count::DropUnroutable, &stats.unroutable_dropped),
-            (Count::ReturnUnroutable, &stats.unroutable_returned),
+            (MessageCounter::Publish, &stats.received),
+            (MessageCounter::Confirm, &stats.confirmed),
+            (MessageCounter::DropUnroutable, &stats.unroutable_dropped),
+            (MessageCounter::ReturnUnroutable, &stats.unroutable_returned),
         ] {
-            if all.get(count) > 0 {
-                counter.inc_by(all.get(count));
+            if totals.get(count) > 0 {
+                counter.inc_by(totals.get(count));
             }
         }
         let pairs = [
@@ -234,34 +242,34 @@ impl Tally {
         }
         stats.bytes_in.inc_by(bytes_in);
         stats.bytes_out.inc_by(bytes_out);
-        for (kind, typed) in QueueType::ALL.into_iter().zip(&mut self.typed) {
-            let [manual, auto, again, acked] = std::mem::take(typed);
+        for (kind, by_queue_type) in QueueType::ALL.into_iter().zip(&mut self.by_queue_type) {
+            let [manual, auto, redelivered, acked] = std::mem::take(by_queue_type);
             stats.delivered.add(kind, manual + auto);
             stats.delivered_manual.add(kind, manual);
             stats.delivered_auto.add(kind, auto);
-            stats.redelivered.add(kind, again);
+            stats.redelivered.add(kind, redelivered);
             stats.acknowledged.add(kind, acked);
         }
     }
 
-    /// The connection is gone, and what its channels held.
+    /// Removes the channels of a closed connection from the node's gauges.
     pub(super) fn end(&mut self, stats: &Stats) {
-        for (_, gone) in self.channels.drain() {
-            loads(&gone.meter, stats, [0, 0]);
+        for (_, closed) in self.channels.drain() {
+            update_gauges(&closed.meter, stats, [0, 0]);
         }
     }
 }
 
-/// What a channel holds now; the node's sums follow.
-fn loads(meter: &ChannelMeter, stats: &Stats, [unacked, unconfirmed]: [u64; 2]) {
-    for (now, value, sum) in [
+/// Sets a channel's unacknowledged and unconfirmed gauges, and adjusts the node's totals.
+fn update_gauges(meter: &ChannelMeter, stats: &Stats, [unacked, unconfirmed]: [u64; 2]) {
+    for (new_value, value, sum) in [
         (unacked, &meter.unacked, &stats.unacked),
         (unconfirmed, &meter.unconfirmed, &stats.unconfirmed),
     ] {
-        let before = value.swap(now, Ordering::Relaxed);
-        if now != before {
-            let (now, before) = (i64::try_from(now), i64::try_from(before));
-            sum.add(now.unwrap_or(i64::MAX) - before.unwrap_or(i64::MAX));
+        let before = value.swap(new_value, Ordering::Relaxed);
+        if new_value != before {
+            let (new_value, before) = (i64::try_from(new_value), i64::try_from(before));
+            sum.add(new_value.unwrap_or(i64::MAX) - before.unwrap_or(i64::MAX));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The HTTP server that the management API, the metrics and the SQS, SNS and CMQ front ends share: listeners, time limits, and a runtime
 //! for slow requests.
 
-pub mod aside;
+pub mod http_runtime;
 pub mod time_limits;
 pub mod web;
 

@@ -1,8 +1,8 @@
-//! Time limits that keep slow or silent HTTP clients from holding sockets.
+//! Time limits that keep slow or unresponsive HTTP clients from holding sockets.
 //!
-//! A connection's [`Activity`] hears about its reads, writes and requests. The listener closes the connection when
-//! [`Activity::expired`] completes. No limit applies here while a handler runs or a streamed response waits for its next part, so
-//! long polls and event streams are not affected. The limit for handlers is in [`leveret_core::deadline`].
+//! A connection's [`Activity`] records its reads, writes and requests. The listener closes the connection when [`Activity::expired`]
+//! completes. No limit applies here while a handler runs or a streamed response waits for its next chunk, so long polls and event streams
+//! are not affected. The limit for handlers is in [`leveret_core::deadline`].
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -28,28 +28,28 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tower_service::Service;
 
 use super::time_limits::{Activity, TimeLimits};
-use leveret_core::{ConnectionSlot, ListenerKind, Node};
+use leveret_core::{Broker, ConnectionSlot, ListenerKind};
 use leveret_net::socket::canonical;
 use leveret_net::tls::TlsServer;
 use leveret_runtime::Supervisor;
 
 const HANDSHAKES_MAX: usize = 256;
-/// After an accept that failed for want of file descriptors or memory.
+/// Pause after an accept that failed because file descriptors or memory ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 type Handshake = BoxFuture<'static, Option<(WebStream, ClientAddress)>>;
 
-/// See the module's head.
+/// An HTTP listener, with or without TLS, that enforces the node's connection budget and time limits.
 pub struct WebListener {
     socket: TcpListener,
     tls: Option<(Arc<TlsServer>, Duration)>,
     handshakes: FuturesUnordered<Handshake>,
-    node: Arc<Node>,
+    node: Arc<Broker>,
     kind: ListenerKind,
     limits: TimeLimits,
 }
 
-/// A client's address, IPv4 as IPv4.
+/// A client's address. An IPv4-mapped IPv6 address is converted to IPv4.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientAddress(pub SocketAddr);
 
@@ -92,7 +92,7 @@ impl WebListener {
     pub fn new(
         socket: TcpListener,
         tls: Option<(Arc<TlsServer>, Duration)>,
-        node: Arc<Node>,
+        node: Arc<Broker>,
         kind: ListenerKind,
         limits: TimeLimits,
     ) -> Self {
@@ -169,7 +169,7 @@ async fn serve_router(
     }
 }
 
-async fn secured(
+async fn tls_handshake(
     acceptor: TlsAcceptor,
     stream: TcpStream,
     peer: ClientAddress,
@@ -212,7 +212,7 @@ impl WebListener {
             let Some((tls, limit)) = &self.tls else {
                 return (WebStream::new(Transport::Plain(stream), slot, limits), peer);
             };
-            let handshake = secured(TlsAcceptor::from(tls.current()), stream, peer, *limit);
+            let handshake = tls_handshake(TlsAcceptor::from(tls.current()), stream, peer, *limit);
             self.handshakes.push(Box::pin(async move {
                 Some((WebStream::new(handshake.await?, slot, limits), peer))
             }));

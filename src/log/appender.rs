@@ -1,7 +1,7 @@
-//! The end of the newest segment: bytes go in at any length, aligned blocks go out.
+//! A write buffer that turns appends of any length into block-aligned writes to a segment.
 //!
-//! The last block is rarely full; it stays in the buffer and is written again, with the same bytes in front, by the
-//! next write. The buffer is allocated once, because the first touch of fresh memory is dear.
+//! A partial last block stays in the buffer, and the next write rewrites it with the same prefix. The buffer is allocated once, because
+//! first touching fresh memory is expensive.
 
 use std::io;
 use std::sync::Arc;
@@ -17,13 +17,13 @@ const BUFFER: usize = 1024 * 1024;
 pub(super) struct Appender {
     file: Arc<dyn DiskFile>,
     memory: Vec<u8>,
-    /// Where the aligned part of `memory` begins.
+    /// Offset at which the aligned part of `memory` begins.
     align: usize,
     /// File offset of the buffer's first byte; a multiple of the block.
     base: u64,
     fill: usize,
     /// Bytes at the front that are already on disk.
-    clean: usize,
+    written: usize,
     pub(super) writes: u64,
     pub(super) bytes_written: u64,
 }
@@ -38,13 +38,13 @@ impl Appender {
             align,
             base: 0,
             fill: 0,
-            clean: 0,
+            written: 0,
             writes: 0,
             bytes_written: 0,
         }
     }
 
-    /// Begins a segment: its first block, and a frame before which nothing is.
+    /// Starts a segment by buffering its header block and first write frame.
     pub(super) fn begin(
         file: Arc<dyn DiskFile>,
         head: &SegmentHead,
@@ -57,7 +57,7 @@ impl Appender {
         Ok(out)
     }
 
-    /// Goes on in `file` at `end`, reading back the block it is in.
+    /// Continues appending to `file` at `end`, after reading back the partial block there.
     pub(super) fn resume(
         &mut self,
         file: Arc<dyn DiskFile>,
@@ -70,11 +70,11 @@ impl Appender {
         let block = super::disk::read_exact(reader, rest, self.base)?;
         self.memory[self.align..self.align + rest].copy_from_slice(&block);
         self.fill = rest;
-        self.clean = rest;
+        self.written = rest;
         Ok(())
     }
 
-    /// How long the file is; endless if it does not say.
+    /// Returns the file's size, or `u64::MAX` if it cannot be determined.
     pub(super) fn file_size(&self) -> u64 {
         self.file.size().unwrap_or(u64::MAX)
     }
@@ -84,7 +84,7 @@ impl Appender {
         self.base + self.fill as u64
     }
 
-    /// Takes bytes; writes when the buffer is full.
+    /// Buffers bytes, and writes the buffer whenever it is full.
     pub(super) fn put(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             let take = bytes.len().min(BUFFER - self.fill);
@@ -99,7 +99,7 @@ impl Appender {
         Ok(())
     }
 
-    /// Writes what is not yet written and makes it durable.
+    /// Writes the buffered bytes and makes them durable.
     pub(super) fn commit(&mut self) -> io::Result<()> {
         self.write()?;
         if !self.file.durable_writes() {
@@ -109,18 +109,18 @@ impl Appender {
     }
 
     fn write(&mut self) -> io::Result<()> {
-        if self.fill == self.clean {
+        if self.fill == self.written {
             return Ok(());
         }
         let padded = self.fill.next_multiple_of(BLOCK);
         let buffer = &mut self.memory[self.align..self.align + BUFFER];
         buffer[self.fill..padded].fill(0);
         self.file.write_at(&buffer[..padded], self.base)?;
-        let whole = self.fill / BLOCK * BLOCK;
-        buffer.copy_within(whole..self.fill, 0);
-        self.base += whole as u64;
-        self.fill -= whole;
-        self.clean = self.fill;
+        let full_blocks_len = self.fill / BLOCK * BLOCK;
+        buffer.copy_within(full_blocks_len..self.fill, 0);
+        self.base += full_blocks_len as u64;
+        self.fill -= full_blocks_len;
+        self.written = self.fill;
         self.writes += 1;
         self.bytes_written += padded as u64;
         Ok(())

@@ -1,4 +1,4 @@
-//! Records read from disk, the least recently used leave first. Bounded in bytes.
+//! An LRU cache of records read from disk, bounded in bytes.
 
 use std::collections::BTreeMap;
 
@@ -37,12 +37,12 @@ impl ReadCache {
         Some(record.clone())
     }
 
-    /// Counts the times all was forgotten. To be asked before the disk is read.
+    /// Returns how often the cache has been cleared. Call it before reading from disk, and pass the result to [`Self::put`].
     pub(super) fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Takes a record that was read in `generation`; one that was read before all was forgotten may be of another log.
+    /// Inserts a record that was read in `generation`. It is ignored if the cache has been cleared since, because it may be stale.
     pub(super) fn put(&mut self, record: Record, generation: u64) {
         if generation != self.generation || record.weight() > self.bytes_max {
             return;
@@ -66,7 +66,7 @@ impl ReadCache {
         }
     }
 
-    /// Forgets all: after anything that changes what an index means.
+    /// Empties the cache. Required after any change to which record an index refers to.
     pub(super) fn clear(&mut self) {
         self.generation += 1;
         self.records.clear();

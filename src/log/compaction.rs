@@ -1,6 +1,6 @@
-//! The end of segments: deletion, and compaction to their survivors; and the assembly of an opened log's segments.
+//! Deletion and compaction of segments, and assembly of a log's segments when it is opened.
 //!
-//! Invariant: a survivor is durable in the new file before the old one goes; readers see one file or the other.
+//! Invariant: surviving records are durable in the new file before it replaces the old one, and readers see one file or the other.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use parking_lot::{Mutex, RwLock};
 use super::LogError;
 use super::appender::Appender;
 use super::cache::ReadCache;
-use super::disk::{Disk, OpenMode, aside, or_poison, read_exact};
+use super::disk::{Disk, OpenMode, or_poison, read_exact, temp_path};
 use super::options::LogOptions;
 use super::read_buffers::ReadBuffers;
 use super::reading::READ_AHEAD;
@@ -26,23 +26,23 @@ use super::stats::Counters;
 use super::wal::{Log, LogShared, TailCache};
 use super::writer::begin;
 
-/// What becomes of a record when its segment is compacted.
+/// The action to take on a record when its segment is compacted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fate {
-    /// It stays as it is.
+pub enum CompactionDecision {
+    /// Keep it unchanged.
     Keep,
-    /// It goes.
+    /// Drop it.
     Drop,
-    /// It stays with this payload.
+    /// Keep it with this payload.
     Replace(Bytes),
 }
 
-/// What a compaction did.
+/// Statistics of one compaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompactOutcome {
-    /// Records that stayed.
+    /// Records kept.
     pub kept: u64,
-    /// Records that went.
+    /// Records dropped.
     pub dropped: u64,
     /// Size before, bytes.
     pub bytes_before: u64,
@@ -50,7 +50,7 @@ pub struct CompactOutcome {
     pub bytes_after: u64,
 }
 
-/// Puts together what recovery found.
+/// Builds the log's shared state from the segments that recovery found.
 pub(super) fn open(
     found: Survey,
     spare: Spares,
@@ -59,14 +59,14 @@ pub(super) fn open(
     options: LogOptions,
 ) -> Result<(Arc<LogShared>, Recovered), LogError> {
     let mut all = found.segments;
-    let (active, active_offsets, began) = match all.pop() {
+    let (active, active_offsets, new_file) = match all.pop() {
         Some((segment, offsets)) => (segment, offsets.unwrap_or_default(), None),
         None => {
             let (segment, file) = begin(&*disk, &dir, options.direct, &spare, 1, START)?;
             (segment, Vec::new(), Some(file))
         }
     };
-    drop(began);
+    drop(new_file);
     let poisoned = Arc::new(AtomicBool::new(false));
     let mut segments = Segments {
         disk: Arc::clone(&disk),
@@ -77,7 +77,7 @@ pub(super) fn open(
         active_offsets,
         loaded: Vec::new(),
     };
-    // What was read may so far be in the page cache only, and files go because of it.
+    // The recovered data may be only in the page cache, and it decides which files are deleted, so sync it first.
     segments.sync_active()?;
     let mut empty = Vec::new();
     let mut cut_any = segments.active.cut.is_some();
@@ -94,8 +94,8 @@ pub(super) fn open(
         }
     }
     segments.cut_sealed(segments.active.lowest())?;
-    complete(&segments, &found.recovered, &empty, cut_any)?;
-    // Without a purge mark the first file must be there, to tell a log's beginning from a lost one.
+    check_complete(&segments, &found.recovered, &empty, cut_any)?;
+    // Without a purge mark, keep the first file: it proves that the start of the log was not lost.
     if found.recovered.purged.is_some() {
         for number in empty {
             segments.remove_files(number)?;
@@ -118,8 +118,8 @@ pub(super) fn open(
     Ok((shared, found.recovered))
 }
 
-/// Refuses a log of which a segment that Raft may need is not there.
-fn complete(
+/// Fails if a segment that Raft may need is missing.
+fn check_complete(
     segments: &Segments,
     recovered: &Recovered,
     empty: &[u64],
@@ -132,7 +132,7 @@ fn complete(
         .map(|one| one.number)
         .chain(empty.iter().copied());
     let oldest = oldest.min().unwrap_or(1);
-    let lost = |number, first, last| {
+    let lost_error = |number, first, last| {
         Err(LogError::Damaged {
             path: segment_path(&segments.dir, number),
             offset: 0,
@@ -143,29 +143,29 @@ fn complete(
     let mut next = match purged {
         Some(purged) => purged + 1,
         // A truncation may have removed the first file.
-        None if oldest > 1 && !cut => return lost(1, 0, u64::MAX),
+        None if oldest > 1 && !cut => return lost_error(1, 0, u64::MAX),
         None => 0,
     };
-    let mut before = 0;
+    let mut previous_number = 0;
     for one in all.into_iter().filter(|one| one.count > 0) {
         // The very first record may have any index.
         if one.first > next && (purged.is_some() || next > 0) {
-            return lost(before + 1, next, one.first - 1);
+            return lost_error(previous_number + 1, next, one.first - 1);
         }
         next = next.max(one.first + one.count);
-        before = one.number;
+        previous_number = one.number;
     }
-    // A truncation that nothing follows tells where the log ends.
+    // A truncation with no records after it determines where the log must end.
     let active = &segments.active;
     let end = active.cut.filter(|_| active.count == 0);
     match end.filter(|end| *end > next && (purged.is_some() || next > 0)) {
-        Some(end) => lost(before + 1, next, end - 1),
+        Some(end) => lost_error(previous_number + 1, next, end - 1),
         None => Ok(()),
     }
 }
 
 impl Log {
-    fn sealed(&self, first: u64) -> Result<Segment, LogError> {
+    fn find_purged_segment(&self, first: u64) -> Result<Segment, LogError> {
         let purged = self.purged().map(|(purged, _)| purged);
         let segments = self.shared().segments.lock();
         let found = segments.sealed.iter().find(|one| one.first == first);
@@ -180,48 +180,51 @@ impl Log {
     /// [`LogError::SegmentInUse`], [`LogError::Io`].
     pub fn delete_segment(&self, first: u64) -> Result<(), LogError> {
         let shared = self.shared();
-        let _alone = shared.upkeep.lock();
+        let _guard = shared.upkeep.lock();
         self.sync_barrier()?;
-        // Only now: what was truncated before may have taken the segment away.
-        let segment = self.sealed(first)?;
+        // Look up the segment after the barrier, because a queued truncation may have removed it.
+        let segment = self.find_purged_segment(first)?;
         let path = segment_path(&shared.dir, segment.number);
         let failed = |error| LogError::io(&path, error);
         let mut segments = shared.segments.lock();
         segments.sealed.retain(|one| one.number != segment.number);
         shared.cache.lock().clear();
-        let dead = shared.spare.put_aside(&path).map_err(failed)?;
+        let retired = shared.spare.put_aside(&path).map_err(failed)?;
         segments.remove_files(segment.number)?;
         drop(segments);
         or_poison(shared.disk.sync_dir(&shared.dir), &shared.poisoned).map_err(failed)?;
-        // The file may change only now that a power cut cannot give it the segment's name back.
-        shared.spare.recycle(dead).map_err(failed)
+        // Reuse the file only now, when a power cut can no longer restore its segment name.
+        shared.spare.recycle(retired).map_err(failed)
     }
 
-    /// Replaces a sealed segment whose records are all purged by those that `fate` lets live. Blocks.
+    /// Rewrites a sealed, fully purged segment with only the records that `decide` keeps. Blocks.
     ///
     /// # Errors
-    /// [`LogError::SegmentInUse`]; [`LogError::Damaged`] if a record cannot be read, the segment is then as before.
+    /// [`LogError::SegmentInUse`], or [`LogError::Damaged`] if a record cannot be read. The segment is then unchanged.
     pub fn compact_segment(
         &self,
         first: u64,
-        fate: &mut dyn FnMut(u64, &Bytes) -> Fate,
+        decide: &mut dyn FnMut(u64, &Bytes) -> CompactionDecision,
     ) -> Result<CompactOutcome, LogError> {
         let shared = self.shared();
-        let _alone = shared.upkeep.lock();
+        let _guard = shared.upkeep.lock();
         self.sync_barrier()?;
-        let old = self.sealed(first)?;
+        let old = self.find_purged_segment(first)?;
         let path = segment_path(&shared.dir, old.number);
-        let aside = aside(&path);
+        let temp_file = temp_path(&path);
         let failed = |error| LogError::io(&path, error);
         let block = read_exact(&*old.file, 64, 0).map_err(failed)?;
-        let before = SegmentHead::decode(&block).map_or(0, |head| head.previous_end);
-        self.discard_aside(&aside)?;
-        let file = shared.disk.open(&aside, OpenMode::Write).map_err(failed)?;
+        let previous_end = SegmentHead::decode(&block).map_or(0, |head| head.previous_end);
+        self.remove_temp_file(&temp_file)?;
+        let file = shared
+            .disk
+            .open(&temp_file, OpenMode::Write)
+            .map_err(failed)?;
         let mut head = SegmentHead {
             number: old.number,
             salt: rand::random(),
             compacted: true,
-            previous_end: before,
+            previous_end: previous_end,
             first: old.first,
             count: old.count,
             end: 0,
@@ -234,15 +237,15 @@ impl Log {
             ..CompactOutcome::default()
         };
         for index in old.first..old.first + old.count {
-            // Past the caches: they may still have what an earlier compaction dropped.
+            // Bypass the caches, which may still hold records that an earlier compaction dropped.
             let record = match self.load(index) {
                 Err(LogError::Gone { .. }) => None,
                 other => Some(other?),
             };
-            let survivor = record.and_then(|record| match fate(index, &record.payload) {
-                Fate::Keep => Some((record.meta, record.payload)),
-                Fate::Replace(payload) => Some((record.meta, payload)),
-                Fate::Drop => None,
+            let survivor = record.and_then(|record| match decide(index, &record.payload) {
+                CompactionDecision::Keep => Some((record.meta, record.payload)),
+                CompactionDecision::Replace(payload) => Some((record.meta, payload)),
+                CompactionDecision::Drop => None,
             });
             let Some((meta, payload)) = survivor else {
                 offsets.push(GONE);
@@ -263,7 +266,10 @@ impl Log {
         outcome.bytes_after = head.end;
         file.write_at(&head.encode(), 0).map_err(failed)?;
         or_poison(file.sync(), &shared.poisoned).map_err(failed)?;
-        let reader = shared.disk.open(&aside, OpenMode::Read).map_err(failed)?;
+        let reader = shared
+            .disk
+            .open(&temp_file, OpenMode::Read)
+            .map_err(failed)?;
         let new = Segment {
             salt: head.salt,
             end: head.end,
@@ -271,30 +277,32 @@ impl Log {
             ..old
         };
         let mut segments = shared.segments.lock();
-        shared.disk.rename(&aside, &path).map_err(failed)?;
+        shared.disk.rename(&temp_file, &path).map_err(failed)?;
         or_poison(shared.disk.sync_dir(&shared.dir), &shared.poisoned).map_err(failed)?;
         segments.write_index(&new, &offsets, false)?;
         segments.remember(new.number, Arc::new(offsets));
-        if let Some(place) = segments
+        if let Some(slot) = segments
             .sealed
             .iter_mut()
             .find(|one| one.number == new.number)
         {
-            *place = new;
+            *slot = new;
         }
         shared.cache.lock().clear();
         Ok(outcome)
     }
 
-    /// What a compaction that failed left behind.
-    fn discard_aside(&self, aside: &Path) -> Result<(), LogError> {
-        match self.shared().disk.remove(aside) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(LogError::io(aside, error)),
+    /// Removes the temporary file of a failed compaction, if there is one.
+    fn remove_temp_file(&self, temp_file: &Path) -> Result<(), LogError> {
+        match self.shared().disk.remove(temp_file) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                Err(LogError::io(temp_file, error))
+            }
             _ => Ok(()),
         }
     }
 
-    /// Makes a spare segment if one is missing, in the place of its thread.
+    /// Creates a spare segment if one is missing, as the background thread would.
     #[cfg(test)]
     pub(super) fn fill_spares(&self) -> Result<(), LogError> {
         let shared = self.shared();

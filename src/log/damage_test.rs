@@ -1,4 +1,5 @@
-//! Damaged, cut and unsynced files: what was acknowledged is recovered or refused, and nothing else comes back.
+//! Tests with corrupt, truncated and unsynced files. Acknowledged records are recovered or the log fails to open, and wrong data is never
+//! returned.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ fn open(dir: &Path) -> Result<(Log, Recovered), LogError> {
     Log::open(Arc::new(OsDisk), dir, options())
 }
 
-/// A log whose process died, so that nothing vouches for its last group.
+/// Writes a log without closing it, as if the process had died, so that nothing marks its last group commit as durable.
 fn write(dir: &Path, records: std::ops::Range<u64>) -> std::path::PathBuf {
     let (log, _) = open(dir).unwrap();
     for index in records {
@@ -43,7 +44,7 @@ fn write(dir: &Path, records: std::ops::Range<u64>) -> std::path::PathBuf {
     dir.join(format!("{:020}.seg", 1))
 }
 
-/// Says how many records are there; all are right.
+/// Verifies all records and returns their number.
 fn check(log: &Log) -> u64 {
     let last = log.last_index().unwrap_or(0);
     for index in 1..=last {
@@ -53,13 +54,13 @@ fn check(log: &Log) -> u64 {
 }
 
 #[test]
-fn the_newest_segment_cut_at_any_byte_is_recovered_up_to_there() {
+fn truncated_newest_segment_is_recovered_up_to_the_cut() {
     let dir = tempfile::tempdir().unwrap();
     let path = write(dir.path(), 1..6);
-    let whole = std::fs::read(&path).unwrap();
+    let original = std::fs::read(&path).unwrap();
     let mut seen = std::collections::BTreeSet::new();
-    for len in (4096..whole.len()).rev().filter(|len| len - 4096 < 700) {
-        std::fs::write(&path, &whole[..len]).unwrap();
+    for len in (4096..original.len()).rev().filter(|len| len - 4096 < 700) {
+        std::fs::write(&path, &original[..len]).unwrap();
         let (log, _) = open(dir.path()).unwrap();
         seen.insert(check(&log));
     }
@@ -67,13 +68,13 @@ fn the_newest_segment_cut_at_any_byte_is_recovered_up_to_there() {
 }
 
 #[test]
-fn any_flipped_byte_is_recovered_or_refused_by_name_and_never_wrong_data() {
+fn flipped_byte_is_recovered_or_reported_and_never_returns_wrong_data() {
     let dir = tempfile::tempdir().unwrap();
     let path = write(dir.path(), 1..6);
-    let whole = std::fs::read(&path).unwrap();
+    let original = std::fs::read(&path).unwrap();
     let (mut refused, mut cut) = (0, 0);
     for at in 0..4096 + 600 {
-        let mut bytes = whole.clone();
+        let mut bytes = original.clone();
         bytes[at] ^= 0x20;
         std::fs::write(&path, &bytes).unwrap();
         match open(dir.path()) {
@@ -112,7 +113,7 @@ fn after_a_failed_sync_nothing_more_is_written() {
 }
 
 #[test]
-fn a_full_disk_is_named_and_what_was_acknowledged_stays() {
+fn full_disk_is_reported_and_acknowledged_records_survive() {
     let disk = FaultyDisk::new(2);
     let (log, _) = Log::open(Arc::new(disk.clone()), "/log", options()).unwrap();
     log.append(vec![record(1)], Box::new(|result| result.unwrap()));
@@ -128,14 +129,14 @@ fn a_full_disk_is_named_and_what_was_acknowledged_stays() {
 }
 
 #[test]
-fn a_closed_log_refuses_everything_and_answers() {
+fn closed_log_fails_every_write() {
     let dir = tempfile::tempdir().unwrap();
     let (log, _) = open(dir.path()).unwrap();
     log.close().unwrap();
     let (tx, rx) = std::sync::mpsc::channel();
     let other = log.clone();
     let done = move |result| {
-        // Would wait for ever if a lock were held.
+        // This would deadlock if the callback ran with a lock held.
         drop(other.last());
         drop(tx.send(result));
     };

@@ -1,4 +1,4 @@
-//! Every file operation of this floor, behind two traits, so that tests can tear, lose, corrupt and fill.
+//! The file operations of the log layer, behind two traits so that tests can inject torn writes, lost writes, corruption and a full disk.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,78 +12,79 @@ pub enum OpenMode {
     Read,
     /// For reading and writing through the page cache, created if it is not there.
     Write,
-    /// For aligned writes past the page cache, durable after a sync; where the file system refuses, the same as `Write`. Created
-    /// if it is not there.
-    Ahead,
-    /// For aligned writes past the page cache that are durable when they return; where the file system refuses,
-    /// the same as `Write`. Created if it is not there.
+    /// For aligned direct writes, which are durable after a sync. Falls back to `Write` if the file system does not support them. Creates
+    /// the file if it is missing.
+    DirectUnsynced,
+    /// For aligned direct writes that are durable when they return. Falls back to `Write` if the file system does not support them. Creates
+    /// the file if it is missing.
     Direct,
 }
 
 /// One open file. Offsets and lengths are bytes.
 pub trait DiskFile: Send + Sync {
-    /// Fills as much of `buffer` from `offset` as there is, and says how much.
+    /// Reads into `buffer` from `offset`, and returns the number of bytes read.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Any I/O error.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Writes all of `bytes` at `offset`.
     ///
     /// # Errors
-    /// What the disk says; how much was written is then unknown.
+    /// Any I/O error. It is then unknown how much was written.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
     /// Makes every completed write durable.
     ///
     /// # Errors
-    /// What the disk says. Never to be tried again.
+    /// Any I/O error. A failed sync must never be retried.
     fn sync(&self) -> io::Result<()>;
     /// Whether a write is durable when it returns, so that no sync is needed.
     fn durable_writes(&self) -> bool;
-    /// Size in bytes.
+    /// Returns the size in bytes.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Any I/O error.
     fn size(&self) -> io::Result<u64>;
 }
 
 /// A file system.
 pub trait Disk: Send + Sync + std::fmt::Debug {
-    /// Makes a directory and its parents, if missing; durable when it returns.
+    /// Durably creates a directory and any missing parents.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Any I/O error.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
     /// Opens a file.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Any I/O error.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
-    /// Renames over whatever has the new name. Durable after [`Disk::sync_dir`].
+    /// Renames a file, replacing any file at `to`. Durable after [`Disk::sync_dir`].
     ///
     /// # Errors
-    /// What the disk says.
+    /// Any I/O error.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file. Durable after [`Disk::sync_dir`].
     ///
     /// # Errors
-    /// What the disk says.
+    /// Any I/O error.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Frees the last `bytes` of a file that is about to be removed; how many are left to free. None where removing costs nothing.
+    /// Frees the last `bytes` of a file that is about to be removed, and returns the remaining size. The default returns 0, for disks where
+    /// removal is cheap.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Any I/O error.
     fn shorten(&self, _path: &Path, _bytes: u64) -> io::Result<u64> {
         Ok(0)
     }
-    /// Names of the files in a directory, sorted.
+    /// Returns the sorted names of the files in a directory.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Any I/O error.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
     /// Makes creations, renames and removals in a directory durable.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Any I/O error.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 }
 
@@ -109,15 +110,15 @@ pub(super) fn read_full(file: &dyn DiskFile, buffer: &mut [u8], offset: u64) -> 
     Ok(done)
 }
 
-/// Where a file is made before it gets its name: the whole name and a suffix, because files of several kinds share
-/// a directory and a number.
-pub(super) fn aside(path: &Path) -> PathBuf {
+/// Returns the temporary path at which a file is written before it is renamed to `path`. The suffix is appended to the full name, because
+/// files of different kinds share a directory and a number.
+pub(super) fn temp_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".aside");
     name.into()
 }
 
-/// Passes a sync's result on; a failed one sets the flag, since it must never be tried again.
+/// Returns the result of a sync, and sets `poisoned` if it failed, because a failed sync must never be retried.
 pub(super) fn or_poison<T>(result: io::Result<T>, poisoned: &AtomicBool) -> io::Result<T> {
     if result.is_err() {
         poisoned.store(true, Relaxed);
@@ -125,26 +126,26 @@ pub(super) fn or_poison<T>(result: io::Result<T>, poisoned: &AtomicBool) -> io::
     result
 }
 
-/// Writes a whole file aside and renames it into place. With a flag, bytes and name are made durable; a sync that
-/// fails sets it.
-pub(super) fn write_aside(
+/// Writes a temporary file and renames it to `path`. If `sync` is a poison flag, the contents and the name are made durable, and a failed
+/// sync sets the flag.
+pub(super) fn write_atomically(
     disk: &dyn Disk,
     path: &Path,
     bytes: &[u8],
     sync: Option<&AtomicBool>,
 ) -> io::Result<()> {
-    let aside = aside(path);
-    match disk.remove(&aside) {
+    let temp_file = temp_path(path);
+    match disk.remove(&temp_file) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    let file = disk.open(&aside, OpenMode::Write)?;
+    let file = disk.open(&temp_file, OpenMode::Write)?;
     file.write_at(bytes, 0)?;
     if let Some(poisoned) = sync {
         or_poison(file.sync(), poisoned)?;
     }
-    disk.rename(&aside, path)?;
+    disk.rename(&temp_file, path)?;
     if let Some(poisoned) = sync
         && let Some(dir) = path.parent()
     {

@@ -14,14 +14,14 @@ use super::disk::{Disk, DiskFile, OpenMode};
 pub struct OsDisk;
 
 struct OsFile {
-    /// Through the page cache.
+    /// The handle for buffered I/O.
     file: File,
-    /// Past the page cache.
+    /// The `O_DIRECT` handle, which bypasses the page cache.
     direct: Option<File>,
-    /// Whether a write there is durable when it returns.
+    /// Whether a direct write is durable when it returns.
     durable: bool,
-    /// Some file systems take the flag at open and refuse the first write.
-    refused: AtomicBool,
+    /// Some file systems accept `O_DIRECT` on open but reject the first write.
+    direct_unsupported: AtomicBool,
 }
 
 impl DiskFile for OsFile {
@@ -31,11 +31,11 @@ impl DiskFile for OsFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         if let Some(direct) = self.direct.as_ref()
-            && !self.refused.load(Relaxed)
+            && !self.direct_unsupported.load(Relaxed)
         {
             match direct.write_all_at(bytes, offset) {
                 Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-                    self.refused.store(true, Relaxed);
+                    self.direct_unsupported.store(true, Relaxed);
                 }
                 result => return result,
             }
@@ -48,7 +48,7 @@ impl DiskFile for OsFile {
     }
 
     fn durable_writes(&self) -> bool {
-        self.durable && self.direct.is_some() && !self.refused.load(Relaxed)
+        self.durable && self.direct.is_some() && !self.direct_unsupported.load(Relaxed)
     }
 
     fn size(&self) -> io::Result<u64> {
@@ -60,15 +60,15 @@ impl Disk for OsDisk {
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let missing = path.ancestors().take_while(|one| !one.exists()).count();
         fs::create_dir_all(path)?;
-        // One that is there may have been made just before a crash.
-        for made in path.ancestors().take(missing.max(1)) {
-            let parent = match made.parent() {
+        // Sync even if the directory exists, because it may have been created just before a crash.
+        for created in path.ancestors().take(missing.max(1)) {
+            let parent = match created.parent() {
                 Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
                 Some(parent) => parent,
                 None => continue,
             };
             match self.sync_dir(parent) {
-                // Somebody else's folder, which need not be readable.
+                // The parent may belong to another user and be unreadable.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
                 synced => synced?,
             }
@@ -86,7 +86,7 @@ impl Disk for OsDisk {
         let mut direct = None;
         let flags = match mode {
             OpenMode::Read | OpenMode::Write => 0,
-            OpenMode::Ahead => libc::O_DIRECT,
+            OpenMode::DirectUnsynced => libc::O_DIRECT,
             OpenMode::Direct => libc::O_DIRECT | libc::O_DSYNC,
         };
         if flags != 0 {
@@ -100,7 +100,7 @@ impl Disk for OsDisk {
             file,
             direct,
             durable: mode == OpenMode::Direct,
-            refused: AtomicBool::new(false),
+            direct_unsupported: AtomicBool::new(false),
         }))
     }
 

@@ -1,10 +1,10 @@
-//! What can go wrong with a log.
+//! Log errors.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Why the log could not do what was asked. Cheap to clone: one failed sync answers many callers.
+/// The error of a log operation. Cheap to clone, because one failed sync is reported to many callers.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LogError {
     /// A file operation failed.
@@ -12,7 +12,7 @@ pub enum LogError {
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: Arc<io::Error>,
     },
     /// The disk is full.
@@ -28,21 +28,21 @@ pub enum LogError {
         "the log accepts no more writes because an earlier write or fsync failed: check the disk, then restart the node"
     )]
     Poisoned,
-    /// Bytes that were once durable do not check out.
+    /// Data that was once durable failed validation.
     #[error("{path}: damaged at byte {offset}, records {first} to {last}")]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// Where the damage begins.
+        /// The offset at which the damage begins.
         offset: u64,
         /// First record index that may be lost.
         first: u64,
         /// Last record index that may be lost; `u64::MAX` if unknown.
         last: u64,
     },
-    /// The newest segment is not there, though it was begun.
+    /// The newest segment was created but is now missing.
     #[error("the segment file {path} is missing; it held the records from {first} on")]
-    EndLost {
+    NewestSegmentMissing {
         /// The file.
         path: PathBuf,
         /// The first record that may have been in it.
@@ -60,7 +60,7 @@ pub enum LogError {
         /// Its index.
         index: u64,
     },
-    /// A record's header or payload is longer than the format can say.
+    /// A record's header or payload is too long for the segment format.
     #[error("log record {index} is too large for the segment format")]
     TooLarge {
         /// Its index.
@@ -71,16 +71,16 @@ pub enum LogError {
     NotContiguous {
         /// Its index.
         index: u64,
-        /// The index that would follow.
+        /// The expected index.
         expected: u64,
     },
-    /// The segment is still written, or holds records that are not purged, or does not exist.
+    /// The segment is still being written, holds unpurged records, or does not exist.
     #[error("the segment that starts at record {first} is still in use, or does not exist")]
     SegmentInUse {
-        /// The index asked for.
+        /// The requested first index.
         first: u64,
     },
-    /// Another log is on its way to take this one's place.
+    /// Another snapshot installation is in progress.
     #[error("another snapshot is already being installed")]
     Installing,
     /// The log was closed.
@@ -95,7 +95,7 @@ pub enum LogError {
 }
 
 impl LogError {
-    /// Names the file of a failed operation.
+    /// Wraps an I/O error with the path that it concerns.
     pub(super) fn io(path: &Path, source: io::Error) -> Self {
         let path = path.to_owned();
         if source.kind() == io::ErrorKind::StorageFull {

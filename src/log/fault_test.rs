@@ -1,4 +1,4 @@
-//! The log on a disk that fails, against a naive twin.
+//! Tests the log on a faulty disk against a simple model.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ fn options(direct: bool, spare_segments: usize) -> LogOptions {
 
 #[derive(Clone, Debug)]
 enum Op {
-    /// Counts and size of the records.
+    /// The number and size of the records.
     Append(u8, u16),
     /// How far past the first record, in 256ths of the log; over 250: past its end.
     Purge(u8),
@@ -59,7 +59,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
     proptest::collection::vec(op, 1..80)
 }
 
-/// What a power cut may leave.
+/// A state that a power cut may leave.
 #[derive(Clone, Debug)]
 struct State {
     hard_state: u64,
@@ -68,9 +68,9 @@ struct State {
     alive: BTreeMap<u64, Record>,
 }
 
-/// What the log must say. `history` has the state after every step since the last one known to be durable; a power cut
-/// may leave any of them, in order, from the last acknowledged on.
-struct Twin {
+/// The expected contents of the log. `history` holds the state after each step since the last one known to be durable. A power cut may
+/// leave any of them from the last acknowledged step onwards.
+struct Model {
     records: BTreeMap<u64, Record>,
     purged: Option<u64>,
     /// Records that are purged and were not dropped; they may still be read.
@@ -80,10 +80,10 @@ struct Twin {
     hard_state: u64,
     history: Vec<State>,
     acknowledged: Arc<Mutex<usize>>,
-    minted: u64,
+    records_created: u64,
 }
 
-impl Twin {
+impl Model {
     fn new() -> Self {
         Self {
             records: BTreeMap::new(),
@@ -93,11 +93,11 @@ impl Twin {
             hard_state: 0,
             history: Vec::new(),
             acknowledged: Arc::default(),
-            minted: 0,
+            records_created: 0,
         }
     }
 
-    fn note(&mut self) {
+    fn record_state(&mut self) {
         self.history.push(State {
             hard_state: self.hard_state,
             records: self.records.clone(),
@@ -106,11 +106,11 @@ impl Twin {
         });
     }
 
-    /// For the next step: marks it acknowledged.
+    /// Returns a callback that marks the next step as acknowledged.
     fn done(&self) -> Done {
         let (step, acknowledged) = (self.history.len(), Arc::clone(&self.acknowledged));
         Box::new(move |result| {
-            // After a power cut there are errors. No state follows an answer that came out of order.
+            // Errors are expected after a power cut. An out-of-order acknowledgement matches no state, which fails the test.
             if result.is_ok() {
                 let mut acknowledged = acknowledged.lock();
                 let ordered = *acknowledged < step;
@@ -125,18 +125,18 @@ impl Twin {
     }
 
     fn record(&mut self, index: u64, size: usize) -> Record {
-        self.minted += 1;
+        self.records_created += 1;
         Record {
             index,
-            meta: Bytes::copy_from_slice(&self.minted.to_le_bytes()),
-            payload: Bytes::from(vec![(self.minted % 251) as u8; size]),
+            meta: Bytes::copy_from_slice(&self.records_created.to_le_bytes()),
+            payload: Bytes::from(vec![(self.records_created % 251) as u8; size]),
         }
     }
 
-    /// A step that is durable as a whole is all there is.
-    fn settle(&mut self) {
+    /// Makes the current state the only possible one, after everything has become durable.
+    fn mark_all_durable(&mut self) {
         self.history.clear();
-        self.note();
+        self.record_state();
         *self.acknowledged.lock() = 0;
     }
 }
@@ -145,77 +145,78 @@ struct Run {
     disk: FaultyDisk,
     options: LogOptions,
     log: Log,
-    twin: Twin,
+    model: Model,
 }
 
 impl Run {
     fn new(seed: u64, options: LogOptions) -> Self {
         let disk = FaultyDisk::new(seed);
         let (log, _) = Log::open(Arc::new(disk.clone()), DIR, options.clone()).unwrap();
-        let mut twin = Twin::new();
-        twin.note();
+        let mut model = Model::new();
+        model.record_state();
         Self {
             disk,
             options,
             log,
-            twin,
+            model,
         }
     }
 
     fn step(&mut self, op: Op) {
-        let twin = &mut self.twin;
+        let model = &mut self.model;
         match op {
             Op::Append(count, size) => {
-                let next = twin.next();
+                let next = model.next();
                 let records: Vec<Record> = (next..next + u64::from(count))
-                    .map(|index| twin.record(index, usize::from(size)))
+                    .map(|index| model.record(index, usize::from(size)))
                     .collect();
-                twin.records
+                model
+                    .records
                     .extend(records.iter().map(|one| (one.index, one.clone())));
-                let done = twin.done();
-                twin.note();
+                let done = model.done();
+                model.record_state();
                 self.log.append(records, done);
             }
             Op::Purge(part) => {
-                let first = twin
+                let first = model
                     .records
                     .first_key_value()
-                    .map_or(twin.next(), |one| *one.0);
-                let span = twin.next() - first;
+                    .map_or(model.next(), |one| *one.0);
+                let span = model.next() - first;
                 let upto = match part {
-                    251.. => twin.next() + 7,
+                    251.. => model.next() + 7,
                     _ => first + span * u64::from(part) / 256,
                 };
-                let after = twin.records.split_off(&(upto + 1));
-                let gone = std::mem::replace(&mut twin.records, after);
-                twin.alive.extend(gone);
-                twin.purged = Some(upto);
-                twin.note();
+                let after = model.records.split_off(&(upto + 1));
+                let gone = std::mem::replace(&mut model.records, after);
+                model.alive.extend(gone);
+                model.purged = Some(upto);
+                model.record_state();
                 self.log.purge(upto, Bytes::from_static(b"mark")).unwrap();
             }
             Op::Truncate(part) => {
-                let first = twin.records.keys().next().copied();
-                let first = first.unwrap_or(twin.next());
-                let span = twin.next() - first;
+                let first = model.records.keys().next().copied();
+                let first = first.unwrap_or(model.next());
+                let span = model.next() - first;
                 let keep = match part {
                     251.. => 0,
                     _ => span - span * u64::from(part) / 256,
                 };
-                twin.records.split_off(&(first + keep));
-                twin.note();
+                model.records.split_off(&(first + keep));
+                model.record_state();
                 let last = (keep > 0).then(|| first + keep - 1);
                 self.log.truncate_after(last).unwrap();
             }
             Op::HardState => {
-                twin.hard_state += 1;
-                let done = twin.done();
-                twin.note();
-                let state = Bytes::copy_from_slice(&twin.hard_state.to_le_bytes());
+                model.hard_state += 1;
+                let done = model.done();
+                model.record_state();
+                let state = Bytes::copy_from_slice(&model.hard_state.to_le_bytes());
                 self.log.save_hard_state(state, done);
             }
             Op::Barrier => {
                 self.log.sync_barrier().unwrap();
-                twin.settle();
+                model.mark_all_durable();
             }
             Op::Compact(keep) => self.compact(keep),
             Op::Delete => self.delete(),
@@ -224,14 +225,14 @@ impl Run {
             Op::Crash => self.crash(),
             Op::Reopen => {
                 self.log.close().unwrap();
-                twin.settle();
+                model.mark_all_durable();
                 self.crash();
             }
         }
     }
 
     fn purged_segment(&self) -> Option<SegmentInfo> {
-        let purged = self.twin.purged?;
+        let purged = self.model.purged?;
         let segments = self.log.segments();
         segments
             .into_iter()
@@ -242,52 +243,52 @@ impl Run {
         let Some(one) = self.purged_segment() else {
             return;
         };
-        let (alive, dropped) = (&mut self.twin.alive, &mut self.twin.dropped);
+        let (alive, dropped) = (&mut self.model.alive, &mut self.model.dropped);
         let outcome = self.log.compact_segment(one.first, &mut |index, payload| {
-            let ours = alive.get(&index).map(|one| &one.payload);
-            assert!(ours == Some(payload), "{index} is not ours");
+            let expected = alive.get(&index).map(|one| &one.payload);
+            assert!(expected == Some(payload), "{index} differs from the model");
             if index % (u64::from(keep) % 5 + 1) == 0 {
-                return Fate::Keep;
+                return CompactionDecision::Keep;
             }
             dropped.extend(alive.remove_entry(&index));
-            Fate::Drop
+            CompactionDecision::Drop
         });
         match outcome {
             Err(LogError::SegmentInUse { .. }) => return,
             result => assert!(result.unwrap().bytes_after > 0),
         }
-        // It waited for the purge mark, and so for all before.
-        self.twin.settle();
+        // The compaction waited for the purge mark, and so for all earlier writes.
+        self.model.mark_all_durable();
     }
 
     fn delete(&mut self) {
         if let Some(one) = self.purged_segment() {
             match self.log.delete_segment(one.first) {
-                // A truncation that waited took it away.
+                // A queued truncation removed the segment.
                 Err(LogError::SegmentInUse { .. }) => return,
                 result => result.unwrap(),
             }
-            let twin = &mut self.twin;
-            let mut gone = twin.alive.split_off(&one.first);
-            twin.alive.append(&mut gone.split_off(&(one.last + 1)));
-            twin.dropped.append(&mut gone);
-            twin.settle();
+            let model = &mut self.model;
+            let mut gone = model.alive.split_off(&one.first);
+            model.alive.append(&mut gone.split_off(&(one.last + 1)));
+            model.dropped.append(&mut gone);
+            model.mark_all_durable();
         }
     }
 
     fn read(&self, part: u8) {
-        let Some((first, _)) = self.twin.records.first_key_value() else {
+        let Some((first, _)) = self.model.records.first_key_value() else {
             return;
         };
-        let from = first + (self.twin.next() - first) * u64::from(part) / 256;
-        let read = self.log.read(from, self.twin.next(), 8000).unwrap();
+        let from = first + (self.model.next() - first) * u64::from(part) / 256;
+        let read = self.log.read(from, self.model.next(), 8000).unwrap();
         assert!(!read.is_empty());
-        for (record, (_, ours)) in read.iter().zip(self.twin.records.range(from..)) {
-            assert_eq!(record, ours);
+        for (record, (_, expected)) in read.iter().zip(self.model.records.range(from..)) {
+            assert_eq!(record, expected);
         }
         let ahead = self.log.read_ahead(from, 8000);
         for record in ahead.unwrap_or_default() {
-            assert_eq!(record, self.twin.records[&record.index]);
+            assert_eq!(record, self.model.records[&record.index]);
         }
     }
 
@@ -296,11 +297,11 @@ impl Run {
         let opened = Log::open(Arc::new(self.disk.clone()), DIR, self.options.clone());
         let (log, recovered) = opened.unwrap();
         let old = std::mem::replace(&mut self.log, log);
-        // Joins the writer, so that no answer comes later.
+        // Joins the writer, so that no callback runs later.
         drop(old.close());
         drop(old);
-        let twin = &mut self.twin;
-        let acknowledged = *twin.acknowledged.lock();
+        let model = &mut self.model;
+        let acknowledged = *model.acknowledged.lock();
         let hard_state = recovered.hard_state.map_or(0, |state| {
             u64::from_le_bytes(state.as_ref().try_into().unwrap())
         });
@@ -312,11 +313,11 @@ impl Run {
                 .collect()
         });
         let records: BTreeMap<u64, Record> = all.into_iter().map(|one| (one.index, one)).collect();
-        let states = &twin.history[acknowledged..];
+        let states = &model.history[acknowledged..];
         let marks = |state: &State| state.hard_state == hard_state && state.purged == purged;
-        let whole = |state: &&State| marks(state) && state.records == records;
-        // An append of several records may be there in part, if it was not acknowledged.
-        let partly = |pair: &&[State]| {
+        let exact_match = |state: &&State| marks(state) && state.records == records;
+        // An unacknowledged append of several records may survive in part.
+        let partial_match = |pair: &&[State]| {
             let (before, after) = (&pair[0].records, &pair[1].records);
             marks(&pair[1])
                 && before.keys().all(|index| records.contains_key(index))
@@ -324,13 +325,14 @@ impl Run {
                     .iter()
                     .all(|(index, one)| after.get(index) == Some(one))
         };
-        let found = states.iter().find(whole);
-        let found = found.or_else(|| states.windows(2).find(partly).map(|pair| &pair[1]));
+        let found = states.iter().find(exact_match);
+        let found = found.or_else(|| states.windows(2).find(partial_match).map(|pair| &pair[1]));
         let Some(found) = found else {
             panic!(
                 "not a state from step {acknowledged} on: {hard_state} {purged:?} {:?}; wanted one of {:?}",
                 records.keys().collect::<Vec<_>>(),
-                twin.history
+                model
+                    .history
                     .iter()
                     .map(|one| (
                         one.hard_state,
@@ -340,25 +342,25 @@ impl Run {
                     .collect::<Vec<_>>(),
             );
         };
-        // A mark is followed by nothing that changes what is below it, but by what waits for all to be durable.
-        twin.alive = found.alive.clone();
-        twin.dropped.clear();
-        (twin.records, twin.purged, twin.hard_state) = (records, purged, hard_state);
-        twin.settle();
+        // Records below a purge mark change only in operations that first wait for everything to be durable.
+        model.alive = found.alive.clone();
+        model.dropped.clear();
+        (model.records, model.purged, model.hard_state) = (records, purged, hard_state);
+        model.mark_all_durable();
         self.check();
     }
 
-    /// Purged records are as they were, as long as they are there.
+    /// Checks the log against the model. Purged records must be unchanged for as long as they exist.
     fn check(&self) {
-        for (index, ours) in &self.twin.records {
+        for (index, expected) in &self.model.records {
             let found = self.log.get(*index).unwrap();
-            assert!(found == *ours, "{index} is another");
+            assert!(found == *expected, "{index} differs from the model");
         }
-        for index in 0..=self.twin.purged.unwrap_or(0) {
-            match (self.log.get(index), self.twin.alive.get(&index)) {
-                (Ok(found), ours) => {
-                    let ours = ours.or_else(|| self.twin.dropped.get(&index));
-                    assert!(Some(&found) == ours, "{index} is not ours");
+        for index in 0..=self.model.purged.unwrap_or(0) {
+            match (self.log.get(index), self.model.alive.get(&index)) {
+                (Ok(found), expected) => {
+                    let expected = expected.or_else(|| self.model.dropped.get(&index));
+                    assert!(Some(&found) == expected, "{index} differs from the model");
                 }
                 (Err(LogError::Gone { .. } | LogError::Missing { .. }), None) => {}
                 (Err(error), _) => panic!("{index}: {error}"),
@@ -366,7 +368,7 @@ impl Run {
         }
         assert_eq!(
             self.log.last_index(),
-            self.twin.records.keys().last().copied()
+            self.model.records.keys().last().copied()
         );
     }
 }
@@ -375,7 +377,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
 
     #[test]
-    fn after_any_crash_all_that_was_acknowledged_is_there_and_nothing_else(
+    fn crash_preserves_acknowledged_writes_and_invents_none(
         seed: u64, direct: bool, spares in 0..2_usize, ops in ops(),
     ) {
         let mut run = Run::new(seed, options(direct, spares));

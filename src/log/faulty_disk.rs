@@ -1,12 +1,12 @@
 //! An in-memory disk that fails as real disks do, for tests and the simulation.
 //!
-//! Data that is written but not synced is kept in sectors of 512 bytes. A power cut keeps any subset of these sectors.
-//! Creating, renaming or removing a file is durable only after a sync of that file's own directory. A power cut keeps none of
-//! the unsynced directory changes, a prefix of them (as a journalling file system does), or any subset (as POSIX allows). Only
-//! changes that involve the same name stay in order. File contents are independent of names: a file whose rename is lost comes
-//! back under its old name with its new contents.
-//! A test can also make syncs fail, fill the disk, cut the power during a write, and flip a bit in a read of a segment.
-//! Not here: damage to durable data (tests flip bytes of real files), and stalls (the host of a log's writer simulates them).
+//! Data that is written but not synced is kept in sectors of 512 bytes. A power cut keeps any subset of these sectors. Creating, renaming
+//! or removing a file is durable only after a sync of that file's own directory. A power cut keeps none of the unsynced directory changes,
+//! a prefix of them (as a journalling file system does), or any subset (as POSIX allows). Only changes that involve the same name stay in
+//! order. File contents are independent of names: a file whose rename is lost comes back under its old name with its new contents.
+//!
+//! A test can also make syncs fail, fill the disk, cut the power during a write, and flip a bit in a read of a segment. To corrupt durable
+//! data, tests change real files instead. The host of a log's writer simulates stalls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,50 +20,50 @@ use rand::{Rng, SeedableRng};
 use super::disk::{Disk, DiskFile, OpenMode};
 
 const SECTOR: usize = 512;
-/// Ending of a segment's file name.
+/// The extension of segment files.
 const SEGMENT: &str = "seg";
 
 #[derive(Debug, Default)]
 struct Content {
-    now: Vec<u8>,
+    current: Vec<u8>,
     durable: Vec<u8>,
-    /// Sectors of `now` that are not durable.
+    /// Sectors of `current` that are not durable.
     dirty: BTreeSet<usize>,
 }
 
 impl Content {
     fn write(&mut self, bytes: &[u8], at: usize) {
         let end = at + bytes.len();
-        if self.now.len() < end {
-            self.now.resize(end, 0);
+        if self.current.len() < end {
+            self.current.resize(end, 0);
         }
-        self.now[at..end].copy_from_slice(bytes);
+        self.current[at..end].copy_from_slice(bytes);
         self.dirty.extend(at / SECTOR..end.div_ceil(SECTOR));
     }
 
     fn sync(&mut self) {
         for sector in std::mem::take(&mut self.dirty) {
-            self.keep(sector);
+            self.persist_sector(sector);
         }
-        self.durable.resize(self.now.len(), 0);
+        self.durable.resize(self.current.len(), 0);
     }
 
-    fn keep(&mut self, sector: usize) {
+    fn persist_sector(&mut self, sector: usize) {
         let from = sector * SECTOR;
-        let to = (from + SECTOR).min(self.now.len());
+        let to = (from + SECTOR).min(self.current.len());
         if self.durable.len() < to {
             self.durable.resize(to, 0);
         }
-        self.durable[from..to].copy_from_slice(&self.now[from..to]);
+        self.durable[from..to].copy_from_slice(&self.current[from..to]);
     }
 }
 
-type Node = Arc<Mutex<Content>>;
-type Names = BTreeMap<PathBuf, Node>;
+type Inode = Arc<Mutex<Content>>;
+type Names = BTreeMap<PathBuf, Inode>;
 
 #[derive(Debug)]
 enum Change {
-    Link(PathBuf, Node),
+    Link(PathBuf, Inode),
     Rename(PathBuf, PathBuf),
     Unlink(PathBuf),
 }
@@ -79,12 +79,12 @@ impl Change {
 
     fn apply(&self, names: &mut Names) {
         match self {
-            Self::Link(path, node) => {
-                names.insert(path.clone(), Arc::clone(node));
+            Self::Link(path, inode) => {
+                names.insert(path.clone(), Arc::clone(inode));
             }
             Self::Rename(from, to) => {
-                if let Some(node) = names.remove(from) {
-                    names.insert(to.clone(), node);
+                if let Some(inode) = names.remove(from) {
+                    names.insert(to.clone(), inode);
                 }
             }
             Self::Unlink(path) => {
@@ -99,7 +99,7 @@ struct State {
     names: Names,
     durable: Names,
     pending: Vec<Change>,
-    dice: StdRng,
+    rng: StdRng,
     syncs_until_error: Option<u64>,
     writes_until_full: Option<u64>,
     operations_until_off: Option<u64>,
@@ -110,7 +110,7 @@ struct State {
 }
 
 impl State {
-    fn alive(&self) -> io::Result<()> {
+    fn check_power(&self) -> io::Result<()> {
         match self.off {
             true => Err(io::Error::other("the power is off")),
             false => Ok(()),
@@ -125,16 +125,16 @@ impl State {
     /// Returns the names that survive a power cut.
     fn surviving_names(&mut self) -> Names {
         let pending = std::mem::take(&mut self.pending);
-        let (prefix, chance) = match self.dice.random_range(0..3_u32) {
+        let (prefix, chance) = match self.rng.random_range(0..3_u32) {
             0 => (0, 0.0),
-            1 => (self.dice.random_range(0..=pending.len()), 0.0),
+            1 => (self.rng.random_range(0..=pending.len()), 0.0),
             _ => (0, 0.5),
         };
         let mut names = std::mem::take(&mut self.durable);
         let mut lost = BTreeSet::new();
         for (at, change) in pending.iter().enumerate() {
             let follows_a_lost_one = change.paths().iter().any(|path| lost.contains(path));
-            if !follows_a_lost_one && (at < prefix || self.dice.random_bool(chance)) {
+            if !follows_a_lost_one && (at < prefix || self.rng.random_bool(chance)) {
                 change.apply(&mut names);
             } else {
                 lost.extend(change.paths());
@@ -143,8 +143,8 @@ impl State {
         names
     }
 
-    /// Counts one operation; whether the power goes now.
-    fn goes_off(&mut self) -> bool {
+    /// Counts one operation, and returns whether the power is cut during it.
+    fn count_operation(&mut self) -> bool {
         match &mut self.operations_until_off {
             Some(0) => {
                 self.off = true;
@@ -159,15 +159,15 @@ impl State {
     }
 
     fn before_sync(&mut self) -> io::Result<()> {
-        self.alive()?;
-        if self.goes_off() {
-            return self.alive();
+        self.check_power()?;
+        if self.count_operation() {
+            return self.check_power();
         }
         count_down(&mut self.syncs_until_error, libc::EIO)
     }
 }
 
-/// Fails when the count is used up, and from then on.
+/// Decrements the counter. Always fails once it has reached 0.
 fn count_down(left: &mut Option<u64>, errno: i32) -> io::Result<()> {
     match left {
         Some(0) => Err(io::Error::from_raw_os_error(errno)),
@@ -184,18 +184,18 @@ fn count_down(left: &mut Option<u64>, errno: i32) -> io::Result<()> {
 pub struct FaultyDisk(Arc<Mutex<State>>);
 
 impl FaultyDisk {
-    /// Empty and sound; `seed` decides what a power cut keeps.
+    /// Creates an empty disk with no faults. `seed` decides which data survives a power cut.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self::with(Names::new(), StdRng::seed_from_u64(seed))
     }
 
-    fn with(names: Names, dice: StdRng) -> Self {
+    fn with(names: Names, rng: StdRng) -> Self {
         Self(Arc::new(Mutex::new(State {
             durable: names.clone(),
             names,
             pending: Vec::new(),
-            dice,
+            rng,
             syncs_until_error: None,
             writes_until_full: None,
             operations_until_off: None,
@@ -206,30 +206,30 @@ impl FaultyDisk {
         })))
     }
 
-    /// Cuts the power: what is left is another disk; on this one nothing works any more.
+    /// Cuts the power, and returns a new disk with the surviving data. All later operations on this disk fail.
     #[must_use]
     pub fn crash(&self) -> Self {
         let mut state = self.0.lock();
         state.off = true;
         let names = state.surviving_names();
         let mut left = Names::new();
-        for (path, node) in names {
-            let mut content = node.lock();
-            let survives = [0.0, 0.5, 0.9][state.dice.random_range(0..3_usize)];
+        for (path, inode) in names {
+            let mut content = inode.lock();
+            let survives = [0.0, 0.5, 0.9][state.rng.random_range(0..3_usize)];
             for sector in std::mem::take(&mut content.dirty) {
-                if state.dice.random_bool(survives) {
-                    content.keep(sector);
+                if state.rng.random_bool(survives) {
+                    content.persist_sector(sector);
                 }
             }
             let bytes = content.durable.clone();
             let fresh = Content {
-                now: bytes.clone(),
+                current: bytes.clone(),
                 durable: bytes,
                 ..Content::default()
             };
             left.insert(path, Arc::new(Mutex::new(fresh)));
         }
-        let seed = state.dice.random();
+        let seed = state.rng.random();
         Self::with(left, StdRng::seed_from_u64(seed))
     }
 
@@ -243,8 +243,8 @@ impl FaultyDisk {
         self.0.lock().writes_until_full = Some(count);
     }
 
-    /// There is space again, and syncs succeed.
-    pub fn mend(&self) {
+    /// Clears all injected faults.
+    pub fn clear_faults(&self) {
         let mut state = self.0.lock();
         state.writes_until_full = None;
         state.syncs_until_error = None;
@@ -263,7 +263,7 @@ impl FaultyDisk {
         self.0.lock().dir_syncs_until_off = Some(count);
     }
 
-    /// After this many reads of segments one comes back with a flipped bit.
+    /// Flips a bit in one segment read, after this many correct ones.
     pub fn flip_read_after(&self, reads: u64) {
         self.0.lock().reads_until_flip = Some(reads);
     }
@@ -274,7 +274,7 @@ impl FaultyDisk {
         self.0.lock().off
     }
 
-    /// Writes that were done so far.
+    /// Returns the number of writes so far.
     #[must_use]
     pub fn writes(&self) -> u64 {
         self.0.lock().writes
@@ -283,7 +283,7 @@ impl FaultyDisk {
 
 struct FaultyFile {
     disk: Arc<Mutex<State>>,
-    node: Node,
+    inode: Inode,
     direct: bool,
     segment: bool,
 }
@@ -291,9 +291,9 @@ struct FaultyFile {
 impl DiskFile for FaultyFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut state = self.disk.lock();
-        state.alive()?;
-        let content = self.node.lock();
-        let rest = content.now.get(offset as usize..).unwrap_or_default();
+        state.check_power()?;
+        let content = self.inode.lock();
+        let rest = content.current.get(offset as usize..).unwrap_or_default();
         let len = rest.len().min(buffer.len());
         buffer[..len].copy_from_slice(&rest[..len]);
         if self.segment
@@ -302,8 +302,8 @@ impl DiskFile for FaultyFile {
         {
             state.reads_until_flip = left.checked_sub(1);
             if left == 0 {
-                let at = state.dice.random_range(0..len);
-                buffer[at] ^= 1 << state.dice.random_range(0..8_u32);
+                let at = state.rng.random_range(0..len);
+                buffer[at] ^= 1 << state.rng.random_range(0..8_u32);
             }
         }
         Ok(len)
@@ -311,24 +311,24 @@ impl DiskFile for FaultyFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut state = self.disk.lock();
-        state.alive()?;
+        state.check_power()?;
         count_down(&mut state.writes_until_full, libc::ENOSPC)?;
-        if state.goes_off() {
+        if state.count_operation() {
             let sectors = bytes.len().div_ceil(SECTOR);
-            let done = state.dice.random_range(0..=sectors) * SECTOR;
+            let done = state.rng.random_range(0..=sectors) * SECTOR;
             let torn = &bytes[..done.min(bytes.len())];
-            self.node.lock().write(torn, offset as usize);
-            return state.alive();
+            self.inode.lock().write(torn, offset as usize);
+            return state.check_power();
         }
         state.writes += 1;
-        self.node.lock().write(bytes, offset as usize);
+        self.inode.lock().write(bytes, offset as usize);
         if self.direct {
             assert!(
                 offset.is_multiple_of(4096) && bytes.len().is_multiple_of(4096),
                 "unaligned"
             );
             state.before_sync()?;
-            self.node.lock().sync();
+            self.inode.lock().sync();
         }
         Ok(())
     }
@@ -336,7 +336,7 @@ impl DiskFile for FaultyFile {
     fn sync(&self) -> io::Result<()> {
         let mut state = self.disk.lock();
         state.before_sync()?;
-        self.node.lock().sync();
+        self.inode.lock().sync();
         Ok(())
     }
 
@@ -345,31 +345,31 @@ impl DiskFile for FaultyFile {
     }
 
     fn size(&self) -> io::Result<u64> {
-        self.disk.lock().alive()?;
-        Ok(self.node.lock().now.len() as u64)
+        self.disk.lock().check_power()?;
+        Ok(self.inode.lock().current.len() as u64)
     }
 }
 
 impl Disk for FaultyDisk {
     fn create_dir(&self, _: &Path) -> io::Result<()> {
-        self.0.lock().alive()
+        self.0.lock().check_power()
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.0.lock();
-        state.alive()?;
-        let node = match state.names.get(path) {
-            Some(node) => Arc::clone(node),
+        state.check_power()?;
+        let inode = match state.names.get(path) {
+            Some(inode) => Arc::clone(inode),
             None if mode == OpenMode::Read => return Err(io::ErrorKind::NotFound.into()),
             None => {
-                let node = Node::default();
-                state.change(Change::Link(path.to_owned(), Arc::clone(&node)));
-                node
+                let inode = Inode::default();
+                state.change(Change::Link(path.to_owned(), Arc::clone(&inode)));
+                inode
             }
         };
         Ok(Arc::new(FaultyFile {
             disk: Arc::clone(&self.0),
-            node,
+            inode,
             direct: mode == OpenMode::Direct,
             segment: path.extension().is_some_and(|kind| kind == SEGMENT),
         }))
@@ -377,7 +377,7 @@ impl Disk for FaultyDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.0.lock();
-        state.alive()?;
+        state.check_power()?;
         if !state.names.contains_key(from) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -387,7 +387,7 @@ impl Disk for FaultyDisk {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut state = self.0.lock();
-        state.alive()?;
+        state.check_power()?;
         if !state.names.contains_key(path) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -397,7 +397,7 @@ impl Disk for FaultyDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let state = self.0.lock();
-        state.alive()?;
+        state.check_power()?;
         let inside = state.names.keys().filter(|path| path.parent() == Some(dir));
         let names = inside.filter_map(|path| path.file_name()?.to_str());
         Ok(names.map(str::to_owned).collect())

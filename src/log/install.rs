@@ -1,22 +1,21 @@
-//! A log that comes from a peer: written beside the present one, then put in its place, whole or not at all.
+//! Atomically replaces the log with one received from a peer.
 //!
-//! Need: a replica too far behind gets a snapshot and the bodies it leans on; both must be there, or neither.
-//! Shape: [`Install`] writes records into compacted segments under names that end in `.staged`. [`Log::install`] adds the
-//! snapshot and an active segment with hard state and purge mark, then writes `install.commit`; from that moment the
-//! old files go and the staged ones get their names, now or when the log is next opened.
+//! A replica that is too far behind receives a snapshot and the message bodies that it refers to, and needs both or neither. [`StagedLog`]
+//! writes the records into compacted segments whose names end in `.staged`. [`Log::install`] adds the snapshot and an active segment with
+//! the hard state and purge mark, then writes `install.commit`. After that, the old files are deleted and the staged ones renamed, either
+//! immediately or when the log is next opened.
 //!
-//! | found when a log is opened | means | done |
+//! | Found on opening | Meaning | Action |
 //! | --- | --- | --- |
-//! | staged files, no `install.commit` | the transfer or the install broke off | staged files removed: the old log |
-//! | `install.commit` that checks out | all staged files were durable before it | carried out: the new log |
-//! | `install.commit` that does not | damage | refuse |
+//! | Staged files without `install.commit` | The transfer or installation was interrupted | Remove them and keep the old log |
+//! | A valid `install.commit` | All staged files are durable | Switch to the new log |
+//! | An invalid `install.commit` | Corruption | Fail |
 //!
-//! `install.commit` is framed as a snapshot is, magic "LVRTINS" and version 1; its content is the number of the first
-//! staged segment (8, all before it go) and the name of the snapshot (8).
+//! `install.commit` is framed like a snapshot, with magic "LVRTINS" and version 1. It holds the number of the first staged segment (8
+//! bytes; all earlier segments are deleted) and the name of the snapshot (8 bytes).
 //!
-//! Limits: one install at a time; old and new log are on the disk together; memory is one write buffer and four bytes
-//! per index of the segment being written.
-//! Not here: what is sent, and whether it may be installed.
+//! Only one installation runs at a time, and both logs are on disk meanwhile. It uses one write buffer, and four bytes per index of the
+//! segment being written. The `raft` layer decides what is sent and whether it may be installed.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,7 +26,7 @@ use bytes::Bytes;
 
 use super::LogError;
 use super::appender::Appender;
-use super::disk::{Disk, DiskFile, OpenMode, or_poison, read_full, write_aside};
+use super::disk::{Disk, DiskFile, OpenMode, or_poison, read_full, write_atomically};
 use super::reading::parse;
 use super::record::{HEADER_SIZE, Header, META_SIZE_MAX, Record, RecordKind};
 use super::segment::{Segment, index_path, segment_path};
@@ -38,12 +37,12 @@ use super::writer::{Job, LogWriter};
 
 const MAGIC: &[u8; 8] = b"LVRTINS\x01";
 const SUFFIX: &str = ".staged";
-/// Indexes one staged segment spans at most, so that its offsets stay small.
+/// Maximum number of indexes that one staged segment spans, which bounds its offset table.
 const RANGE_MAX: u64 = 1 << 20;
-/// Segments the present log may begin while the staged ones are written.
+/// Segment numbers reserved for the current log to use while the staged segments are written.
 const NUMBERS_AHEAD: u64 = 4096;
 
-fn staged(path: &Path) -> PathBuf {
+fn staged_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(SUFFIX);
     name.into()
@@ -54,7 +53,7 @@ fn commit_path(dir: &Path) -> PathBuf {
 }
 
 /// A segment being written.
-struct Open {
+struct StagedSegment {
     head: SegmentHead,
     nonce: u32,
     offsets: Vec<u32>,
@@ -62,19 +61,19 @@ struct Open {
     out: Appender,
 }
 
-/// A log on its way: records go in, ascending. Dropped before [`Log::install`] it leaves nothing behind.
-pub struct Install {
+/// A log that is being received from a peer, in ascending index order. Dropping it before [`Log::install`] removes its files.
+pub struct StagedLog {
     log: Log,
     base: u64,
-    open: Option<Open>,
+    open: Option<StagedSegment>,
     sealed: Vec<IndexHead>,
     next: u64,
-    /// The writer has it: whether the staged files are the log now is for `install.commit` to say.
-    handed_over: bool,
+    /// The installation was passed to the writer. From then on, `install.commit` decides whether the staged files are kept.
+    submitted: bool,
 }
 
-/// What the writer needs for the change.
-pub(super) struct Plan {
+/// The information that the writer needs to switch to the staged log.
+pub(super) struct InstallPlan {
     base: u64,
     sealed: Vec<IndexHead>,
     upto: u64,
@@ -82,7 +81,7 @@ pub(super) struct Plan {
     snapshot: u64,
 }
 
-impl Install {
+impl StagedLog {
     /// Adds a record. Durable with [`Log::install`]. Blocks.
     ///
     /// # Errors
@@ -101,8 +100,9 @@ impl Install {
         }
         let size = (HEADER_SIZE + record.meta.len() + record.payload.len()) as u64;
         let limit = self.log.shared().options.segment_size_bytes;
-        let full =
-            |open: &Open| open.out.end() + size > limit || index - open.head.first >= RANGE_MAX;
+        let full = |open: &StagedSegment| {
+            open.out.end() + size > limit || index - open.head.first >= RANGE_MAX
+        };
         if self.open.as_ref().is_some_and(full) {
             self.seal()?;
         }
@@ -119,10 +119,10 @@ impl Install {
     }
 
     fn path(&self, number: u64) -> PathBuf {
-        staged(&segment_path(&self.log.shared().dir, number))
+        staged_path(&segment_path(&self.log.shared().dir, number))
     }
 
-    fn begin(&self, first: u64) -> Result<Open, LogError> {
+    fn begin(&self, first: u64) -> Result<StagedSegment, LogError> {
         let number = self.base + self.sealed.len() as u64;
         let head = SegmentHead {
             number,
@@ -138,7 +138,7 @@ impl Install {
         let disk = &self.log.shared().disk;
         let file = disk.open(&path, OpenMode::Write).map_err(failed)?;
         let nonce = rand::random();
-        Ok(Open {
+        Ok(StagedSegment {
             head,
             nonce,
             offsets: Vec::new(),
@@ -164,17 +164,17 @@ impl Install {
             end: open.head.end,
             cut: None,
         };
-        // Not synced: it can be made again.
-        let side = staged(&index_path(&shared.dir, head.number));
-        let file = shared.disk.open(&side, OpenMode::Write);
+        // The index file is not synced, because it can be rebuilt.
+        let index_file = staged_path(&index_path(&shared.dir, head.number));
+        let file = shared.disk.open(&index_file, OpenMode::Write);
         file.and_then(|file| file.write_at(&head.encode(&open.offsets), 0))
-            .map_err(|error| LogError::io(&side, error))?;
+            .map_err(|error| LogError::io(&index_file, error))?;
         self.sealed.push(head);
         Ok(())
     }
 }
 
-impl Open {
+impl StagedSegment {
     fn put(&mut self, record: &Record) -> std::io::Result<()> {
         let at = u32::try_from(self.out.end()).map_err(std::io::Error::other)?;
         let (index, salt) = (record.index, self.head.salt);
@@ -199,10 +199,10 @@ impl Open {
     }
 }
 
-impl Drop for Install {
+impl Drop for StagedLog {
     fn drop(&mut self) {
         let shared = self.log.shared();
-        if !self.handed_over
+        if !self.submitted
             && let Err(error) = remove_staged(&*shared.disk, &shared.dir)
         {
             tracing::warn!(dir = %shared.dir.display(), %error, "cannot delete the files of an interrupted snapshot transfer");
@@ -212,11 +212,11 @@ impl Drop for Install {
 }
 
 impl Log {
-    /// Begins to take over a peer's log, beside this one. Blocks.
+    /// Starts staging a peer's log next to this one. Blocks.
     ///
     /// # Errors
-    /// [`LogError::Installing`] if another is on its way; [`LogError::Poisoned`]; [`LogError::Io`].
-    pub fn begin_install(&self) -> Result<Install, LogError> {
+    /// [`LogError::Installing`] if another installation is in progress; [`LogError::Poisoned`]; [`LogError::Io`].
+    pub fn begin_install(&self) -> Result<StagedLog, LogError> {
         if self.poisoned() {
             return Err(LogError::Poisoned);
         }
@@ -224,36 +224,35 @@ impl Log {
             return Err(LogError::Installing);
         }
         let number = self.shared().segments.lock().active.number;
-        let install = Install {
+        let install = StagedLog {
             log: self.clone(),
             base: number + NUMBERS_AHEAD,
             open: None,
             sealed: Vec::new(),
             next: 0,
-            handed_over: false,
+            submitted: false,
         };
         let shared = self.shared();
         remove_staged(&*shared.disk, &shared.dir)?;
         Ok(install)
     }
 
-    /// Replaces all that this log holds by what was staged, and makes the snapshot `name` durable with it: after a crash
-    /// both are there or neither. The purge mark becomes (`upto`, `meta`), the next record `upto + 1`; the hard state
-    /// stays. Blocks until it is durable.
+    /// Atomically replaces the log's contents with the staged records and the snapshot `name`. The purge mark becomes (`upto`, `meta`), the
+    /// next index becomes `upto + 1`, and the hard state is kept. Blocks until this is durable.
     ///
     /// # Errors
-    /// [`LogError::NotContiguous`] if a staged record is past `upto`; else a failed write or sync, after which the log is
-    /// poisoned and opening it again gives the old content or the new.
+    /// [`LogError::NotContiguous`] if a staged record is after `upto`. A failed write or sync poisons the log, and reopening it gives
+    /// either the old or the new contents.
     pub fn install(
         &self,
-        mut staged: Install,
+        mut staged: StagedLog,
         upto: u64,
         meta: Bytes,
         name: u64,
         snapshot: &[u8],
     ) -> Result<(), LogError> {
         let shared = self.shared();
-        let _alone = shared.upkeep.lock();
+        let _guard = shared.upkeep.lock();
         if staged.next > upto + 1 {
             return Err(LogError::NotContiguous {
                 index: staged.next - 1,
@@ -264,13 +263,13 @@ impl Log {
             return Err(LogError::TooLarge { index: upto });
         }
         staged.seal()?;
-        let path = self::staged(&snapshot_file::path(&shared.dir, name));
+        let path = self::staged_path(&snapshot_file::path(&shared.dir, name));
         let written = shared.disk.open(&path, OpenMode::Write).and_then(|file| {
             file.write_at(&seal(snapshot_file::MAGIC, snapshot), 0)?;
             or_poison(file.sync(), &shared.poisoned)
         });
         written.map_err(|error| LogError::io(&path, error))?;
-        let plan = Plan {
+        let plan = InstallPlan {
             base: staged.base,
             sealed: std::mem::take(&mut staged.sealed),
             upto,
@@ -279,8 +278,8 @@ impl Log {
         };
         let (tx, rx) = channel();
         let done: Done = Box::new(move |result| drop(tx.send(result)));
-        staged.handed_over = true;
-        self.hand_over(plan, done)?;
+        staged.submitted = true;
+        self.submit_install(plan, done)?;
         self.answer(&rx)
     }
 
@@ -290,8 +289,8 @@ impl Log {
         self.shared().counters.installs.load(Ordering::SeqCst)
     }
 
-    /// Memory forgets the old records at once; the writer changes the files in its turn.
-    fn hand_over(&self, plan: Plan, done: Done) -> Result<(), LogError> {
+    /// Drops the old records from memory immediately, and queues the file switch for the writer.
+    fn submit_install(&self, plan: InstallPlan, done: Done) -> Result<(), LogError> {
         let mut tail = self.shared().tail.write();
         let queue = self.queue().ok_or(LogError::Closed)?;
         let installs = &self.shared().counters.installs;
@@ -302,15 +301,20 @@ impl Log {
         Ok(())
     }
 
-    /// Records from `from` to before `end` that the files still hold, ascending, without those that were dropped: about
-    /// `bytes` of them; none if there are no more. Does not see what is not durable yet. Blocks.
+    /// Reads about `bytes` of the records in `from..end` that are still on disk, in order, skipping dropped ones. Returns none if there are
+    /// no more. Only durable records are visible. Blocks.
     ///
     /// # Errors
-    /// [`LogError::Damaged`] for the first record that does not check out; [`LogError::Io`].
-    pub fn survivors(&self, from: u64, end: u64, bytes: usize) -> Result<Vec<Record>, LogError> {
+    /// [`LogError::Damaged`] for the first record that fails validation; [`LogError::Io`].
+    pub fn read_surviving(
+        &self,
+        from: u64,
+        end: u64,
+        bytes: usize,
+    ) -> Result<Vec<Record>, LogError> {
         let mut from = from;
         loop {
-            let Some((segment, offsets)) = self.run(from, end)? else {
+            let Some((segment, offsets)) = self.next_offsets(from, end)? else {
                 return Ok(Vec::new());
             };
             from = from.max(segment.first);
@@ -349,15 +353,15 @@ impl Log {
                 }
             }
             if found.is_empty() {
-                // Longer than the buffer, or damaged: the way of a single read knows.
+                // The record is larger than the buffer, or corrupt. A single-record read handles both cases.
                 found.push(self.load(from)?);
             }
             return Ok(found);
         }
     }
 
-    /// The segment that holds the first index at or after `from` and before `end`, and offsets from there on.
-    fn run(&self, from: u64, end: u64) -> Result<Option<(Segment, Vec<u32>)>, LogError> {
+    /// Returns the segment that holds the first index in `from..end`, and its record offsets from that index on.
+    fn next_offsets(&self, from: u64, end: u64) -> Result<Option<(Segment, Vec<u32>)>, LogError> {
         const OFFSETS_MAX: usize = 1 << 16;
         let mut segments = self.shared().segments.lock();
         let at = segments
@@ -379,16 +383,16 @@ impl Log {
             return Ok(None);
         }
         let skip = (start - segment.first) as usize;
-        let room = usize::try_from(end - start).unwrap_or(OFFSETS_MAX);
-        let offsets = all.iter().skip(skip).take(room.min(OFFSETS_MAX));
+        let remaining = usize::try_from(end - start).unwrap_or(OFFSETS_MAX);
+        let offsets = all.iter().skip(skip).take(remaining.min(OFFSETS_MAX));
         let offsets = offsets.copied().collect();
         Ok(Some((segment, offsets)))
     }
 }
 
 impl LogWriter {
-    /// Puts the staged log in the place of the present one.
-    pub(super) fn install(&mut self, plan: &Plan) -> Result<(), LogError> {
+    /// Replaces the current log with the staged one.
+    pub(super) fn install(&mut self, plan: &InstallPlan) -> Result<(), LogError> {
         self.commit()?;
         let shared = Arc::clone(&self.shared);
         let (disk, dir) = (&*shared.disk, &shared.dir);
@@ -402,14 +406,15 @@ impl LogWriter {
         let mut content = plan.base.to_le_bytes().to_vec();
         content.extend_from_slice(&plan.snapshot.to_le_bytes());
         let path = commit_path(dir);
-        let committed = write_aside(disk, &path, &seal(MAGIC, &content), Some(&*shared.poisoned));
+        let committed =
+            write_atomically(disk, &path, &seal(MAGIC, &content), Some(&*shared.poisoned));
         committed.map_err(|error| LogError::io(&path, error))?;
-        carry_out(disk, dir, plan.base, plan.snapshot)?;
-        self.adopt(plan, &head, end, &shared)
+        switch_files(disk, dir, plan.base, plan.snapshot)?;
+        self.open_installed_files(plan, &head, end, &shared)
     }
 
-    /// The segment the log goes on in, which begins with hard state and purge mark.
-    fn stage_active(&self, plan: &Plan) -> Result<(SegmentHead, u64), LogError> {
+    /// Stages the new active segment, which begins with the hard state and the purge mark.
+    fn stage_active(&self, plan: &InstallPlan) -> Result<(SegmentHead, u64), LogError> {
         let shared = &self.shared;
         let head = SegmentHead {
             number: plan.base + plan.sealed.len() as u64,
@@ -420,7 +425,7 @@ impl LogWriter {
             count: 0,
             end: 0,
         };
-        let path = staged(&segment_path(&shared.dir, head.number));
+        let path = staged_path(&segment_path(&shared.dir, head.number));
         let write = || {
             let file = shared.disk.open(&path, OpenMode::Write)?;
             let mut out = Appender::begin(file, &head, self.nonce)?;
@@ -453,10 +458,10 @@ impl LogWriter {
         Ok((head, end))
     }
 
-    /// Goes on with the new files.
-    fn adopt(
+    /// Switches the writer and the segment list to the new files.
+    fn open_installed_files(
         &mut self,
-        plan: &Plan,
+        plan: &InstallPlan,
         head: &SegmentHead,
         end: u64,
         shared: &Arc<LogShared>,
@@ -509,8 +514,8 @@ impl LogWriter {
     }
 }
 
-/// What an install left that was broken off, or had begun to change names. To be called before the log is read.
-pub(super) fn resume(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
+/// Completes or rolls back an interrupted installation. Must be called before the log is read.
+pub(super) fn recover_install(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
     let path = commit_path(dir);
     let content = match unseal(disk, &path, MAGIC) {
         Ok(content) => content,
@@ -526,14 +531,14 @@ pub(super) fn resume(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
             // A killed process may have left the commit file unsynced. It must be durable before old files are removed.
             disk.sync_dir(dir)
                 .map_err(|error| LogError::io(dir, error))?;
-            carry_out(disk, dir, base, name)
+            switch_files(disk, dir, base, name)
         }
         _ => Err(LogError::Format { path }),
     }
 }
 
-/// The old files go, the staged ones get their names. May be repeated.
-fn carry_out(disk: &dyn Disk, dir: &Path, base: u64, snapshot: u64) -> Result<(), LogError> {
+/// Deletes the old files and renames the staged ones. Idempotent.
+fn switch_files(disk: &dyn Disk, dir: &Path, base: u64, snapshot: u64) -> Result<(), LogError> {
     let failed = |error| LogError::io(dir, error);
     let below = |name: &str, kind: &str, bound: u64| {
         let number = name.strip_suffix(kind).and_then(|stem| stem.parse().ok());

@@ -1,4 +1,4 @@
-//! A peer's log takes the place of one's own: wholly, or not at all.
+//! Tests that installing a peer's log is atomic.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -37,8 +37,8 @@ fn open(disk: &FaultyDisk) -> Log {
     opened.unwrap().0
 }
 
-/// A log of its own past, with a vote and a snapshot.
-fn old(disk: &FaultyDisk) -> Log {
+/// Creates a log with existing records, a vote and a snapshot.
+fn old_log(disk: &FaultyDisk) -> Log {
     let log = open(disk);
     log.append(
         (1..=60).map(|index| record(index, 900)).collect(),
@@ -52,7 +52,7 @@ fn old(disk: &FaultyDisk) -> Log {
     log
 }
 
-/// What the peer sends: holes, and one record longer than a segment.
+/// The records that the peer sends. They have gaps, and one is larger than a segment.
 fn sent() -> BTreeMap<u64, Record> {
     let size = |index| if index == 4002 { 40_000 } else { 700 };
     let all = (100..4500).step_by(78).chain([4002, UPTO]);
@@ -96,27 +96,27 @@ fn is_new(log: &Log) -> bool {
     let sent = sent();
     for index in 1..=UPTO {
         match sent.get(&index) {
-            Some(ours) => assert_eq!(log.get(index).unwrap(), *ours),
+            Some(expected) => assert_eq!(log.get(index).unwrap(), *expected),
             None => assert!(matches!(log.get(index), Err(LogError::Gone { .. }))),
         }
     }
     true
 }
 
-fn left_behind(disk: &FaultyDisk) -> Vec<String> {
+fn leftover_files(disk: &FaultyDisk) -> Vec<String> {
     let names = disk.list(Path::new(DIR)).unwrap();
-    let odd = |name: &String| name.ends_with(".staged") || name.starts_with("install");
-    names.into_iter().filter(odd).collect()
+    let is_leftover = |name: &String| name.ends_with(".staged") || name.starts_with("install");
+    names.into_iter().filter(is_leftover).collect()
 }
 
 #[test]
-fn an_installed_log_is_read_goes_on_behind_its_mark_and_comes_back() {
+fn installed_log_is_readable_appendable_and_durable() {
     let disk = FaultyDisk::new(1);
-    let log = old(&disk);
+    let log = old_log(&disk);
     install(&log).unwrap();
     assert!(is_new(&log));
     assert!(log.segments().len() > 3, "{:?}", log.segments());
-    assert_eq!(left_behind(&disk), Vec::<String>::new());
+    assert_eq!(leftover_files(&disk), Vec::<String>::new());
     log.append(vec![record(UPTO + 1, 10)], Box::new(drop));
     log.sync_barrier().unwrap();
     log.close().unwrap();
@@ -142,9 +142,9 @@ fn an_empty_log_can_be_installed_into_a_fresh_one() {
 }
 
 #[test]
-fn a_transfer_that_breaks_off_leaves_the_old_log_and_no_file() {
+fn interrupted_transfer_leaves_the_old_log_and_no_staged_files() {
     let disk = FaultyDisk::new(3);
-    let log = old(&disk);
+    let log = old_log(&disk);
     let mut staged = log.begin_install().unwrap();
     assert!(matches!(log.begin_install(), Err(LogError::Installing)));
     for one in sent().values() {
@@ -152,9 +152,9 @@ fn a_transfer_that_breaks_off_leaves_the_old_log_and_no_file() {
     }
     let backwards = staged.push(&record(3, 1)).unwrap_err();
     assert!(matches!(backwards, LogError::NotContiguous { .. }));
-    assert_ne!(left_behind(&disk), Vec::<String>::new());
+    assert_ne!(leftover_files(&disk), Vec::<String>::new());
     drop(staged);
-    assert_eq!(left_behind(&disk), Vec::<String>::new());
+    assert_eq!(leftover_files(&disk), Vec::<String>::new());
     assert!(!is_new(&log));
     install(&log).unwrap();
     assert!(is_new(&log));
@@ -164,7 +164,7 @@ fn a_transfer_that_breaks_off_leaves_the_old_log_and_no_file() {
 fn a_crash_in_the_middle_of_a_transfer_leaves_the_old_log_and_no_file() {
     for seed in 0..20 {
         let disk = FaultyDisk::new(seed);
-        let log = old(&disk);
+        let log = old_log(&disk);
         let mut staged = log.begin_install().unwrap();
         for one in sent().values().take(seed as usize * 3) {
             staged.push(one).unwrap();
@@ -173,7 +173,7 @@ fn a_crash_in_the_middle_of_a_transfer_leaves_the_old_log_and_no_file() {
         drop(staged);
         let log = open(&disk);
         assert!(!is_new(&log));
-        assert_eq!(left_behind(&disk), Vec::<String>::new());
+        assert_eq!(leftover_files(&disk), Vec::<String>::new());
     }
 }
 
@@ -183,7 +183,7 @@ fn a_crash_at_any_sync_of_an_install_gives_the_old_log_or_the_new_one() {
     for seed in 0..6 {
         for syncs in 0.. {
             let disk = FaultyDisk::new(seed * 1000 + syncs);
-            let log = old(&disk);
+            let log = old_log(&disk);
             disk.fail_syncs_after(syncs);
             let done = install(&log).is_ok();
             let disk = disk.crash();
@@ -191,8 +191,8 @@ fn a_crash_at_any_sync_of_an_install_gives_the_old_log_or_the_new_one() {
             let log = open(&disk);
             let new = is_new(&log);
             assert!(new || !done, "acknowledged and lost");
-            assert_eq!(left_behind(&disk), Vec::<String>::new());
-            // Once more, and once more opened.
+            assert_eq!(leftover_files(&disk), Vec::<String>::new());
+            // Install again and reopen again.
             install(&log).unwrap();
             drop(log);
             assert!(is_new(&open(&disk.crash())));
@@ -209,7 +209,7 @@ fn a_crash_at_any_sync_of_an_install_gives_the_old_log_or_the_new_one() {
 fn a_disk_that_fills_during_an_install_leaves_the_old_log_or_the_new_one() {
     for writes in 0.. {
         let disk = FaultyDisk::new(writes);
-        let log = old(&disk);
+        let log = old_log(&disk);
         disk.fill_after(writes);
         let done = install(&log).is_ok();
         let disk = disk.crash();
@@ -222,9 +222,9 @@ fn a_disk_that_fills_during_an_install_leaves_the_old_log_or_the_new_one() {
 }
 
 #[test]
-fn survivors_are_read_across_segments_and_holes_as_many_as_asked_for() {
+fn surviving_records_are_read_in_batches_across_segments_and_gaps() {
     let disk = FaultyDisk::new(5);
-    let log = old(&disk);
+    let log = old_log(&disk);
     install(&log).unwrap();
     log.append(
         vec![record(UPTO + 1, 10), record(UPTO + 2, 10)],
@@ -233,7 +233,7 @@ fn survivors_are_read_across_segments_and_holes_as_many_as_asked_for() {
     log.sync_barrier().unwrap();
     let (mut all, mut from) = (Vec::new(), 0);
     loop {
-        let some = log.survivors(from, UPTO + 2, 3000).unwrap();
+        let some = log.read_surviving(from, UPTO + 2, 3000).unwrap();
         let Some(last) = some.last() else {
             break;
         };
@@ -241,7 +241,7 @@ fn survivors_are_read_across_segments_and_holes_as_many_as_asked_for() {
         from = last.index + 1;
         all.extend(some);
     }
-    let mut ours: Vec<_> = sent().into_values().collect();
-    ours.push(record(UPTO + 1, 10));
-    assert_eq!(all, ours);
+    let mut expected: Vec<_> = sent().into_values().collect();
+    expected.push(record(UPTO + 1, 10));
+    assert_eq!(all, expected);
 }

@@ -1,23 +1,24 @@
-//! F4, the log of one broker set, which is also its message store. Std threads; what the bytes mean is not known here.
+//! A broker set's log, which is also its message store. It uses standard threads and does not interpret payloads.
 //!
-//! Shape: [`Log`] keeps the youngest records in memory, one writer thread commits them in groups to segments, old
-//! records are read back by index for as long as their segment lives. Next to it: durable snapshots
-//! ([`snapshot_file`]) and the pages of indexes ([`page_file`]).
-//! Invariants
-//!   a record whose `done` said Ok is on disk          and comes back after any crash
-//!   a record that comes back is the one written       every read is checked against its crc
-//!   after a failed write or sync nothing is written   the log is poisoned until it is opened again
-//! Limits: memory is the tail cache, the read cache, one write buffer, and about 100 bytes per sealed segment.
-//! Not here: which records are live, when to purge, what a snapshot says.
+//! [`Log`] keeps the newest records in memory, and one writer thread group-commits them to segments. Older records can be read by index for
+//! as long as their segment exists. This layer also stores snapshots ([`snapshot_file`]) and index pages ([`page_file`]).
+//!
+//! Invariants:
+//! - A record whose `done` callback reported success is on disk and survives any crash.
+//! - Every read is checked against the record's CRC.
+//! - A failed write or sync poisons the log: nothing more is written until it is reopened.
+//!
+//! Memory use is the tail cache, the read cache, one write buffer, and about 100 bytes per sealed segment. Higher layers decide which
+//! records are live, when to purge, and what a snapshot contains.
 
 mod appender;
 mod cache;
 mod compaction;
 pub mod directory;
+mod discard;
 mod disk;
 mod disk_os;
 mod error;
-mod give_up;
 mod install;
 mod note;
 mod options;
@@ -36,12 +37,12 @@ mod turns;
 mod wal;
 mod writer;
 
-pub use compaction::{CompactOutcome, Fate};
+pub use compaction::{CompactOutcome, CompactionDecision};
+pub use discard::{erase, truncate_at_damage};
 pub use disk::{Disk, DiskFile, OpenMode};
 pub use disk_os::OsDisk;
 pub use error::LogError;
-pub use give_up::{cut, erase};
-pub use install::Install;
+pub use install::StagedLog;
 pub use note::{read_note, remove_note, write_note};
 pub use options::LogOptions;
 pub use page_file::PageFiles;

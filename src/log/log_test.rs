@@ -32,7 +32,7 @@ fn append(log: &Log, range: std::ops::Range<u64>) {
 }
 
 #[test]
-fn what_was_appended_is_there_after_a_restart() {
+fn appended_records_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (log, _) = Log::open(Arc::new(OsDisk), dir.path(), options()).unwrap();
     log.save_hard_state(
@@ -55,9 +55,9 @@ fn what_was_appended_is_there_after_a_restart() {
     let first = log.segments()[0];
     let outcome = log.compact_segment(first.first, &mut |index, _| {
         if index % 2 == 0 {
-            Fate::Keep
+            CompactionDecision::Keep
         } else {
-            Fate::Drop
+            CompactionDecision::Drop
         }
     });
     assert!(outcome.unwrap().kept > 0);
@@ -72,7 +72,7 @@ fn what_was_appended_is_there_after_a_restart() {
 }
 
 #[test]
-fn a_segment_that_grew_nearly_to_its_size_is_used_whole_in_its_next_life() {
+fn nearly_full_size_spare_is_reused_as_a_full_segment() {
     let dir = tempfile::tempdir().unwrap();
     for spare in 1..=4 {
         std::fs::write(
@@ -92,7 +92,7 @@ fn a_segment_that_grew_nearly_to_its_size_is_used_whole_in_its_next_life() {
 }
 
 #[test]
-fn a_log_at_rest_keeps_only_its_newest_records_in_memory() {
+fn idle_log_keeps_only_its_newest_records_in_memory() {
     #[derive(Default)]
     struct Host(std::sync::OnceLock<Arc<Turns>>);
     impl std::fmt::Debug for Host {

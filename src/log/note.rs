@@ -10,7 +10,7 @@ use std::sync::atomic::AtomicBool;
 use bytes::Bytes;
 
 use super::LogError;
-use super::disk::{Disk, write_aside};
+use super::disk::{Disk, write_atomically};
 use super::snapshot_file::{seal, unseal};
 
 const MAGIC: &[u8; 8] = b"LVRTNOT\x01";
@@ -35,7 +35,7 @@ pub fn write_note(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Resu
     let path = dir.join(name);
     // A failed sync ends the caller's start; nothing else is written by then.
     let poisoned = AtomicBool::new(false);
-    write_aside(disk, &path, &seal(MAGIC, bytes), Some(&poisoned))
+    write_atomically(disk, &path, &seal(MAGIC, bytes), Some(&poisoned))
         .map_err(|error| LogError::io(&path, error))
 }
 

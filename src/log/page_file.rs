@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::disk::{Disk, OpenMode, or_poison, write_aside};
+use super::disk::{Disk, OpenMode, or_poison, write_atomically};
 use super::snapshot_file::{seal, unseal};
 use super::{Log, LogError};
 
@@ -128,7 +128,7 @@ impl PageFiles {
         self.sound()?;
         let path = self.path(id);
         let sealed = seal(MAGIC, bytes);
-        write_aside(&*self.disk, &path, &sealed, None)
+        write_atomically(&*self.disk, &path, &sealed, None)
             .map_err(|error| LogError::io(&path, error))?;
         let copy = self.copy_path(id);
         let written = self.disk.open(&copy, OpenMode::Write);
@@ -218,7 +218,7 @@ impl PageFiles {
             return Err(error);
         };
         tracing::warn!(%error, "an index page is damaged; restoring it from its copy");
-        write_aside(&*self.disk, &path, &seal(MAGIC, &bytes), None)
+        write_atomically(&*self.disk, &path, &seal(MAGIC, &bytes), None)
             .map_err(|error| LogError::io(&path, error))?;
         self.state.lock().unsynced.insert(id);
         Ok(bytes)

@@ -29,7 +29,7 @@ use bytes::Bytes;
 
 use super::LogError;
 use super::appender::Appender;
-use super::disk::{Disk, OpenMode, aside, or_poison, read_exact};
+use super::disk::{Disk, OpenMode, or_poison, read_exact, temp_path};
 use super::reading::parse;
 use super::record::{Header, Record, RecordKind};
 use super::recovery::{Scan, scan};
@@ -262,7 +262,7 @@ impl Repair {
     /// [`LogError::Missing`] for a record that is wanted for Raft and not in `had`; [`LogError::Io`].
     pub fn write(&self, had: &BTreeMap<u64, Record>) -> Result<Repaired, LogError> {
         let path = segment_path(&self.dir, self.head.number);
-        let aside = aside(&path);
+        let aside = temp_path(&path);
         let failed = |error| LogError::io(&path, error);
         match self.disk.remove(&aside) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {

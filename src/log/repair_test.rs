@@ -178,8 +178,8 @@ fn a_compacted_segment_is_repaired_and_what_it_dropped_stays_away() {
     let first = log.segments()[1].first;
     let last = log.segments()[1].last;
     log.compact_segment(first, &mut |index, _| match index % 2 {
-        0 => Fate::Keep,
-        _ => Fate::Drop,
+        0 => CompactionDecision::Keep,
+        _ => CompactionDecision::Drop,
     })
     .unwrap();
     log.close().unwrap();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use super::LogError;
-use super::disk::{Disk, DiskFile, OpenMode, or_poison, read_exact, write_aside};
+use super::disk::{Disk, DiskFile, OpenMode, or_poison, read_exact, write_atomically};
 use super::record::{Header, RecordKind, WriteFrame};
 use super::segment_file::{DAMAGED, GONE, IndexHead};
 
@@ -212,7 +212,8 @@ impl Segments {
         let path = index_path(&self.dir, segment.number);
         let bytes = segment.index_head().encode(offsets);
         let sync = sync.then_some(&*self.poisoned);
-        write_aside(&*self.disk, &path, &bytes, sync).map_err(|error| LogError::io(&path, error))
+        write_atomically(&*self.disk, &path, &bytes, sync)
+            .map_err(|error| LogError::io(&path, error))
     }
 
     /// Removes records from `next` on from all segments. The mark that says so is durable.

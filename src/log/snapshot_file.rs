@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use bytes::Bytes;
 
 use super::LogError;
-use super::disk::{Disk, OpenMode, read_exact, write_aside};
+use super::disk::{Disk, OpenMode, read_exact, write_atomically};
 
 pub(super) const MAGIC: &[u8; 8] = b"LVRTSNP\x01";
 const HEAD: usize = 12;
@@ -66,7 +66,7 @@ pub(super) fn write(
         return Err(LogError::Poisoned);
     }
     let path = path(dir, name);
-    write_aside(disk, &path, &seal(MAGIC, bytes), Some(poisoned))
+    write_atomically(disk, &path, &seal(MAGIC, bytes), Some(poisoned))
         .map_err(|error| LogError::io(&path, error))?;
     let older: Vec<u64> = names(disk, dir)?
         .into_iter()

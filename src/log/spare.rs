@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::disk::{Disk, OpenMode, aside};
+use super::disk::{Disk, OpenMode, temp_path};
 
 /// Written at once: the disk is shared with the writer, which waits behind it.
 const CHUNK: usize = 256 * 1024;
@@ -129,7 +129,7 @@ impl Spares {
     /// Gives a dead segment the name of an unfinished spare, which the next start removes. The caller syncs the directory, and
     /// then passes the returned path to [`Self::recycle`].
     pub(super) fn put_aside(&self, path: &Path) -> io::Result<PathBuf> {
-        let aside = aside(&self.name());
+        let aside = temp_path(&self.name());
         self.disk.rename(path, &aside).map(|()| aside)
     }
 
@@ -212,7 +212,7 @@ impl Spares {
             return Ok(());
         }
         let spare = self.name();
-        let aside = aside(&spare);
+        let aside = temp_path(&spare);
         let made = self.zeros(&aside);
         if !matches!(made, Ok(true)) {
             self.disk.remove(&aside)?;
@@ -230,7 +230,7 @@ impl Spares {
 
     /// Says whether the file was finished; not if the log is closed meanwhile.
     fn zeros(&self, path: &Path) -> io::Result<bool> {
-        let file = self.disk.open(path, OpenMode::Ahead)?;
+        let file = self.disk.open(path, OpenMode::DirectUnsynced)?;
         let memory = vec![0; CHUNK + ALIGN];
         let zeros = &memory[memory.as_ptr().align_offset(ALIGN)..][..CHUNK];
         let mut at = 0;

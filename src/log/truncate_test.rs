@@ -207,8 +207,8 @@ fn a_second_compaction_does_not_bring_back_what_the_tail_cache_still_has() {
     let (log, _) = Log::open(Arc::new(OsDisk), dir.path(), cached).unwrap();
     append(&log, 1..12, 1);
     log.purge(5, Bytes::new()).unwrap();
-    let keep = |fate: Fate| log.compact_segment(1, &mut |_, _| fate.clone()).unwrap();
-    assert_eq!(keep(Fate::Drop).kept, 0);
+    let keep = |fate: CompactionDecision| log.compact_segment(1, &mut |_, _| fate.clone()).unwrap();
+    assert_eq!(keep(CompactionDecision::Drop).kept, 0);
     assert!(log.cached(2).is_some());
-    assert_eq!(keep(Fate::Keep).kept, 0);
+    assert_eq!(keep(CompactionDecision::Keep).kept, 0);
 }

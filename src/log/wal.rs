@@ -186,7 +186,7 @@ impl Log {
     /// Opens or creates the log in `dir`.
     ///
     /// # Errors
-    /// [`LogError::Damaged`] if a record that Raft may need is lost; [`LogError::EndLost`]; [`LogError::Io`].
+    /// [`LogError::Damaged`] if a record that Raft may need is lost; [`LogError::NewestSegmentMissing`]; [`LogError::Io`].
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: impl Into<PathBuf>,
@@ -195,12 +195,12 @@ impl Log {
         let dir = dir.into();
         let failed = |error| LogError::io(&dir, error);
         disk.create_dir(&dir).map_err(failed)?;
-        super::install::resume(&*disk, &dir)?;
+        super::install::recover_install(&*disk, &dir)?;
         let found = recover(&*disk, &dir)?;
         // Before anything is written, so that the next start sees it too.
         if let Some((number, first)) = found.recovered.end_lost.filter(|_| options.whole) {
             let path = segment_path(&dir, number);
-            return Err(LogError::EndLost { path, first });
+            return Err(LogError::NewestSegmentMissing { path, first });
         }
         let spare = Spares::open(
             Arc::clone(&disk),

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::LogError;
 use super::appender::Appender;
 use super::disk::{Disk, OpenMode};
-use super::install::Plan;
+use super::install::InstallPlan;
 use super::record::{FRAME_SIZE, HEADER_SIZE, Header, Record, RecordKind, WriteFrame};
 use super::segment::{Segment, segment_path};
 use super::segment_file::{START, SegmentHead};
@@ -47,7 +47,7 @@ pub(super) enum Job {
     /// The first index that goes, and the epoch that begins.
     Truncate(u64, u64),
     Purge(u64, Bytes),
-    Install(Box<Plan>, Done),
+    Install(Box<InstallPlan>, Done),
     Barrier(Done),
     Close,
 }

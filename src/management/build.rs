@@ -1,8 +1,7 @@
-//! Built before the broker: packs the management page, so that the binary has all of it. Each file of `src/management/page` is
-//! compressed, and named by its path in there.
+//! Build script that embeds the management UI in the binary. Each file in `src/http/page` is compressed and named by its relative path.
 //!
-//! `index.html` names the others below a folder that is called as the content of all, so that a browser keeps them until one changes,
-//! and all modules at once, so that it need not read one to learn of the next.
+//! `index.html` refers to the other files through a directory named after a checksum of all content, so that browsers cache them until any
+//! file changes. It also preloads all modules, so that the browser need not discover them one import at a time.
 
 use std::fmt::Write as _;
 use std::io::{Error, Write as _};
@@ -12,61 +11,64 @@ use std::{env, fs};
 use flate2::write::GzEncoder;
 use flate2::{Compression, Crc};
 
-const FOLDER: &str = "page";
+const PAGE_DIR: &str = "page";
 
-fn files(folder: &Path, found: &mut Vec<PathBuf>) -> Result<(), Error> {
-    for entry in fs::read_dir(folder)? {
+fn collect_files(directory: &Path, found: &mut Vec<PathBuf>) -> Result<(), Error> {
+    for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         match path.is_dir() {
-            true => files(&path, found)?,
+            true => collect_files(&path, found)?,
             false => found.push(path),
         }
     }
     Ok(())
 }
 
-/// The first file of the page, which leads to the others.
-fn index(plain: &str, version: &str, names: &[String]) -> String {
+/// Rewrites `index.html` to use versioned paths and to preload all modules.
+fn rewrite_index(html: &str, version: &str, names: &[String]) -> String {
     let modules = names.iter().filter(|name| name.ends_with(".js"));
     let links: String = modules
         .map(|name| format!("<link rel=\"modulepreload\" href=\"{version}/{name}\">\n"))
         .collect();
-    plain
-        .replace("\"main.js\"", &format!("\"{version}/main.js\""))
+    html.replace("\"main.js\"", &format!("\"{version}/main.js\""))
         .replace("\"style.css\"", &format!("\"{version}/style.css\""))
         .replace("</head>", &format!("{links}</head>"))
 }
 
-#[expect(clippy::print_stdout, reason = "that is how cargo is told")]
+#[expect(
+    clippy::print_stdout,
+    reason = "build scripts send instructions to cargo on stdout"
+)]
 fn main() -> Result<(), Error> {
-    println!("cargo::rerun-if-changed={FOLDER}");
+    println!("cargo::rerun-if-changed={PAGE_DIR}");
     let out = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default());
     let mut found = Vec::new();
-    files(Path::new(FOLDER), &mut found)?;
+    collect_files(Path::new(PAGE_DIR), &mut found)?;
     found.sort();
     let name = |path: &PathBuf| {
-        let name = path.strip_prefix(FOLDER).unwrap_or(path);
+        let name = path.strip_prefix(PAGE_DIR).unwrap_or(path);
         name.to_string_lossy().replace('\\', "/")
     };
     let names: Vec<String> = found.iter().map(name).collect();
     let mut contents = Vec::new();
-    let mut all = Crc::new();
+    let mut checksum = Crc::new();
     for (path, name) in found.iter().zip(&names) {
         let content = fs::read(path)?;
-        all.update(name.as_bytes());
-        all.update(&content);
+        checksum.update(name.as_bytes());
+        checksum.update(&content);
         contents.push(content);
     }
-    let version = format!("{:08x}", all.sum());
+    let version = format!("{:08x}", checksum.sum());
     let mut list = String::from("&[\n");
     for (at, (name, content)) in names.iter().zip(&mut contents).enumerate() {
         if name == "index.html" {
-            *content = index(&String::from_utf8_lossy(content), &version, &names).into_bytes();
+            *content =
+                rewrite_index(&String::from_utf8_lossy(content), &version, &names).into_bytes();
         }
-        let mut packed = GzEncoder::new(Vec::new(), Compression::best());
-        packed.write_all(content)?;
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+        encoder.write_all(content)?;
         let file = out.join(format!("{at}.gz"));
-        fs::write(&file, packed.finish()?)?;
+        fs::write(&file, encoder.finish()?)?;
         let line = writeln!(list, "({name:?}, include_bytes!({file:?})),");
         line.map_err(Error::other)?;
     }

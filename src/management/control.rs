@@ -1,12 +1,12 @@
-//! The node's control socket: what its operator asks and tells from beside it, without an account.
+//! The node's control socket, through which a local operator manages the node without a user account.
 //!
-//! Need: the command line under RabbitMQ's names works before the node has formed a cluster, without a password, and from
-//! nobody else's account. Shape: a Unix socket in the data folder that only its owner (and root) may open; HTTP/1, so
-//! `/api/…` is the management API with an operator's rights, and `/control/…` what that API does not have. What the node
-//! must do to itself (stop, start again, be reset) is a [`HostOrder`] to whoever runs it. Invariants: the socket is made only by
-//! the holder of the data folder's lock; nothing that is told here reaches the log with a secret.
-//! Limits: bodies as the API's.
-//! Not here: what commands are called and how their results look.
+//! The RabbitMQ-compatible command-line tools must work before the node has formed a cluster, without a password, and only for the node's
+//! operating system user. The socket is therefore a Unix socket in the data directory that only its owner and root can open. It speaks
+//! HTTP/1: `/api/…` is the management API with operator permissions, and `/control/…` has the operations that the API lacks. Commands for
+//! the process itself (stop, restart, reset) are passed to it as a [`ProcessRequest`].
+//!
+//! Only the holder of the data directory's lock creates the socket. Secrets sent over it are never logged. Request bodies are limited as in
+//! the API. Command names and output formats belong to the command line.
 
 use std::convert::Infallible;
 use std::io;
@@ -27,32 +27,32 @@ use tokio::sync::{broadcast, mpsc};
 use tokio::time::Instant;
 
 use super::api::{self, Api};
-pub use super::host::{About, HostOrder, Verb};
-use super::host::{Busy, Host};
-use super::tail::{LINES_MAX, Tail};
+use super::host::{ProcessBusy, ProcessHandle};
+pub use super::host::{ProcessCommand, ProcessInfo, ProcessRequest};
+use super::tail::{LINES_MAX, LogTail};
 use leveret_cluster::peer;
-use leveret_cluster::peer::control::{Ask, Told};
-use leveret_http::aside::aside;
+use leveret_cluster::peer::control::{PeerRequest, PeerResponse};
+use leveret_http::http_runtime::spawn_on_http_runtime;
 use leveret_http::web::client_presence;
 use leveret_runtime::Supervisor;
 use leveret_runtime::audit::{self, Name};
 
-/// The socket's name in the data folder.
+/// The socket's file name in the data directory.
 pub const SOCKET: &str = "control.sock";
-/// Longest path a Unix socket can have, with its closing zero.
+/// The maximum length of a Unix socket's path, leaving room for the terminating zero.
 const SOCKET_PATH_MAX: usize = 107;
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-/// How far the node is.
+/// The node's lifecycle phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It starts.
+    /// The node is starting.
     Booting,
-    /// It serves.
+    /// The node is serving clients.
     Running,
-    /// It was told to stop serving.
+    /// The operator has stopped the node, but the process is still running.
     Stopped,
-    /// It is about to end.
+    /// The process is about to exit.
     Stopping,
 }
 
@@ -68,21 +68,21 @@ impl Phase {
 }
 
 struct Shared {
-    host: Arc<Host>,
+    host: Arc<ProcessHandle>,
     state: Mutex<(Phase, Option<Arc<Api>>)>,
     supervisor: Supervisor,
     bound: Mutex<Option<PathBuf>>,
 }
 
-/// See the module's head.
+/// A handle to the control socket's server.
 #[derive(Clone)]
-pub struct Control(Arc<Shared>);
+pub struct ControlSocket(Arc<Shared>);
 
-impl Control {
-    /// The control of a node, and the wishes that come over it.
+impl ControlSocket {
+    /// Creates the server, and the receiver for the process commands that arrive through it.
     #[must_use]
-    pub fn new(about: About, tail: Arc<Tail>) -> (Self, mpsc::Receiver<HostOrder>) {
-        let (host, received) = Host::new(about, tail);
+    pub fn new(about: ProcessInfo, tail: Arc<LogTail>) -> (Self, mpsc::Receiver<ProcessRequest>) {
+        let (host, received) = ProcessHandle::new(about, tail);
         let shared = Shared {
             host,
             state: Mutex::new((Phase::Booting, None)),
@@ -92,16 +92,16 @@ impl Control {
         (Self(Arc::new(shared)), received)
     }
 
-    /// Listens in the data folder, whose lock the caller holds. Once; later calls do nothing.
+    /// Starts listening in the data directory, whose lock the caller must hold. Later calls do nothing.
     ///
     /// # Errors
-    /// What the system says.
+    /// Fails if the socket cannot be bound.
     pub fn listen(&self) -> io::Result<()> {
         let mut bound = self.0.bound.lock();
         if bound.is_some() {
             return Ok(());
         }
-        let path = self.0.host.about(|about| about.data_dir.join(SOCKET));
+        let path = self.0.host.info(|about| about.data_dir.join(SOCKET));
         let listener = bind(&path)?;
         *bound = Some(path);
         let app = Router::new()
@@ -118,71 +118,71 @@ impl Control {
         Ok(())
     }
 
-    /// The node serves from now on, and this answers for it.
-    pub fn serves(&self, api: Arc<Api>) {
+    /// Marks the node as running, and routes requests to `api` from now on.
+    pub fn set_running(&self, api: Arc<Api>) {
         *self.0.state.lock() = (Phase::Running, Some(api));
     }
 
-    /// The process, for who answers from it too.
+    /// Returns the handle to the process, which the management API shares.
     #[must_use]
-    pub fn host(&self) -> Arc<Host> {
+    pub fn host(&self) -> Arc<ProcessHandle> {
         Arc::clone(&self.0.host)
     }
 
-    /// What is said of the node from now on.
-    pub fn describe(&self, about: About) {
-        self.0.host.describe(about);
+    /// Replaces the information that is reported about the node.
+    pub fn set_info(&self, about: ProcessInfo) {
+        self.0.host.set_info(about);
     }
 
-    /// The node is in another phase, in which there is nothing to ask.
-    pub fn enter(&self, phase: Phase) {
+    /// Enters a phase in which the API is unavailable.
+    pub fn set_phase(&self, phase: Phase) {
         *self.0.state.lock() = (phase, None);
     }
 
-    /// Ends, after what is being answered.
+    /// Stops the server, waiting up to `limit` for requests in progress.
     pub async fn stop(&self, limit: Duration) {
-        self.enter(Phase::Stopping);
+        self.set_phase(Phase::Stopping);
         if let Some(path) = self.0.bound.lock().take() {
-            // The next start makes it anew; a stale one only refuses.
+            // Errors are harmless: a stale socket only refuses connections, and the next start replaces it.
             drop(std::fs::remove_file(path));
         }
         self.0.supervisor.stop(limit).await;
     }
 }
 
-/// A path of any length: a long one is reached through its folder's descriptor.
-fn short(path: &Path) -> io::Result<(PathBuf, Option<std::fs::File>)> {
+/// Returns a path that fits in a socket address. A long path is reached through a descriptor of its directory.
+fn short_path(path: &Path) -> io::Result<(PathBuf, Option<std::fs::File>)> {
     if path.as_os_str().len() <= SOCKET_PATH_MAX {
         return Ok((path.to_owned(), None));
     }
-    let (folder, name) = (path.parent(), path.file_name());
-    let (Some(folder), Some(name)) = (folder, name) else {
+    let (directory, name) = (path.parent(), path.file_name());
+    let (Some(directory), Some(name)) = (directory, name) else {
         return Err(io::ErrorKind::InvalidInput.into());
     };
-    let folder = std::fs::File::open(folder)?;
-    let fd = std::os::fd::AsRawFd::as_raw_fd(&folder);
-    let short = Path::new("/proc/self/fd").join(fd.to_string()).join(name);
-    Ok((short, Some(folder)))
+    let directory = std::fs::File::open(directory)?;
+    let fd = std::os::fd::AsRawFd::as_raw_fd(&directory);
+    let short_path = Path::new("/proc/self/fd").join(fd.to_string()).join(name);
+    Ok((short_path, Some(directory)))
 }
 
 /// Connects to a control socket.
 ///
 /// # Errors
-/// What the system says.
+/// Returns the operating system's error.
 pub fn connect(path: &Path) -> io::Result<std::os::unix::net::UnixStream> {
-    let (short, _folder) = short(path)?;
+    let (short, _directory) = short_path(path)?;
     std::os::unix::net::UnixStream::connect(short)
 }
 
 fn bind(path: &Path) -> io::Result<UnixListener> {
-    // What a killed process left behind; the lock says that nobody serves it.
+    // Remove a socket left by a killed process. Holding the lock guarantees that no process is serving it.
     match std::fs::remove_file(path) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    let (short, _folder) = short(path)?;
-    // Nobody may connect before the permissions are right: a socket that does not listen yet refuses.
+    let (short, _directory) = short_path(path)?;
+    // Set the permissions before listening, so that no client can connect until they are in place.
     let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None)?;
     socket.bind(&socket2::SockAddr::unix(&short)?)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
@@ -192,7 +192,7 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
     UnixListener::from_std(listener)
 }
 
-fn answered(status: StatusCode, value: &Value) -> Response<Body> {
+fn json_response(status: StatusCode, value: &Value) -> Response<Body> {
     let builder = Response::builder()
         .status(status)
         .header(header::CONTENT_TYPE, "application/json");
@@ -201,20 +201,20 @@ fn answered(status: StatusCode, value: &Value) -> Response<Body> {
         .unwrap_or_default()
 }
 
-fn failed(status: StatusCode, error: &str, reason: &str) -> Response<Body> {
-    answered(status, &json!({"error": error, "reason": reason}))
+fn error_response(status: StatusCode, error: &str, reason: &str) -> Response<Body> {
+    json_response(status, &json!({"error": error, "reason": reason}))
 }
 
 async fn handle(State(shared): State<Arc<Shared>>, request: HttpRequest<Body>) -> Response<Body> {
     // The request has a task of its own, so that it can outlive its client for a short time and reach the audit log.
     let (supervisor, (_connected, disconnected)) = (shared.supervisor.clone(), client_presence());
-    let answer = supervisor.spawn(
+    let task = supervisor.spawn(
         "control request",
-        aside(answer(shared, request, disconnected)),
+        spawn_on_http_runtime(control_response(shared, request, disconnected)),
     );
-    answer.await.and_then(|answer| answer).unwrap_or_else(|_| {
+    task.await.and_then(|task| task).unwrap_or_else(|_| {
         let status = StatusCode::INTERNAL_SERVER_ERROR;
-        failed(
+        error_response(
             status,
             "internal",
             "the request failed with an internal error; see the node's log",
@@ -222,14 +222,14 @@ async fn handle(State(shared): State<Arc<Shared>>, request: HttpRequest<Body>) -
     })
 }
 
-async fn answer(
+async fn control_response(
     shared: Arc<Shared>,
     request: HttpRequest<Body>,
     disconnected: impl Future<Output = ()> + Send,
 ) -> Response<Body> {
     let path = request.uri().path().to_owned();
     if path == "/control/node" {
-        return answered(StatusCode::OK, &shared.shown());
+        return json_response(StatusCode::OK, &shared.node_info());
     }
     if path == "/control/log" {
         let query = request.uri().query().unwrap_or_default();
@@ -238,7 +238,7 @@ async fn answer(
     if let Some(verb) = path.strip_prefix("/control/wish/") {
         let body = axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await;
         let body = body.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        return shared.wish(verb, body.unwrap_or_default()).await;
+        return shared.run_command(verb, body.unwrap_or_default()).await;
     }
     let (phase, api) = {
         let state = shared.state.lock();
@@ -248,54 +248,60 @@ async fn answer(
         Some(api) if path == "/control/authenticate" && request.method() == Method::POST => {
             let body = axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await;
             let body = body.unwrap_or_default();
-            let given: Value = serde_json::from_slice(&body).unwrap_or_default();
-            let text = |key: &str| given[key].as_str().unwrap_or_default();
+            let fields: Value = serde_json::from_slice(&body).unwrap_or_default();
+            let text = |key: &str| fields[key].as_str().unwrap_or_default();
             match api::authenticates(&api, text("user"), text("password")) {
-                true => answered(StatusCode::OK, &json!({"status": "ok"})),
-                false => failed(StatusCode::UNAUTHORIZED, "refused", "wrong credentials"),
+                true => json_response(StatusCode::OK, &json!({"status": "ok"})),
+                false => error_response(StatusCode::UNAUTHORIZED, "refused", "wrong credentials"),
             }
         }
         Some(api) if path == "/control/members/forget" => {
             let body = axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await;
-            let given: Value =
+            let fields: Value =
                 serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
-            let node = given["node"].as_str().unwrap_or_default().to_owned();
-            let deed = format!("forget node {}", Name(&node));
-            let forgotten = said(api::ask_cluster(&api, Ask::Forget { node }, disconnected).await);
-            told(&deed, forgotten.map(drop))
+            let node = fields["node"].as_str().unwrap_or_default().to_owned();
+            let audit_text = format!("forget node {}", Name(&node));
+            let forgotten = into_result(
+                api::send_cluster_request(&api, PeerRequest::Forget { node }, disconnected).await,
+            );
+            audited_response(&audit_text, forgotten.map(drop))
         }
         Some(api) if path == "/control/cluster" => {
             let body = axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await;
-            let question = body.unwrap_or_default();
-            let Ok(ask) = Ask::decode(&question) else {
-                return failed(
+            let encoded = body.unwrap_or_default();
+            let Ok(peer_request) = PeerRequest::decode(&encoded) else {
+                return error_response(
                     StatusCode::BAD_REQUEST,
                     "bad_request",
                     "malformed cluster request",
                 );
             };
-            let answer = api::ask_cluster(&api, ask, disconnected).await;
-            peer::control::audit(&question, &answer.encode(), &"control socket");
-            match said(answer) {
-                Ok(text) => answered(StatusCode::OK, &json!({"text": text})),
-                Err(why) => failed(StatusCode::CONFLICT, "refused", &why),
+            let control_response =
+                api::send_cluster_request(&api, peer_request, disconnected).await;
+            peer::control::audit(&encoded, &control_response.encode(), &"control socket");
+            match into_result(control_response) {
+                Ok(text) => json_response(StatusCode::OK, &json!({"text": text})),
+                Err(reason) => error_response(StatusCode::CONFLICT, "refused", &reason),
             }
         }
         Some(api) if path == "/control/certificates" => {
-            answered(StatusCode::OK, &api::certificates_of(&api))
+            json_response(StatusCode::OK, &api::list_certificates(&api))
         }
         Some(api) if path == "/control/message_sizes" => {
-            answered(StatusCode::OK, &api::message_sizes(&api))
+            json_response(StatusCode::OK, &api::message_sizes(&api))
         }
         Some(api) => match path.strip_prefix("/control/maintenance/") {
-            Some(word) => {
-                // Read to its end: a connection that closes on unread bytes is a broken pipe to its writer.
+            Some(action) => {
+                // Drain the body. Closing a connection with unread bytes gives the client a broken pipe.
                 drop(axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await);
-                told(&format!("{word} the node"), api::maintain(&api, word).await)
+                audited_response(
+                    &format!("{action} the node"),
+                    api::run_maintenance(&api, action).await,
+                )
             }
-            None => api::answer_operator(api, request, disconnected).await,
+            None => api::handle_operator_request(api, request, disconnected).await,
         },
-        None => failed(
+        None => error_response(
             StatusCode::SERVICE_UNAVAILABLE,
             phase.name(),
             &format!(
@@ -306,8 +312,8 @@ async fn answer(
     }
 }
 
-/// The next line; what was missed is said.
-async fn heard(lines: &mut broadcast::Receiver<Arc<str>>) -> Option<String> {
+/// Returns the next log line, or a notice if lines were skipped.
+async fn next_log_line(lines: &mut broadcast::Receiver<Arc<str>>) -> Option<String> {
     match lines.recv().await {
         Ok(line) => Some(line.to_string()),
         Err(broadcast::error::RecvError::Lagged(missed)) => {
@@ -317,33 +323,33 @@ async fn heard(lines: &mut broadcast::Receiver<Arc<str>>) -> Option<String> {
     }
 }
 
-/// What the cluster answered, or why it refused.
-fn said(answer: Told) -> Result<String, String> {
-    match answer {
-        Told::Refused(why) => Err(why),
-        Told::Text(text) => Ok(text),
+/// Converts the cluster's response to its text, or to the reason for a refusal.
+fn into_result(response: PeerResponse) -> Result<String, String> {
+    match response {
+        PeerResponse::Refused(reason) => Err(reason),
+        PeerResponse::Text(text) => Ok(text),
         _ => Ok(String::new()),
     }
 }
 
-/// What became of a wish, also for the log.
-fn told(deed: &str, result: Result<(), String>) -> Response<Body> {
+/// Writes an audit event for a command's result, and returns the response.
+fn audited_response(audit_text: &str, result: Result<(), String>) -> Response<Body> {
     let refused = result.as_ref().err().map(String::as_str);
-    audit::tell("rmq-cli", &"control socket", deed, refused);
-    done(result)
+    audit::record("rmq-cli", &"control socket", audit_text, refused);
+    result_response(result)
 }
 
-fn done(result: Result<(), String>) -> Response<Body> {
+fn result_response(result: Result<(), String>) -> Response<Body> {
     match result {
-        Ok(()) => answered(StatusCode::OK, &json!({"status": "ok"})),
-        Err(why) => failed(StatusCode::CONFLICT, "refused", &why),
+        Ok(()) => json_response(StatusCode::OK, &json!({"status": "ok"})),
+        Err(reason) => error_response(StatusCode::CONFLICT, "refused", &reason),
     }
 }
 
 impl Shared {
-    fn shown(&self) -> Value {
+    fn node_info(&self) -> Value {
         let state = self.state.lock().0.name();
-        self.host.about(|about| {
+        self.host.info(|about| {
             json!({
                 "node": about.node,
                 "state": state,
@@ -361,7 +367,7 @@ impl Shared {
         })
     }
 
-    /// The last lines (`lines=N`), or those to come, for `seconds=N` or until whoever reads goes away.
+    /// Returns the last `lines=N` log lines, or follows the log for `seconds=N` or until the client disconnects.
     fn log(&self, query: &str) -> Response<Body> {
         let number = |name: &str| {
             let mut pairs = api::pairs(query);
@@ -374,59 +380,63 @@ impl Shared {
                     .tail
                     .last(usize::try_from(count).unwrap_or(LINES_MAX)),
             ),
-            None => Body::from_stream(self.coming(number("seconds"))),
+            None => Body::from_stream(self.follow_log(number("seconds"))),
         };
         let builder = Response::builder().header(header::CONTENT_TYPE, "text/plain; charset=utf-8");
         builder.body(body).unwrap_or_default()
     }
 
-    fn coming(
+    fn follow_log(
         &self,
         seconds: Option<u64>,
     ) -> impl Stream<Item = Result<String, Infallible>> + use<> {
         let until = seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds));
-        let state = (self.host.tail.watch(), self.supervisor.clone());
+        let state = (self.host.tail.subscribe(), self.supervisor.clone());
         stream::unfold(state, move |(mut lines, supervisor)| async move {
-            let over = async {
+            let timeout = async {
                 match until {
                     Some(until) => tokio::time::sleep_until(until).await,
                     None => std::future::pending().await,
                 }
             };
             let line = tokio::select! {
-                line = heard(&mut lines) => line?,
-                () = over => return None,
+                line = next_log_line(&mut lines) => line?,
+                () = timeout => return None,
                 () = supervisor.stopping() => return None,
             };
             Some((Ok(line), (lines, supervisor)))
         })
     }
 
-    async fn wish(&self, verb: &str, body: String) -> Response<Body> {
-        // A log that begins anew begins empty.
-        let deed = match body.is_empty() {
+    async fn run_command(&self, verb: &str, body: String) -> Response<Body> {
+        // Log rotation is not audited, so that the new log file starts empty.
+        let audit_text = match body.is_empty() {
             _ if verb == "rotate_logs" => None,
             true => Some(format!("{verb} the node")),
             false => Some(format!("{verb} {}", Name(&body))),
         };
         let verb = match verb {
-            "stop" => Verb::Stop,
-            "stop_app" => Verb::StopApp,
-            "start_app" => Verb::StartApp,
-            "reset" => Verb::Reset,
-            "join" => Verb::Join(body),
-            "log_level" => Verb::LogLevel(body),
-            "rotate_logs" => Verb::RotateLogs,
-            "memory_high_watermark" => Verb::MemoryHighWatermark(body),
-            "disk_free_limit" => Verb::DiskFreeLimit(body),
-            _ => return failed(StatusCode::NOT_FOUND, "not_found", "unknown control action"),
+            "stop" => ProcessCommand::Stop,
+            "stop_app" => ProcessCommand::StopApp,
+            "start_app" => ProcessCommand::StartApp,
+            "reset" => ProcessCommand::Reset,
+            "join" => ProcessCommand::Join(body),
+            "log_level" => ProcessCommand::LogLevel(body),
+            "rotate_logs" => ProcessCommand::RotateLogs,
+            "memory_high_watermark" => ProcessCommand::MemoryHighWatermark(body),
+            "disk_free_limit" => ProcessCommand::DiskFreeLimit(body),
+            _ => {
+                return error_response(StatusCode::NOT_FOUND, "not_found", "unknown control action");
+            }
         };
-        match self.host.wish(verb).await {
-            Ok(result) => match deed {
-                Some(deed) => told(&deed, result),
-                None => done(result),
+        match self.host.execute(verb).await {
+            Ok(result) => match audit_text {
+                Some(audit_text) => audited_response(&audit_text, result),
+                None => result_response(result),
             },
-            Err(Busy(why)) => failed(StatusCode::SERVICE_UNAVAILABLE, "busy", why),
+            Err(ProcessBusy(reason)) => {
+                error_response(StatusCode::SERVICE_UNAVAILABLE, "busy", reason)
+            }
         }
     }
 }

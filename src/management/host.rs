@@ -1,8 +1,7 @@
-//! The process around the node, as the control socket and the management API have it: what can be said of it, its log, and the ear
-//! of whoever runs it.
+//! The node's process, as the control socket and the management API see it: information about it, its log, and a channel for commands.
 //!
-//! Need: what an operator may ask or wish beside the node, an administrator may over HTTP, also of another node. Not here: doing it;
-//! that is up to the process.
+//! An administrator can do over HTTP, on any node, what a local operator can do through the control socket. The process itself executes the
+//! commands.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,119 +11,129 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
-use super::tail::Tail;
+use super::tail::LogTail;
 
-/// To stop may take as long as the longest graceful stop.
-const ANSWER_LIMIT: Duration = Duration::from_secs(120);
-const WISHES_MAX: usize = 16;
+/// Long enough for the longest graceful shutdown.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+const PENDING_COMMANDS_MAX: usize = 16;
 
-/// What the operator wants of the process itself.
+/// An operator's command to the process itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verb {
-    /// End the process.
+pub enum ProcessCommand {
+    /// Exit the process.
     Stop,
-    /// Stop serving; the process stays.
+    /// Stop serving, but keep the process running.
     StopApp,
-    /// Serve again.
+    /// Resume serving.
     StartApp,
-    /// Forget everything; only while it does not serve.
+    /// Delete all data. Allowed only while the node is stopped.
     Reset,
-    /// Join this node's cluster at the next start; only while it does not serve.
+    /// Join the named node's cluster at the next start. Allowed only while the node is stopped.
     Join(String),
-    /// Log from this level on.
+    /// Set the log level.
     LogLevel(String),
-    /// Begin a new log file.
+    /// Start a new log file.
     RotateLogs,
-    /// Block publishers from this much memory on, `relative 0.4` or `absolute 1GB`; until the next start.
+    /// Set the memory alarm threshold, such as `relative 0.4` or `absolute 1GB`, until the next start.
     MemoryHighWatermark(String),
-    /// Block publishers when less than this much disk is free, in the same form.
+    /// Set the free disk space alarm threshold, in the same form.
     DiskFreeLimit(String),
 }
 
-/// A [`Verb`], and where its result goes.
+/// A [`ProcessCommand`] and the channel for its result.
 #[derive(Debug)]
-pub struct HostOrder {
-    /// What.
-    pub verb: Verb,
-    /// Done, or why not.
-    pub told: oneshot::Sender<Result<(), String>>,
+pub struct ProcessRequest {
+    /// The command to execute.
+    pub command: ProcessCommand,
+    /// Receives success, or the reason for the failure.
+    pub reply: oneshot::Sender<Result<(), String>>,
 }
 
-/// What can be said of the node before it serves.
+/// Information about the node that is available before it serves clients.
 #[derive(Clone, Debug, Default)]
-pub struct About {
-    /// Its name.
+pub struct ProcessInfo {
+    /// The node's name.
     pub node: String,
-    /// Its folder.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// The files its configuration came from.
+    /// The configuration files that were loaded.
     pub config_files: Vec<PathBuf>,
-    /// Where its log goes.
+    /// The log destinations.
     pub log_files: Vec<String>,
-    /// RabbitMQ's version it stands for.
+    /// The RabbitMQ version that the node reports.
     pub version: String,
-    /// What it is.
+    /// The product name.
     pub product: String,
-    /// How much memory it may use, as configured.
+    /// The configured memory alarm threshold.
     pub memory_high_watermark: Value,
-    /// Its configuration, without secrets.
+    /// The configuration, without secrets.
     pub environment: Value,
-    /// The variables of its environment that configure it, without secrets.
+    /// The environment variables that configure the node, without secrets.
     pub variables: Value,
-    /// Every key with its value and who said it, without secrets.
+    /// Every configuration key with its value and source, without secrets.
     pub configuration: Value,
 }
 
-/// Why there is no answer to a wish.
+/// The reason why the process did not respond to a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Busy(pub &'static str);
+pub struct ProcessBusy(pub &'static str);
 
-/// See the module's head.
-pub struct Host {
-    about: Mutex<About>,
-    wishes: mpsc::Sender<HostOrder>,
-    /// Its log.
-    pub tail: Arc<Tail>,
+/// A handle to the node's process: its information, log and command channel.
+pub struct ProcessHandle {
+    info: Mutex<ProcessInfo>,
+    requests: mpsc::Sender<ProcessRequest>,
+    /// The most recent log lines.
+    pub tail: Arc<LogTail>,
 }
 
-impl Host {
-    /// Of a process, and what is wished of it.
+impl ProcessHandle {
+    /// Creates the handle, and the receiver on which the process gets its commands.
     #[must_use]
-    pub fn new(about: About, tail: Arc<Tail>) -> (Arc<Self>, mpsc::Receiver<HostOrder>) {
-        let (wishes, received) = mpsc::channel(WISHES_MAX);
-        let about = Mutex::new(about);
+    pub fn new(
+        info: ProcessInfo,
+        tail: Arc<LogTail>,
+    ) -> (Arc<Self>, mpsc::Receiver<ProcessRequest>) {
+        let (requests, received) = mpsc::channel(PENDING_COMMANDS_MAX);
+        let info = Mutex::new(info);
         let host = Self {
-            about,
-            wishes,
+            info,
+            requests,
             tail,
         };
         (Arc::new(host), received)
     }
 
-    /// What is said of the node.
-    pub fn about<T>(&self, read: impl FnOnce(&About) -> T) -> T {
-        read(&self.about.lock())
+    /// Reads the information about the node.
+    pub fn info<T>(&self, read: impl FnOnce(&ProcessInfo) -> T) -> T {
+        read(&self.info.lock())
     }
 
-    /// This is said of it from now on.
-    pub fn describe(&self, about: About) {
-        *self.about.lock() = about;
+    /// Replaces the information about the node.
+    pub fn set_info(&self, info: ProcessInfo) {
+        *self.info.lock() = info;
     }
 
-    /// Tells whoever runs the process, and waits for what becomes of it.
+    /// Sends a command to the process, and waits for its result.
     ///
     /// # Errors
-    /// Nobody answers in time.
-    pub async fn wish(&self, verb: Verb) -> Result<Result<(), String>, Busy> {
-        let (told, result) = oneshot::channel();
-        if self.wishes.try_send(HostOrder { verb, told }).is_err() {
-            return Err(Busy(
+    /// Fails if too many commands are pending, or the process does not respond in time.
+    pub async fn execute(
+        &self,
+        command: ProcessCommand,
+    ) -> Result<Result<(), String>, ProcessBusy> {
+        let (reply, result) = oneshot::channel();
+        if self
+            .requests
+            .try_send(ProcessRequest { command, reply })
+            .is_err()
+        {
+            return Err(ProcessBusy(
                 "the node is still working on an earlier command; retry later",
             ));
         }
-        match tokio::time::timeout(ANSWER_LIMIT, result).await {
+        match tokio::time::timeout(COMMAND_TIMEOUT, result).await {
             Ok(Ok(result)) => Ok(result),
-            _ => Err(Busy(
+            _ => Err(ProcessBusy(
                 "the node did not complete the command in time; see its log",
             )),
         }

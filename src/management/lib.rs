@@ -1,6 +1,6 @@
-//! F8, what is served over HTTP: Prometheus metrics, the management API, queues for programs, and the control socket.
+//! The HTTP layer: Prometheus metrics, the management API, the SQS, SNS and CMQ APIs, and the control socket.
 //!
-//! Not here: business rules.
+//! Business rules belong in the lower layers.
 
 pub mod api;
 pub mod control;
@@ -10,8 +10,8 @@ mod recent;
 mod tail;
 
 pub use api::{
-    ApiOptions, DefaultLimits, DefaultPolicy, DefaultUser, Front, PasswordRule, Passwords,
-    VhostDefaults,
+    ApiOptions, DefaultLimits, DefaultPolicy, DefaultUser, FrontendOptions, PasswordPolicy,
+    PasswordRule, VhostDefaults,
 };
-pub use metrics::{MetricsOptions, MetricsState, Names, serve};
-pub use tail::Tail;
+pub use metrics::{MetricsOptions, MetricsState, NodeDescription, serve};
+pub use tail::LogTail;

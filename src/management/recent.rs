@@ -1,8 +1,8 @@
-//! The newest of what goes on, numbered, for who comes back for the next.
+//! A bounded buffer of recent items, which clients follow by polling with a cursor.
 //!
-//! Need: a page follows a log by asking again and again, and misses nothing without knowing it. Shape: each thing has a number; a
-//! [`Mark`] says behind which one somebody stopped, and of which start of the process, whose numbers begin anew.
-//! Bounds: so many things and so many bytes of them; the oldest go.
+//! A client that polls a log must be able to detect gaps. Each item therefore has a sequence number. A [`RecentCursor`] holds the next
+//! number to read and the process's start time, because numbering restarts with the process. The buffer is bounded by item count and by
+//! bytes, and evicts the oldest items.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -13,163 +13,171 @@ use tokio::sync::watch;
 
 use leveret_base::{Clock, WallClock};
 
-/// A place behind which somebody goes on. As text, `BEGUN-NEXT`.
+/// The position from which a client continues. Formatted as `STARTED_AT-NEXT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mark {
-    begun: u64,
+pub struct RecentCursor {
+    started_at: u64,
     next: u64,
 }
 
-impl fmt::Display for Mark {
+impl fmt::Display for RecentCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.begun, self.next)
+        write!(f, "{}-{}", self.started_at, self.next)
     }
 }
 
-impl FromStr for Mark {
+impl FromStr for RecentCursor {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let (begun, next) = text.split_once('-').ok_or(())?;
+        let (started_at, next) = text.split_once('-').ok_or(())?;
         let number = |text: &str| text.parse().map_err(|_| ());
         Ok(Self {
-            begun: number(begun)?,
+            started_at: number(started_at)?,
             next: number(next)?,
         })
     }
 }
 
 #[derive(Debug)]
-struct Kept<T> {
-    things: VecDeque<(T, usize)>,
+struct Buffer<T> {
+    items: VecDeque<(T, usize)>,
     bytes: usize,
-    /// The number of the first.
+    /// The sequence number of the oldest item.
     first: u64,
 }
 
-/// See the module's head.
+/// A bounded buffer of the most recent items, numbered in sequence.
 #[derive(Debug)]
-pub struct Recent<T> {
-    kept: Mutex<Kept<T>>,
-    begun: u64,
-    /// The number of the next.
+pub struct RecentBuffer<T> {
+    buffer: Mutex<Buffer<T>>,
+    started_at: u64,
+    /// The sequence number of the next item to be added.
     next: watch::Sender<u64>,
     count_max: usize,
     bytes_max: usize,
 }
 
-/// What somebody gets who comes back.
+/// The result of one read.
 #[derive(Debug, PartialEq, Eq)]
-pub struct News<T> {
-    /// The oldest first.
-    pub things: Vec<T>,
-    /// Where to go on.
-    pub mark: Mark,
-    /// So many went before they were asked for.
+pub struct RecentItems<T> {
+    /// The items, oldest first.
+    pub items: Vec<T>,
+    /// The position from which to continue.
+    pub cursor: RecentCursor,
+    /// The number of items that were evicted before they could be read.
     pub missed: u64,
 }
 
-impl<T: Clone> Recent<T> {
-    /// Keeps at most so many, of so many bytes together.
+impl<T: Clone> RecentBuffer<T> {
+    /// Creates a buffer for at most `count_max` items and `bytes_max` bytes in total.
     #[must_use]
     pub fn new(count_max: usize, bytes_max: usize) -> Self {
-        let kept = Kept {
-            things: VecDeque::new(),
+        let buffer = Buffer {
+            items: VecDeque::new(),
             bytes: 0,
             first: 0,
         };
         Self {
-            kept: Mutex::new(kept),
-            begun: WallClock.now().0,
+            buffer: Mutex::new(buffer),
+            started_at: WallClock.now().0,
             next: watch::Sender::new(0),
             count_max,
             bytes_max,
         }
     }
 
-    /// One more, of so many bytes.
-    pub fn add(&self, thing: T, bytes: usize) {
-        let mut kept = self.kept.lock();
-        kept.bytes += bytes;
-        kept.things.push_back((thing, bytes));
-        while kept.things.len() > self.count_max || kept.bytes > self.bytes_max {
-            let Some((_, gone)) = kept.things.pop_front() else {
+    /// Adds an item whose size is `bytes`.
+    pub fn add(&self, item: T, bytes: usize) {
+        let mut buffer = self.buffer.lock();
+        buffer.bytes += bytes;
+        buffer.items.push_back((item, bytes));
+        while buffer.items.len() > self.count_max || buffer.bytes > self.bytes_max {
+            let Some((_, evicted_bytes)) = buffer.items.pop_front() else {
                 break;
             };
-            kept.bytes -= gone;
-            kept.first += 1;
+            buffer.bytes -= evicted_bytes;
+            buffer.first += 1;
         }
-        let next = kept.first + kept.things.len() as u64;
+        let next = buffer.first + buffer.items.len() as u64;
         self.next.send_replace(next);
     }
 
-    /// All that is kept.
+    /// Returns all buffered items.
     #[must_use]
-    pub fn all(&self) -> News<T> {
-        let begun = self.begun;
-        self.after(Mark { begun, next: 0 }, |_| true, usize::MAX, true)
+    pub fn all(&self) -> RecentItems<T> {
+        let started_at = self.started_at;
+        self.after(
+            RecentCursor {
+                started_at,
+                next: 0,
+            },
+            |_| true,
+            usize::MAX,
+            true,
+        )
     }
 
-    /// The last `count` that fit.
-    pub fn last(&self, fits: impl Fn(&T) -> bool, count: usize) -> News<T> {
-        let kept = self.kept.lock();
-        let things = kept.things.iter().rev().map(|(thing, _)| thing);
-        let things = things.filter(|thing| fits(thing)).take(count).cloned();
-        let mut things: Vec<T> = things.collect();
-        things.reverse();
-        let next = kept.first + kept.things.len() as u64;
-        News {
-            things,
-            mark: self.mark(next),
+    /// Returns the last `count` matching items.
+    pub fn last(&self, is_match: impl Fn(&T) -> bool, count: usize) -> RecentItems<T> {
+        let buffer = self.buffer.lock();
+        let items = buffer.items.iter().rev().map(|(item, _)| item);
+        let items = items.filter(|item| is_match(item)).take(count).cloned();
+        let mut items: Vec<T> = items.collect();
+        items.reverse();
+        let next = buffer.first + buffer.items.len() as u64;
+        RecentItems {
+            items,
+            cursor: self.cursor(next),
             missed: 0,
         }
     }
 
-    /// The next `count` behind a mark that fit. One of another start of the process is before all. `quiet`: what went is not
-    /// counted.
+    /// Returns the next `count` matching items after `cursor`. A cursor from another run of the process starts at the beginning. With
+    /// `ignore_missed`, evicted items are not counted.
     pub fn after(
         &self,
-        mark: Mark,
-        fits: impl Fn(&T) -> bool,
+        cursor: RecentCursor,
+        is_match: impl Fn(&T) -> bool,
         count: usize,
-        quiet: bool,
-    ) -> News<T> {
-        let kept = self.kept.lock();
-        let end = kept.first + kept.things.len() as u64;
-        let wanted = match mark.begun == self.begun {
-            true => mark.next.min(end),
+        ignore_missed: bool,
+    ) -> RecentItems<T> {
+        let buffer = self.buffer.lock();
+        let end = buffer.first + buffer.items.len() as u64;
+        let wanted = match cursor.started_at == self.started_at {
+            true => cursor.next.min(end),
             false => 0,
         };
-        let from = wanted.max(kept.first);
-        let (mut things, mut next) = (Vec::new(), from);
-        let skipped = usize::try_from(from - kept.first).unwrap_or(usize::MAX);
-        for (thing, _) in kept.things.iter().skip(skipped) {
-            if things.len() >= count {
+        let from = wanted.max(buffer.first);
+        let (mut items, mut next) = (Vec::new(), from);
+        let skipped = usize::try_from(from - buffer.first).unwrap_or(usize::MAX);
+        for (item, _) in buffer.items.iter().skip(skipped) {
+            if items.len() >= count {
                 break;
             }
             next += 1;
-            if fits(thing) {
-                things.push(thing.clone());
+            if is_match(item) {
+                items.push(item.clone());
             }
         }
-        News {
-            things,
-            mark: self.mark(next),
-            missed: if quiet { 0 } else { from - wanted },
+        RecentItems {
+            items,
+            cursor: self.cursor(next),
+            missed: if ignore_missed { 0 } else { from - wanted },
         }
     }
 
-    fn mark(&self, next: u64) -> Mark {
-        let begun = self.begun;
-        Mark { begun, next }
+    fn cursor(&self, next: u64) -> RecentCursor {
+        let started_at = self.started_at;
+        RecentCursor { started_at, next }
     }
 
-    /// Completes once there is something behind a mark.
-    pub async fn news(&self, mark: Mark) {
+    /// Completes once there is an item after `cursor`.
+    pub async fn wait_for_items(&self, cursor: RecentCursor) {
         let mut next = self.next.subscribe();
-        let behind = |next: &u64| mark.begun != self.begun || *next > mark.next;
-        // The sender lives as long as this.
-        drop(next.wait_for(behind).await);
+        let has_newer = |next: &u64| cursor.started_at != self.started_at || *next > cursor.next;
+        // This cannot fail, because `self` owns the sender.
+        drop(next.wait_for(has_newer).await);
     }
 }
 
@@ -177,59 +185,59 @@ impl<T: Clone> Recent<T> {
 mod test {
     use super::*;
 
-    fn numbers(news: &News<u32>) -> (&[u32], u64) {
-        (&news.things, news.missed)
+    fn numbers(page: &RecentItems<u32>) -> (&[u32], u64) {
+        (&page.items, page.missed)
     }
 
     #[test]
-    fn who_comes_back_gets_the_next_and_hears_what_was_missed() {
-        let recent = Recent::new(3, 100);
-        let mark = recent.all().mark;
+    fn cursor_returns_the_next_items_and_the_missed_count() {
+        let recent = RecentBuffer::new(3, 100);
+        let cursor = recent.all().cursor;
         for one in 0..2 {
             recent.add(one, 1);
         }
-        let some = recent.after(mark, |_| true, 1, false);
-        assert_eq!(numbers(&some), (&[0][..], 0));
+        let page = recent.after(cursor, |_| true, 1, false);
+        assert_eq!(numbers(&page), (&[0][..], 0));
         for one in 2..6 {
             recent.add(one, 1);
         }
-        let some = recent.after(some.mark, |one| one % 2 == 1, 9, false);
-        assert_eq!(numbers(&some), (&[3, 5][..], 2));
+        let page = recent.after(page.cursor, |one| one % 2 == 1, 9, false);
+        assert_eq!(numbers(&page), (&[3, 5][..], 2));
         assert!(
             recent
-                .after(some.mark, |_| true, 9, false)
-                .things
+                .after(page.cursor, |_| true, 9, false)
+                .items
                 .is_empty()
         );
-        assert_eq!(recent.last(|_| true, 2).things, [4, 5]);
-        let text = some.mark.to_string();
-        assert_eq!(text.parse(), Ok(some.mark));
+        assert_eq!(recent.last(|_| true, 2).items, [4, 5]);
+        let text = page.cursor.to_string();
+        assert_eq!(text.parse(), Ok(page.cursor));
         let older = "1-99".parse().unwrap();
-        assert_eq!(recent.after(older, |_| true, 9, true).things, [3, 4, 5]);
-        for wrong in ["", "1", "-", "a-1", "1-2-3"] {
-            assert_eq!(wrong.parse::<Mark>(), Err(()), "{wrong}");
+        assert_eq!(recent.after(older, |_| true, 9, true).items, [3, 4, 5]);
+        for invalid in ["", "1", "-", "a-1", "1-2-3"] {
+            assert_eq!(invalid.parse::<RecentCursor>(), Err(()), "{invalid}");
         }
     }
 
     #[test]
     fn bytes_are_bounded_too() {
-        let recent = Recent::new(100, 10);
+        let recent = RecentBuffer::new(100, 10);
         for one in 0..5 {
             recent.add(one, 4);
         }
-        assert_eq!(recent.all().things, [3, 4]);
+        assert_eq!(recent.all().items, [3, 4]);
         recent.add(5, 11);
-        assert!(recent.all().things.is_empty());
+        assert!(recent.all().items.is_empty());
     }
 
     #[tokio::test]
-    async fn who_waits_is_woken_by_the_next_one() {
-        let recent = std::sync::Arc::new(Recent::new(9, 9));
-        let mark = recent.all().mark;
+    async fn waiter_is_woken_by_the_next_item() {
+        let recent = std::sync::Arc::new(RecentBuffer::new(9, 9));
+        let cursor = recent.all().cursor;
         let other = std::sync::Arc::clone(&recent);
-        let waits = tokio::spawn(async move { other.news(mark).await });
+        let waiter = tokio::spawn(async move { other.wait_for_items(cursor).await });
         recent.add(1, 1);
-        waits.await.unwrap();
-        recent.news(mark).await;
+        waiter.await.unwrap();
+        recent.wait_for_items(cursor).await;
     }
 }

@@ -1,70 +1,70 @@
-//! The last log lines, for who asks from beside the node or over HTTP, and those to come.
+//! The most recent log lines and a feed of new ones, for the control socket and the management API.
 //!
-//! Limits: [`LINES_MAX`] lines and [`BYTES_MAX`] bytes are kept; one who watches and falls [`WATCHED_MAX`] lines behind misses
-//! some, and nobody waits for them.
+//! At most [`LINES_MAX`] lines and [`BYTES_MAX`] bytes are kept. A subscriber that falls [`SUBSCRIBER_LAG_MAX`] lines behind misses lines,
+//! so logging never waits for it.
 
 use std::sync::Arc;
 
 use tokio::sync::broadcast;
 
-use super::recent::Recent;
+use super::recent::RecentBuffer;
 use leveret_base::{Clock, Millis, WallClock};
 
-/// Lines kept.
+/// The maximum number of lines kept.
 pub const LINES_MAX: usize = 2_000;
 const BYTES_MAX: usize = 1 << 20;
-const WATCHED_MAX: usize = 1_024;
+const SUBSCRIBER_LAG_MAX: usize = 1_024;
 
-/// An event as it was written.
+/// A formatted log event.
 #[derive(Clone, Debug)]
-pub struct Line {
-    /// When.
+pub struct TailLine {
+    /// The time at which it was logged.
     pub at: Millis,
-    /// Its lines, each with its end.
+    /// Its lines, each ending with a newline.
     pub text: Arc<str>,
 }
 
-/// See the module's head.
+/// The most recent log events, and a broadcast of new ones.
 #[derive(Debug)]
-pub struct Tail {
-    /// What is kept.
-    pub lines: Recent<Line>,
-    watched: broadcast::Sender<Arc<str>>,
+pub struct LogTail {
+    /// The buffered events.
+    pub lines: RecentBuffer<TailLine>,
+    subscribers: broadcast::Sender<Arc<str>>,
 }
 
-impl Default for Tail {
+impl Default for LogTail {
     fn default() -> Self {
         Self {
-            lines: Recent::new(LINES_MAX, BYTES_MAX),
-            watched: broadcast::channel(WATCHED_MAX).0,
+            lines: RecentBuffer::new(LINES_MAX, BYTES_MAX),
+            subscribers: broadcast::channel(SUBSCRIBER_LAG_MAX).0,
         }
     }
 }
 
-impl Tail {
-    /// One more event: its lines, each with its end.
+impl LogTail {
+    /// Adds an event. Each of its lines ends with a newline.
     pub fn add(&self, text: &str) {
         let text: Arc<str> = text.into();
-        let line = Line {
+        let line = TailLine {
             at: WallClock.now(),
             text: Arc::clone(&text),
         };
         self.lines.add(line, text.len());
-        // Mostly nobody watches.
-        drop(self.watched.send(text));
+        // Sending fails if there are no subscribers, which is the usual case.
+        drop(self.subscribers.send(text));
     }
 
-    /// The last so many lines, the oldest first.
+    /// Returns the last `count` events as text, oldest first.
     #[must_use]
     pub fn last(&self, count: usize) -> String {
-        let last = self.lines.last(|_| true, count).things;
+        let last = self.lines.last(|_| true, count).items;
         last.iter().map(|line| &*line.text).collect()
     }
 
-    /// What comes from now on.
+    /// Subscribes to future events.
     #[must_use]
-    pub fn watch(&self) -> broadcast::Receiver<Arc<str>> {
-        self.watched.subscribe()
+    pub fn subscribe(&self) -> broadcast::Receiver<Arc<str>> {
+        self.subscribers.subscribe()
     }
 }
 
@@ -73,8 +73,8 @@ mod test {
     use super::*;
 
     #[test]
-    fn the_last_lines_stay_and_their_bytes_are_bounded() {
-        let tail = Tail::default();
+    fn last_lines_are_kept_within_the_byte_limit() {
+        let tail = LogTail::default();
         for at in 0..LINES_MAX + 5 {
             tail.add(&format!("{at}\n"));
         }
@@ -91,17 +91,17 @@ mod test {
     }
 
     #[test]
-    fn one_who_watches_hears_what_comes_and_may_fall_behind() {
-        let tail = Tail::default();
+    fn subscriber_receives_new_lines_and_may_lag() {
+        let tail = LogTail::default();
         tail.add("before\n");
-        let mut watch = tail.watch();
+        let mut receiver = tail.subscribe();
         tail.add("after\n");
-        assert_eq!(&*watch.try_recv().unwrap(), "after\n");
-        for at in 0..=WATCHED_MAX {
+        assert_eq!(&*receiver.try_recv().unwrap(), "after\n");
+        for at in 0..=SUBSCRIBER_LAG_MAX {
             tail.add(&at.to_string());
         }
         let missed = broadcast::error::TryRecvError::Lagged(1);
-        assert_eq!(watch.try_recv().unwrap_err(), missed);
-        assert_eq!(&*watch.try_recv().unwrap(), "1");
+        assert_eq!(receiver.try_recv().unwrap_err(), missed);
+        assert_eq!(&*receiver.try_recv().unwrap(), "1");
     }
 }

@@ -1,7 +1,7 @@
-//! Clients of a simulation: connections over memory instead of sockets.
+//! In-memory client connections, which replace sockets in simulations. Compiled only with the `sim` feature.
 //!
-//! Only under the feature `sim`. Invariants: what the broker has written can be read when its node is dead; nothing passes
-//! after that moment. Not here: the client's side of AMQP.
+//! Bytes that the broker wrote before its node died can still be read, and nothing is transferred afterwards. This file does not implement
+//! the client side of AMQP.
 
 use std::io;
 use std::sync::Arc;
@@ -14,29 +14,30 @@ use tokio::io::{Interest, ReadBuf, Ready};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-/// One direction.
+/// One direction of a connection.
 #[derive(Debug, Default)]
-struct Way {
+struct Direction {
     bytes: Mutex<BytesMut>,
     closed: AtomicBool,
-    came: Notify,
+    data_available: Notify,
     room: Notify,
 }
 
 /// One end of a connection.
 #[derive(Debug)]
 pub struct PipeEnd {
-    from: Arc<Way>,
-    to: Arc<Way>,
-    /// Bytes that may wait to be read.
+    from: Arc<Direction>,
+    to: Arc<Direction>,
+    /// The maximum number of written bytes that may wait to be read.
     room: usize,
     dead: Arc<AtomicBool>,
 }
 
-/// A client's end, and the one to [`serve`]. The broker may write `room` bytes ahead; `dead` is set when its node dies.
+/// Returns the client's end and the end to pass to [`serve`]. The broker may write up to `room` unread bytes. `dead` is set when its node
+/// dies.
 #[must_use]
 pub fn pair(room: usize, dead: Arc<AtomicBool>) -> (PipeEnd, PipeEnd) {
-    let (up, down) = (Arc::<Way>::default(), Arc::<Way>::default());
+    let (up, down) = (Arc::<Direction>::default(), Arc::<Direction>::default());
     let client = PipeEnd {
         from: Arc::clone(&down),
         to: Arc::clone(&up),
@@ -53,19 +54,19 @@ pub fn pair(room: usize, dead: Arc<AtomicBool>) -> (PipeEnd, PipeEnd) {
 }
 
 impl PipeEnd {
-    fn alive(&self) -> io::Result<()> {
+    fn check_alive(&self) -> io::Result<()> {
         match self.dead.load(Ordering::Acquire) {
             true => Err(io::ErrorKind::ConnectionReset.into()),
             false => Ok(()),
         }
     }
 
-    /// Appends what has come; 0 is the end.
+    /// Appends the received bytes. Returns 0 at the end of the stream.
     ///
     /// # Errors
-    /// `WouldBlock` if nothing has.
+    /// `WouldBlock` if no bytes are available.
     pub fn try_read_buf(&self, into: &mut BytesMut) -> io::Result<usize> {
-        self.alive()?;
+        self.check_alive()?;
         let mut bytes = self.from.bytes.lock();
         let count = bytes.len();
         if count == 0 && !self.from.closed.load(Ordering::Acquire) {
@@ -77,12 +78,12 @@ impl PipeEnd {
         Ok(count)
     }
 
-    /// Takes as much as there is room for.
+    /// Writes as many bytes as fit in the buffer.
     ///
     /// # Errors
-    /// `WouldBlock` if there is none; the other side is gone.
+    /// `WouldBlock` if the buffer is full, or `BrokenPipe` if the other end is closed.
     pub fn try_write(&self, from: &[u8]) -> io::Result<usize> {
-        self.alive()?;
+        self.check_alive()?;
         if self.to.closed.load(Ordering::Acquire) {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
@@ -92,11 +93,11 @@ impl PipeEnd {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         bytes.extend_from_slice(&from[..count]);
-        self.to.came.notify_one();
+        self.to.data_available.notify_one();
         Ok(count)
     }
 
-    fn now(&self) -> Ready {
+    fn readiness(&self) -> Ready {
         let mut ready = Ready::EMPTY;
         if !self.from.bytes.lock().is_empty() {
             ready |= Ready::READABLE;
@@ -111,21 +112,21 @@ impl PipeEnd {
         ready
     }
 
-    /// Waits until it can be read, or written, as `interest` says.
+    /// Waits until this end is readable or writable, as specified by `interest`.
     ///
     /// # Errors
     /// The node is dead.
     pub async fn ready(&self, interest: Interest) -> io::Result<Ready> {
         loop {
-            self.alive()?;
-            let now = self.now();
+            self.check_alive()?;
+            let now = self.readiness();
             let reads = interest.is_readable() && now.is_readable();
             if reads || (interest.is_writable() && now.is_writable()) {
                 return Ok(now);
             }
             tokio::select! {
                 biased;
-                () = self.from.came.notified() => {}
+                () = self.from.data_available.notified() => {}
                 () = self.to.room.notified() => {}
             }
         }
@@ -136,13 +137,13 @@ impl Drop for PipeEnd {
     fn drop(&mut self) {
         for way in [&self.from, &self.to] {
             way.closed.store(true, Ordering::Release);
-            way.came.notify_one();
+            way.data_available.notify_one();
             way.room.notify_one();
         }
     }
 }
 
-/// What a [`Wire`] is over.
+/// The stream underneath a [`Wire`].
 #[derive(Debug)]
 pub enum WireStream {
     Tcp(TcpStream),
@@ -165,7 +166,7 @@ impl WireStream {
     pub fn try_read(&self, into: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Tcp(stream) => stream.try_read(into),
-            // Only TLS reads so.
+            // Only TLS uses this method.
             Self::Memory(_) => Err(io::ErrorKind::Unsupported.into()),
         }
     }

@@ -1,12 +1,15 @@
 use super::*;
 use proptest::prelude::*;
 
-fn ends(from: &str, to: &str) -> Step {
-    Step::Done(Proxied::Ends(from.parse().unwrap(), to.parse().unwrap()))
+fn ends(from: &str, to: &str) -> ParseStep {
+    ParseStep::Done(ProxyHeader::Addresses(
+        from.parse().unwrap(),
+        to.parse().unwrap(),
+    ))
 }
 
 fn v2(command: u8, family: u8, rest: &[u8]) -> Vec<u8> {
-    let mut bytes = SIGNATURE.to_vec();
+    let mut bytes = V2_SIGNATURE.to_vec();
     bytes.extend([command, family]);
     bytes.extend(u16::try_from(rest.len()).unwrap().to_be_bytes());
     bytes.extend(rest);
@@ -14,19 +17,19 @@ fn v2(command: u8, family: u8, rest: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_line_names_both_ends() {
+fn v1_header_yields_both_addresses() {
     let known = ends("203.0.113.7:56324", "192.0.2.1:5672");
     let six = ends("[2001:db8::7]:1", "[::1]:5672");
-    let cases: &[(&str, Result<Step, &str>)] = &[
+    let cases: &[(&str, Result<ParseStep, &str>)] = &[
         ("PROXY TCP4 203.0.113.7 192.0.2.1 56324 5672\r\n", Ok(known)),
         ("PROXY TCP6 2001:db8::7 ::1 1 5672\r\n", Ok(six)),
-        ("PROXY UNKNOWN\r\n", Ok(Step::Done(Proxied::Itself))),
+        ("PROXY UNKNOWN\r\n", Ok(ParseStep::Done(ProxyHeader::Local))),
         (
             "PROXY UNKNOWN ff:: anything at all\r\n",
-            Ok(Step::Done(Proxied::Itself)),
+            Ok(ParseStep::Done(ProxyHeader::Local)),
         ),
-        ("PROXY TCP4 203.0.113.7", Ok(Step::More(1))),
-        ("PRO", Ok(Step::More(12))),
+        ("PROXY TCP4 203.0.113.7", Ok(ParseStep::NeedMore(1))),
+        ("PRO", Ok(ParseStep::NeedMore(12))),
         (
             "PROXY TCP4 203.0.113.7 192.0.2.1 56324\r\n",
             Err("two ports"),
@@ -48,19 +51,21 @@ fn a_line_names_both_ends() {
         ("PROXYTCP4", Err("does not begin")),
         ("AMQP\0\0\x09\x01", Err("does not begin")),
     ];
-    for (text, want) in cases {
-        match (step(text.as_bytes()), want) {
-            (Ok(got), Ok(want)) => assert_eq!(got, *want, "{text}"),
-            (Err(got), Err(want)) => assert!(got.to_string().contains(want), "{text}: {got}"),
-            (got, want) => panic!("{text}: wanted {want:?}, got {got:?}"),
+    for (text, expected) in cases {
+        match (parse(text.as_bytes()), expected) {
+            (Ok(got), Ok(expected)) => assert_eq!(got, *expected, "{text}"),
+            (Err(got), Err(expected)) => {
+                assert!(got.to_string().contains(expected), "{text}: {got}")
+            }
+            (got, expected) => panic!("{text}: wanted {expected:?}, got {got:?}"),
         }
     }
     let endless = format!("PROXY UNKNOWN {}", "x".repeat(LINE_MAX));
-    assert!(step(endless.as_bytes()).is_err());
+    assert!(parse(endless.as_bytes()).is_err());
 }
 
 #[test]
-fn a_binary_header_names_both_ends_and_its_extra_fields_are_passed_over() {
+fn v2_header_yields_both_addresses_and_skips_extra_fields() {
     let four = [203, 0, 113, 7, 192, 0, 2, 1, 0xdc, 0x04, 0x16, 0x28];
     let mut extra = four.to_vec();
     extra.extend([0x03, 0, 4, 1, 2, 3, 4]);
@@ -70,8 +75,8 @@ fn a_binary_header_names_both_ends_and_its_extra_fields_are_passed_over() {
     six.extend(Ipv6Addr::LOCALHOST.octets());
     six.extend([0, 1, 0x16, 0x28]);
     let known = ends("203.0.113.7:56324", "192.0.2.1:5672");
-    let itself = Step::Done(Proxied::Itself);
-    let cases: &[(Vec<u8>, Result<Step, &str>)] = &[
+    let itself = ParseStep::Done(ProxyHeader::Local);
+    let cases: &[(Vec<u8>, Result<ParseStep, &str>)] = &[
         (v2(0x21, 0x11, &four), Ok(known)),
         (v2(0x21, 0x11, &extra), Ok(known)),
         (
@@ -86,22 +91,27 @@ fn a_binary_header_names_both_ends_and_its_extra_fields_are_passed_over() {
         (v2(0x22, 0x11, &four), Err("command")),
         (v2(0x11, 0x11, &four), Err("command")),
         (v2(0x21, 0x11, &[0; 5000]), Err("too long")),
-        (v2(0x21, 0x11, &four)[..20].to_vec(), Ok(Step::More(8))),
-        (SIGNATURE[..5].to_vec(), Ok(Step::More(11))),
-        (SIGNATURE.to_vec(), Ok(Step::More(4))),
+        (
+            v2(0x21, 0x11, &four)[..20].to_vec(),
+            Ok(ParseStep::NeedMore(8)),
+        ),
+        (V2_SIGNATURE[..5].to_vec(), Ok(ParseStep::NeedMore(11))),
+        (V2_SIGNATURE.to_vec(), Ok(ParseStep::NeedMore(4))),
     ];
-    for (bytes, want) in cases {
-        match (step(bytes), want) {
-            (Ok(got), Ok(want)) => assert_eq!(got, *want, "{bytes:?}"),
-            (Err(got), Err(want)) => assert!(got.to_string().contains(want), "{bytes:?}: {got}"),
-            (got, want) => panic!("{bytes:?}: wanted {want:?}, got {got:?}"),
+    for (bytes, expected) in cases {
+        match (parse(bytes), expected) {
+            (Ok(got), Ok(expected)) => assert_eq!(got, *expected, "{bytes:?}"),
+            (Err(got), Err(expected)) => {
+                assert!(got.to_string().contains(expected), "{bytes:?}: {got}")
+            }
+            (got, expected) => panic!("{bytes:?}: wanted {expected:?}, got {got:?}"),
         }
     }
 }
 
 proptest! {
     #[test]
-    fn any_addresses_come_back_and_nothing_behind_the_header_is_read(
+    fn addresses_round_trip_and_nothing_after_the_header_is_read(
         from in any::<(Ipv6Addr, u16)>(), to in any::<(Ipv6Addr, u16)>(),
         tail in prop::collection::vec(any::<u8>(), 0..64), binary in any::<bool>(), four in any::<bool>(),
     ) {
@@ -128,14 +138,14 @@ proptest! {
         };
         let header = bytes.len();
         bytes.extend(&tail);
-        // Taken by the steps asked for.
-        let mut read = SIGNATURE.len();
+        // Read only as many bytes as the parser requests.
+        let mut read = V2_SIGNATURE.len();
         loop {
             prop_assert!(read <= header);
-            match step(&bytes[..read]).unwrap() {
-                Step::More(count) => read += count,
-                Step::Done(said) => {
-                    prop_assert_eq!(said, Proxied::Ends(from, to));
+            match parse(&bytes[..read]).unwrap() {
+                ParseStep::NeedMore(count) => read += count,
+                ParseStep::Done(parsed) => {
+                    prop_assert_eq!(parsed, ProxyHeader::Addresses(from, to));
                     prop_assert_eq!(read, header);
                     break;
                 }
@@ -144,10 +154,10 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_a_header_an_error_or_too_few(bytes in prop::collection::vec(any::<u8>(), 0..300), line in any::<bool>()) {
-        let mut all = if line { WORD.to_vec() } else { SIGNATURE.to_vec() };
+    fn arbitrary_bytes_never_request_more_than_the_header_limit(bytes in prop::collection::vec(any::<u8>(), 0..300), line in any::<bool>()) {
+        let mut all = if line { V1_PREFIX.to_vec() } else { V2_SIGNATURE.to_vec() };
         all.extend(bytes);
-        if let Ok(Step::More(count)) = step(&all) {
+        if let Ok(ParseStep::NeedMore(count)) = parse(&all) {
             prop_assert!(count > 0 && all.len() + count <= HEADER_MAX);
         }
     }

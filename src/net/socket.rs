@@ -7,21 +7,21 @@ use std::time::Duration;
 use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
 use tokio::net::TcpListener;
 
-/// A connection's first silence before the system asks whether its peer lives.
+/// Idle time before the operating system sends the first TCP keepalive probe.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 
-/// How sockets are made (`tcp_listen_options`).
+/// Socket options (`tcp_listen_options`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SocketOptions {
-    /// Connections the system holds until they are accepted.
+    /// The maximum number of connections waiting to be accepted.
     pub backlog: u16,
-    /// Send small segments at once.
+    /// Whether to disable Nagle's algorithm.
     pub nodelay: bool,
-    /// Let the system find dead peers.
+    /// Whether to enable TCP keepalive, which detects dead peers.
     pub keepalive: bool,
-    /// The system's send buffer, bytes; `None`: its own choice.
+    /// The kernel's send buffer size in bytes. `None` uses the system default.
     pub send_buffer: Option<u32>,
-    /// The system's receive buffer, bytes.
+    /// The kernel's receive buffer size in bytes.
     pub receive_buffer: Option<u32>,
 }
 
@@ -37,10 +37,10 @@ impl Default for SocketOptions {
     }
 }
 
-/// Binds an address. The unspecified IPv6 address takes IPv4 as well, and stands for IPv4 alone where there is no IPv6.
+/// Binds an address. The unspecified IPv6 address also accepts IPv4, and falls back to IPv4 only if the host has no IPv6.
 ///
 /// # Errors
-/// What the system says: in use, not ours, not allowed.
+/// The address is in use, does not belong to this host, or is not permitted.
 pub fn bind(address: SocketAddr, options: &SocketOptions) -> io::Result<TcpListener> {
     match bound(address, options) {
         Err(error) if address.is_ipv6() && address.ip().is_unspecified() && no_ipv6(&error) => {
@@ -78,7 +78,7 @@ fn bound(address: SocketAddr, options: &SocketOptions) -> io::Result<TcpListener
     TcpListener::from_std(socket.into())
 }
 
-/// An address as people write it: IPv4 that came over an IPv6 socket is IPv4.
+/// Converts an IPv4-mapped IPv6 address to plain IPv4.
 #[must_use]
 pub fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())

@@ -1,9 +1,10 @@
-//! A client's socket, plain or under TLS, behind one face without waiting: read what is there, write what fits.
+//! One non-blocking interface to a client's socket, with or without TLS.
 //!
-//! rustls is driven here as the machine without I/O that it is, so a connection's loop is the same for both and the plain
-//! path costs nothing. Invariants: `WouldBlock` means that the socket's readiness was used up, so whoever waits for it is
-//! woken; plaintext that rustls holds counts as readable. Bounds: rustls holds 64 KiB of output and a record of input.
-//! Not here: the handshake, which is over before a [`Wire`] exists.
+//! rustls is driven as a sans-I/O state machine, so the connection loop is the same in both cases and plain TCP has no overhead.
+//! `WouldBlock` means that the socket's readiness has been cleared, so a task that waits for it will be woken. Plaintext buffered in rustls
+//! counts as readable.
+//!
+//! rustls buffers at most 64 KiB of output and one record of input. The handshake is complete before a [`Wire`] is created.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -21,39 +22,39 @@ use tokio::net::TcpStream as WireStream;
 use super::pipe::WireStream;
 use super::tls::{NameFrom, PeerCertificate};
 
-/// How often a socket that is not read is asked whether its client has left.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The interval at which a socket that is not being read is checked for a disconnect.
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Bytes dropped at a time.
-const DROP_BYTES: usize = 4096;
+/// The number of bytes discarded per read.
+const DISCARD_BYTES: usize = 4096;
 
-/// Bytes that are counted of what has come and nobody has read.
-pub const UNREAD_COUNTED: usize = 1024;
+/// The maximum number of unread bytes that [`Wire::unread`] counts.
+pub const UNREAD_COUNT_MAX: usize = 1024;
 
-/// See the module's head.
+/// A client's socket, and its TLS state if it has any.
 pub struct Wire {
     stream: WireStream,
-    tls: Option<Box<Tls>>,
+    tls: Option<Box<TlsState>>,
 }
 
-struct Tls {
-    machine: ServerConnection,
-    /// Plaintext may lie in the machine.
-    held: bool,
+struct TlsState {
+    connection: ServerConnection,
+    /// Whether rustls may have buffered plaintext.
+    has_plaintext: bool,
 }
 
-/// What is shown of a connection's TLS.
+/// The TLS details shown for a connection.
 #[derive(Debug, PartialEq, Eq)]
 pub struct TlsView {
-    /// `tlsv1.3`.
+    /// The protocol version, such as `tlsv1.3`.
     pub version: &'static str,
     /// The suite's parts, as RabbitMQ shows them: key exchange, cipher, hash.
     pub suite: [String; 3],
-    /// The client's certificate, if it showed one.
+    /// The client's certificate, if it presented one.
     pub peer: Option<PeerCertificate>,
 }
 
-/// The socket as rustls sees it.
+/// Adapts the socket to the `Read` and `Write` traits that rustls uses.
 struct Socket<'a>(&'a WireStream);
 
 impl Read for Socket<'_> {
@@ -77,34 +78,37 @@ impl Wire {
         Self { stream, tls: None }
     }
 
-    /// After the handshake.
-    pub fn tls(stream: impl Into<WireStream>, machine: ServerConnection) -> Self {
-        let held = true;
+    /// Wraps a socket whose TLS handshake is complete.
+    pub fn tls(stream: impl Into<WireStream>, connection: ServerConnection) -> Self {
+        let has_plaintext = true;
         Self {
             stream: stream.into(),
-            tls: Some(Box::new(Tls { machine, held })),
+            tls: Some(Box::new(TlsState {
+                connection,
+                has_plaintext,
+            })),
         }
     }
 
-    /// What is shown of its TLS; `None` if it has none.
+    /// Returns the connection's TLS details, or `None` without TLS.
     pub fn view(&self, from: NameFrom) -> Option<Arc<TlsView>> {
-        let machine = &self.tls.as_ref()?.machine;
-        let version = match machine.protocol_version() {
+        let connection = &self.tls.as_ref()?.connection;
+        let version = match connection.protocol_version() {
             Some(rustls::ProtocolVersion::TLSv1_2) => "tlsv1.2",
             _ => "tlsv1.3",
         };
-        let suite = machine.negotiated_cipher_suite();
+        let suite = connection.negotiated_cipher_suite();
         let suite = suite.map(|suite| format!("{:?}", suite.suite()));
-        let peer = machine.peer_certificates();
+        let peer = connection.peer_certificates();
         let peer = peer.and_then(|chain| PeerCertificate::new(chain.first()?, from));
         Some(Arc::new(TlsView {
             version,
-            suite: parts(&suite.unwrap_or_default()),
+            suite: split_suite_name(&suite.unwrap_or_default()),
             peer,
         }))
     }
 
-    /// Appends what has come, at least one byte; about `want` at most. 0 is the end.
+    /// Appends received bytes, up to about `want`. Returns 0 only at the end of the stream.
     pub fn read(&mut self, into: &mut BytesMut, want: usize) -> io::Result<usize> {
         into.reserve(want);
         match &mut self.tls {
@@ -116,7 +120,7 @@ impl Wire {
         }
     }
 
-    /// Takes at least one byte to send.
+    /// Accepts at least one byte for sending, and returns the number accepted.
     pub fn write(&mut self, from: &[u8]) -> io::Result<usize> {
         match &mut self.tls {
             None => self.stream.try_write(from),
@@ -124,14 +128,14 @@ impl Wire {
         }
     }
 
-    /// Whether something that was taken waits for the socket.
-    pub fn owes(&self) -> bool {
+    /// Returns whether accepted bytes are still waiting to be written to the socket.
+    pub fn has_pending_output(&self) -> bool {
         self.tls
             .as_ref()
-            .is_some_and(|tls| tls.machine.wants_write())
+            .is_some_and(|tls| tls.connection.wants_write())
     }
 
-    /// Sends what was taken, as far as the socket takes it.
+    /// Writes as much pending output as the socket accepts.
     pub fn flush(&mut self) -> io::Result<()> {
         match &mut self.tls {
             None => Ok(()),
@@ -139,27 +143,27 @@ impl Wire {
         }
     }
 
-    /// Says good-bye as far as that goes without waiting.
+    /// Closes the connection, sending a TLS `close_notify` if that is possible without blocking.
     pub fn close(mut self) {
         if let Some(tls) = &mut self.tls {
-            tls.machine.send_close_notify();
+            tls.connection.send_close_notify();
             // The client may be gone.
             drop(tls.flush(&self.stream));
         }
     }
 
-    /// Ends without a good-bye: the client's next write fails, and what waits to be sent is dropped.
+    /// Resets the connection. The client's next write fails, and unsent output is discarded.
     pub fn reset(self) {
-        // One that cannot be told so is gone already.
+        // If this fails, the socket is already closed.
         #[cfg(not(feature = "sim"))]
         drop(socket2::SockRef::from(&self.stream).set_linger(Some(Duration::ZERO)));
     }
 
-    /// Drops what still comes until the client closes, and then closes too.
+    /// Discards input until the client closes its side, and then closes the connection.
     pub async fn linger(mut self) {
         let mut dropped = BytesMut::new();
         while self.ready(Some(Interest::READABLE)).await.is_ok() {
-            match self.read(&mut dropped, DROP_BYTES) {
+            match self.read(&mut dropped, DISCARD_BYTES) {
                 Ok(0) => break,
                 Ok(_) => dropped.clear(),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -169,10 +173,10 @@ impl Wire {
         self.close();
     }
 
-    /// Completes when the client has closed its side, whatever lies unread before that.
-    pub async fn left(&self) {
+    /// Completes when the client has closed its side, even if unread input remains.
+    pub async fn peer_closed(&self) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
             let ready = self.stream.ready(Interest::READABLE).now_or_never();
             if ready.is_some_and(|ready| ready.is_ok_and(Ready::is_read_closed)) {
                 return;
@@ -184,16 +188,16 @@ impl Wire {
         let Some(interest) = interest else {
             return std::future::pending().await;
         };
-        if interest.is_readable() && self.tls.as_ref().is_some_and(|tls| tls.held) {
+        if interest.is_readable() && self.tls.as_ref().is_some_and(|tls| tls.has_plaintext) {
             return Ok(Ready::READABLE);
         }
         self.stream.ready(interest).await
     }
 
-    /// How many bytes have come that nobody has read, up to [`UNREAD_COUNTED`].
+    /// Returns the number of received bytes that have not been read, up to [`UNREAD_COUNT_MAX`].
     pub fn unread(&self) -> usize {
         let mut context = Context::from_waker(Waker::noop());
-        let mut bytes = [0; UNREAD_COUNTED];
+        let mut bytes = [0; UNREAD_COUNT_MAX];
         let peeked = self
             .stream
             .poll_peek(&mut context, &mut ReadBuf::new(&mut bytes));
@@ -204,7 +208,7 @@ impl Wire {
     }
 }
 
-/// A read that leaves room has emptied the socket: its readiness is used up without a second read that finds nothing.
+/// A read that does not fill the buffer has emptied the socket, so this clears the readiness without a second, empty read.
 #[cfg(not(feature = "sim"))]
 fn read_plain(stream: &WireStream, into: &mut BytesMut) -> io::Result<usize> {
     let mut count = 0;
@@ -218,7 +222,7 @@ fn read_plain(stream: &WireStream, into: &mut BytesMut) -> io::Result<usize> {
     if count > 0 { Ok(count) } else { read }
 }
 
-impl Tls {
+impl TlsState {
     fn read(&mut self, stream: &WireStream, into: &mut BytesMut, want: usize) -> io::Result<usize> {
         let before = into.len();
         loop {
@@ -227,8 +231,8 @@ impl Tls {
             if end || got >= want {
                 return Ok(got);
             }
-            match self.machine.read_tls(&mut Socket(stream)) {
-                // The socket's end without a good-bye counts as one: AMQP has its own.
+            match self.connection.read_tls(&mut Socket(stream)) {
+                // Treat an end of stream without `close_notify` as a normal close. AMQP has its own closing handshake.
                 Ok(0) => return Ok(got),
                 Ok(_) => self.process(stream)?,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && got > 0 => {
@@ -240,27 +244,29 @@ impl Tls {
     }
 
     fn process(&mut self, stream: &WireStream) -> io::Result<()> {
-        self.held = true;
-        if let Err(error) = self.machine.process_new_packets() {
-            // The alert; whether it arrives matters to nobody here.
+        self.has_plaintext = true;
+        if let Err(error) = self.connection.process_new_packets() {
+            // Try to send the TLS alert. It does not matter whether it arrives.
             drop(self.flush(stream));
             return Err(io::Error::new(io::ErrorKind::InvalidData, error));
         }
         Ok(())
     }
 
-    /// Takes plaintext until there is none or `into` is `full` long; whether the client has said good-bye.
-    fn drain(&mut self, into: &mut BytesMut, full: usize) -> io::Result<bool> {
-        const PIECE: usize = 4096;
-        while self.held && into.len() < full {
+    /// Reads plaintext until none is left or `into` reaches `limit` bytes. Returns whether the client has closed the stream.
+    fn drain(&mut self, into: &mut BytesMut, limit: usize) -> io::Result<bool> {
+        const CHUNK_BYTES: usize = 4096;
+        while self.has_plaintext && into.len() < limit {
             let at = into.len();
-            into.resize(at + PIECE, 0);
-            let read = self.machine.reader().read(&mut into[at..]);
+            into.resize(at + CHUNK_BYTES, 0);
+            let read = self.connection.reader().read(&mut into[at..]);
             into.truncate(at + read.as_ref().map_or(0, |count| *count));
             match read {
                 Ok(0) => return Ok(true),
                 Ok(_) => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.held = false,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.has_plaintext = false
+                }
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(true),
                 Err(error) => return Err(error),
             }
@@ -270,7 +276,7 @@ impl Tls {
 
     fn write(&mut self, stream: &WireStream, from: &[u8]) -> io::Result<usize> {
         self.flush(stream)?;
-        match self.machine.writer().write(from)? {
+        match self.connection.writer().write(from)? {
             0 => Err(io::ErrorKind::WouldBlock.into()),
             taken => {
                 self.flush(stream)?;
@@ -280,8 +286,8 @@ impl Tls {
     }
 
     fn flush(&mut self, stream: &WireStream) -> io::Result<()> {
-        while self.machine.wants_write() {
-            match self.machine.write_tls(&mut Socket(stream)) {
+        while self.connection.wants_write() {
+            match self.connection.write_tls(&mut Socket(stream)) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
@@ -292,8 +298,8 @@ impl Tls {
     }
 }
 
-/// `TLS13_AES_256_GCM_SHA384` as key exchange, cipher and hash.
-fn parts(suite: &str) -> [String; 3] {
+/// Splits a name such as `TLS13_AES_256_GCM_SHA384` into key exchange, cipher and hash.
+fn split_suite_name(suite: &str) -> [String; 3] {
     let (exchange, rest) = match suite.split_once("_WITH_") {
         Some((exchange, rest)) => (exchange.trim_start_matches("TLS_"), rest),
         None => ("any", suite.trim_start_matches("TLS13_")),
@@ -307,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_suite_is_shown_by_its_parts() {
+    fn suite_name_splits_into_key_exchange_cipher_and_hash() {
         let cases = [
             ("TLS13_AES_256_GCM_SHA384", ["any", "aes_256_gcm", "sha384"]),
             (
@@ -316,7 +322,7 @@ mod tests {
             ),
         ];
         for (suite, want) in cases {
-            assert_eq!(parts(suite), want);
+            assert_eq!(split_suite_name(suite), want);
         }
     }
 }

@@ -1,15 +1,15 @@
-//! What can be said of a node before it serves, and to whoever runs it.
+//! Static information about a node, which the CLI can query even before the node serves.
 
 use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
 use crate::config::{Config, Loaded, Threshold, in_force};
-use leveret_management::control::About;
+use leveret_management::control::ProcessInfo;
 
-/// What the node says of itself before it serves. No secret is in it.
+/// Builds the node's description from its configuration. It contains no secrets.
 #[must_use]
-pub fn about(loaded: &Loaded) -> About {
+pub fn about(loaded: &Loaded) -> ProcessInfo {
     let config = &loaded.config;
     let addresses = |all: &[SocketAddr]| all.iter().map(ToString::to_string).collect::<Value>();
     let watermark = match config.memory_high_watermark {
@@ -42,7 +42,7 @@ pub fn about(loaded: &Loaded) -> About {
             Value::from(if hidden { "(hidden)" } else { value.as_str() }),
         )
     });
-    About {
+    ProcessInfo {
         node: config.node_name.clone(),
         data_dir: config.data_dir.clone(),
         config_files: loaded.files.clone(),
@@ -56,7 +56,7 @@ pub fn about(loaded: &Loaded) -> About {
     }
 }
 
-/// Where the log goes, as RabbitMQ's commands say it.
+/// Returns the log destinations as RabbitMQ's CLI prints them.
 fn log_files(config: &Config) -> Vec<String> {
     let console = config.log_console.then(|| "<stdout>".to_owned());
     let file = config.log_file.as_ref();

@@ -9,26 +9,26 @@ use futures_util::FutureExt;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::node::stage::Stage;
+use crate::node::test_node::TestNode;
 use leveret_amqp::{FieldTable, Properties};
 use leveret_base::ConsumerId;
-use leveret_core::deadline::{allow_wait, has_timed_out, note_topology_change};
-use leveret_core::{Direct, Receive, Settled};
+use leveret_core::deadline::{allow_wait, has_timed_out, record_topology_change};
+use leveret_core::{DirectClient, GetSettlement, ReceiveRequest};
 
 const SHORT: Duration = Duration::from_millis(20);
 const LONG: Duration = Duration::from_secs(600);
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stalled_handler_is_dropped_unless_it_has_changed_the_topology() {
-    let stage = Stage::start(&[]).await;
-    let node = stage.node();
+    let test_node = TestNode::start(&[]).await;
+    let node = test_node.node();
     for changes_topology in [false, true] {
         let (resume, resumed) = oneshot::channel::<()>();
         let (finish, finished) = oneshot::channel();
         let handler = async move {
             if changes_topology {
-                note_topology_change();
+                record_topology_change();
             }
             resumed.await.unwrap();
             finish.send(has_timed_out()).unwrap();
@@ -41,7 +41,7 @@ async fn a_stalled_handler_is_dropped_unless_it_has_changed_the_topology() {
     assert_eq!(node.stats.requests_timed_out.get(), 2);
 
     let abandoned = node.run_request(LONG, ready(()), pending::<()>());
-    let abandoned = timeout(PATIENCE, abandoned).await.unwrap();
+    let abandoned = timeout(TIMEOUT, abandoned).await.unwrap();
     assert!(abandoned.unwrap_err().0.contains("disconnected"));
 
     let long_poll = async {
@@ -49,13 +49,13 @@ async fn a_stalled_handler_is_dropped_unless_it_has_changed_the_topology() {
         tokio::time::sleep(SHORT * 5).await;
     };
     assert_eq!(node.run_request(SHORT, pending(), long_poll).await, Ok(()));
-    stage.stop().await;
+    test_node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_get_that_is_dropped_returns_its_leases() {
-    let stage = Stage::start(&[]).await;
-    let direct = Direct::operator(stage.node(), "/");
+    let test_node = TestNode::start(&[]).await;
+    let direct = DirectClient::operator(test_node.node(), "/");
     let declared = direct.declare_queue("q".to_owned(), true, false, FieldTable::default());
     declared.await.unwrap();
     let (exchange, key) = (Bytes::new(), Bytes::from("q"));
@@ -64,20 +64,20 @@ async fn a_get_that_is_dropped_returns_its_leases() {
     assert!(published.await.unwrap());
 
     // The request leases the message and is dropped before it settles.
-    let registry = &stage.node().cluster.registry;
-    let holder = ConsumerId(registry.consumer(&Arc::default()).0 + 1);
-    let mut get = Box::pin(direct.get("q", 1, Settled::Rejected, usize::MAX));
+    let registry = &test_node.node().cluster.registry;
+    let holder = ConsumerId(registry.register_consumer(&Arc::default()).0 + 1);
+    let mut get = Box::pin(direct.get("q", 1, GetSettlement::Rejected, usize::MAX));
     assert!((&mut get).now_or_never().is_none());
     assert!(registry.mailbox(holder).is_some());
     drop(get);
 
     assert!(registry.mailbox(holder).is_none());
-    let wish = Receive {
+    let options = ReceiveRequest {
         count: 1,
         visibility: None,
-        wait: PATIENCE,
+        wait: TIMEOUT,
         bytes_max: usize::MAX,
     };
-    assert_eq!(direct.receive("q", &wish).await.unwrap().len(), 1);
-    stage.stop().await;
+    assert_eq!(direct.receive("q", &options).await.unwrap().len(), 1);
+    test_node.stop().await;
 }

@@ -3,16 +3,17 @@
 //! | offset | size | field |
 //! | --- | --- | --- |
 //! | 0 | 8 | magic `LVRTNODE` |
-//! | 8 | 4 | version: 2, or 3 once the cluster was raised above its first level |
+//! | 8 | 4 | version: 2, or 3 once the cluster is above the first feature level |
 //! | 12 | 8 | node id; 0 until the node is a member of a cluster |
 //! | 20 | 8 | incarnation: counts the node's starts |
-//! | 28 | 8 | token: drawn when the folder is made |
-//! | 36 | 4 | length of what follows |
+//! | 28 | 8 | token: chosen at random when the directory is initialised |
+//! | 36 | 4 | length of the next field |
 //! | 40 | n | the cluster as it was when the node became a member |
-//! | 40 + n | 1 | in version 3: the cluster's level |
-//! | then | 4 | crc32 of all before |
+//! | 40 + n | 1 | in version 3: the cluster's feature level |
+//! | then | 4 | crc32 of all preceding bytes |
 //!
-//! Little-endian. Written aside, synced and renamed at every start, before anything uses the incarnation.
+//! Integers are little-endian. At every start, before the incarnation is used, the file is written under a temporary name, synced and
+//! renamed.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
@@ -32,96 +33,96 @@ use leveret_topology::Formation;
 
 const MAGIC: &[u8; 8] = b"LVRTNODE";
 const VERSION: u32 = 3;
-/// Without a level: releases that know only the first one read no other.
-const VERSION_FIRST: u32 = 2;
+/// The version without a feature level. It is the only one that releases limited to the first level can read.
+const VERSION_WITHOUT_LEVEL: u32 = 2;
 const LOCK_RETRY: Duration = Duration::from_millis(20);
 /// The subdirectories that hold messages, password hashes and keys.
-const PRIVATE: [&str; 2] = ["sets", "trace"];
+const PRIVATE_DIRS: [&str; 2] = ["sets", "trace"];
 /// The other entries of a data directory, without their extensions.
 const OTHER_ENTRIES: [&str; 4] = ["lock", "node", "join", "lost+found"];
 
-/// Why a data folder cannot be used.
+/// The reason why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The file system says no.
+    /// A file system operation failed.
     #[error("{path}: {error}")]
     Io {
-        /// Which file or folder.
+        /// The file or directory.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error(
         "the data directory {0} is in use by another process: stop that process, or choose another directory"
     )]
     InUse(PathBuf),
-    /// It was not written by this program, by a newer one, or it is damaged.
+    /// `node.meta` is corrupt, or was written by another program or a newer release.
     #[error("{0} is damaged or has an unknown version; the file was not changed")]
     Unknown(PathBuf),
-    /// There are sets, and nobody they belong to.
+    /// The directory has broker sets but no `node.meta`.
     #[error(
         "the data directory {0} has broker sets but no node.meta: a restore was interrupted, or the file was deleted. \
          Put the file back, or empty the directory and restore again"
     )]
     Halfway(PathBuf),
-    /// A newer release had it.
+    /// The directory is at a feature level that this release does not support.
     #[error(
         "{path} belongs to a cluster at feature level {level}, but this release knows levels up to {newest} only. \
          Start the release that last used this data directory, or a newer one. No file was changed",
         newest = ClusterLevel::NEWEST
     )]
     Newer {
-        /// Which file.
+        /// The path of `node.meta`.
         path: PathBuf,
-        /// What it takes.
+        /// The required feature level.
         level: ClusterLevel,
     },
 }
 
-/// A data folder that no other process has while this lives, whether the node serves or not.
+/// A locked data directory. The lock is held until this value is dropped, whether or not the node is serving.
 #[derive(Debug)]
-pub struct Folder {
+pub struct DataDirectory {
     dir: PathBuf,
     _lock: File,
 }
 
-impl Folder {
-    /// Makes a folder if there is none, and takes it. A process that was just killed may hold it for a moment: that is
-    /// waited for, at most `patience`.
+impl DataDirectory {
+    /// Creates the directory if necessary, and locks it. Waits up to `timeout`, because a process that was just killed may briefly still
+    /// hold the lock.
     ///
     /// # Errors
     /// [`IdentityError`].
-    pub fn take(dir: &Path, patience: Duration) -> Result<Arc<Self>, IdentityError> {
-        create_private(dir).map_err(at(dir))?;
+    pub fn take(dir: &Path, timeout: Duration) -> Result<Arc<Self>, IdentityError> {
+        create_private(dir).map_err(io_error(dir))?;
         let path = dir.join("lock");
         let mut options = OpenOptions::new();
         options.create(true).truncate(false).write(true);
-        let lock = options.open(&path).map_err(at(&path))?;
-        take(&lock, &path, patience)?;
+        let lock = options.open(&path).map_err(io_error(&path))?;
+        acquire_lock(&lock, &path, timeout)?;
         protect(dir);
         let sets = dir.join("sets");
-        directory::finish_removals(&sets).map_err(at(&sets))?;
+        directory::finish_removals(&sets).map_err(io_error(&sets))?;
         Ok(Arc::new(Self {
             dir: dir.to_owned(),
             _lock: lock,
         }))
     }
 
-    /// Where it is.
+    /// Returns the path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.dir
     }
 
-    /// Whether a node left something here that clients count on.
+    /// Whether the directory contains any broker set's data.
     #[must_use]
     pub fn has_sets(&self) -> bool {
         fs::read_dir(self.dir.join("sets")).is_ok_and(|mut sets| sets.next().is_some())
     }
 
-    /// Deletes all that a node has, so that its next start is its first. The caller knows that no other node counts on
-    /// it, and that it does not serve.
+    /// Deletes the node's data, so that it next starts as a new node. The caller must ensure that the node is not serving and that no other
+    /// node depends on it.
     ///
     /// # Errors
     /// [`IdentityError::Io`].
@@ -131,11 +132,11 @@ impl Folder {
             let removed = directory::ignore_missing(fs::remove_file(&path));
             removed
                 .and_then(|()| directory::sync_parent(&path))
-                .map_err(at(&path))
+                .map_err(io_error(&path))
         };
         remove_file("join")?;
         let sets = self.dir.join("sets");
-        directory::remove(&sets).map_err(at(&sets))?;
+        directory::remove(&sets).map_err(io_error(&sets))?;
         // The identity goes last, because a node refuses to start with sets but no identity.
         remove_file("node.meta")?;
         protect(&self.dir);
@@ -143,31 +144,31 @@ impl Folder {
     }
 }
 
-/// A node's data folder, and who the node is.
+/// The node's identity, as stored in `node.meta` in its data directory.
 #[derive(Debug)]
-pub struct Identity {
-    folder: Arc<Folder>,
+pub struct StoredIdentity {
+    data_dir: Arc<DataDirectory>,
     /// Counts the starts of the node.
     pub incarnation: u64,
-    /// Names this folder: one that is made anew has another.
+    /// A random ID of this data directory. A recreated directory gets a different one.
     pub token: u64,
-    /// What the node is in its cluster, once it is a member.
+    /// The node's cluster membership, once it has one.
     pub membership: Option<Membership>,
-    /// What a release must know to have this folder.
+    /// The feature level that a release must support to open this directory.
     pub level: ClusterLevel,
 }
 
-impl Identity {
-    /// Begins a new incarnation in a folder.
+impl StoredIdentity {
+    /// Reads or creates the identity, and starts a new incarnation.
     ///
     /// # Errors
     /// [`IdentityError`].
-    pub fn open(folder: &Arc<Folder>) -> Result<Self, IdentityError> {
-        let path = folder.dir.join("node.meta");
+    pub fn open(data_dir: &Arc<DataDirectory>) -> Result<Self, IdentityError> {
+        let path = data_dir.dir.join("node.meta");
         let last = match fs::read(&path) {
             Ok(bytes) => decode(&bytes).ok_or_else(|| IdentityError::Unknown(path.clone()))?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound && folder.has_sets() => {
-                return Err(IdentityError::Halfway(folder.dir.clone()));
+            Err(error) if error.kind() == io::ErrorKind::NotFound && data_dir.has_sets() => {
+                return Err(IdentityError::Halfway(data_dir.dir.clone()));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Meta {
                 incarnation: 0,
@@ -175,14 +176,14 @@ impl Identity {
                 membership: None,
                 level: ClusterLevel::FIRST,
             },
-            Err(error) => return Err(at(&path)(error)),
+            Err(error) => return Err(io_error(&path)(error)),
         };
         if last.level > ClusterLevel::NEWEST {
             let level = last.level;
             return Err(IdentityError::Newer { path, level });
         }
         let identity = Self {
-            folder: Arc::clone(folder),
+            data_dir: Arc::clone(data_dir),
             incarnation: last.incarnation + 1,
             token: last.token,
             membership: last.membership,
@@ -192,27 +193,27 @@ impl Identity {
         Ok(identity)
     }
 
-    /// Gives a folder, in which all else is there, to a node that has not started yet.
+    /// Writes the identity of a node that has never started, into a directory that already holds its restored data.
     ///
     /// # Errors
     /// [`IdentityError::Io`].
     pub fn found(
-        folder: &Arc<Folder>,
+        data_dir: &Arc<DataDirectory>,
         token: u64,
         membership: Membership,
         level: ClusterLevel,
     ) -> Result<(), IdentityError> {
-        let founded = Self {
-            folder: Arc::clone(folder),
+        let identity = Self {
+            data_dir: Arc::clone(data_dir),
             incarnation: 0,
             token,
             membership: Some(membership),
             level,
         };
-        founded.write()
+        identity.write()
     }
 
-    /// The node is a member from now on.
+    /// Records the node's cluster membership, and returns the ID of its pipes.
     ///
     /// # Errors
     /// [`IdentityError::Io`].
@@ -226,7 +227,8 @@ impl Identity {
         })
     }
 
-    /// Others have known the node in a later incarnation: this one comes after it. Whether the folder is an older copy.
+    /// Makes the incarnation greater than `known`, the latest one that peers have seen. Returns whether that was necessary, which means
+    /// that the directory is an older copy.
     ///
     /// # Errors
     /// [`IdentityError::Io`].
@@ -239,7 +241,7 @@ impl Identity {
         Ok(older)
     }
 
-    /// The cluster was raised: releases that know less must not have this folder any more.
+    /// Records a higher feature level, so that older releases refuse to open this directory.
     ///
     /// # Errors
     /// [`IdentityError::Io`].
@@ -248,7 +250,7 @@ impl Identity {
         self.write()
     }
 
-    /// The folder belongs to no cluster any more, and is another one to whoever knew it.
+    /// Clears the membership and picks a new token, so that former peers see a different node.
     ///
     /// # Errors
     /// [`IdentityError::Io`].
@@ -260,8 +262,8 @@ impl Identity {
     }
 
     fn write(&self) -> Result<(), IdentityError> {
-        let dir = &self.folder.dir;
-        let (path, aside) = (dir.join("node.meta"), dir.join("node.meta.new"));
+        let dir = &self.data_dir.dir;
+        let (path, temporary) = (dir.join("node.meta"), dir.join("node.meta.new"));
         let bytes = encode(
             self.incarnation,
             self.token,
@@ -271,17 +273,17 @@ impl Identity {
         let write = || -> io::Result<()> {
             let mut options = OpenOptions::new();
             options.write(true).create(true).truncate(true).mode(0o660);
-            let mut file = options.open(&aside)?;
+            let mut file = options.open(&temporary)?;
             file.write_all(&bytes)?;
             file.sync_all()?;
-            fs::rename(&aside, &path)?;
+            fs::rename(&temporary, &path)?;
             File::open(dir)?.sync_all()
         };
         write().map_err(|error| IdentityError::Io { path, error })
     }
 }
 
-fn at(path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
     let path = path.to_owned();
     move |error| IdentityError::Io { path, error }
 }
@@ -317,13 +319,13 @@ fn protect(dir: &Path) {
         let name = entry.map(|entry| entry.file_name()).unwrap_or_default();
         let name = name.to_string_lossy();
         let stem = name.split('.').next().unwrap_or_default();
-        name == SOCKET || PRIVATE.contains(&stem) || OTHER_ENTRIES.contains(&stem)
+        name == SOCKET || PRIVATE_DIRS.contains(&stem) || OTHER_ENTRIES.contains(&stem)
     };
     let dedicated = fs::read_dir(dir).is_ok_and(|mut entries| entries.all(is_ours));
     if dedicated && restrict(dir).is_ok() {
         return;
     }
-    for path in PRIVATE.map(|name| dir.join(name)) {
+    for path in PRIVATE_DIRS.map(|name| dir.join(name)) {
         if let Err(error) = OsDisk.create_dir(&path).and_then(|()| restrict(&path)) {
             let directory = path.display();
             tracing::warn!(%directory, %error, "other users may be able to read the node's data: run `chmod o-rwx` on the directory");
@@ -331,12 +333,12 @@ fn protect(dir: &Path) {
     }
 }
 
-fn take(lock: &File, path: &Path, patience: Duration) -> Result<(), IdentityError> {
+fn acquire_lock(lock: &File, path: &Path, timeout: Duration) -> Result<(), IdentityError> {
     let mut waited = Duration::ZERO;
     loop {
         match lock.try_lock() {
             Ok(()) => return Ok(()),
-            Err(TryLockError::WouldBlock) if waited < patience => {
+            Err(TryLockError::WouldBlock) if waited < timeout => {
                 std::thread::sleep(LOCK_RETRY);
                 waited += LOCK_RETRY;
             }
@@ -354,7 +356,7 @@ fn take(lock: &File, path: &Path, patience: Duration) -> Result<(), IdentityErro
     }
 }
 
-/// What the file says.
+/// The contents of `node.meta`.
 #[derive(Debug, PartialEq)]
 struct Meta {
     incarnation: u64,
@@ -372,7 +374,11 @@ fn encode(
     let first = level == ClusterLevel::FIRST;
     let mut out = Vec::with_capacity(64);
     out.put_slice(MAGIC);
-    out.put_u32_le(if first { VERSION_FIRST } else { VERSION });
+    out.put_u32_le(if first {
+        VERSION_WITHOUT_LEVEL
+    } else {
+        VERSION
+    });
     out.put_u64_le(membership.map_or(0, |one| one.node.0));
     out.put_u64_le(incarnation);
     out.put_u64_le(token);
@@ -399,7 +405,7 @@ fn decode(bytes: &[u8]) -> Option<Meta> {
         let mut reader = Reader::new(body);
         let ours = reader.bytes(8)? == MAGIC;
         let version = reader.u32()?;
-        let known = ours && (VERSION_FIRST..=VERSION).contains(&version);
+        let known = ours && (VERSION_WITHOUT_LEVEL..=VERSION).contains(&version);
         let node = NodeId(reader.u64()?);
         let (incarnation, token) = (reader.u64()?, reader.u64()?);
         let length = reader.u32()? as usize;
@@ -415,8 +421,8 @@ fn decode(bytes: &[u8]) -> Option<Meta> {
             VERSION => ClusterLevel(reader.u8()?),
             _ => ClusterLevel::FIRST,
         };
-        let whole = known && reader.is_empty() && formation.is_empty();
-        Ok(whole.then_some(Meta {
+        let valid = known && reader.is_empty() && formation.is_empty();
+        Ok(valid.then_some(Meta {
             incarnation,
             token,
             membership,
@@ -450,7 +456,7 @@ mod test {
     }
 
     #[test]
-    fn the_bytes_of_node_meta_stay() {
+    fn node_meta_encoding_is_stable() {
         let first = ClusterLevel::FIRST;
         let bytes = encode(4, 3, Some(&membership()), first);
         assert_eq!(
@@ -465,11 +471,11 @@ mod test {
             level: first,
         };
         assert_eq!(decode(&bytes), Some(meta));
-        for at in 0..bytes.len() {
+        for offset in 0..bytes.len() {
             let mut changed = bytes.clone();
-            changed[at] ^= 1;
-            assert_eq!(decode(&changed), None, "byte {at}");
-            assert_eq!(decode(&bytes[..at]), None);
+            changed[offset] ^= 1;
+            assert_eq!(decode(&changed), None, "byte {offset}");
+            assert_eq!(decode(&bytes[..offset]), None);
         }
     }
 
@@ -481,11 +487,11 @@ mod test {
     fn other_users_cannot_enter_a_new_or_an_existing_data_directory() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("data");
-        Identity::open(&Folder::take(&dir, Duration::ZERO).unwrap()).unwrap();
+        StoredIdentity::open(&DataDirectory::take(&dir, Duration::ZERO).unwrap()).unwrap();
         assert_eq!(mode(&dir), 0o700);
         for (before, after) in [(0o755, 0o700), (0o750, 0o750), (0o777, 0o770)] {
             fs::set_permissions(&dir, fs::Permissions::from_mode(before)).unwrap();
-            Folder::take(&dir, Duration::from_secs(30)).unwrap();
+            DataDirectory::take(&dir, Duration::from_secs(30)).unwrap();
             assert_eq!(mode(&dir), after, "{before:o}");
         }
     }
@@ -496,66 +502,69 @@ mod test {
         let dir = root.path();
         fs::write(dir.join("notes.txt"), "").unwrap();
         fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).unwrap();
-        assert!(!Folder::take(dir, Duration::ZERO).unwrap().has_sets());
+        assert!(!DataDirectory::take(dir, Duration::ZERO).unwrap().has_sets());
         assert_eq!(mode(dir), 0o755);
-        for name in PRIVATE {
+        for name in PRIVATE_DIRS {
             assert_eq!(mode(&dir.join(name)) & 0o007, 0, "{name}");
         }
     }
 
     #[test]
-    fn a_folder_of_a_newer_release_is_named_and_not_touched() {
+    fn directory_of_a_newer_release_is_refused_and_unchanged() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = Folder::take(dir.path(), Duration::ZERO).unwrap();
-        let mut identity = Identity::open(&folder).unwrap();
+        let data_dir = DataDirectory::take(dir.path(), Duration::ZERO).unwrap();
+        let mut identity = StoredIdentity::open(&data_dir).unwrap();
         identity.raise(ClusterLevel::NEWEST).unwrap();
-        assert_eq!(Identity::open(&folder).unwrap().level, ClusterLevel::NEWEST);
+        assert_eq!(
+            StoredIdentity::open(&data_dir).unwrap().level,
+            ClusterLevel::NEWEST
+        );
         let next = ClusterLevel(ClusterLevel::NEWEST.0 + 1);
         identity.raise(next).unwrap();
         let path = dir.path().join("node.meta");
         let before = fs::read(&path).unwrap();
-        let refused = Identity::open(&folder).unwrap_err();
+        let refused = StoredIdentity::open(&data_dir).unwrap_err();
         assert!(matches!(refused, IdentityError::Newer { level, .. } if level == next));
         assert_eq!(fs::read(&path).unwrap(), before);
     }
 
     #[test]
-    fn every_start_is_a_new_incarnation_and_one_at_a_time() {
+    fn each_start_is_a_new_incarnation_and_the_directory_is_locked() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = Folder::take(dir.path(), Duration::ZERO).unwrap();
-        let mut first = Identity::open(&folder).unwrap();
+        let data_dir = DataDirectory::take(dir.path(), Duration::ZERO).unwrap();
+        let mut first = StoredIdentity::open(&data_dir).unwrap();
         assert_eq!((first.incarnation, &first.membership), (1, &None));
         let pipe = first.join(membership()).unwrap();
         assert_eq!((pipe.node, pipe.incarnation), (NodeId(2), 1));
         assert!(matches!(
-            Folder::take(dir.path(), Duration::ZERO),
+            DataDirectory::take(dir.path(), Duration::ZERO),
             Err(IdentityError::InUse(_))
         ));
         let token = first.token;
         drop(first);
-        // Whoever has the folder has it also while nothing of the node is open.
+        // The directory stays locked after the identity is dropped.
         assert!(matches!(
-            Folder::take(dir.path(), Duration::ZERO),
+            DataDirectory::take(dir.path(), Duration::ZERO),
             Err(IdentityError::InUse(_))
         ));
-        let second = Identity::open(&folder).unwrap();
+        let second = StoredIdentity::open(&data_dir).unwrap();
         assert_eq!((second.incarnation, second.token), (2, token));
         assert_eq!(second.membership, Some(membership()));
-        drop((second, folder));
-        let folder = Folder::take(dir.path(), Duration::ZERO).unwrap();
+        drop((second, data_dir));
+        let data_dir = DataDirectory::take(dir.path(), Duration::ZERO).unwrap();
         fs::write(dir.path().join("node.meta"), b"something else").unwrap();
         assert!(matches!(
-            Identity::open(&folder),
+            StoredIdentity::open(&data_dir),
             Err(IdentityError::Unknown(_))
         ));
-        // What cannot be read can be forgotten.
+        // A directory with a corrupt identity can still be wiped.
         fs::create_dir_all(dir.path().join("sets/1")).unwrap();
         fs::write(dir.path().join("join"), "a:1\n1\n").unwrap();
-        folder.forget().unwrap();
-        folder.forget().unwrap();
+        data_dir.forget().unwrap();
+        data_dir.forget().unwrap();
         let left: Vec<_> = fs::read_dir(dir.path()).unwrap().collect();
         assert_eq!(left.len(), 1, "the lock");
-        let third = Identity::open(&folder).unwrap();
+        let third = StoredIdentity::open(&data_dir).unwrap();
         assert_eq!((third.incarnation, third.token == token), (1, false));
     }
 }

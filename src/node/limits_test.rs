@@ -1,11 +1,11 @@
-//! What the configuration file says about how many channels, queues and exchanges there may be, and about redeclarations.
+//! Tests of the configured limits on connections, channels, queues and exchanges, and of relaxed redeclaration.
 
 use lapin::options::{ExchangeDeclareOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, ExchangeKind};
 use serde_json::json;
 
-use crate::node::stage::Stage;
+use crate::node::test_node::TestNode;
 
 fn arguments(pairs: &[(&str, AMQPValue)]) -> FieldTable {
     let mut table = FieldTable::default();
@@ -23,14 +23,14 @@ async fn declare(channel: &Channel, queue: &str, arguments: FieldTable) -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_file_bounds_channels_queues_and_exchanges() {
-    let stage = Stage::start(&[
+async fn configured_limits_apply_to_channels_queues_and_exchanges() {
+    let node = TestNode::start(&[
         ("cluster_queue_limit", "2"),
         ("cluster_exchange_limit", "8"),
         ("channel_max_per_node", "3"),
     ])
     .await;
-    let connection = stage.connect().await.expect("a connection");
+    let connection = node.connect().await.expect("a connection");
     let channel = connection.create_channel().await.expect("a channel");
     for queue in ["a", "b", "b"] {
         declare(&channel, queue, FieldTable::default())
@@ -45,7 +45,7 @@ async fn the_file_bounds_channels_queues_and_exchanges() {
         "{error}"
     );
     let channel = connection.create_channel().await.expect("a channel");
-    // Seven are in every vhost.
+    // Every vhost starts with seven predeclared exchanges.
     for exchange in ["x", "x", "y"] {
         let options = ExchangeDeclareOptions::default();
         let declared = channel
@@ -79,28 +79,28 @@ async fn the_file_bounds_channels_queues_and_exchanges() {
         error.contains("has reached the maximum allowed limit of (3)"),
         "{error}"
     );
-    stage.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_file_bounds_connections() {
-    let stage = Stage::start(&[("connection_max", "1")]).await;
-    let first = stage.connect().await.expect("a connection");
-    let error = stage.connect().await.expect_err("a second").to_string();
+async fn configured_limit_applies_to_connections() {
+    let node = TestNode::start(&[("connection_max", "1")]).await;
+    let first = node.connect().await.expect("a connection");
+    let error = node.connect().await.expect_err("a second").to_string();
     assert!(
         error.contains("connection refused: node connection limit (1) is reached"),
         "{error}"
     );
     drop(first);
-    stage.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relaxed_broker_takes_a_classic_declaration_for_a_quorum_queue() {
+async fn relaxed_checks_allow_redeclaring_a_quorum_queue_as_classic() {
     let key = "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration";
     for relaxed in ["true", "false"] {
-        let stage = Stage::start(&[(key, relaxed)]).await;
-        let connection = stage.connect().await.expect("a connection");
+        let node = TestNode::start(&[(key, relaxed)]).await;
+        let connection = node.connect().await.expect("a connection");
         let channel = connection.create_channel().await.expect("a channel");
         let ttl = ("x-message-ttl", AMQPValue::LongInt(1000));
         let quorum = ("x-queue-type", AMQPValue::LongString("quorum".into()));
@@ -117,32 +117,32 @@ async fn a_relaxed_broker_takes_a_classic_declaration_for_a_quorum_queue() {
                 "{error}"
             );
         }
-        stage.stop().await;
+        node.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_limit_that_the_api_sets_holds_for_an_open_connection_until_it_is_taken_away() {
-    let stage = Stage::start(&[]).await;
-    let connection = stage.connect().await.expect("a connection");
+async fn vhost_limit_applies_to_open_connections_until_removed() {
+    let node = TestNode::start(&[]).await;
+    let connection = node.connect().await.expect("a connection");
     let declared = async |queue| {
         let channel = connection.create_channel().await.expect("a channel");
         declare(&channel, queue, FieldTable::default()).await
     };
     declared("a").await.expect("declared");
     let (path, one) = ("/vhost-limits/%2f/max-queues", json!({"value": 1}));
-    assert_eq!(stage.api("PUT", path, &one).await.0, 204);
+    assert_eq!(node.api("PUT", path, &one).await.0, 204);
     let error = declared("b").await.expect_err("a second");
     assert!(error.contains("(1) is reached"), "{error}");
-    let (status, refusal) = stage
+    let (status, body) = node
         .api("PUT", "/queues/%2f/b", &json!({"durable": true}))
         .await;
     assert_eq!(status, 400);
     assert!(
-        refusal["reason"].to_string().contains("(1) is reached"),
-        "{refusal}"
+        body["reason"].to_string().contains("(1) is reached"),
+        "{body}"
     );
-    assert_eq!(stage.api("DELETE", path, &json!({})).await.0, 204);
+    assert_eq!(node.api("DELETE", path, &json!({})).await.0, 204);
     declared("b").await.expect("declared");
-    stage.stop().await;
+    node.stop().await;
 }

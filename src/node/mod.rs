@@ -1,22 +1,22 @@
-//! The node as a whole: what starts, in which order, and how it stops in reverse.
+//! Starts a node's components in order, and stops them in reverse, as specified by a [`Config`].
 //!
-//! Beside the wiring: `identity` (its data folder), `store` (what its sets begin with), `doors` (what listens), `about` (what can be said
-//! of it), `telemetry` (its log), `systemd`. It is told all by a [`Config`]. Not here: the process, its signals and its command line.
+//! The submodules are `identity` (the data directory), `store` (initial data and replica options), `listeners`, `about` (static node
+//! information), `telemetry` (logging) and `systemd`. Signals and the command line are in `cli`.
 
 mod about;
 #[cfg(test)]
 mod deadline_test;
-mod doors;
 pub mod identity;
 #[cfg(test)]
 mod limits_test;
+mod listeners;
 #[cfg(test)]
 mod receive_test;
-#[cfg(test)]
-pub(crate) mod stage;
 mod store;
 pub mod systemd;
 pub mod telemetry;
+#[cfg(test)]
+pub(crate) mod test_node;
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,90 +26,90 @@ use std::time::Duration;
 
 use crate::config::{self, Config};
 use leveret_base::Millis;
-use leveret_cluster::peer::{self, Hub, Links, Own, PeerSecurity, PeerTls};
+use leveret_cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, PeerTls};
 use leveret_cluster::{
-    self as cluster, Candidate, Cluster, ClusterOptions, FormationError, KnownToPeers, Leaving,
-    Rejoin, Standing, StartError, Upgrades, alone, find,
+    self as cluster, Candidate, Cluster, ClusterOptions, FormationError, JoinRequest, KnownToPeers,
+    LeaveReason, MembershipStatus, StartError, UpgradeOptions, form_or_join, single_node_cluster,
 };
-use leveret_core::{self as broker, Node, NodeOptions, Stats, alarm};
+use leveret_core::{self as broker, Broker, NodeOptions, Stats, alarm};
 use leveret_log::OsDisk;
 use leveret_management::api::{self, Api};
-use leveret_management::control::{Control, SOCKET};
-use leveret_management::{MetricsState, Names};
+use leveret_management::control::{ControlSocket, SOCKET};
+use leveret_management::{MetricsState, NodeDescription};
 use leveret_net::socket::SocketOptions;
 use leveret_net::tls::TlsError;
-use leveret_pubsub::push::{self, PushOptions, Trust};
+use leveret_pubsub::push::{self, PushOptions, TrustedRoots};
 use leveret_runtime::Supervisor;
 use leveret_shovel::{self as shovel, Shovels};
-use leveret_sqs::Queues;
+use leveret_sqs::QueueApi;
 use leveret_trace::{self as trace, TraceOptions};
 
 pub use about::about;
-use doors::{Doors, TlsServers, Web, bind};
-use identity::{Folder, Identity, IdentityError};
+use identity::{DataDirectory, IdentityError, StoredIdentity};
+use listeners::{BoundListeners, HttpServices, TlsServers, bind};
 use store::{group_options, seed};
 
-/// Connections get this long to close after they were asked to.
+/// Time that each phase of a shutdown may take, such as closing the connections.
 const STOP_LIMIT: Duration = Duration::from_secs(20);
-const PEERS_LIMIT: Duration = Duration::from_secs(2);
+const PEERS_STOP_LIMIT: Duration = Duration::from_secs(2);
 
-/// Why a node does not start.
+/// The reason why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// The data folder.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// A set.
+    /// A broker set failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// It is no member of a cluster.
+    /// The node could not form or join a cluster.
     #[error(transparent)]
     Formation(#[from] FormationError),
-    /// A listener's certificate or key.
+    /// A listener's certificate or key is unusable.
     #[error("{what}: {error}")]
     Tls {
-        /// The keys' prefix.
+        /// The prefix of the listener's configuration keys.
         what: &'static str,
-        /// Why.
+        /// The cause.
         error: TlsError,
     },
-    /// Definitions that were to be imported.
+    /// The configured definitions could not be imported.
     #[error("definitions in {path}: {why}", path = path.display())]
     Definitions {
-        /// Which file.
+        /// The definitions file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The reason.
         why: String,
     },
-    /// A certificate or key for talk between nodes.
+    /// An inter-node certificate or key cannot be read.
     #[error("{path}: {error}")]
     PeerTls {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
-    /// A listener.
+    /// A listener cannot be bound.
     #[error("cannot listen on {address}: {error}")]
     Listen {
-        /// Where.
+        /// The listener's address.
         address: SocketAddr,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
 }
 
-/// A node that serves.
+/// A running node.
 pub struct Running {
-    /// Connections and listeners: they end first, while the sets still answer.
+    /// Connections and listeners. They stop first, while the broker sets are still available.
     front: Supervisor,
     /// Proposers, timers, workers.
     core: Supervisor,
-    /// What is heard from peers: without it no replica here learns what was committed.
+    /// The inter-node listener. It stops last, because local replicas need it to learn about commits.
     peers: Supervisor,
     cluster: Arc<Cluster>,
-    node: Arc<Node>,
-    limits: alarm::Limits,
+    node: Arc<Broker>,
+    limits: alarm::AlarmLimits,
     tls: Arc<TlsServers>,
     security: PeerSecurity,
     #[cfg(test)]
@@ -117,49 +117,50 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts everything in `folder`, the data folder; returns when clients may come.
+    /// Starts the node in `data_dir`, and returns once it accepts clients.
     ///
     /// # Errors
     /// [`NodeError`].
     pub async fn start(
         mut config: Config,
-        control: Control,
-        folder: Arc<Folder>,
+        control: ControlSocket,
+        data_dir: Arc<DataDirectory>,
     ) -> Result<Self, NodeError> {
-        let mut identity = Identity::open(&folder)?;
+        let mut identity = StoredIdentity::open(&data_dir)?;
         rejoin(&mut config, &mut identity)?;
         control.listen().map_err(|error| {
             let path = config.data_dir.join(SOCKET);
             NodeError::Identity(IdentityError::Io { path, error })
         })?;
-        let doors = Doors::open(&config)?;
-        let tls = Arc::clone(&doors.tls);
-        let trust = Trust::read(config.push_authorities.as_deref());
+        let bound_listeners = BoundListeners::open(&config)?;
+        let tls = Arc::clone(&bound_listeners.tls);
+        let trust = TrustedRoots::read(config.push_authorities.as_deref());
         let what = "leveret.http.push.cacertfile";
         let trust = trust.map_err(|error| NodeError::Tls { what, error })?;
         let (front, core) = (Supervisor::default(), Supervisor::default());
         let peers = Supervisor::default();
-        let tls_between = peer_tls(&config.cluster.tls)?;
-        let security = PeerSecurity::new(&config.cluster.secret, tls_between)
-            .knowing(&config.cluster.former_secret);
-        let options = enter(&config, &mut identity, &security, &core, &peers).await?;
+        let inter_node_tls = peer_tls(&config.cluster.tls)?;
+        let security = PeerSecurity::new(&config.cluster.secret, inter_node_tls)
+            .with_previous_secret(&config.cluster.former_secret);
+        let options = enter_cluster(&config, &mut identity, &security, &core, &peers).await?;
         let id = options.membership.formation.cluster;
         let names = names(&config, format!("rabbitmq-cluster-id-{id:016x}"));
         let (cluster, effects) = Cluster::start(options, &core).await?;
         core.spawn(
-            "level of the folder",
-            keep_level(identity, Arc::clone(&cluster), core.clone()),
+            "feature level",
+            persist_feature_level(identity, Arc::clone(&cluster), core.clone()),
         );
         let alarms = Arc::new(alarm::Alarms::default());
         let [memory, disk] = config.watermarks();
-        let limits = alarm::Limits::new(memory, disk, config.data_dir.clone());
+        let limits = alarm::AlarmLimits::new(memory, disk, config.data_dir.clone());
         core.spawn(
             "alarms",
             alarm::watch(limits.clone(), Arc::clone(&alarms), core.clone()),
         );
-        let room = alarm::make_room(Arc::clone(&cluster), Arc::clone(&alarms), core.clone());
-        core.spawn("room on the disk", room);
-        let node = Node::new(
+        let reclaim_space =
+            alarm::reclaim_disk_space(Arc::clone(&cluster), Arc::clone(&alarms), core.clone());
+        core.spawn("reclaim disk space", reclaim_space);
+        let node = Broker::new(
             Arc::clone(&cluster),
             NodeOptions {
                 name: config.node_name.clone(),
@@ -170,16 +171,16 @@ impl Running {
             config.access(),
             Arc::new(Stats::default()),
             Arc::clone(&alarms),
-            trace::start(traces(&config), move || alarms.own().disk, &core),
+            trace::start(trace_options(&config), move || alarms.own().disk, &core),
             front.clone(),
         );
         front.spawn("access", broker::watch_access(Arc::clone(&node)));
         front.spawn(
             "moves of traced queues",
-            broker::watch_moves(Arc::clone(&node)),
+            broker::trace_queue_moves(Arc::clone(&node)),
         );
-        let letters = broker::run_set_effects(Arc::clone(&node), effects);
-        core.spawn_chore("dead letters", letters);
+        let dead_letters = broker::run_set_effects(Arc::clone(&node), effects);
+        core.spawn_cancellable("dead letters", dead_letters);
         core.spawn(
             "replies",
             broker::run_relay(Arc::clone(&node), core.clone()),
@@ -190,16 +191,16 @@ impl Running {
             Arc::clone(&node),
             names.clone(),
             limits.clone(),
-            doors.places(config.cluster.listener),
+            bound_listeners.descriptions(config.cluster.listener),
             config.api.clone(),
             Arc::clone(&shovels),
             control.host(),
         );
         if cluster.seeded() {
-            first_vhost(&api, &config.default_vhost).await;
+            configure_default_vhost(&api, &config.default_vhost).await;
         }
         if let Some(path) = &config.definitions {
-            definitions(&api, path).await?;
+            import_definitions(&api, path).await?;
         }
         let metrics = MetricsState::new(
             Arc::clone(&node),
@@ -210,23 +211,23 @@ impl Running {
             config.prometheus_options.clone(),
         );
         let served = Arc::clone(&api);
-        let pushes = push::Shared::new(Arc::clone(&node), pushed(&config), trust);
+        let pushes = push::PushService::new(Arc::clone(&node), push_options(&config), trust);
         front.spawn("pushes", push::run(Arc::clone(&pushes)));
-        let queues = Queues::new(
+        let queues = QueueApi::new(
             Arc::clone(&node),
             Arc::clone(&api),
             pushes,
             config.queues_http,
         );
-        let web = Web {
+        let web = HttpServices {
             api,
             metrics,
             queues,
         };
         #[cfg(test)]
-        let listeners = doors.places(None);
-        doors.serve(&node, web, &front);
-        control.serves(served);
+        let listeners = bound_listeners.descriptions(None);
+        bound_listeners.serve(&node, web, &front);
+        control.set_running(served);
         Ok(Self {
             front,
             core,
@@ -241,88 +242,91 @@ impl Running {
         })
     }
 
-    /// What the node is, for who decides later whether it may leave its cluster.
+    /// Returns the node's position in its cluster, which [`join`] and [`leave`] need after the node has stopped.
     #[must_use]
-    pub fn standing(&self) -> Standing {
-        self.cluster.standing()
+    pub fn standing(&self) -> MembershipStatus {
+        self.cluster.membership_status()
     }
 
-    /// Takes over what may change while the node runs: certificates, limits, watermarks, who may log in and how. What
-    /// cannot be served stays as it was, and is said.
+    /// Applies the reloadable settings: certificates, limits, watermarks and login settings. Unusable certificates are logged, and the
+    /// previous ones stay in use.
     pub fn reload(&self, config: &Config) {
         for (what, error) in self.tls.reload(config) {
-            tracing::error!(%error, "{what} stays as it was: it cannot be served");
+            tracing::error!(%error, "{what} stays as it was: the new certificate or key is unusable");
         }
         match peer_tls(&config.cluster.tls) {
-            Ok(tls) => tls.into_iter().for_each(|tls| self.security.renew(tls)),
+            Ok(tls) => tls
+                .into_iter()
+                .for_each(|tls| self.security.reload_tls(tls)),
             Err(error) => {
-                tracing::error!(%error, "the certificates between nodes stay as they were")
+                tracing::error!(%error, "could not reload the inter-node certificates; keeping the previous ones")
             }
         }
         self.node.set_access(config.access());
         self.limit(config.watermarks());
     }
 
-    /// Sets when publishers are blocked: resident memory and free disk space, bytes. It is measured at once.
+    /// Sets the memory and free disk space watermarks in bytes, and re-evaluates the alarms immediately.
     pub fn limit(&self, [memory_bytes, disk_free_bytes]: [u64; 2]) {
         self.limits.set_memory_bytes(memory_bytes);
         self.limits.set_disk_free_bytes(disk_free_bytes);
         self.node.alarms.measure(&self.limits);
     }
 
-    /// Completes once a task of the node's own threads has looked at what exists: that they run, and nothing holds it.
+    /// A liveness probe. Completes once a task on the node's runtime has read the topology, which shows that neither is blocked.
     pub async fn answers(&self) {
         let node = Arc::clone(&self.node);
-        let look = self.core.spawn("sign of life", async move {
+        let probe = self.core.spawn("liveness probe", async move {
             node.cluster
                 .topology
                 .read(|topology| topology.vhosts().count())
         });
-        // A task that ended otherwise is no sign of life.
-        if look.await.is_err() {
+        // A probe that panicked or was cancelled must not count as success.
+        if probe.await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
-    /// Completes when the node cannot go on as the member it is.
-    pub async fn leaving(&self) -> Leaving {
+    /// Completes when the node can no longer continue under its current membership.
+    pub async fn leaving(&self) -> LeaveReason {
         self.cluster.leaving().await
     }
 
-    /// Closes every connection (320), gives every lead away, lets what is under way come to its end, then closes the sets.
+    /// Closes all connections with code 320, transfers all leaderships, waits for work in progress, and then stops the replicas.
     pub async fn stop(self) {
-        self.end(&self.front, "some connections did not close in time")
+        self.stop_tasks(&self.front, "some connections did not close in time")
             .await;
-        // Before the rest, which may take long: others' clients wait for a leader that does not answer.
+        // Do this before the slower steps, because clients of other nodes would be stalled by an unresponsive leader.
         self.cluster.yield_leaderships().await;
-        self.end(&self.core, "some work did not end in time").await;
-        if !self.peers.stop(PEERS_LIMIT).await {
+        self.stop_tasks(&self.core, "some background tasks did not stop in time")
+            .await;
+        if !self.peers.stop(PEERS_STOP_LIMIT).await {
             tracing::warn!("the listener for peers did not close in time");
         }
         let closing = tokio::time::timeout(STOP_LIMIT, self.cluster.stop());
         if closing.await.is_err() {
-            // What was acknowledged is durable all the same.
+            // Everything that was confirmed is durable regardless.
             tracing::warn!("some replicas did not close in time");
         }
     }
 
-    /// Ends tasks, and waits for them while they can come to their end; `late` is told if they take too long.
-    async fn end(&self, tasks: &Supervisor, late: &str) {
+    /// Stops `tasks` and waits for them, unless the quorum that they need is lost. Logs `timeout_warning` if they take too long.
+    async fn stop_tasks(&self, tasks: &Supervisor, timeout_warning: &str) {
         tokio::select! {
             biased;
             ended = tasks.stop(STOP_LIMIT) => if !ended {
-                tracing::warn!(tasks = ?tasks.running(), "{late}");
+                tracing::warn!(tasks = ?tasks.running(), "{timeout_warning}");
             },
-            () = self.cluster.forsaken() => {
-                tracing::warn!("what is under way is given up: too few other nodes are there to do it");
+            () = self.cluster.quorum_lost() => {
+                tracing::warn!("abandoning work in progress, because too few nodes are reachable for a quorum");
             }
         }
     }
 }
 
-/// What the node is called, and what by.
-fn names(config: &Config, cluster_id: String) -> Names {
-    Names {
+/// Collects the node's names, version and tags.
+fn names(config: &Config, cluster_id: String) -> NodeDescription {
+    NodeDescription {
         node: config.node_name.clone(),
         cluster_id,
         version: config.advertised("version"),
@@ -333,8 +337,8 @@ fn names(config: &Config, cluster_id: String) -> Names {
     }
 }
 
-/// What topics push, and where to.
-fn pushed(config: &Config) -> PushOptions {
+/// Builds the options for push delivery from topics.
+fn push_options(config: &Config) -> PushOptions {
     PushOptions {
         guard: config.push.clone(),
         authorities: config.push_authorities.clone(),
@@ -343,8 +347,8 @@ fn pushed(config: &Config) -> PushOptions {
     }
 }
 
-/// Where traces are, and how much of them.
-fn traces(config: &Config) -> TraceOptions {
+/// Builds the options for message traces.
+fn trace_options(config: &Config) -> TraceOptions {
     TraceOptions {
         dir: config.data_dir.join("trace"),
         disk: Arc::new(OsDisk),
@@ -355,8 +359,12 @@ fn traces(config: &Config) -> TraceOptions {
     }
 }
 
-/// Notes in the data folder what a release must know to have it.
-async fn keep_level(mut identity: Identity, cluster: Arc<Cluster>, core: Supervisor) {
+/// Records each increase of the cluster's feature level in the data directory.
+async fn persist_feature_level(
+    mut identity: StoredIdentity,
+    cluster: Arc<Cluster>,
+    core: Supervisor,
+) {
     let mut changed = cluster.topology.changes();
     loop {
         changed.borrow_and_update();
@@ -364,7 +372,7 @@ async fn keep_level(mut identity: Identity, cluster: Arc<Cluster>, core: Supervi
         if level > identity.level
             && let Err(error) = identity.raise(level)
         {
-            tracing::error!(%error, "the cluster's level is not noted in the data folder");
+            tracing::error!(%error, "could not record the cluster's feature level in the data directory");
         }
         tokio::select! {
             seen = changed.changed() => if seen.is_err() { return },
@@ -373,94 +381,102 @@ async fn keep_level(mut identity: Identity, cluster: Arc<Cluster>, core: Supervi
     }
 }
 
-/// A node that was told to join another cluster leaves its own behind.
-fn rejoin(config: &mut Config, identity: &mut Identity) -> Result<(), NodeError> {
+/// If a request to join another cluster is pending, discards the node's current cluster state and configures the join.
+fn rejoin(config: &mut Config, identity: &mut StoredIdentity) -> Result<(), NodeError> {
     let dir = &config.data_dir;
-    let Some(wish) = Rejoin::find(dir).map_err(|error| unread(dir, error))? else {
+    let Some(join_request) = JoinRequest::find(dir).map_err(|error| io_error(dir, error))? else {
         return Ok(());
     };
-    if identity.token == wish.leaves || identity.membership.is_none() {
-        wish.clear(dir).map_err(|error| unread(dir, error))?;
+    if identity.token == join_request.old_token || identity.membership.is_none() {
+        join_request
+            .remove_old_data(dir)
+            .map_err(|error| io_error(dir, error))?;
         identity.forget()?;
     }
-    tracing::info!(member = wish.member, "joins another cluster");
-    config.cluster.join = Some(wish.member);
+    tracing::info!(member = join_request.member, "joining another cluster");
+    config.cluster.join = Some(join_request.member);
     Ok(())
 }
 
-/// Lets a node that does not serve join the cluster of `node`, `rabbit@host` or `host:port`, at its next start.
+/// Makes a stopped node join the cluster of `node` (`rabbit@host` or `host:port`) at its next start.
 ///
 /// # Errors
-/// Why it may not leave its own, or will not be taken in.
-pub async fn join(config: &Config, standing: &Standing, node: &str) -> Result<(), String> {
+/// The node may not leave its own cluster, or the other cluster refuses it.
+pub async fn join(config: &Config, standing: &MembershipStatus, node: &str) -> Result<(), String> {
     let member = config.cluster.peer_address(node)?;
-    let links = stranger(config)?;
-    let wish = cluster::wish(&links, standing, &config.data_dir, member).await?;
+    let links = unaffiliated_links(config)?;
+    let join_request = cluster::request_join(&links, standing, &config.data_dir, member).await?;
     tracing::info!(
-        member = wish.member,
-        "the node joins another cluster when it starts"
+        member = join_request.member,
+        "the node will join another cluster at its next start"
     );
     Ok(())
 }
 
-/// Lets the others take out a node that does not serve.
+/// Asks the other members to remove this stopped node from the cluster.
 ///
 /// # Errors
-/// They have not, within `limit`.
-pub async fn leave(config: &Config, standing: &Standing, limit: Duration) -> Result<(), String> {
-    cluster::leave(&stranger(config)?, standing, limit).await
+/// The node was not removed within `limit`.
+pub async fn leave(
+    config: &Config,
+    standing: &MembershipStatus,
+    limit: Duration,
+) -> Result<(), String> {
+    cluster::leave(&unaffiliated_links(config)?, standing, limit).await
 }
 
-fn stranger(config: &Config) -> Result<Links, String> {
+fn unaffiliated_links(config: &Config) -> Result<PeerLinks, String> {
     let tls = peer_tls(&config.cluster.tls).map_err(|error| error.to_string())?;
     let security = PeerSecurity::new(&config.cluster.secret, tls);
-    Ok(Links::new(Arc::default(), security))
+    Ok(PeerLinks::new(Arc::default(), security))
 }
 
-fn unread(dir: &Path, error: io::Error) -> NodeError {
+fn io_error(dir: &Path, error: io::Error) -> NodeError {
     let path = dir.to_owned();
     IdentityError::Io { path, error }.into()
 }
 
-/// The vhost of an empty store is a new one too.
-async fn first_vhost(api: &Arc<Api>, vhost: &str) {
-    if let Err(why) = api::furnish(api, vhost).await {
+/// Applies the defaults for new vhosts to the default vhost of a new cluster.
+async fn configure_default_vhost(api: &Arc<Api>, vhost: &str) {
+    if let Err(why) = api::apply_vhost_defaults(api, vhost).await {
         tracing::error!(
             vhost,
             why,
-            "the vhost lacks what is configured for new ones"
+            "could not apply the configured defaults to the default vhost"
         );
     }
 }
 
-/// Imports definitions from a file, or from each of a folder's.
-async fn definitions(api: &Arc<Api>, path: &Path) -> Result<(), NodeError> {
-    let wrong = |path: &Path, why: String| NodeError::Definitions {
+/// Imports definitions from a file, or from each file in a directory.
+async fn import_definitions(api: &Arc<Api>, path: &Path) -> Result<(), NodeError> {
+    let import_error = |path: &Path, why: String| NodeError::Definitions {
         path: path.to_owned(),
         why,
     };
-    let files = api::definition_files(path).map_err(|error| wrong(path, error.to_string()))?;
+    let files =
+        api::definition_files(path).map_err(|error| import_error(path, error.to_string()))?;
     for file in &files {
         tracing::info!(file = %file.display(), "importing definitions");
-        let document = std::fs::read(file).map_err(|error| wrong(file, error.to_string()))?;
+        let document =
+            std::fs::read(file).map_err(|error| import_error(file, error.to_string()))?;
         let imported = api::import(api, &document).await;
-        imported.map_err(|why| wrong(file, why))?;
+        imported.map_err(|why| import_error(file, why))?;
     }
     tracing::info!(files = files.len(), "definitions are imported");
     Ok(())
 }
 
-/// Listens for peers and becomes a member of a cluster, of its own if there are none.
-async fn enter(
+/// Starts the inter-node listener, and joins or forms a cluster. Without peers, the node forms a cluster alone.
+async fn enter_cluster(
     config: &Config,
-    identity: &mut Identity,
+    identity: &mut StoredIdentity,
     security: &PeerSecurity,
     core: &Supervisor,
-    heard: &Supervisor,
+    peer_tasks: &Supervisor,
 ) -> Result<ClusterOptions, NodeError> {
-    let own = Arc::new(Own::default());
-    let hub = Arc::new(Hub::default());
-    let links = Links::new(Arc::clone(&own), security.clone());
+    let own = Arc::new(OwnIdentity::default());
+    let hub = Arc::new(PeerHub::default());
+    let links = PeerLinks::new(Arc::clone(&own), security.clone());
     if let Some(membership) = &identity.membership {
         own.set(membership, identity.incarnation);
     }
@@ -469,10 +485,10 @@ async fn enter(
         tracing::info!(%address, "started the listener for peers");
         let (hub, own) = (Arc::clone(&hub), Arc::clone(&own));
         let security = security.clone();
-        let served = peer::serve(socket, hub, own, security, heard.clone());
-        heard.spawn("peers", async move {
+        let served = peer::serve(socket, hub, own, security, peer_tasks.clone());
+        peer_tasks.spawn("peers", async move {
             if let Err(error) = served.await {
-                tracing::error!(%error, "peers are no longer served");
+                tracing::error!(%error, "the inter-node listener failed");
             }
         });
     }
@@ -480,34 +496,34 @@ async fn enter(
         name: config.node_name.clone(),
         address: config.cluster.address.clone().unwrap_or_default(),
         token: identity.token,
-        peers: peers(&config.cluster),
+        peers: discovery_peers(&config.cluster),
         dns: config
             .cluster
             .dns
             .clone()
             .filter(|_| config.cluster.join.is_none()),
     };
-    let alone_for_good = candidate.peers.is_empty() && candidate.dns.is_none();
+    let no_peers_configured = candidate.peers.is_empty() && candidate.dns.is_none();
     let membership = match identity.membership.clone() {
         Some(membership) => membership,
-        None if config.cluster.listener.is_none() || alone_for_good => {
-            alone(&candidate, rand::random::<u64>().max(1))
+        None if config.cluster.listener.is_none() || no_peers_configured => {
+            single_node_cluster(&candidate, rand::random::<u64>().max(1))
         }
-        None => find(candidate.clone(), &links, &hub, core).await?,
+        None => form_or_join(candidate.clone(), &links, &hub, core).await?,
     };
     let mut known = KnownToPeers::default();
     if identity.membership.is_some() {
-        known = cluster::seen(&links, &membership).await;
+        known = cluster::known_to_peers(&links, &membership).await;
         if identity.overtake(known.incarnation)? {
             tracing::warn!(
                 "the data directory is an older copy; fetching the missing data from peers"
             );
-            known.of_all(&config.data_dir);
+            known.mark_all_stale(&config.data_dir);
         }
     }
     own.set(&membership, identity.incarnation);
     let pipe = identity.join(membership.clone())?;
-    Rejoin::done(&config.data_dir).map_err(|error| unread(&config.data_dir, error))?;
+    JoinRequest::complete(&config.data_dir).map_err(|error| io_error(&config.data_dir, error))?;
     let node = pipe.node;
     tracing::info!(%node, cluster = format_args!("{:016x}", membership.formation.cluster), "member of a cluster");
     Ok(ClusterOptions {
@@ -522,24 +538,24 @@ async fn enter(
         group: group_options(config, node, known),
         seed: seed(config),
         queue_defaults: config.queue_defaults,
-        patience: config.patience,
+        timeouts: config.patience,
         sets_per_node: config.cluster.sets_per_node,
-        upgrades: Upgrades::default(),
+        upgrades: UpgradeOptions::default(),
     })
 }
 
-/// Whom to ask for a cluster, if it is not found by a name.
-fn peers(cluster: &config::cluster::Cluster) -> Vec<String> {
+/// Returns the configured peers to contact for discovery, in addition to any found through DNS.
+fn discovery_peers(cluster: &config::cluster::ClusterConfig) -> Vec<String> {
     match &cluster.join {
         Some(join) => vec![join.clone()],
         None => cluster.peers.clone(),
     }
 }
 
-/// The certificates in these files, if they are named.
+/// Reads the inter-node TLS files, if they are configured.
 ///
 /// # Errors
-/// [`NodeError::Tls`].
+/// [`NodeError::PeerTls`].
 pub fn peer_tls(files: &[Option<PathBuf>; 3]) -> Result<Option<PeerTls>, NodeError> {
     let [Some(ca), Some(certificate), Some(key)] = files else {
         return Ok(None);

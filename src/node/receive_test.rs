@@ -1,25 +1,25 @@
-//! Receiving on a node of its own.
+//! Tests of receiving without a connection, on a single node.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::node::stage::Stage;
+use crate::node::test_node::TestNode;
 use leveret_amqp::{FieldTable, Properties, ProtocolError, ReplyCode};
-use leveret_core::{Direct, Receive, Received, Redeemed};
+use leveret_core::{DirectClient, ReceiptResult, ReceiveRequest, ReceivedMessage};
 use leveret_queue::set::Outcome;
 
 const LONG: Duration = Duration::from_secs(600);
 
-async fn declared(stage: &Stage, queue: &str, durable: bool) -> Direct {
-    let direct = Direct::operator(stage.node(), "/");
+async fn declared(node: &TestNode, queue: &str, durable: bool) -> DirectClient {
+    let direct = DirectClient::operator(node.node(), "/");
     let declared = direct.declare_queue(queue.to_owned(), durable, false, FieldTable::default());
     declared.await.unwrap();
     direct
 }
 
-async fn publish(direct: &Direct, queue: &str, body: &str) {
+async fn publish(direct: &DirectClient, queue: &str, body: &str) {
     let (key, body) = (
         Bytes::copy_from_slice(queue.as_bytes()),
         Bytes::copy_from_slice(body.as_bytes()),
@@ -29,8 +29,8 @@ async fn publish(direct: &Direct, queue: &str, body: &str) {
     assert!(routed.unwrap());
 }
 
-fn wish(count: u32, wait: Duration) -> Receive {
-    Receive {
+fn request(count: u32, wait: Duration) -> ReceiveRequest {
+    ReceiveRequest {
         count,
         visibility: None,
         wait,
@@ -38,22 +38,22 @@ fn wish(count: u32, wait: Duration) -> Receive {
     }
 }
 
-fn bodies(received: &[Received]) -> Vec<&str> {
-    let bodies = received.iter().map(|one| &one.got.body);
+fn bodies(received: &[ReceivedMessage]) -> Vec<&str> {
+    let bodies = received.iter().map(|one| &one.message.body);
     bodies
         .map(|body| std::str::from_utf8(body).unwrap())
         .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_received_is_settled_by_its_receipt_wherever_the_queue_lives() {
-    let stage = Stage::start(&[]).await;
+async fn receipts_settle_messages_in_durable_and_transient_queues() {
+    let node = TestNode::start(&[]).await;
     for (queue, durable) in [("stays", true), ("goes", false)] {
-        let direct = declared(&stage, queue, durable).await;
-        let other = declared(&stage, "other", true).await;
+        let direct = declared(&node, queue, durable).await;
+        let other = declared(&node, "other", true).await;
         assert!(
             direct
-                .receive(queue, &wish(1, Duration::ZERO))
+                .receive(queue, &request(1, Duration::ZERO))
                 .await
                 .unwrap()
                 .is_empty()
@@ -61,53 +61,57 @@ async fn what_is_received_is_settled_by_its_receipt_wherever_the_queue_lives() {
         for body in ["a", "b", "c"] {
             publish(&direct, queue, body).await;
         }
-        let received = direct.receive(queue, &wish(2, LONG)).await.unwrap();
+        let received = direct.receive(queue, &request(2, LONG)).await.unwrap();
         assert_eq!(bodies(&received), ["a", "b"]);
-        assert!(received.iter().all(|one| one.receives == 1));
+        assert!(received.iter().all(|one| one.receive_count == 1));
         let receipt = |at: usize| received[at].receipt.as_str();
         let wrong = other
-            .redeem_all(Some("other"), &[(receipt(0), Outcome::Delete)])
+            .settle_by_receipts(Some("other"), &[(receipt(0), Outcome::Delete)])
             .await;
         assert!(wrong[0].is_err());
-        let back = Outcome::Requeue { failed: false };
+        let requeue = Outcome::Requeue { failed: false };
         let all = [
             (receipt(0), Outcome::Delete),
             ("nonsense", Outcome::Delete),
-            (receipt(1), back),
+            (receipt(1), requeue),
             (receipt(1), Outcome::Ack),
             (receipt(0), Outcome::Delete),
         ];
-        let redeemed = direct.redeem_all(Some(queue), &all).await;
-        assert_eq!(redeemed[0], Ok(Redeemed::Done));
-        assert!(redeemed[1].is_err());
-        let rest = [Redeemed::Done, Redeemed::Over, Redeemed::Gone];
-        let rest: Vec<Result<Redeemed, ProtocolError>> = rest.map(Ok).into();
-        assert_eq!(redeemed[2..], rest);
-        let again = direct.receive(queue, &wish(9, LONG)).await.unwrap();
+        let results = direct.settle_by_receipts(Some(queue), &all).await;
+        assert_eq!(results[0], Ok(ReceiptResult::Done));
+        assert!(results[1].is_err());
+        let rest = [
+            ReceiptResult::Done,
+            ReceiptResult::Expired,
+            ReceiptResult::MessageGone,
+        ];
+        let rest: Vec<Result<ReceiptResult, ProtocolError>> = rest.map(Ok).into();
+        assert_eq!(results[2..], rest);
+        let again = direct.receive(queue, &request(9, LONG)).await.unwrap();
         assert_eq!(bodies(&again), ["b", "c"]);
-        assert_eq!((again[0].receives, again[1].receives), (2, 1));
+        assert_eq!((again[0].receive_count, again[1].receive_count), (2, 1));
         assert_eq!(again[0].first_received, received[1].first_received);
     }
-    stage.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn thousands_wait_and_each_message_goes_to_one_that_is_still_there() {
-    let stage = Stage::start(&[]).await;
-    let direct = Arc::new(declared(&stage, "q", true).await);
+async fn each_message_goes_to_one_live_poll_among_thousands() {
+    let node = TestNode::start(&[]).await;
+    let direct = Arc::new(declared(&node, "q", true).await);
     let (got, mut gets) = tokio::sync::mpsc::unbounded_channel();
     let poll = |_| {
         let (direct, got) = (Arc::clone(&direct), got.clone());
         tokio::spawn(async move {
-            let received = direct.receive("q", &wish(1, LONG)).await.unwrap();
+            let received = direct.receive("q", &request(1, LONG)).await.unwrap();
             got.send(bodies(&received).concat()).unwrap();
         })
     };
     let polls: Vec<_> = (0..10_000).map(poll).collect();
-    while stage.node().stats.get_empty.get() < 10_000 {
+    while node.node().stats.get_empty.get() < 10_000 {
         tokio::task::yield_now().await;
     }
-    // Every second one gives up.
+    // Cancel every second poll.
     for poll in polls.iter().step_by(2) {
         poll.abort();
     }
@@ -121,21 +125,21 @@ async fn thousands_wait_and_each_message_goes_to_one_that_is_still_there() {
     all.sort_unstable();
     assert!(all.into_iter().eq(0..200));
     polls.iter().for_each(tokio::task::JoinHandle::abort);
-    let record = direct.readable("q").unwrap();
+    let record = direct.find_readable_queue("q").unwrap();
     assert_eq!(direct.counts(&record).await.unwrap()[..2], [0, 200]);
-    stage.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deleted_queue_is_told_to_all_who_wait_for_it() {
-    let stage = Stage::start(&[]).await;
-    let direct = Arc::new(declared(&stage, "q", true).await);
+async fn deleting_a_queue_fails_all_waiting_polls() {
+    let node = TestNode::start(&[]).await;
+    let direct = Arc::new(declared(&node, "q", true).await);
     let poll = |_| {
         let direct = Arc::clone(&direct);
-        tokio::spawn(async move { direct.receive("q", &wish(1, LONG)).await })
+        tokio::spawn(async move { direct.receive("q", &request(1, LONG)).await })
     };
     let polls: Vec<_> = (0..3).map(poll).collect();
-    while stage.node().stats.get_empty.get() < 3 {
+    while node.node().stats.get_empty.get() < 3 {
         tokio::task::yield_now().await;
     }
     direct.delete_queue("q", false, false).await.unwrap();
@@ -143,5 +147,5 @@ async fn a_deleted_queue_is_told_to_all_who_wait_for_it() {
         let error = poll.await.unwrap().unwrap_err();
         assert_eq!(error.code, ReplyCode::NotFound);
     }
-    stage.stop().await;
+    node.stop().await;
 }

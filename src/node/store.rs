@@ -1,4 +1,4 @@
-//! What a node's store begins with, and how each set in it is kept.
+//! The initial data of a new cluster, and the storage options of each replica.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,22 +11,22 @@ use leveret_base::{NodeId, SetId};
 use leveret_cluster::KnownToPeers;
 use leveret_log::OsDisk;
 use leveret_raft::GroupOptions;
-use leveret_topology::{Hashing, Seed, hash_password};
+use leveret_topology::{Hashing, InitialDefinitions, hash_password};
 
-/// The topology's log is small: its segments are too.
+/// The topology's log is small, so it uses small segments.
 const TOPOLOGY_SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
-/// Its entries are read once, and by followers that lag.
+/// A small cache suffices, because topology entries are read only once and by lagging followers.
 const TOPOLOGY_CACHE_BYTES: usize = 128 * 1024;
 
-/// What an empty store begins with: nothing, if definitions are to say it.
-pub fn seed(config: &Config) -> Option<Seed> {
+/// Returns the default user and vhost for an empty store, or `None` if definitions will be imported instead.
+pub fn seed(config: &Config) -> Option<InitialDefinitions> {
     if config.definitions.is_some() {
         tracing::info!(
             "the default user and virtual host are not created, because definitions will be imported"
         );
         return None;
     }
-    Some(Seed {
+    Some(InitialDefinitions {
         user: config.default_user.clone(),
         password_hash: hash_password(Hashing::Sha256, rand::random(), &config.default_pass),
         tags: config.default_user_tags.clone(),
@@ -36,14 +36,14 @@ pub fn seed(config: &Config) -> Option<Seed> {
     })
 }
 
-/// What a set is started with, by its id and folder.
+/// Builds a replica's options from its broker set ID and directory.
 pub type SetOptions = Box<dyn Fn(SetId, PathBuf) -> GroupOptions + Send + Sync>;
 
-/// How this node keeps its sets; `known` is what it has of them at the start.
+/// Returns the builder of replica options. `known` is the log progress that peers have seen this node acknowledge.
 pub fn group_options(config: &Config, node: NodeId, known: KnownToPeers) -> SetOptions {
     let (segment, snapshot) = (config.segment_bytes, config.snapshot_every_bytes);
     let heartbeat = Duration::from_millis(config.cluster.heartbeat_ms);
-    // It is about the replicas that are here at the start.
+    // It applies only to the replicas that exist at startup, so each entry is used once.
     let known = Mutex::new(known.held);
     Box::new(move |set: SetId, dir: PathBuf| {
         let options = GroupOptions::new(set, node, dir, Arc::new(OsDisk));
@@ -56,7 +56,7 @@ pub fn group_options(config: &Config, node: NodeId, known: KnownToPeers) -> SetO
         }
         options.snapshot_every_bytes = snapshot;
         options.on_fatal = Arc::new(|set, reason| {
-            // What was acknowledged is on disk; going on could acknowledge what is not.
+            // Everything acknowledged so far is on disk. Continuing could acknowledge data that is not.
             tracing::error!(%set, reason, "the node must stop, because a replica failed and cannot safely continue");
             std::process::exit(70);
         });

@@ -1,7 +1,7 @@
-//! Talks to systemd, if that started the process: ready, reloading, stopping, still alive (sd_notify's protocol).
+//! Notifies systemd of readiness, reloads, shutdown and liveness, using the sd_notify protocol.
 //!
-//! One datagram a message to the socket in `NOTIFY_SOCKET`; without it everything here does nothing. What cannot be sent
-//! is not tried again: systemd acts on silence by itself.
+//! Each message is one datagram to `NOTIFY_SOCKET`. Without that variable, nothing is sent. Failed sends are not retried, because systemd
+//! has its own timeouts.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// How long a start may go on after each sign of it.
+/// The time by which each progress notification extends the startup timeout.
 const START_GRACE: Duration = Duration::from_secs(60);
 
-/// See the module's head.
+/// A connection to systemd's notification socket, if there is one.
 #[derive(Debug)]
 pub struct Systemd {
     socket: Option<(UnixDatagram, SocketAddr)>,
@@ -20,7 +20,7 @@ pub struct Systemd {
 }
 
 impl Systemd {
-    /// As the environment says.
+    /// Reads the socket address and the watchdog settings from the environment.
     #[must_use]
     pub fn new(env: &dyn Fn(&str) -> Option<String>, pid: u32) -> Self {
         let socket = env("NOTIFY_SOCKET").and_then(|name| {
@@ -30,63 +30,65 @@ impl Systemd {
             };
             Some((UnixDatagram::unbound().ok()?, address.ok()?))
         });
-        let meant = env("WATCHDOG_PID").is_none_or(|id| id == pid.to_string());
-        let every = env("WATCHDOG_USEC").and_then(|text| text.parse().ok());
-        let every = every.filter(|every| *every > 0 && meant && socket.is_some());
+        let for_this_process = env("WATCHDOG_PID").is_none_or(|id| id == pid.to_string());
+        let timeout_us = env("WATCHDOG_USEC").and_then(|text| text.parse().ok());
+        let timeout_us =
+            timeout_us.filter(|timeout_us| *timeout_us > 0 && for_this_process && socket.is_some());
         Self {
             socket,
-            watchdog: every.map(Duration::from_micros),
+            watchdog: timeout_us.map(Duration::from_micros),
         }
     }
 
-    /// How often a sign of life is due: twice in the time systemd waits for one.
+    /// Returns the interval between watchdog pings, which is half of systemd's timeout.
     #[must_use]
     pub fn watchdog(&self) -> Option<Duration> {
         self.watchdog.map(|wait| wait / 2)
     }
 
-    fn say(&self, text: &str) {
+    fn notify(&self, text: &str) {
         let Some((socket, address)) = &self.socket else {
             return;
         };
         if let Err(error) = socket.send_to_addr(text.as_bytes(), address) {
-            tracing::debug!(%error, "systemd cannot be told");
+            tracing::debug!(%error, "could not notify systemd");
         }
     }
 
-    /// The start goes on; it may take longer than the unit allows. One within a process that has served is watched already.
+    /// Reports that startup is in progress, and extends its timeout. Also pings the watchdog, which is already active during a restart
+    /// inside the process.
     pub fn starting(&self) {
         let grace = START_GRACE.as_micros();
-        self.say(&format!(
+        self.notify(&format!(
             "STATUS=Startup in progress\nEXTEND_TIMEOUT_USEC={grace}\nWATCHDOG=1"
         ));
     }
 
-    /// Clients may come.
+    /// Reports that the node accepts clients.
     pub fn ready(&self) {
-        self.say("READY=1\nSTATUS=Serving");
+        self.notify("READY=1\nSTATUS=Serving");
     }
 
-    /// Configuration is read again; [`Self::ready`] ends it.
+    /// Reports that the configuration is being reloaded. Call [`Self::ready`] afterwards.
     pub fn reloading(&self) {
         let now = monotonic_microseconds();
-        self.say(&format!(
+        self.notify(&format!(
             "RELOADING=1\nMONOTONIC_USEC={now}\nSTATUS=Reloading"
         ));
     }
 
-    /// The stop has begun.
+    /// Reports that shutdown has begun.
     pub fn stopping(&self) {
-        self.say("STOPPING=1\nSTATUS=Stopping");
+        self.notify("STOPPING=1\nSTATUS=Stopping");
     }
 
-    /// A sign of life.
+    /// Pings the watchdog.
     pub fn alive(&self) {
-        self.say("WATCHDOG=1");
+        self.notify("WATCHDOG=1");
     }
 }
 
-/// The clock systemd compares with; unlike the time since the machine's start it stands still while that sleeps.
+/// Reads `CLOCK_MONOTONIC`, which systemd compares with. Unlike the uptime, it does not advance during suspend.
 fn monotonic_microseconds() -> u64 {
     let now = clock_gettime(ClockId::Monotonic);
     let (seconds, nanos) = (now.tv_sec, now.tv_nsec);
@@ -98,16 +100,16 @@ fn monotonic_microseconds() -> u64 {
 mod tests {
     use super::*;
 
-    fn heard(socket: &UnixDatagram) -> String {
+    fn receive(socket: &UnixDatagram) -> String {
         let mut buffer = [0; 256];
         let count = socket.recv(&mut buffer).unwrap();
         String::from_utf8_lossy(&buffer[..count]).into_owned()
     }
 
     #[test]
-    fn what_is_said_arrives_by_path_and_by_abstract_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("notify");
+    fn notifies_path_and_abstract_sockets() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("notify");
         let abstract_name = format!("leveret-test-{}", std::process::id());
         let by_path = UnixDatagram::bind(&path).unwrap();
         let address = SocketAddr::from_abstract_name(&abstract_name).unwrap();
@@ -119,16 +121,16 @@ mod tests {
             let env = |key: &str| (key == "NOTIFY_SOCKET").then(|| name.clone());
             let systemd = Systemd::new(&env, 1);
             systemd.ready();
-            assert_eq!(heard(&socket), "READY=1\nSTATUS=Serving");
+            assert_eq!(receive(&socket), "READY=1\nSTATUS=Serving");
             systemd.reloading();
-            assert!(heard(&socket).starts_with("RELOADING=1\nMONOTONIC_USEC="));
+            assert!(receive(&socket).starts_with("RELOADING=1\nMONOTONIC_USEC="));
             systemd.alive();
-            assert_eq!(heard(&socket), "WATCHDOG=1");
+            assert_eq!(receive(&socket), "WATCHDOG=1");
         }
     }
 
     #[test]
-    fn signs_of_life_are_due_twice_in_the_time_waited_for_one_and_only_for_this_process() {
+    fn watchdog_interval_is_half_the_timeout_and_only_for_this_process() {
         for (usec, pid, want) in [
             (Some("30000000"), None, Some(15)),
             (Some("30000000"), Some("7"), Some(15)),

@@ -1,9 +1,9 @@
-//! Log lines, in RabbitMQ's form or as JSON; where they go is in [`outlets`].
+//! Formats log lines as RabbitMQ does, or as JSON. Their destinations are in [`sinks`].
 //!
-//! `2026-11-22 08:43:07.123456+00:00 [info] <0.0.0> message key=value`. Times are UTC with microseconds. An event is one line,
-//! whatever a client put into it: a name that ends a line would begin another that looks like ours. Not here: metrics.
+//! A line looks like `2026-11-22 08:43:07.123456+00:00 [info] <0.0.0> message key=value`, with the time in UTC. An event is always exactly
+//! one line, so that a client cannot forge log lines by putting a newline in a name.
 
-mod outlets;
+mod sinks;
 
 use std::fmt::{self, Write as _};
 use std::io;
@@ -19,53 +19,51 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
 use crate::config::{Config, LogFormat, LogLevel};
-use leveret_base::civil;
-use leveret_management::Tail;
-use outlets::Outlets;
+use leveret_base::calendar_date;
+use leveret_management::LogTail;
+use sinks::LogSinks;
 
-/// Why lines cannot be logged.
+/// An error in setting up logging.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
-    /// The process logs already.
+    /// Logging is already initialised.
     #[error("logging is already initialised")]
     AlreadySet,
-    /// The process does not log, so its levels cannot change.
+    /// Logging is not initialised, so its levels cannot change.
     #[error("logging is not initialised")]
     NotStarted,
-    /// A category that is not a name.
+    /// An invalid category name.
     #[error("`{0}` is not a valid log category")]
     Category(String),
-    /// The file that lines are to go to.
+    /// The log file cannot be opened.
     #[error("log file {path}: {error}", path = path.display())]
     File {
-        /// Which.
+        /// The log file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
 }
 
-/// Where lines go, as long as the process runs.
-static OUTLETS: OnceLock<Outlets> = OnceLock::new();
+/// The log sinks of this process.
+static SINKS: OnceLock<LogSinks> = OnceLock::new();
 
-/// Begins to log as the configuration says, and into this tail. Once in a process.
+/// Starts logging to the configured sinks and to `tail`. Call it once per process.
 ///
 /// # Errors
 /// See [`TelemetryError`].
-pub fn start(config: &Config, tail: Arc<Tail>) -> Result<(), TelemetryError> {
+pub fn start(config: &Config, tail: Arc<LogTail>) -> Result<(), TelemetryError> {
     let filter = filter(config)?;
-    let outlets = Outlets::open(config.log_console, config.log_file.clone(), tail);
-    let outlets = outlets.map_err(|error| file_error(config, error))?;
-    OUTLETS
-        .set(outlets)
-        .map_err(|_| TelemetryError::AlreadySet)?;
-    let outlets = OUTLETS.get().ok_or(TelemetryError::NotStarted)?;
+    let sinks = LogSinks::open(config.log_console, config.log_file.clone(), tail);
+    let sinks = sinks.map_err(|error| file_error(config, error))?;
+    SINKS.set(sinks).map_err(|_| TelemetryError::AlreadySet)?;
+    let sinks = SINKS.get().ok_or(TelemetryError::NotStarted)?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(outlets);
-    let (set, change): (_, Change) = match config.log_format {
+        .with_writer(sinks);
+    let (set, reload_filter): (_, FilterReloader) = match config.log_format {
         LogFormat::Plain => {
-            let builder = builder.event_format(Lines).with_filter_reloading();
+            let builder = builder.event_format(PlainFormat).with_filter_reloading();
             let handle = builder.reload_handle();
             (
                 builder.try_init(),
@@ -73,7 +71,7 @@ pub fn start(config: &Config, tail: Arc<Tail>) -> Result<(), TelemetryError> {
             )
         }
         LogFormat::Json => {
-            let builder = builder.event_format(Json).with_filter_reloading();
+            let builder = builder.event_format(JsonFormat).with_filter_reloading();
             let handle = builder.reload_handle();
             (
                 builder.try_init(),
@@ -82,7 +80,9 @@ pub fn start(config: &Config, tail: Arc<Tail>) -> Result<(), TelemetryError> {
         }
     };
     set.map_err(|_| TelemetryError::AlreadySet)?;
-    CHANGE.set(change).map_err(|_| TelemetryError::AlreadySet)
+    RELOAD_FILTER
+        .set(reload_filter)
+        .map_err(|_| TelemetryError::AlreadySet)
 }
 
 fn file_error(config: &Config, error: io::Error) -> TelemetryError {
@@ -93,36 +93,39 @@ fn file_error(config: &Config, error: io::Error) -> TelemetryError {
     }
 }
 
-/// Begins a new log file, keeping the old one as configured; with `moved` only if somebody moved the old one away.
+/// Rotates the log file. With `moved`, only reopens it if an external tool has moved it.
 ///
 /// # Errors
-/// What the system says; then the old file goes on.
+/// An I/O error. Logging then continues to the old file.
 pub fn rotate(moved: bool) -> io::Result<()> {
-    match OUTLETS.get() {
-        Some(outlets) if moved => outlets.reopen(),
-        Some(outlets) => outlets.rotate(),
+    match SINKS.get() {
+        Some(sinks) if moved => sinks.reopen(),
+        Some(sinks) => sinks.rotate(),
         None => Ok(()),
     }
 }
 
-type Change = Box<dyn Fn(EnvFilter) -> bool + Send + Sync>;
+type FilterReloader = Box<dyn Fn(EnvFilter) -> bool + Send + Sync>;
 
-/// Changes the levels of the process.
-static CHANGE: OnceLock<Change> = OnceLock::new();
+/// Replaces the log filter of this process.
+static RELOAD_FILTER: OnceLock<FilterReloader> = OnceLock::new();
 
-/// Logs at this configuration's levels from here on. Its form cannot change.
+/// Applies the configuration's log levels. The format cannot change at runtime.
 ///
 /// # Errors
-/// See [`TelemetryError`]; then nothing changes.
+/// See [`TelemetryError`]. The levels are then unchanged.
 pub fn relevel(config: &Config) -> Result<(), TelemetryError> {
     let filter = filter(config)?;
-    match CHANGE.get().is_some_and(|change| change(filter)) {
+    match RELOAD_FILTER
+        .get()
+        .is_some_and(|reload_filter| reload_filter(filter))
+    {
         true => Ok(()),
         false => Err(TelemetryError::NotStarted),
     }
 }
 
-fn word(level: LogLevel) -> &'static str {
+fn filter_level_name(level: LogLevel) -> &'static str {
     match level {
         LogLevel::Debug => "debug",
         LogLevel::Info => "info",
@@ -176,34 +179,34 @@ fn domain(target: &str) -> String {
 
 /// Builds the log filter. Libraries log at debug level only if they are named as a category.
 fn filter(config: &Config) -> Result<EnvFilter, TelemetryError> {
-    let level = word(config.log_level);
+    let level = filter_level_name(config.log_level);
     let mut directives = match config.log_level {
         LogLevel::Debug => "info,leveret=debug".to_owned(),
         _ => level.to_owned(),
     };
-    // openraft tells of every vote at info. What lapin calls an error is told by the shovel it ends.
+    // openraft logs every vote at info level. lapin's errors are logged by the affected shovel.
     directives += ",openraft=error,lapin=off";
     for (category, level) in &config.log_categories {
-        let wrong = || TelemetryError::Category(category.clone());
+        let invalid = || TelemetryError::Category(category.clone());
         if !category
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || c == '_')
         {
-            return Err(wrong());
+            return Err(invalid());
         }
         let known = CATEGORIES.iter().find(|(name, _)| name == category);
         let targets = known.map_or(category.as_str(), |(_, targets)| targets);
         for target in targets.split_whitespace() {
-            write!(directives, ",{target}={}", word(*level)).map_err(|_| wrong())?;
+            write!(directives, ",{target}={}", filter_level_name(*level)).map_err(|_| invalid())?;
         }
     }
     EnvFilter::try_new(&directives).map_err(|_| TelemetryError::Category(directives))
 }
 
-/// RabbitMQ's lines.
-struct Lines;
+/// RabbitMQ's plain text format.
+struct PlainFormat;
 /// One JSON object per line.
-struct Json;
+struct JsonFormat;
 
 fn level_name(level: Level) -> &'static str {
     match level {
@@ -216,12 +219,12 @@ fn level_name(level: Level) -> &'static str {
 
 /// An event's message, and its other fields as text.
 #[derive(Default)]
-struct Parts {
+struct EventFields {
     message: String,
     fields: Vec<(&'static str, String)>,
 }
 
-impl Visit for Parts {
+impl Visit for EventFields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         self.put(field, format!("{value:?}"));
     }
@@ -230,7 +233,7 @@ impl Visit for Parts {
     }
 }
 
-impl Parts {
+impl EventFields {
     fn of(event: &Event<'_>) -> Self {
         let mut parts = Self::default();
         event.record(&mut parts);
@@ -245,7 +248,7 @@ impl Parts {
         }
     }
 
-    fn write_lines(&self, time: SystemTime, level: Level, out: &mut dyn fmt::Write) -> fmt::Result {
+    fn write_plain(&self, time: SystemTime, level: Level, out: &mut dyn fmt::Write) -> fmt::Result {
         let mut text = self.message.clone();
         for (name, value) in &self.fields {
             if !text.is_empty() {
@@ -256,7 +259,7 @@ impl Parts {
         let text = text.trim_end().replace('\n', "\\n");
         let plain = |c: &char| !c.is_control() || *c == '\t';
         let line: String = text.chars().filter(plain).collect();
-        let (stamp, level) = (Stamp(time), level_name(level));
+        let (stamp, level) = (Timestamp(time), level_name(level));
         writeln!(out, "{stamp} [{level}] <0.0.0> {line}")
     }
 
@@ -269,24 +272,24 @@ impl Parts {
         write!(
             out,
             "{{\"time\":\"{}\",\"level\":\"{}\"",
-            Stamp(time),
+            Timestamp(time),
             level_name(event.0)
         )?;
         out.write_str(",\"msg\":")?;
-        quoted(&self.message, out)?;
+        write_json_string(&self.message, out)?;
         out.write_str(",\"domain\":")?;
-        quoted(&domain(event.1), out)?;
+        write_json_string(&domain(event.1), out)?;
         for (name, value) in &self.fields {
             out.write_char(',')?;
-            quoted(name, out)?;
+            write_json_string(name, out)?;
             out.write_char(':')?;
-            quoted(value, out)?;
+            write_json_string(value, out)?;
         }
         out.write_str("}\n")
     }
 }
 
-fn quoted(text: &str, out: &mut dyn fmt::Write) -> fmt::Result {
+fn write_json_string(text: &str, out: &mut dyn fmt::Write) -> fmt::Result {
     out.write_char('"')?;
     for c in text.chars() {
         match c {
@@ -300,7 +303,7 @@ fn quoted(text: &str, out: &mut dyn fmt::Write) -> fmt::Result {
     out.write_char('"')
 }
 
-impl<S, N> FormatEvent<S, N> for Lines
+impl<S, N> FormatEvent<S, N> for PlainFormat
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -311,11 +314,15 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        Parts::of(event).write_lines(SystemTime::now(), *event.metadata().level(), &mut writer)
+        EventFields::of(event).write_plain(
+            SystemTime::now(),
+            *event.metadata().level(),
+            &mut writer,
+        )
     }
 }
 
-impl<S, N> FormatEvent<S, N> for Json
+impl<S, N> FormatEvent<S, N> for JsonFormat
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -327,18 +334,18 @@ where
         event: &Event<'_>,
     ) -> fmt::Result {
         let about = (*event.metadata().level(), event.metadata().target());
-        Parts::of(event).write_json(SystemTime::now(), about, &mut writer)
+        EventFields::of(event).write_json(SystemTime::now(), about, &mut writer)
     }
 }
 
 /// A time as RFC 3339 with a space, microseconds, UTC.
-struct Stamp(SystemTime);
+struct Timestamp(SystemTime);
 
-impl fmt::Display for Stamp {
+impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let since = self.0.duration_since(UNIX_EPOCH).unwrap_or_default();
         let (s, us) = (since.as_secs(), since.subsec_micros());
-        let (year, month, day) = civil(s / 86_400);
+        let (year, month, day) = calendar_date(s / 86_400);
         let (h, m, s) = (s / 3600 % 24, s / 60 % 60, s % 60);
         write!(
             f,
@@ -366,12 +373,12 @@ mod tests {
             (4_107_542_400, 0, "2100-03-01 00:00:00.000000+00:00"),
         ];
         for (s, us, want) in cases {
-            assert_eq!(Stamp(at(s, us)).to_string(), want);
+            assert_eq!(Timestamp(at(s, us)).to_string(), want);
         }
     }
 
-    fn parts() -> Parts {
-        Parts {
+    fn parts() -> EventFields {
+        EventFields {
             message: "one\ntwo\u{1b}[31m".to_owned(),
             fields: vec![("port", "5".to_owned())],
         }
@@ -381,7 +388,7 @@ mod tests {
     fn a_message_is_one_line_without_control_characters() {
         let mut out = String::new();
         parts()
-            .write_lines(at(0, 0), Level::WARN, &mut out)
+            .write_plain(at(0, 0), Level::WARN, &mut out)
             .unwrap();
         let prefix = "1970-01-01 00:00:00.000000+00:00 [warning] <0.0.0> ";
         assert_eq!(out, format!("{prefix}one\\ntwo[31m port=5\n"));

@@ -35,19 +35,19 @@ impl Group {
         match request {
             RaftRequest::Vote(request) => {
                 let answer = raft.vote(request).await.map_err(text)?;
-                Ok(wire::put_vote_answer(&answer))
+                Ok(wire::put_vote_response(&answer))
             }
             RaftRequest::PreVote(request) => {
                 let answer = raft.pre_vote(request).await.map_err(text)?;
-                Ok(wire::put_vote_answer(&answer))
+                Ok(wire::put_vote_response(&answer))
             }
             RaftRequest::Transfer(request) => {
                 let answer = raft.handle_transfer_leader(request).await.map_err(text)?;
-                Ok(wire::put_transfer_answer(&answer))
+                Ok(wire::put_transfer_response(&answer))
             }
             RaftRequest::Records(first, end) => {
                 let given = self.give(first, end).await?;
-                Ok(wire::put_records_answer(&given))
+                Ok(wire::put_records_response(&given))
             }
         }
     }
@@ -56,7 +56,7 @@ impl Group {
     #[must_use]
     pub fn answer_appends(&self, frames: BoxStream<Bytes>) -> BoxStream<Bytes> {
         let requests = frames
-            .map(|frame| wire::append(&frame))
+            .map(|frame| wire::decode_append(&frame))
             .take_while(readable)
             .filter_map(|request| std::future::ready(request.ok()));
         let answers = self.raft().stream_append(requests);
@@ -67,7 +67,7 @@ impl Group {
                 if !matches!(answer, Err(StreamAppendError::HigherVote(_))) {
                     shared.heard.store(true, Ordering::Relaxed);
                 }
-                wire::put_append_answer(&answer)
+                wire::put_append_response(&answer)
             }
             Err(fatal) => wire::put_failure(&fatal.to_string()),
         }))

@@ -104,7 +104,8 @@ impl Mender {
                 let answer = tokio::time::timeout(ASK_MAX, answer).await;
                 let answer = answer.map_err(|_| "timed out".to_owned())?;
                 let answer = answer.map_err(|error| error.to_string())?;
-                let given = wire::records_answer(&answer).map_err(|error| error.to_string())?;
+                let given =
+                    wire::decode_records_response(&answer).map_err(|error| error.to_string())?;
                 if given.applied < last || given.next <= from {
                     return Err(format!("has applied {} of {last}", given.applied));
                 }
@@ -154,7 +155,7 @@ pub(super) async fn open_log(
         let lost = || lost(options, &error);
         match error {
             LogError::Damaged { .. } => {}
-            LogError::EndLost { .. } => return Err(lost()),
+            LogError::NewestSegmentMissing { .. } => return Err(lost()),
             _ => return Err(RaftError::Log(error.to_string()).into()),
         }
         let segment = segment(&error).filter(|segment| !mended.contains(segment));
@@ -304,7 +305,7 @@ impl Group {
         let end = end.min(applied + 1);
         let log = self.shared().log.clone();
         let read = move || {
-            log.survivors(first, end, ANSWER_BYTES)
+            log.read_surviving(first, end, ANSWER_BYTES)
                 .map_err(io::Error::other)
         };
         let records = blocking(read).await.map_err(|error| error.to_string())?;

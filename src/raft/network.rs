@@ -28,7 +28,7 @@ use super::shared::GroupShared;
 use super::shipping::{self, ShippingProgress};
 use super::snapshot::{SnapshotHandle, SnapshotSource};
 use super::types::{Snapshot, Types, Vote};
-use super::wire::{self, AnswerError};
+use super::wire::{self, RaftResponseError};
 use super::{Lane, Peer, PeerFrame, Transport, TransportError};
 use leveret_base::NodeId;
 
@@ -96,7 +96,7 @@ fn unreachable(reason: impl ToString) -> RPCError<Types> {
     RPCError::Unreachable(Unreachable::from_string(reason))
 }
 
-fn unread(error: &AnswerError) -> RPCError<Types> {
+fn unread(error: &RaftResponseError) -> RPCError<Types> {
     RPCError::Network(NetworkError::from_string(error))
 }
 
@@ -134,7 +134,7 @@ impl NetVote<Types> for MemberLine {
     ) -> Rpc<VoteResponse<Types>> {
         let frame = wire::put_vote_request(&rpc, false);
         let bytes = self.ask(Lane::Urgent, frame, &option).await?;
-        wire::vote_answer(&bytes).map_err(|error| unread(&error))
+        wire::decode_vote_response(&bytes).map_err(|error| unread(&error))
     }
 
     async fn pre_vote(
@@ -144,7 +144,7 @@ impl NetVote<Types> for MemberLine {
     ) -> Rpc<VoteResponse<Types>> {
         let frame = wire::put_vote_request(&rpc, true);
         let bytes = self.ask(Lane::Urgent, frame, &option).await?;
-        wire::vote_answer(&bytes).map_err(|error| unread(&error))
+        wire::decode_vote_response(&bytes).map_err(|error| unread(&error))
     }
 }
 
@@ -157,7 +157,7 @@ impl NetTransferLeader<Types> for MemberLine {
         let bytes = self
             .ask(Lane::Urgent, wire::put_transfer(&req), &option)
             .await?;
-        wire::transfer_answer(&bytes).map_err(|error| unread(&error))
+        wire::decode_transfer_response(&bytes).map_err(|error| unread(&error))
     }
 }
 
@@ -187,8 +187,8 @@ impl NetSnapshot<Types> for MemberLine {
             return Err(StreamingError::Network(NetworkError::from_string(reason)));
         }
         let answer = answer.map_err(|error| StreamingError::from(unreachable(error)))?;
-        let vote =
-            wire::snapshot_answer(&answer).map_err(|error| StreamingError::from(unread(&error)))?;
+        let vote = wire::decode_snapshot_response(&answer)
+            .map_err(|error| StreamingError::from(unread(&error)))?;
         Ok(SnapshotResponse::new(vote))
     }
 }
@@ -271,7 +271,9 @@ impl NetStreamAppend<Types> for MemberLine {
             let read = answers.map(move |answer| {
                 heard.answered();
                 match answer {
-                    Ok(bytes) => wire::append_answer(&bytes).map_err(|error| unread(&error)),
+                    Ok(bytes) => {
+                        wire::decode_append_response(&bytes).map_err(|error| unread(&error))
+                    }
                     Err(error) => Err(unreachable(error)),
                 }
             });

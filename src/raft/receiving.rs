@@ -6,7 +6,7 @@
 //! Invariants: nothing of this replica's state changes before the last frame has arrived and checked out; one transfer
 //! at a time.
 //! Limits: one frame, one item and the state are in memory.
-//! Not here: the change of the log itself ([`leveret_log::Install`]).
+//! Not here: the change of the log itself ([`leveret_log::StagedLog`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use super::transfer::{SnapshotPart, TransferError, Unpacker};
 use super::types::{LogId, Snapshot, SnapshotMeta, Vote};
 use super::wire;
 use super::{BoxFuture, BoxStream, Group};
-use leveret_log::{Install, Log, LogError};
+use leveret_log::{Log, LogError, StagedLog};
 
 /// Longest wait for the next frame.
 const FRAME_WAIT_MAX: Duration = Duration::from_secs(15);
@@ -42,7 +42,7 @@ pub(super) struct Arrived {
     /// The bytes of the snapshot's file.
     pub(super) bytes: Bytes,
     pages: Option<Staged>,
-    pub(super) records: Install,
+    pub(super) records: StagedLog,
 }
 
 impl Arrived {
@@ -101,7 +101,7 @@ impl Group {
     async fn receive(&self, frames: BoxStream<Bytes>) -> Result<Bytes, String> {
         let (vote, meta, arrived) = match collect(self.shared(), frames).await? {
             Outcome::Whole(vote, meta, arrived) => (vote, meta, arrived),
-            Outcome::Outvoted(vote) => return Ok(wire::put_snapshot_answer(&vote)),
+            Outcome::Outvoted(vote) => return Ok(wire::put_snapshot_response(&vote)),
         };
         let committed = self
             .raft()
@@ -114,7 +114,7 @@ impl Group {
         };
         let installed = self.raft().install_full_snapshot(vote, snapshot).await;
         let answer = installed.map_err(text)?;
-        Ok(wire::put_snapshot_answer(&answer.vote))
+        Ok(wire::put_snapshot_response(&answer.vote))
     }
 }
 
@@ -203,7 +203,7 @@ struct Intake {
     head: Option<(Vote, SnapshotMeta)>,
     state: Option<Bytes>,
     pages: Option<Staged>,
-    records: Install,
+    records: StagedLog,
 }
 
 impl Intake {

@@ -219,7 +219,7 @@ async fn ask(options: &GroupOptions, peer: &Peer) -> Result<VoteResponse<Types>,
     let answer = timeout(ASK_MAX, answer).await;
     let answer = answer.map_err(|_| "timed out".to_owned())?;
     let answer = answer.map_err(|error| error.to_string())?;
-    wire::vote_answer(&answer).map_err(|error| error.to_string())
+    wire::decode_vote_response(&answer).map_err(|error| error.to_string())
 }
 
 /// Completes when the replica has all it may ever have acknowledged; from then on it votes again.

@@ -109,7 +109,7 @@ pub fn accept_damage(options: &GroupOptions) -> Result<Vec<String>, RaftError> {
                 return Ok(done);
             }
             Err(error @ LogError::Damaged { .. }) => {
-                let cut = log::cut(&*options.disk, &options.dir, &error);
+                let cut = log::truncate_at_damage(&*options.disk, &options.dir, &error);
                 cut.map_err(|error| RaftError::Log(error.to_string()))?;
                 done.push(error.to_string());
             }

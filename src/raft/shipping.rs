@@ -221,7 +221,7 @@ impl Shipment<'_> {
                 continue;
             }
             let until = live.dead_after(from).unwrap_or(end).min(end);
-            let some = match self.shared.log.survivors(from, until, PART_BYTES) {
+            let some = match self.shared.log.read_surviving(from, until, PART_BYTES) {
                 Ok(some) => some,
                 Err(LogError::Damaged { first, .. }) if self.dead(first) => {
                     from = first + 1;

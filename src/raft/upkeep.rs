@@ -30,7 +30,7 @@ use super::shared::GroupShared;
 use super::shipping::Scarcity;
 use super::snapshot::blocking;
 use super::types::Types;
-use leveret_log::{CompactOutcome, Fate, LogError, SegmentInfo};
+use leveret_log::{CompactOutcome, CompactionDecision, LogError, SegmentInfo};
 
 /// Segments compacted per snapshot at most.
 const COMPACTIONS_PER_ROUND: usize = 4;
@@ -361,8 +361,9 @@ fn compact(
     let survivors = union(then.to_vec(), now);
     let compact = shared.compact;
     let mut fate = |index: u64, payload: &Bytes| match survivors.get(&index) {
-        None => Fate::Drop,
-        Some(slots) => compact(index, payload, slots).map_or(Fate::Drop, Fate::Replace),
+        None => CompactionDecision::Drop,
+        Some(slots) => compact(index, payload, slots)
+            .map_or(CompactionDecision::Drop, CompactionDecision::Replace),
     };
     shared
         .unpinned(|| shared.log.compact_segment(range.start, &mut fate))

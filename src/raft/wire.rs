@@ -1,9 +1,10 @@
-//! Raft's messages between members as bytes.
+//! Wire encoding of the Raft messages between members.
 //!
-//! Shape: a request is version, kind, fields; an answer is version, a status, fields. The payloads of an append's
-//! entries follow its fields as parts of their own, so they are neither copied to be sent nor when they arrive.
-//! Invariants: decoding never panics and never reserves more than the input holds.
-//! Not here: who sends what when ([`super::network`], [`super::answer`]).
+//! A request is a version, a kind and fields. A response is a version, a status and fields. The entry payloads of an AppendEntries request
+//! follow its fields as separate buffers, so they are not copied when sent or received.
+//!
+//! Decoding never panics, and never reserves more memory than the input holds. The messages are sent by [`super::network`] and handled by
+//! [`super::decode_status`].
 
 use bytes::{BufMut, Bytes};
 use openraft::raft::{
@@ -25,48 +26,48 @@ const RECORDS: u8 = 4;
 
 const OK: u8 = 0;
 const REFUSED: u8 = 1;
-const OUTVOTED: u8 = 2;
+const HIGHER_VOTE: u8 = 2;
 const FAILED: u8 = 3;
 
-/// Fixed bytes of an entry in an append's fields: term, kind byte of its head and the length of its payload.
+/// Minimum size of an entry in the fields of an AppendEntries request: term, kind byte and payload length.
 const ENTRY_FIELDS_MIN: usize = 11;
 
-/// A request as it arrives.
+/// A decoded request.
 #[derive(Debug)]
 pub(super) enum RaftRequest {
     Vote(VoteRequest<Types>),
     PreVote(VoteRequest<Types>),
     Transfer(TransferLeaderRequest<Types>),
-    /// Applied entries, from the first to before the second index.
+    /// A request for applied entries, from the first index up to but excluding the second.
     Records(u64, u64),
 }
 
-fn head(kind: u8) -> Vec<u8> {
+fn start_frame(kind: u8) -> Vec<u8> {
     let mut out = Vec::with_capacity(64);
     codec::put_version(&mut out);
     out.put_u8(kind);
     out
 }
 
-/// A request for a vote, or for the promise of one.
+/// Encodes a vote or pre-vote request.
 pub(super) fn put_vote_request(request: &VoteRequest<Types>, pre: bool) -> PeerFrame {
-    let mut out = head(if pre { PRE_VOTE } else { VOTE });
+    let mut out = start_frame(if pre { PRE_VOTE } else { VOTE });
     codec::put_vote(&mut out, &request.vote);
     codec::put_log_id(&mut out, request.last_log_id.as_ref());
     out.put_flag(request.leadership_transfer);
     vec![out.into()]
 }
 
-/// The wish that a member takes over.
+/// Encodes a leadership transfer request.
 pub(super) fn put_transfer(request: &TransferLeaderRequest<Types>) -> PeerFrame {
-    let mut out = head(TRANSFER);
+    let mut out = start_frame(TRANSFER);
     codec::put_vote(&mut out, request.from_leader());
     out.put_u64_le(*request.to_node_id());
     codec::put_log_id(&mut out, request.last_log_id());
     vec![out.into()]
 }
 
-/// Reads any request but an append.
+/// Decodes any request except AppendEntries.
 pub(super) fn request(frame: &Bytes) -> Result<RaftRequest, RaftCodecError> {
     let mut reader = Reader::new(frame);
     codec::version(&mut reader)?;
@@ -94,21 +95,21 @@ pub(super) fn request(frame: &Bytes) -> Result<RaftRequest, RaftCodecError> {
     }
 }
 
-/// The wish for applied entries from `first` to before `end`.
+/// Encodes a request for the applied entries in `first..end`.
 pub(super) fn put_records_request(first: u64, end: u64) -> PeerFrame {
-    let mut out = head(RECORDS);
+    let mut out = start_frame(RECORDS);
     out.put_u64_le(first);
     out.put_u64_le(end);
     vec![out.into()]
 }
 
-/// The answer to it.
-pub(super) fn put_records_answer(given: &PeerRecords) -> Bytes {
-    let mut out = head(OK);
-    out.put_u64_le(given.applied);
-    out.put_u64_le(given.next);
-    out.put_varint(given.records.len() as u64);
-    for record in &given.records {
+/// Encodes the response to a records request.
+pub(super) fn put_records_response(response: &PeerRecords) -> Bytes {
+    let mut out = start_frame(OK);
+    out.put_u64_le(response.applied);
+    out.put_u64_le(response.next);
+    out.put_varint(response.records.len() as u64);
+    for record in &response.records {
         out.put_u64_le(record.index);
         out.put_blob(&record.meta);
         out.put_blob(&record.payload);
@@ -116,9 +117,9 @@ pub(super) fn put_records_answer(given: &PeerRecords) -> Bytes {
     out.into()
 }
 
-/// Reads it; payloads are parts of `bytes`.
-pub(super) fn records_answer(bytes: &Bytes) -> Result<PeerRecords, AnswerError> {
-    let (_, mut reader) = answer(bytes)?;
+/// Decodes the response to a records request. The payloads are slices of `bytes`.
+pub(super) fn decode_records_response(bytes: &Bytes) -> Result<PeerRecords, RaftResponseError> {
+    let (_, mut reader) = decode_status(bytes)?;
     let (applied, next) = (reader.u64()?, reader.u64()?);
     let mut records = Vec::new();
     for _ in 0..reader.varint()? {
@@ -138,7 +139,7 @@ pub(super) fn records_answer(bytes: &Bytes) -> Result<PeerRecords, AnswerError> 
     })
 }
 
-/// Entries for a follower.
+/// Encodes an AppendEntries request.
 pub(super) fn put_append(request: AppendEntriesRequest<Types>) -> PeerFrame {
     let mut out = Vec::with_capacity(64 + request.entries.len() * 16);
     codec::put_version(&mut out);
@@ -164,8 +165,8 @@ pub(super) fn put_append(request: AppendEntriesRequest<Types>) -> PeerFrame {
     frame
 }
 
-/// Reads entries; their payloads are parts of `frame`.
-pub(super) fn append(frame: &Bytes) -> Result<AppendEntriesRequest<Types>, RaftCodecError> {
+/// Decodes an AppendEntries request. The payloads are slices of `frame`.
+pub(super) fn decode_append(frame: &Bytes) -> Result<AppendEntriesRequest<Types>, RaftCodecError> {
     let mut reader = Reader::new(frame);
     codec::version(&mut reader)?;
     let vote = codec::vote(&mut reader)?;
@@ -195,21 +196,21 @@ pub(super) fn append(frame: &Bytes) -> Result<AppendEntriesRequest<Types>, RaftC
     })
 }
 
-/// The answer to an append.
-pub(super) fn put_append_answer(answer: &StreamAppendResult<Types>) -> Bytes {
-    let mut out = match answer {
+/// Encodes an AppendEntries response.
+pub(super) fn put_append_response(response: &StreamAppendResult<Types>) -> Bytes {
+    let mut out = match response {
         Ok(id) => {
-            let mut out = head(OK);
+            let mut out = start_frame(OK);
             codec::put_log_id(&mut out, id.as_ref());
             out
         }
         Err(StreamAppendError::Conflict(id)) => {
-            let mut out = head(REFUSED);
+            let mut out = start_frame(REFUSED);
             codec::put_log_id(&mut out, Some(id));
             out
         }
         Err(StreamAppendError::HigherVote(vote)) => {
-            let mut out = head(OUTVOTED);
+            let mut out = start_frame(HIGHER_VOTE);
             codec::put_vote(&mut out, vote);
             out
         }
@@ -218,98 +219,100 @@ pub(super) fn put_append_answer(answer: &StreamAppendResult<Types>) -> Bytes {
     out.into()
 }
 
-/// Reads the answer to an append.
-pub(super) fn append_answer(bytes: &[u8]) -> Result<StreamAppendResult<Types>, AnswerError> {
-    let (status, mut reader) = answer(bytes)?;
+/// Decodes an AppendEntries response.
+pub(super) fn decode_append_response(
+    bytes: &[u8],
+) -> Result<StreamAppendResult<Types>, RaftResponseError> {
+    let (status, mut reader) = decode_status(bytes)?;
     match status {
         OK => Ok(Ok(codec::opt_log_id(&mut reader)?)),
         REFUSED => {
             let id = codec::opt_log_id(&mut reader)?.ok_or(RaftCodecError::Kind(REFUSED))?;
             Ok(Err(StreamAppendError::Conflict(id)))
         }
-        OUTVOTED => Ok(Err(StreamAppendError::HigherVote(codec::vote(
+        HIGHER_VOTE => Ok(Err(StreamAppendError::HigherVote(codec::vote(
             &mut reader,
         )?))),
         other => Err(RaftCodecError::Kind(other).into()),
     }
 }
 
-/// An answer that is not an answer.
+/// A response that is malformed or reports a failure.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum AnswerError {
-    /// The bytes are not what they should be.
+pub(super) enum RaftResponseError {
+    /// The response could not be decoded.
     #[error(transparent)]
     Codec(#[from] RaftCodecError),
-    /// The peer could not do it, and says why.
+    /// The peer failed to handle the request, for this reason.
     #[error("the peer reported an error: {0}")]
     Peer(String),
 }
 
-impl From<leveret_base::coding::Truncated> for AnswerError {
+impl From<leveret_base::coding::Truncated> for RaftResponseError {
     fn from(error: leveret_base::coding::Truncated) -> Self {
         Self::Codec(error.into())
     }
 }
 
-fn answer(bytes: &[u8]) -> Result<(u8, Reader<'_>), AnswerError> {
+fn decode_status(bytes: &[u8]) -> Result<(u8, Reader<'_>), RaftResponseError> {
     let mut reader = Reader::new(bytes);
     codec::version(&mut reader)?;
     match reader.u8()? {
-        FAILED => Err(AnswerError::Peer(reader.text()?)),
+        FAILED => Err(RaftResponseError::Peer(reader.text()?)),
         status => Ok((status, reader)),
     }
 }
 
-/// The answer of a peer that could not do it.
+/// Encodes the response to a request that failed.
 pub(super) fn put_failure(reason: &str) -> Bytes {
-    let mut out = head(FAILED);
+    let mut out = start_frame(FAILED);
     out.put_blob(reason.as_bytes());
     out.into()
 }
 
-/// The answer to a vote request.
-pub(super) fn put_vote_answer(answer: &VoteResponse<Types>) -> Bytes {
-    let mut out = head(OK);
-    codec::put_vote(&mut out, &answer.vote);
-    out.put_flag(answer.vote_granted);
-    codec::put_log_id(&mut out, answer.last_log_id.as_ref());
+/// Encodes a vote response.
+pub(super) fn put_vote_response(response: &VoteResponse<Types>) -> Bytes {
+    let mut out = start_frame(OK);
+    codec::put_vote(&mut out, &response.vote);
+    out.put_flag(response.vote_granted);
+    codec::put_log_id(&mut out, response.last_log_id.as_ref());
     out.into()
 }
 
-/// Reads the answer to a vote request.
-pub(super) fn vote_answer(bytes: &[u8]) -> Result<VoteResponse<Types>, AnswerError> {
-    let (_, mut reader) = answer(bytes)?;
+/// Decodes a vote response.
+pub(super) fn decode_vote_response(bytes: &[u8]) -> Result<VoteResponse<Types>, RaftResponseError> {
+    let (_, mut reader) = decode_status(bytes)?;
     let vote = codec::vote(&mut reader)?;
     let granted = reader.flag()?;
     let last = codec::opt_log_id(&mut reader)?;
     Ok(VoteResponse::new(vote, last, granted))
 }
 
-/// The answer to a snapshot.
-pub(super) fn put_snapshot_answer(vote: &Vote) -> Bytes {
-    let mut out = head(OK);
+/// Encodes the response to a snapshot.
+pub(super) fn put_snapshot_response(vote: &Vote) -> Bytes {
+    let mut out = start_frame(OK);
     codec::put_vote(&mut out, vote);
     out.into()
 }
 
-/// Reads the answer to a snapshot.
-pub(super) fn snapshot_answer(bytes: &[u8]) -> Result<Vote, AnswerError> {
-    let (_, mut reader) = answer(bytes)?;
+/// Decodes the response to a snapshot.
+pub(super) fn decode_snapshot_response(bytes: &[u8]) -> Result<Vote, RaftResponseError> {
+    let (_, mut reader) = decode_status(bytes)?;
     Ok(codec::vote(&mut reader)?)
 }
 
-/// The answer to the wish that this member takes over.
-pub(super) fn put_transfer_answer(answer: &TransferLeaderResponse<Types>) -> Bytes {
-    match answer {
-        Ok(()) => head(OK).into(),
+/// Encodes the response to a leadership transfer request.
+pub(super) fn put_transfer_response(response: &TransferLeaderResponse<Types>) -> Bytes {
+    match response {
+        Ok(()) => start_frame(OK).into(),
         Err(TransferLeaderError::VoteChanged { expected, actual }) => {
-            let mut out = head(OUTVOTED);
+            let mut out = start_frame(HIGHER_VOTE);
             codec::put_vote(&mut out, expected);
             codec::put_vote(&mut out, actual);
             out.into()
         }
         Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
-            let mut out = head(REFUSED);
+            let mut out = start_frame(REFUSED);
             codec::put_log_id(&mut out, expected.as_ref());
             codec::put_log_id(&mut out, actual.as_ref());
             out.into()
@@ -317,12 +320,14 @@ pub(super) fn put_transfer_answer(answer: &TransferLeaderResponse<Types>) -> Byt
     }
 }
 
-/// Reads the answer to the wish that a member takes over.
-pub(super) fn transfer_answer(bytes: &[u8]) -> Result<TransferLeaderResponse<Types>, AnswerError> {
-    let (status, mut reader) = answer(bytes)?;
+/// Decodes the response to a leadership transfer request.
+pub(super) fn decode_transfer_response(
+    bytes: &[u8],
+) -> Result<TransferLeaderResponse<Types>, RaftResponseError> {
+    let (status, mut reader) = decode_status(bytes)?;
     match status {
         OK => Ok(Ok(())),
-        OUTVOTED => Ok(Err(TransferLeaderError::VoteChanged {
+        HIGHER_VOTE => Ok(Err(TransferLeaderError::VoteChanged {
             expected: codec::vote(&mut reader)?,
             actual: codec::vote(&mut reader)?,
         })),

@@ -1,15 +1,14 @@
-//! Who did it: a line for each thing that somebody changed or deleted, or was not allowed to.
+//! The audit log: one line for each change or deletion that a user made or was denied.
 //!
-//! Need: the morning after, an operator asks who purged the queue. Shape: each door at which changes are asked for writes here
-//! when it knows how it went: AMQP (`broker::deeds`), the HTTP API and the command line behind it (`http::api::audit`), the
-//! control socket (`http::control`), the listener for peers (`cluster::peer::control`). The target of its lines is `audit`, so
-//! `log.audit.level` is theirs.
-//! Invariants: names that somebody chose stand in quotes, so none of them can look like another field; no secret comes here.
-//! Not here: what is worth a line.
+//! It lets an operator find out, for example, who purged a queue. Each interface that accepts changes decides which events to record, and
+//! records them once the outcome is known: AMQP, the HTTP API and the command line, the control socket, and the inter-node listener. The
+//! log target is `audit`, so `log.audit.level` applies.
+//!
+//! Invariants: user-supplied names are quoted, so they cannot imitate another field, and secrets are never logged.
 
 use std::fmt;
 
-/// A name that somebody chose, in quotes.
+/// Displays a user-supplied name quoted and escaped.
 #[derive(Clone, Copy, Debug)]
 pub struct Name<'a>(pub &'a str);
 
@@ -19,13 +18,13 @@ impl fmt::Display for Name<'_> {
     }
 }
 
-/// `deed` was done by `user`, who came `from` there; or was refused, and why.
-pub fn tell(user: &str, from: &dyn fmt::Display, deed: &str, refused: Option<&str>) {
+/// Records that `user`, connected from `from`, performed `action`. If it was denied, `refused` is the reason.
+pub fn record(user: &str, from: &dyn fmt::Display, action: &str, refused: Option<&str>) {
     let user = Name(user);
     match refused {
-        None => tracing::info!(target: "audit", %user, %from, "audit: {deed}"),
+        None => tracing::info!(target: "audit", %user, %from, "audit: {action}"),
         Some(refused) => {
-            tracing::info!(target: "audit", %user, %from, refused, "audit: refused: {deed}");
+            tracing::info!(target: "audit", %user, %from, refused, "audit: refused: {action}");
         }
     }
 }
@@ -35,7 +34,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_name_cannot_leave_its_quotes() {
+    fn name_cannot_escape_its_quotes() {
         let name = "a' from=10.0.0.1\n2026";
         assert_eq!(Name(name).to_string(), r"'a\' from=10.0.0.1\n2026'");
         assert_eq!(Name("größe").to_string(), "'größe'");

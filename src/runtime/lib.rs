@@ -1,4 +1,4 @@
-//! The only place that spawns tasks: named, counted, and awaited at shutdown; and pairs of sockets, which tokio has none of.
+//! Task spawning and socket pairs. All tasks are spawned here, so that they are named, counted and awaited at shutdown.
 
 pub mod audit;
 
@@ -14,19 +14,19 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Two sockets of the loopback interface that are each other's peers: the listener between them lives for one connection
-/// and takes the one that was made here.
+/// Returns two connected TCP sockets on the loopback interface, which tokio has no function for. The temporary listener ignores all other
+/// connections.
 ///
 /// # Errors
-/// What the system says.
+/// Any I/O error from binding, connecting or accepting.
 pub async fn socket_pair() -> io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let client = TcpStream::connect(listener.local_addr()?).await?;
-    let own = client.local_addr()?;
+    let client_address = client.local_addr()?;
     loop {
         let (server, peer) = listener.accept().await?;
-        // Another process may have found the port.
-        if peer == own {
+        // Another process may have connected to the port.
+        if peer == client_address {
             client.set_nodelay(true)?;
             server.set_nodelay(true)?;
             return Ok((client, server));
@@ -34,7 +34,7 @@ pub async fn socket_pair() -> io::Result<(TcpStream, TcpStream)> {
     }
 }
 
-/// Spawns tasks and ends them.
+/// Spawns tasks and stops them at shutdown.
 #[derive(Clone, Debug, Default)]
 pub struct Supervisor {
     tracker: TaskTracker,
@@ -43,7 +43,7 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Spawns a task that ends by itself, or upon [`Self::stopping`]. `name` is for the log.
+    /// Spawns a task that ends by itself or when [`Self::stopping`] completes. `name` is used in the log.
     pub fn spawn<F>(&self, name: &'static str, task: F) -> JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
@@ -59,9 +59,9 @@ impl Supervisor {
         self.tracker.spawn(task)
     }
 
-    /// Spawns a task that is dropped wherever it waits when the node is asked to stop. For all that asks sets and can be done later
-    /// as well: from then on, pipes that are empty take nothing more, and sets elsewhere are not heard.
-    pub fn spawn_chore<F>(&self, name: &'static str, task: F) -> JoinHandle<Option<F::Output>>
+    /// Spawns a task that is cancelled at its current await point on shutdown. Use it for work that waits on broker sets and can be redone
+    /// later: during shutdown, empty pipes accept no commands and remote broker sets deliver no results.
+    pub fn spawn_cancellable<F>(&self, name: &'static str, task: F) -> JoinHandle<Option<F::Output>>
     where
         F: Future + Send + 'static,
         F::Output: Send + 'static,
@@ -72,7 +72,7 @@ impl Supervisor {
         )
     }
 
-    /// The names of the tasks that have not ended.
+    /// Returns the names of the tasks that are still running.
     #[must_use]
     pub fn running(&self) -> Vec<&'static str> {
         let all = self.by_name.lock();
@@ -80,23 +80,23 @@ impl Supervisor {
         running.map(|(name, _)| *name).collect()
     }
 
-    /// Completes when the node is asked to stop.
+    /// Completes when shutdown begins.
     pub async fn stopping(&self) {
         self.stop.cancelled().await;
     }
 
-    /// As [`Self::stopping`], for who outlives this handle, or polls often: that takes no lock which others share.
+    /// Like [`Self::stopping`], but the future may outlive this handle, and polling it takes no shared lock.
     pub fn stopped(&self) -> impl Future<Output = ()> + Send + use<> {
         self.stop.child_token().cancelled_owned()
     }
 
-    /// Whether the node was asked to stop.
+    /// Whether shutdown has begun.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
         self.stop.is_cancelled()
     }
 
-    /// Asks every task to stop and waits for them, at most `limit`. Returns whether all ended.
+    /// Signals all tasks to stop and waits up to `limit` for them. Returns whether all of them ended.
     pub async fn stop(&self, limit: std::time::Duration) -> bool {
         self.stop.cancel();
         self.tracker.close();
@@ -114,17 +114,20 @@ mod test {
     use super::*;
 
     #[tokio::test]
-    async fn a_chore_ends_with_the_stop_and_a_task_that_does_not_is_named() {
+    async fn stop_cancels_cancellable_tasks_and_stuck_tasks_are_listed() {
         let supervisor = Supervisor::default();
-        let chore = supervisor.spawn_chore("chore", pending::<()>());
+        let cancellable = supervisor.spawn_cancellable("chore", pending::<()>());
         supervisor.spawn("stuck", pending::<()>());
         assert_eq!(
-            supervisor.spawn_chore("done", async { 7 }).await.unwrap(),
+            supervisor
+                .spawn_cancellable("done", async { 7 })
+                .await
+                .unwrap(),
             Some(7)
         );
         assert_eq!(supervisor.running(), ["chore", "stuck"]);
         assert!(!supervisor.stop(Duration::ZERO).await);
-        assert_eq!(chore.await.unwrap(), None);
+        assert_eq!(cancellable.await.unwrap(), None);
         assert_eq!(supervisor.running(), ["stuck"]);
     }
 }

@@ -21,9 +21,9 @@ pub struct Admitted {
     /// The `expiration` property in milliseconds.
     pub ttl_ms: Option<u64>,
     /// The routing keys of the `CC` header, followed by those of `BCC`.
-    pub more_keys: Vec<Bytes>,
+    pub extra_keys: Vec<Bytes>,
     /// The number of keys that come from `BCC`.
-    pub blind: usize,
+    pub bcc_count: usize,
 }
 
 /// Checks the size of a body against `max_message_size`.
@@ -40,12 +40,12 @@ pub fn check_size(size: u64, max: u64) -> Result<(), ProtocolError> {
 
 #[cold]
 fn too_large(size: u64, max: u64) -> ProtocolError {
-    let word = match max >= BODY_SIZE_CEILING_BYTES {
+    let qualifier = match max >= BODY_SIZE_CEILING_BYTES {
         true => "",
         false => "configured ",
     };
     precondition(format!(
-        "message size {size} is larger than {word}max size {max}"
+        "message size {size} is larger than {qualifier}max size {max}"
     ))
 }
 
@@ -60,11 +60,11 @@ pub fn check_properties(
     is_impersonator: impl FnOnce() -> bool,
 ) -> Result<Admitted, ProtocolError> {
     let ttl_ms = match properties.expiration() {
-        Some(text) => Some(expiration(&text)?),
+        Some(text) => Some(parse_expiration(&text)?),
         None => None,
     };
-    let (more_keys, blind) = match properties.has_headers() {
-        true => copy_keys(properties)?,
+    let (extra_keys, bcc_count) = match properties.has_headers() {
+        true => cc_and_bcc_keys(properties)?,
         false => (Vec::new(), 0),
     };
     if let Some(id) = properties.user_id()
@@ -78,8 +78,8 @@ pub fn check_properties(
     }
     Ok(Admitted {
         ttl_ms,
-        more_keys,
-        blind,
+        extra_keys,
+        bcc_count,
     })
 }
 
@@ -89,32 +89,32 @@ pub fn check_properties(
 /// # Errors
 /// 406 for an invalid `CC` or `BCC`.
 pub fn read_stored(properties: &RawProperties) -> Result<Admitted, ProtocolError> {
-    let (more_keys, blind) = copy_keys(properties)?;
+    let (extra_keys, bcc_count) = cc_and_bcc_keys(properties)?;
     let text = properties.expiration();
     Ok(Admitted {
-        ttl_ms: text.and_then(|text| expiration(&text).ok()),
-        more_keys,
-        blind,
+        ttl_ms: text.and_then(|text| parse_expiration(&text).ok()),
+        extra_keys,
+        bcc_count,
     })
 }
 
-/// The keys of CC and BCC, in order, and how many of them are BCC's.
+/// Returns the routing keys of `CC` followed by those of `BCC`, and the number that come from `BCC`.
 ///
 /// # Errors
-/// 406 if one of the two is no array.
-pub fn copy_keys(properties: &RawProperties) -> Result<(Vec<Bytes>, usize), ProtocolError> {
-    let mut all = keys(properties, "CC")?;
-    let blind = keys(properties, "BCC")?;
-    let count = blind.len();
-    all.extend(blind);
+/// 406 if either header is not an array.
+pub fn cc_and_bcc_keys(properties: &RawProperties) -> Result<(Vec<Bytes>, usize), ProtocolError> {
+    let mut all = header_keys(properties, "CC")?;
+    let bcc_keys = header_keys(properties, "BCC")?;
+    let count = bcc_keys.len();
+    all.extend(bcc_keys);
     Ok((all, count))
 }
 
-/// The routing keys of a CC or BCC header. Elements that are no long strings are skipped, as RabbitMQ does.
-fn keys(properties: &RawProperties, name: &str) -> Result<Vec<Bytes>, ProtocolError> {
+/// Returns the routing keys of a `CC` or `BCC` header. As in RabbitMQ, elements that are not long strings are skipped.
+fn header_keys(properties: &RawProperties, name: &str) -> Result<Vec<Bytes>, ProtocolError> {
     match properties.header(name.as_bytes()) {
         None => Ok(Vec::new()),
-        Some(AMQPValue::FieldArray(keys)) => Ok(keys
+        Some(AMQPValue::FieldArray(header_keys)) => Ok(header_keys
             .as_slice()
             .iter()
             .filter_map(|key| match key {
@@ -130,7 +130,7 @@ fn keys(properties: &RawProperties, name: &str) -> Result<Vec<Bytes>, ProtocolEr
 }
 
 /// Reads `expiration`: an optional sign and decimal digits, 0 to ten years in milliseconds.
-fn expiration(text: &[u8]) -> Result<u64, ProtocolError> {
+fn parse_expiration(text: &[u8]) -> Result<u64, ProtocolError> {
     let shown = String::from_utf8_lossy(text);
     let invalid = |reason: String| precondition(format!("invalid expiration '{shown}': {reason}"));
     let (negative, unsigned) = match shown.as_bytes() {
@@ -168,7 +168,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn expirations_read_as_rabbitmq_reads_them() {
+    fn expiration_is_parsed_like_rabbitmq() {
         for (text, expected) in [
             ("0", Ok(0)),
             ("-0", Ok(0)),
@@ -190,7 +190,7 @@ mod test {
                 Err("'99999999999999999999999': {value_too_large,99999999999999999999999}"),
             ),
         ] {
-            let read = expiration(text.as_bytes()).map_err(|error| error.to_string());
+            let read = parse_expiration(text.as_bytes()).map_err(|error| error.to_string());
             let expected = expected
                 .map_err(|text| format!("406 PRECONDITION_FAILED - invalid expiration {text}"));
             assert_eq!(read, expected);

@@ -1,4 +1,4 @@
-//! What the broker's answers become on the wire.
+//! Turns the broker's answers to channel requests into AMQP frames.
 
 use amq_protocol::protocol::basic::{AMQPMethod as Basic, ConsumeOk, GetEmpty};
 use amq_protocol::protocol::channel::{AMQPMethod as Class, Close as CloseMethod, CloseOk, OpenOk};
@@ -6,78 +6,80 @@ use amq_protocol::protocol::queue::{AMQPMethod as Queue, DeclareOk, DeleteOk, Pu
 use bytes::Bytes;
 
 use super::ChannelAnswer;
-use super::channel::{Channel, ChannelConsumer, Mode, ReplyConsumer, Stage, Then};
-use super::core::{Core, Failure, IntoClass, error, short};
+use super::channel::{Channel, ChannelConsumer, ChannelPhase, Continuation, Mode, ReplyConsumer};
+use super::core::{Core, Failure, IntoClass, error, to_short_string};
 use leveret_amqp::{ProtocolError, ReplyCode, encode};
 
-/// Whether the channel goes on after an answer.
+/// Whether the channel still exists after an answer.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Life {
-    GoesOn,
-    /// Its number is free.
+pub(super) enum ChannelStatus {
+    Alive,
+    /// The channel is closed and its number is free.
     Ended,
 }
 
 impl Channel {
-    /// Takes the answer to what the channel waits for. One that nobody waits for any more is dropped.
-    pub(super) fn answered(
+    /// Handles the answer to the channel's pending request. Answers to abandoned requests are dropped.
+    pub(super) fn handle_answer(
         &mut self,
         core: &mut Core,
         answer: ChannelAnswer,
-    ) -> Result<Life, Failure> {
+    ) -> Result<ChannelStatus, Failure> {
         if self.stale_answers > 0 {
             self.stale_answers -= 1;
-            return Ok(Life::GoesOn);
+            return Ok(ChannelStatus::Alive);
         }
-        let Some(asked) = self.asked.take() else {
-            return Ok(Life::GoesOn);
+        let Some(pending) = self.pending.take() else {
+            return Ok(ChannelStatus::Alive);
         };
-        let ids = asked.ids;
-        match (asked.then, answer) {
-            // Closing cannot fail: the channel is gone whatever was answered.
-            (Then::CloseOk, _) => {
+        let ids = pending.ids;
+        match (pending.continuation, answer) {
+            // Closing cannot fail: the channel ends whatever the answer is.
+            (Continuation::CloseOk, _) => {
                 core.send(self.id, &Class::CloseOk(CloseOk {}).class());
-                return Ok(Life::Ended);
+                return Ok(ChannelStatus::Ended);
             }
-            (Then::Close(error, ids), _) => self.send_close(core, &error, ids),
-            (Then::Run(method), _) => self.run_method(core, *method)?,
+            (Continuation::Close(error, ids), _) => self.send_close(core, &error, ids),
+            (Continuation::Run(method), _) => self.run_method(core, *method)?,
             (_, ChannelAnswer::Failed(error)) => return Err((error, ids)),
-            (then, answer) => self.done(core, then, answer).map_err(|e| (e, ids))?,
+            (continuation, answer) => self
+                .complete_request(core, continuation, answer)
+                .map_err(|e| (e, ids))?,
         }
-        Ok(Life::GoesOn)
+        Ok(ChannelStatus::Alive)
     }
 
     fn send_close(&mut self, core: &mut Core, error: &ProtocolError, ids: (u16, u16)) {
         let close = Class::Close(CloseMethod {
             reply_code: error.code.code(),
-            reply_text: short(&error.reply_text()),
+            reply_text: to_short_string(&error.reply_text()),
             class_id: ids.0,
             method_id: ids.1,
         });
         core.send(self.id, &close.class());
-        if self.closes {
+        if self.client_close_pending {
             core.send(self.id, &Class::CloseOk(CloseOk {}).class());
         }
-        self.stage = Stage::AwaitingCloseOk;
+        self.phase = ChannelPhase::AwaitingCloseOk;
     }
 
-    fn done(
+    fn complete_request(
         &mut self,
         core: &mut Core,
-        then: Then,
+        continuation: Continuation,
         answer: ChannelAnswer,
     ) -> Result<(), ProtocolError> {
-        match (then, answer) {
-            (Then::Open, ChannelAnswer::Done) => {
+        match (continuation, answer) {
+            (Continuation::Open, ChannelAnswer::Done) => {
                 core.send(self.id, &Class::OpenOk(OpenOk {}).class());
             }
-            (Then::Reply(ok), ChannelAnswer::Done) => {
+            (Continuation::Reply(ok), ChannelAnswer::Done) => {
                 if let Some(ok) = ok {
                     core.send(self.id, &ok);
                 }
             }
             (
-                Then::DeclareQueue { no_wait },
+                Continuation::DeclareQueue { no_wait },
                 ChannelAnswer::QueueDeclared {
                     queue,
                     messages,
@@ -86,7 +88,7 @@ impl Channel {
             ) => {
                 if !no_wait {
                     let ok = Queue::DeclareOk(DeclareOk {
-                        queue: short(&queue),
+                        queue: to_short_string(&queue),
                         message_count: messages,
                         consumer_count: consumers,
                     });
@@ -94,37 +96,42 @@ impl Channel {
                 }
                 self.last_queue = Some(queue);
             }
-            (Then::Purge { no_wait }, ChannelAnswer::Count(message_count)) => {
+            (Continuation::Purge { no_wait }, ChannelAnswer::Count(message_count)) => {
                 if !no_wait {
                     core.send(self.id, &Queue::PurgeOk(PurgeOk { message_count }).class());
                 }
             }
-            (Then::Delete { no_wait, cancels }, ChannelAnswer::Count(message_count)) => {
+            (Continuation::Delete { no_wait, cancels }, ChannelAnswer::Count(message_count)) => {
                 let ok = Queue::DeleteOk(DeleteOk { message_count }).class();
                 let ok = (!no_wait).then_some(ok);
                 for method in ok.iter().chain(&cancels) {
                     core.send(self.id, method);
                 }
             }
-            (Then::Consume { no_wait }, answer @ ChannelAnswer::Consuming { .. }) => {
-                self.consuming(core, no_wait, answer);
+            (Continuation::Consume { no_wait }, answer @ ChannelAnswer::Consuming { .. }) => {
+                self.handle_consume_answer(core, no_wait, answer);
             }
-            (Then::Get, answer @ (ChannelAnswer::Got { .. } | ChannelAnswer::GotNothing)) => {
-                self.got(core, answer);
+            (
+                Continuation::Get,
+                answer @ (ChannelAnswer::GetOk { .. } | ChannelAnswer::GetEmpty),
+            ) => {
+                self.handle_get_answer(core, answer);
             }
-            (Then::FailPublish(fault), ChannelAnswer::Done) => return Err(fault),
-            (Then::KeepPublish(publish), ChannelAnswer::Done) => {
+            (Continuation::FailPublish(publish_error), ChannelAnswer::Done) => {
+                return Err(publish_error);
+            }
+            (Continuation::KeepPublish(publish), ChannelAnswer::Done) => {
                 if let Mode::Tx(transaction) = &mut self.mode {
                     transaction.publish(*publish)?;
                 }
             }
-            // The broker answered something else than was asked.
+            // The answer does not match the request.
             _ => return Err(error(ReplyCode::InternalError, "")),
         }
         Ok(())
     }
 
-    fn consuming(&mut self, core: &mut Core, no_wait: bool, answer: ChannelAnswer) {
+    fn handle_consume_answer(&mut self, core: &mut Core, no_wait: bool, answer: ChannelAnswer) {
         let ChannelAnswer::Consuming {
             consumer,
             tag,
@@ -136,11 +143,11 @@ impl Channel {
         };
         if !no_wait {
             let ok = Basic::ConsumeOk(ConsumeOk {
-                consumer_tag: short(&tag),
+                consumer_tag: to_short_string(&tag),
             });
             core.send(self.id, &ok.class());
         }
-        let on_wire = Bytes::copy_from_slice(short(&tag).as_str().as_bytes());
+        let on_wire = Bytes::copy_from_slice(to_short_string(&tag).as_str().as_bytes());
         if let Some(token) = token {
             self.reply = Some(ReplyConsumer { consumer, token });
         }
@@ -154,8 +161,8 @@ impl Channel {
         self.tags.insert(tag, consumer);
     }
 
-    fn got(&mut self, core: &mut Core, answer: ChannelAnswer) {
-        let ChannelAnswer::Got {
+    fn handle_get_answer(&mut self, core: &mut Core, answer: ChannelAnswer) {
+        let ChannelAnswer::GetOk {
             lease,
             redelivered,
             exchange,

@@ -1,7 +1,7 @@
-//! One channel: its stage, what it waits for, and the order of its commands.
+//! A channel's state, its pending request and the ordering of its commands.
 //!
-//! A command runs when nothing is awaited; otherwise it waits in the backlog, which the connection's input gate
-//! bounds. What each command does is in the sibling files, by verb; what an answer does is in `answer`.
+//! A command runs when no request is pending. Otherwise it waits in the backlog, which is bounded because the connection stops taking
+//! input. Commands are implemented in the sibling modules, and answers are handled in `answer`.
 
 use std::collections::VecDeque;
 
@@ -9,35 +9,35 @@ use amq_protocol::protocol::channel::{AMQPMethod as Class, CloseOk, Flow, FlowOk
 use bytes::Bytes;
 
 use super::confirms::{Confirmation, Confirms};
-use super::content::{Assembled, Content, Incoming};
-use super::core::{Core, Failure, IntoClass, error, ids};
-use super::publish::{self, PublishFault};
+use super::content::{AssembledCommand, Content, IncomingPublish};
+use super::core::{Core, Failure, IntoClass, class_and_method_ids, error};
+use super::publish::{self, PublishCheckError};
 use super::tx::Transaction;
 use super::unacked::Unacked;
 use super::{ChannelRequest, PublishRequest};
 use leveret_amqp::{AMQPClass, Method, ProtocolError, ReplyCode, encode};
 use leveret_base::{ChannelId, ConsumerId, HashMap};
 
-/// What a waiting command is charged beyond its bytes on the wire: decoded tables are larger than sent ones.
+/// Overhead charged to a backlogged command on top of its wire size, because decoded tables are larger than encoded ones.
 const COMMAND_BYTES: usize = 256;
 
-/// Where the channel is in its life.
+/// The lifecycle phase of a channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum ChannelPhase {
     /// Commands run.
     Open,
-    /// An error was found; the broker is asked to tidy up, then channel.close goes out. Commands are discarded.
+    /// An error occurred. The broker is cleaning up, after which channel.close is sent. Commands are discarded.
     Failing,
-    /// channel.close is out. Commands but close and close-ok are discarded.
+    /// channel.close was sent. All commands except close and close-ok are discarded.
     AwaitingCloseOk,
 }
 
-/// What an answer leads to.
+/// The action to take when the pending request is answered.
 #[derive(Debug)]
-pub(super) enum Then {
-    /// The channel is open.
+pub(super) enum Continuation {
+    /// Send channel.open-ok.
     Open,
-    /// Sends this, if anything.
+    /// Send this method, if any.
     Reply(Option<AMQPClass>),
     DeclareQueue {
         no_wait: bool,
@@ -47,28 +47,28 @@ pub(super) enum Then {
     },
     Delete {
         no_wait: bool,
-        /// basic.cancel of the channel's own consumers, which goes out behind delete-ok.
+        /// The basic.cancel methods for the channel's own consumers, which are sent after delete-ok.
         cancels: Vec<AMQPClass>,
     },
     Consume {
         no_wait: bool,
     },
     Get,
-    /// The publish was refused for this, were the broker not to refuse it for something else.
+    /// Fail the publish with this error, unless the broker reports another one first.
     FailPublish(ProtocolError),
-    /// The publish is part of the transaction.
+    /// Add the publish to the transaction.
     KeepPublish(Box<PublishRequest>),
-    /// close-ok, and the number is free.
+    /// Send close-ok and free the channel number.
     CloseOk,
-    /// channel.close.
+    /// Send channel.close.
     Close(ProtocolError, (u16, u16)),
-    /// The method's turn: the publishes before it were let in.
+    /// Run this method, now that the publishes before it have been admitted.
     Run(Box<Method>),
 }
 
 #[derive(Debug)]
-pub(super) struct AwaitedByChannel {
-    pub then: Then,
+pub(super) struct PendingChannelRequest {
+    pub continuation: Continuation,
     pub ids: (u16, u16),
 }
 
@@ -95,12 +95,12 @@ pub(super) enum Mode {
 #[derive(Debug)]
 pub(super) struct Channel {
     pub id: ChannelId,
-    pub stage: Stage,
+    pub phase: ChannelPhase,
     pub content: Content,
-    pub asked: Option<AwaitedByChannel>,
-    /// Answers still to come to requests nobody waits for any more.
+    pub pending: Option<PendingChannelRequest>,
+    /// The number of answers still to come for abandoned requests.
     pub stale_answers: u32,
-    backlog: VecDeque<(Assembled, usize)>,
+    backlog: VecDeque<(AssembledCommand, usize)>,
     pub unacked: Unacked,
     pub consumers: HashMap<ConsumerId, ChannelConsumer>,
     pub tags: HashMap<String, ConsumerId>,
@@ -109,22 +109,22 @@ pub(super) struct Channel {
     /// basic.qos global=false; 0 = unlimited.
     pub prefetch: u16,
     /// basic.qos global=true; 0 = none.
-    pub limit: u16,
+    pub global_prefetch: u16,
     pub mode: Mode,
-    /// The client has asked to close a channel that fails: its close-ok follows our close.
-    pub closes: bool,
+    /// The client sent channel.close while the channel was failing. Its close-ok is sent after the broker's own close.
+    pub client_close_pending: bool,
 }
 
 impl Channel {
-    /// A channel whose channel.open has just come.
+    /// Creates a channel on receiving channel.open.
     pub fn open(id: ChannelId, core: &mut Core) -> Self {
-        core.ask_channel(id, ChannelRequest::Open);
+        core.push_channel_request(id, ChannelRequest::Open);
         Self {
             id,
-            stage: Stage::Open,
+            phase: ChannelPhase::Open,
             content: Content::default(),
-            asked: Some(AwaitedByChannel {
-                then: Then::Open,
+            pending: Some(PendingChannelRequest {
+                continuation: Continuation::Open,
                 ids: (20, 10),
             }),
             stale_answers: 0,
@@ -135,31 +135,35 @@ impl Channel {
             reply: None,
             last_queue: None,
             prefetch: 0,
-            limit: 0,
+            global_prefetch: 0,
             mode: Mode::Plain,
-            closes: false,
+            client_close_pending: false,
         }
     }
 
-    /// Where cancels wait while the channel's own queue.delete is not answered.
+    /// Returns the list that holds back basic.cancel methods while the channel's own queue.delete is pending.
     pub fn held_cancels(&mut self) -> Option<&mut Vec<AMQPClass>> {
-        match self.asked.as_mut().map(|asked| &mut asked.then) {
-            Some(Then::Delete { cancels, .. }) => Some(cancels),
+        match self
+            .pending
+            .as_mut()
+            .map(|pending| &mut pending.continuation)
+        {
+            Some(Continuation::Delete { cancels, .. }) => Some(cancels),
             _ => None,
         }
     }
 
-    /// Runs a command, or keeps it until the channel is free. `bytes` is its size on the wire.
+    /// Runs a command, or adds it to the backlog if a request is pending. `bytes` is its size on the wire.
     pub fn accept(
         &mut self,
         core: &mut Core,
-        command: Assembled,
+        command: AssembledCommand,
         bytes: usize,
     ) -> Result<(), Failure> {
-        if self.asked.is_some() {
+        if self.pending.is_some() {
             let body = match &command {
-                Assembled::Publish(incoming) => incoming.body.size,
-                Assembled::Method(_) => 0,
+                AssembledCommand::Publish(incoming) => incoming.body.size,
+                AssembledCommand::Method(_) => 0,
             };
             let charge = bytes + body + COMMAND_BYTES;
             core.backlog_bytes += charge;
@@ -169,9 +173,9 @@ impl Channel {
         self.run(core, command)
     }
 
-    /// Runs what waited, until something is awaited again.
+    /// Runs backlogged commands until one makes a request that needs an answer.
     pub fn run_backlog(&mut self, core: &mut Core) -> Result<(), Failure> {
-        while self.asked.is_none() && self.stage == Stage::Open {
+        while self.pending.is_none() && self.phase == ChannelPhase::Open {
             let Some((command, charge)) = self.backlog.pop_front() else {
                 break;
             };
@@ -181,65 +185,85 @@ impl Channel {
         Ok(())
     }
 
-    /// Gives up what waited, and its charge.
-    pub fn take_backlog(&mut self, core: &mut Core) -> VecDeque<(Assembled, usize)> {
+    /// Removes the backlog and releases the bytes charged for it.
+    pub fn take_backlog(&mut self, core: &mut Core) -> VecDeque<(AssembledCommand, usize)> {
         core.backlog_bytes -= self.backlog.iter().map(|(_, charge)| charge).sum::<usize>();
         std::mem::take(&mut self.backlog)
     }
 
-    /// Asks the broker, and waits for its answer.
-    pub fn ask(&mut self, core: &mut Core, request: ChannelRequest, then: Then, ids: (u16, u16)) {
-        debug_assert!(self.asked.is_none());
-        self.asked = Some(AwaitedByChannel { then, ids });
-        core.ask_channel(self.id, request);
+    /// Sends a request to the broker. The channel is busy until it is answered.
+    pub fn send_request(
+        &mut self,
+        core: &mut Core,
+        request: ChannelRequest,
+        continuation: Continuation,
+        ids: (u16, u16),
+    ) {
+        debug_assert!(self.pending.is_none());
+        self.pending = Some(PendingChannelRequest { continuation, ids });
+        core.push_channel_request(self.id, request);
     }
 
-    fn run(&mut self, core: &mut Core, command: Assembled) -> Result<(), Failure> {
+    fn run(&mut self, core: &mut Core, command: AssembledCommand) -> Result<(), Failure> {
         match command {
-            Assembled::Publish(incoming) => self
+            AssembledCommand::Publish(incoming) => self
                 .publish(core, incoming)
                 .map_err(|error| (error, (60, 40))),
-            // The answer to a later method would say that the publishes before it were let in.
-            Assembled::Method(method) if core.has_publishes() && !settles(&method) => {
-                let ids = ids(&method);
-                let then = Then::Run(Box::new(method));
-                self.ask(core, ChannelRequest::Pass, then, ids);
+            // Responding to this method would imply that earlier publishes were admitted, so wait for them first.
+            AssembledCommand::Method(method) if core.has_publishes() && !is_settlement(&method) => {
+                let ids = class_and_method_ids(&method);
+                let continuation = Continuation::Run(Box::new(method));
+                self.send_request(core, ChannelRequest::Pass, continuation, ids);
                 Ok(())
             }
-            Assembled::Method(method) => self.run_method(core, method),
+            AssembledCommand::Method(method) => self.run_method(core, method),
         }
     }
 
     pub(super) fn run_method(&mut self, core: &mut Core, method: Method) -> Result<(), Failure> {
-        let ids = ids(&method);
+        let ids = class_and_method_ids(&method);
         self.method(core, method, ids).map_err(|error| (error, ids))
     }
 
-    /// Checks a publish whose turn it is, and hands it to the broker.
+    /// Validates a publish and passes it to the broker.
     #[inline]
-    pub fn publish(&mut self, core: &mut Core, incoming: Incoming) -> Result<(), ProtocolError> {
+    pub fn publish(
+        &mut self,
+        core: &mut Core,
+        incoming: IncomingPublish,
+    ) -> Result<(), ProtocolError> {
         let token = self.reply.as_ref().map(|reply| reply.token.as_str());
         let mut request = match publish::check(incoming, token, core) {
             Ok(request) => request,
-            Err(PublishFault::First(error)) => return Err(error),
-            Err(PublishFault::AfterRights(request, error)) => {
-                let then = Then::FailPublish(error);
-                self.ask(core, ChannelRequest::CheckPublish(request), then, (60, 40));
+            Err(PublishCheckError::Immediate(error)) => return Err(error),
+            Err(PublishCheckError::AfterAuthorization(request, error)) => {
+                let continuation = Continuation::FailPublish(error);
+                self.send_request(
+                    core,
+                    ChannelRequest::CheckPublish(request),
+                    continuation,
+                    (60, 40),
+                );
                 return Ok(());
             }
         };
         match &mut self.mode {
             Mode::Plain => {}
-            Mode::Confirm(confirms) => request.confirm = Some(confirms.number()),
+            Mode::Confirm(confirms) => request.confirm = Some(confirms.next_number()),
             Mode::Tx(transaction) => {
-                request.confirm = Some(transaction.next());
+                request.confirm = Some(transaction.next_index());
                 let request = Box::new(request);
-                let then = Then::KeepPublish(request.clone());
-                self.ask(core, ChannelRequest::CheckPublish(request), then, (60, 40));
+                let continuation = Continuation::KeepPublish(request.clone());
+                self.send_request(
+                    core,
+                    ChannelRequest::CheckPublish(request),
+                    continuation,
+                    (60, 40),
+                );
                 return Ok(());
             }
         }
-        core.ask_channel(self.id, ChannelRequest::Publish(request));
+        core.push_channel_request(self.id, ChannelRequest::Publish(request));
         Ok(())
     }
 
@@ -270,14 +294,14 @@ impl Channel {
                 global,
             } => self.qos(core, prefetch_size, prefetch_count, global),
             Method::Publish(_) => Err(error(ReplyCode::InternalError, "")),
-            // RabbitMQ's codec knows basic.credit and what answers it, of AMQP 1.0's days, and nothing handles them.
+            // RabbitMQ decodes basic.credit and its responses (left over from its AMQP 1.0 plugin), but does not implement them.
             Method::Unknown {
                 class_id: 60,
                 method_id: 200..=202,
             } => Err(unimplemented()),
             Method::Unknown { .. } => Err(error(ReplyCode::CommandInvalid, "unknown method")),
             Method::Other(class) => match *class {
-                AMQPClass::Channel(method) => self.own(core, method),
+                AMQPClass::Channel(method) => self.channel_class(core, method),
                 AMQPClass::Exchange(method) => self.exchange(core, method, ids),
                 AMQPClass::Queue(method) => self.queue(core, method, ids),
                 AMQPClass::Basic(method) => self.basic(core, method, ids),
@@ -289,8 +313,8 @@ impl Channel {
         }
     }
 
-    /// The channel class.
-    fn own(&mut self, core: &mut Core, method: Class) -> Result<(), ProtocolError> {
+    /// Handles a method of the `channel` class.
+    fn channel_class(&mut self, core: &mut Core, method: Class) -> Result<(), ProtocolError> {
         match method {
             Class::Open(_) => Err(error(ReplyCode::ChannelError, "second 'channel.open' seen")),
             Class::Flow(Flow { active: true }) => {
@@ -302,71 +326,76 @@ impl Channel {
                 self.flush_confirms(core);
                 self.consumers.clear();
                 self.tags.clear();
-                self.ask(core, ChannelRequest::Close, Then::CloseOk, (20, 40));
+                self.send_request(core, ChannelRequest::Close, Continuation::CloseOk, (20, 40));
                 Ok(())
             }
             Class::OpenOk(_) | Class::FlowOk(_) | Class::CloseOk(_) => Err(unimplemented()),
         }
     }
 
-    /// An error found after its method, while later ones may be on their way: those not begun are dropped.
+    /// Fails the channel for an error found after its method was processed. Later requests that have not been polled are dropped.
     pub fn fail_late(&mut self, core: &mut Core, error: ProtocolError, ids: (u16, u16)) {
-        let dropped = core.forget(self.id);
-        if let Some(asked) = self.asked.take() {
+        let dropped = core.drop_channel_requests(self.id);
+        if let Some(pending) = self.pending.take() {
             self.stale_answers += u32::from(!dropped);
-            self.closes |= matches!(asked.then, Then::Run(method) if closes(&method));
+            self.client_close_pending |= matches!(pending.continuation, Continuation::Run(method) if is_channel_close(&method));
         }
         self.fail(core, error, ids);
     }
 
-    /// Its error ends the whole connection: it does nothing more, and nobody waits for it.
-    pub fn give_up(&mut self, core: &mut Core) {
-        let dropped = core.forget(self.id);
-        if self.asked.take().is_some() && !dropped {
+    /// Stops the channel after an error that closes the whole connection, so that the connection does not wait for it.
+    pub fn abandon(&mut self, core: &mut Core) {
+        let dropped = core.drop_channel_requests(self.id);
+        if self.pending.take().is_some() && !dropped {
             self.stale_answers += 1;
         }
         self.take_backlog(core);
-        self.stage = Stage::Failing;
+        self.phase = ChannelPhase::Failing;
     }
 
-    /// An error closes the channel: the broker tidies up first.
+    /// Closes the channel because of an error. The broker cleans up before channel.close is sent.
     pub fn fail(&mut self, core: &mut Core, error: ProtocolError, ids: (u16, u16)) {
         tracing::info!(channel = self.id.0, %error, "closing channel after an error");
         self.flush_confirms(core);
         let dropped = self.take_backlog(core);
-        self.closes |= (dropped.iter())
-            .any(|(command, _)| matches!(command, Assembled::Method(method) if closes(method)));
-        self.stage = Stage::Failing;
-        // Bodies under way are counted to their end all the same, but nothing else of the channel matters any more.
+        self.client_close_pending |= (dropped.iter())
+            .any(|(command, _)| matches!(command, AssembledCommand::Method(method) if is_channel_close(method)));
+        self.phase = ChannelPhase::Failing;
+        // Drop all state except partial content, which must still be read to its end.
         self.unacked = Unacked::default();
         self.consumers = HashMap::default();
         self.tags = HashMap::default();
         self.reply = None;
         self.mode = Mode::Plain;
-        self.ask(core, ChannelRequest::Close, Then::Close(error, ids), ids);
+        self.send_request(
+            core,
+            ChannelRequest::Close,
+            Continuation::Close(error, ids),
+            ids,
+        );
     }
 
-    /// A command that came after the channel failed. Whether the channel is now gone.
-    pub fn discard(&mut self, core: &mut Core, command: &Assembled) -> bool {
-        let Assembled::Method(Method::Other(class)) = command else {
+    /// Handles a command that arrived after the channel failed. Returns whether the channel is now fully closed.
+    pub fn discard(&mut self, core: &mut Core, command: &AssembledCommand) -> bool {
+        let AssembledCommand::Method(Method::Other(class)) = command else {
             return false;
         };
-        match (&**class, self.stage) {
-            (AMQPClass::Channel(Class::Close(_)), Stage::AwaitingCloseOk) => {
+        match (&**class, self.phase) {
+            (AMQPClass::Channel(Class::Close(_)), ChannelPhase::AwaitingCloseOk) => {
                 core.send(self.id, &Class::CloseOk(CloseOk {}).class());
                 false
             }
             (AMQPClass::Channel(Class::Close(_)), _) => {
-                // The client gave up before it knew of the error, which it is told first.
-                self.closes = true;
+                // The client closed the channel before it learned of the error. Report the error first.
+                self.client_close_pending = true;
                 false
             }
-            (AMQPClass::Channel(Class::CloseOk(_)), Stage::AwaitingCloseOk) => true,
+            (AMQPClass::Channel(Class::CloseOk(_)), ChannelPhase::AwaitingCloseOk) => true,
             _ => false,
         }
     }
 
-    /// Sends the confirms and refusals since the last call.
+    /// Sends the publisher confirms (acks and nacks) accumulated since the last call.
     pub fn flush_confirms(&mut self, core: &mut Core) {
         if let Mode::Confirm(confirms) = &mut self.mode
             && confirms.is_dirty()
@@ -384,19 +413,19 @@ impl Channel {
     }
 }
 
-/// Settlements have no answer, and are meant whatever becomes of publishes.
-fn settles(method: &Method) -> bool {
+/// Whether the method is a settlement. Settlements have no response, and apply even if earlier publishes fail.
+fn is_settlement(method: &Method) -> bool {
     matches!(
         method,
         Method::Ack { .. } | Method::Nack { .. } | Method::Reject { .. }
     )
 }
 
-fn closes(method: &Method) -> bool {
+fn is_channel_close(method: &Method) -> bool {
     matches!(method, Method::Other(class) if matches!(**class, AMQPClass::Channel(Class::Close(_))))
 }
 
-/// A method the server does not take: one of its own, or one that belongs elsewhere.
+/// Returns the error for a method that only a server may send, or that does not belong on this channel.
 pub(super) fn unimplemented() -> ProtocolError {
     error(ReplyCode::CommandInvalid, "unimplemented method")
 }

@@ -1,12 +1,12 @@
-//! The open channels by number. Numbers may be anything, so they go through a map; but the channel used last is
-//! remembered, since frames of one channel come in runs.
+//! The open channels of a connection, by number. Numbers are arbitrary, so they go through a map. The last channel used is cached, because
+//! one channel's frames tend to be consecutive.
 
-use super::channel::{Channel, Stage};
+use super::channel::{Channel, ChannelPhase};
 use leveret_base::{ChannelId, HashMap, Millis};
 
 /// After a client's `channel.close-ok`, its frames on that channel are ignored for this long. Clients that write from several
 /// threads, such as the Java client with Netty, can send a method just after their close-ok.
-const STRAGGLERS_FOR: Millis = Millis(2_000);
+const CLOSE_GRACE_PERIOD: Millis = Millis(2_000);
 
 #[derive(Debug, Default)]
 pub(super) struct Channels {
@@ -14,7 +14,7 @@ pub(super) struct Channels {
     free: Vec<usize>,
     by_number: HashMap<ChannelId, usize>,
     last: Option<(ChannelId, usize)>,
-    /// Channels that the broker has closed, and the end of their [`STRAGGLERS_FOR`]. At most one entry per channel number.
+    /// Channels that the broker has closed, with the end of their [`CLOSE_GRACE_PERIOD`]. At most one entry per channel number.
     closed: HashMap<ChannelId, Millis>,
 }
 
@@ -36,12 +36,13 @@ impl Channels {
         self.slots.get_mut(slot)?.as_mut()
     }
 
-    /// The channel, unless an error has closed it from our side.
-    pub fn open(&mut self, id: ChannelId) -> Option<&mut Channel> {
-        self.get(id).filter(|channel| channel.stage == Stage::Open)
+    /// Returns the channel, unless the broker has closed it because of an error.
+    pub fn get_open(&mut self, id: ChannelId) -> Option<&mut Channel> {
+        self.get(id)
+            .filter(|channel| channel.phase == ChannelPhase::Open)
     }
 
-    /// All of them, in no order.
+    /// Iterates over all channels, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = &Channel> {
         self.slots.iter().flatten()
     }
@@ -73,7 +74,7 @@ impl Channels {
     /// Removes a channel whose closing by the broker the client has acknowledged.
     pub fn close_acknowledged(&mut self, id: ChannelId, now: Millis) {
         self.remove(id);
-        self.closed.insert(id, now.plus(STRAGGLERS_FOR));
+        self.closed.insert(id, now.plus(CLOSE_GRACE_PERIOD));
     }
 
     /// Whether the client acknowledged the closing of this channel a moment ago.
@@ -81,12 +82,12 @@ impl Channels {
         self.closed.get(&id).is_some_and(|until| now < *until)
     }
 
-    /// Whether any channel waits for an answer, and so may hold commands behind it.
+    /// Whether any channel has a pending request, and so may have backlogged commands.
     pub fn any_busy(&self) -> bool {
         self.slots
             .iter()
             .flatten()
-            .any(|channel| channel.asked.is_some())
+            .any(|channel| channel.pending.is_some())
     }
 
     pub fn clear(&mut self) {

@@ -1,66 +1,66 @@
-//! How a connection ends (§3.8), by whichever side, and what ends it by itself.
+//! Closing a connection: by the client, by the broker, or on a timeout.
 
 use amq_protocol::protocol::connection::{AMQPMethod as Class, Close, CloseOk};
 
 use super::Request;
-use super::connection::{AwaitedByConnection, Session, SessionState};
-use super::core::{Failure, IntoClass, error, short};
-use super::timers::Due;
+use super::connection::{PendingConnectionRequest, Session, SessionState};
+use super::core::{Failure, IntoClass, error, to_short_string};
+use super::timers::TimerEvent;
 use leveret_amqp::{ProtocolError, ReplyCode, encode};
 use leveret_base::{ChannelId, Millis};
 
 const ZERO: ChannelId = ChannelId(0);
 
-/// How long a client is kept waiting after a failed handshake, how long after framing was lost, and how long a broker that
-/// stops waits for a client.
-const BRAKE: Millis = Millis(3_000);
+/// The wait before the socket is closed after a failed handshake, after a framing error, and during broker shutdown.
+const SHORT_CLOSE_WAIT: Millis = Millis(3_000);
 
 /// Longest wait for close-ok.
 const CLOSE_WAIT_MAX: Millis = Millis(30_000);
 
 impl Session {
-    /// Closes the connection with 320 CONNECTION_FORCED and this explanation; at once if it is not open yet.
+    /// Closes the connection with 320 CONNECTION_FORCED and this explanation, or immediately if it is not open yet.
     pub fn shutdown(&mut self, text: &str) {
-        self.fail_at_once((error(ReplyCode::ConnectionForced, text), (0, 0)));
-        if matches!(self.state, SessionState::Braking) {
-            self.closed(None);
+        self.fail_immediately((error(ReplyCode::ConnectionForced, text), (0, 0)));
+        if matches!(self.state, SessionState::DelayingClose) {
+            self.mark_closed(None);
         }
-        self.timers.hurry(BRAKE);
+        self.timers.shorten_write_timeout(SHORT_CLOSE_WAIT);
     }
 
-    /// [`Self::shutdown`] because the broker stops: it does not wait long for a client that does not answer.
+    /// Calls [`Self::shutdown`] because the broker is stopping. The client gets only a short time to respond.
     // RabbitMQ: rabbit_reader.erl, handle_other 'EXIT' of the parent does not wait at all.
     pub fn stop(&mut self) {
         self.stopping = true;
         self.shutdown("broker forced connection closure with reason 'shutdown'");
     }
 
-    /// An error of the connection, by the fault of its client. The first one counts. What other channels were told before
-    /// is done all the same, as when the client closes.
+    /// Closes the connection because of a client error. Only the first error is reported. Commands that other channels have already
+    /// received still run, as when the client closes.
     pub(super) fn fail(&mut self, failure: Failure) {
         if matches!(self.state, SessionState::Running) {
             self.close_reason = Some(failure.0.to_string());
             self.begin_finish(Some(failure));
         } else {
-            self.fail_at_once(failure);
+            self.fail_immediately(failure);
         }
     }
 
-    fn fail_at_once(&mut self, failure: Failure) {
+    fn fail_immediately(&mut self, failure: Failure) {
         match &mut self.state {
             SessionState::Header
             | SessionState::Starting
             | SessionState::LoggingIn
             | SessionState::Tuning => {
                 self.close_reason = Some(failure.0.to_string());
-                self.state = SessionState::Braking;
-                self.timers.close(Some(self.core.now.plus(BRAKE)));
+                self.state = SessionState::DelayingClose;
+                self.timers
+                    .close(Some(self.core.now.plus(SHORT_CLOSE_WAIT)));
             }
             SessionState::Tuned | SessionState::Opening | SessionState::Running => {
                 self.close_reason = Some(failure.0.to_string());
                 self.begin_close(Some(failure));
             }
-            // The client waits for its close-ok and would not know what to do with a close.
+            // The client is waiting for close-ok and would not expect a close.
             SessionState::Finishing(None) => {
                 self.close_reason = Some(failure.0.to_string());
                 self.begin_close(None);
@@ -71,20 +71,20 @@ impl Session {
             }
             SessionState::Closing(_)
             | SessionState::AwaitingCloseOk
-            | SessionState::Braking
+            | SessionState::DelayingClose
             | SessionState::Closed => {}
         }
     }
 
-    /// The connection is about to close. Publishes and acks sent before count, so busy channels work off what waits, for as
-    /// long as close-ok would be awaited.
+    /// Starts closing the connection. Earlier publishes and acks must take effect, so busy channels first get up to [`CLOSE_WAIT_MAX`] to
+    /// run their backlogs.
     pub(super) fn begin_finish(&mut self, failure: Option<Failure>) {
         self.timers.close(Some(self.core.now.plus(CLOSE_WAIT_MAX)));
         self.state = SessionState::Finishing(failure);
         self.finish_channels();
     }
 
-    /// Goes on to close once no channel waits for anything.
+    /// Continues closing once no channel has a pending request.
     pub(super) fn finish_channels(&mut self) {
         if let SessionState::Finishing(failure) = &mut self.state
             && !self.channels.any_busy()
@@ -94,28 +94,28 @@ impl Session {
         }
     }
 
-    /// Channels and their business are dropped; the frame goes out when the broker has tidied up.
+    /// Drops all channels and asks the broker to clean up. The close or close-ok frame is sent afterwards.
     pub(super) fn begin_close(&mut self, failure: Option<Failure>) {
         self.flush_confirms();
         self.channels.clear();
         self.core.backlog_bytes = 0;
         self.timers.close(None);
         self.state = SessionState::Closing(failure);
-        self.ask(AwaitedByConnection::Close, Request::CloseConnection);
+        self.send_request(PendingConnectionRequest::Close, Request::CloseConnection);
     }
 
-    /// The broker has tidied up.
+    /// Sends close or close-ok, now that the broker has cleaned up.
     pub(super) fn finish_close(&mut self) {
         match std::mem::replace(&mut self.state, SessionState::Closed) {
             SessionState::Closing(None) => {
                 self.core.send(ZERO, &Class::CloseOk(CloseOk {}).class());
-                self.closed(None);
+                self.mark_closed(None);
                 self.linger = Some(self.close_wait());
             }
             SessionState::Closing(Some((error, ids))) => {
                 self.send_close(&error, ids);
-                let wait = if self.deaf || self.stopping {
-                    BRAKE
+                let wait = if self.framing_lost || self.stopping {
+                    SHORT_CLOSE_WAIT
                 } else {
                     self.close_wait()
                 };
@@ -125,7 +125,7 @@ impl Session {
         }
     }
 
-    /// How long the client has to do its part of a close.
+    /// Returns how long the client has to complete the close handshake.
     fn close_wait(&self) -> Millis {
         match self.heartbeat {
             Millis(0) => CLOSE_WAIT_MAX,
@@ -133,20 +133,20 @@ impl Session {
         }
     }
 
-    /// For how long, behind close-ok, the client may go on sending: what comes is to be read and dropped until it closes
-    /// the socket, since closing first would reset it under what the client still writes.
+    /// Returns how long to keep reading and discarding input after close-ok, until the client closes the socket. Closing first would reset
+    /// the connection while the client is still writing.
     #[must_use]
     pub fn linger(&self) -> Option<Millis> {
         self.linger
     }
 
-    /// Whether the client is given up: nothing waits for it any more, not even the output.
+    /// Whether the client is considered dead, so that the socket can be closed without flushing the output.
     #[must_use]
     pub fn is_abandoned(&self) -> bool {
         self.abandoned
     }
 
-    /// Told to clients that understand it; the others find out by themselves.
+    /// Refuses a login. Clients with `authentication_failure_close` get a 403 close; for the others, the socket is just closed.
     pub(super) fn refuse_login(&mut self) {
         let mechanism = &self.mechanism;
         let refused = error(
@@ -158,7 +158,7 @@ impl Session {
         if self.client.authentication_failure_close {
             self.close_reason = Some(refused.to_string());
             self.send_close(&refused, (0, 0));
-            self.await_close_ok(BRAKE);
+            self.await_close_ok(SHORT_CLOSE_WAIT);
         } else {
             self.fail((refused, (0, 0)));
         }
@@ -167,7 +167,7 @@ impl Session {
     fn send_close(&mut self, error: &ProtocolError, ids: (u16, u16)) {
         let close = Class::Close(Close {
             reply_code: error.code.code(),
-            reply_text: short(&error.reply_text()),
+            reply_text: to_short_string(&error.reply_text()),
             class_id: ids.0,
             method_id: ids.1,
         });
@@ -179,8 +179,8 @@ impl Session {
         self.timers.close(Some(self.core.now.plus(wait)));
     }
 
-    /// The end.
-    pub(super) fn closed(&mut self, reason: Option<String>) {
+    /// Enters the final state. Keeps an earlier close reason if there is one.
+    pub(super) fn mark_closed(&mut self, reason: Option<String>) {
         self.state = SessionState::Closed;
         self.timers.close(None);
         if self.close_reason.is_none() {
@@ -190,62 +190,64 @@ impl Session {
 
     fn abandon(&mut self, reason: String) {
         self.abandoned = true;
-        self.closed(Some(reason));
+        self.mark_closed(Some(reason));
     }
 
-    fn give_up_waiting(&mut self) {
+    fn stop_waiting_for_channels(&mut self) {
         if let SessionState::Finishing(failure) = &mut self.state {
             let failure = failure.take();
             self.begin_close(failure);
         }
     }
 
-    /// Bytes were written to the socket.
+    /// Records that bytes were written to the socket.
     pub fn note_sent(&mut self, now: Millis) {
         self.core.now = now;
         self.timers.sent(now);
     }
 
-    /// Whether output waits for the socket, after each attempt to write it.
-    pub fn note_unsent(&mut self, waits: bool, clock: impl FnOnce() -> Millis) {
-        self.timers.unsent(waits, clock);
+    /// Records whether output remains unsent. Call it after each write attempt.
+    pub fn note_unsent(&mut self, has_unsent: bool, clock: impl FnOnce() -> Millis) {
+        self.timers.unsent(has_unsent, clock);
     }
 
-    /// Before whatever the broker does by itself: deliveries may say when they were sent, and the wait for close-ok counts from here.
+    /// Updates the session's time. Call it before any broker-initiated action, because delivery timestamps and the close-ok timeout use it.
     pub fn note_time(&mut self, now: Millis) {
         self.core.now = now;
     }
 
-    /// Bytes were read from the socket.
+    /// Records that bytes were read from the socket.
     pub fn note_received(&mut self, now: Millis) {
         self.core.now = now;
         self.timers.received();
     }
 
-    /// When [`Self::handle_timeout`] is to be called next.
+    /// Returns when [`Self::handle_timeout`] must next be called.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Millis> {
         self.timers.next()
     }
 
-    /// Does what is due. Harmless when nothing is.
+    /// Handles all expired timers. Does nothing if none has expired.
     pub fn handle_timeout(&mut self, now: Millis) {
         self.core.now = now;
-        while let Some(due) = self.timers.due(now, self.wants_input()) {
+        while let Some(due) = self.timers.poll_expired(now, self.wants_input()) {
             match due {
-                Due::SendHeartbeat => encode::heartbeat(&mut self.core.output),
-                Due::HandshakeOver => self.closed(Some("handshake timeout".to_owned())),
-                Due::Close if matches!(self.state, SessionState::Finishing(_)) => {
-                    self.give_up_waiting()
+                TimerEvent::SendHeartbeat => encode::heartbeat(&mut self.core.output),
+                TimerEvent::HandshakeTimeout => {
+                    self.mark_closed(Some("handshake timeout".to_owned()))
                 }
-                Due::Close => self.closed(None),
-                Due::ClientDead => {
+                TimerEvent::Close if matches!(self.state, SessionState::Finishing(_)) => {
+                    self.stop_waiting_for_channels()
+                }
+                TimerEvent::Close => self.mark_closed(None),
+                TimerEvent::ClientDead => {
                     let seconds = self.heartbeat.0 / 1000;
                     self.abandon(format!(
                         "missed heartbeats from client, timeout: {seconds}s"
                     ));
                 }
-                Due::Unread => {
+                TimerEvent::WriteTimeout => {
                     self.abandon("client does not read what it is sent".to_owned());
                     return;
                 }

@@ -1,6 +1,6 @@
-//! What the server offers and allows on every connection.
+//! The server's capabilities and limits for AMQP connections.
 
-use super::Stamps;
+use super::MessageInterceptors;
 use leveret_amqp::{AMQPValue, FieldTable, LongString};
 use leveret_base::{Millis, limits};
 
@@ -11,25 +11,25 @@ pub struct SessionConfig {
     pub server_properties: FieldTable,
     /// SASL mechanisms offered, separated by spaces. A login by any other is refused.
     pub mechanisms: String,
-    /// Most open channels of a connection, offered in connection.tune; 0 = no limit of our own.
+    /// Maximum channels per connection, offered in connection.tune; 0 = no limit.
     pub channel_max: u16,
-    /// Most bytes of a frame, offered in connection.tune; 0 = no limit.
+    /// Maximum frame size in bytes, offered in connection.tune; 0 = no limit.
     pub frame_max: u32,
-    /// Most bytes of a frame before tune-ok, in which start-ok must fit (§3.4).
+    /// Maximum frame size in bytes before tune-ok. start-ok must fit in it.
     pub frame_max_initial: u32,
     /// Heartbeat offered, seconds; 0 = none.
     pub heartbeat_s: u16,
-    /// Largest body taken, bytes; a larger one is read and then refused with 406.
+    /// Maximum body size in bytes. A larger body is read and then refused with 406.
     pub max_message_size: u64,
-    /// Most consumers of a channel; the next is refused with 530.
+    /// Maximum consumers per channel. Any more are refused with 530.
     pub consumer_max_per_channel: Option<u32>,
-    /// What the broker writes into messages unasked.
-    pub stamps: Stamps,
-    /// The node's name, for one of them.
+    /// Message interceptors: timestamps and headers that the broker adds to messages.
+    pub stamps: MessageInterceptors,
+    /// The node's name, which an interceptor can add to messages.
     pub node_name: String,
-    /// Time from accept to connection.open-ok.
+    /// Time limit from accepting the socket to connection.open-ok.
     pub handshake_timeout: Millis,
-    /// Bytes one connection may hold for busy channels, and requests not polled, before it wants no more input.
+    /// Maximum bytes that a connection holds in channel backlogs, or in unpolled requests, before it stops taking input.
     pub backlog_bytes_max: usize,
 }
 
@@ -44,7 +44,7 @@ impl Default for SessionConfig {
             heartbeat_s: 60,
             max_message_size: limits::MESSAGE_SIZE_MAX_BYTES_DEFAULT,
             consumer_max_per_channel: None,
-            stamps: Stamps::default(),
+            stamps: MessageInterceptors::default(),
             node_name: "rabbit@localhost".to_owned(),
             handshake_timeout: Millis(10_000),
             backlog_bytes_max: 1024 * 1024,
@@ -64,7 +64,7 @@ const CAPABILITIES: [&str; 9] = [
     "direct_reply_to",
 ];
 
-/// Clients choose workarounds by product and version, so both name what is emulated (§3.2, §23).
+/// Returns the server properties. Clients choose workarounds by product and version, so both name the emulated RabbitMQ release.
 fn server_properties() -> FieldTable {
     let mut capabilities = FieldTable::default();
     for name in CAPABILITIES {

@@ -1,8 +1,8 @@
-//! Which publishes of a channel in confirm mode are still to be answered, and the acks and nacks that answer them.
+//! Publisher confirms: a channel's unconfirmed publishes, and the acks and nacks to send for them.
 //!
-//! The outstanding numbers are kept as ranges, oldest first: confirmed in order there is one range whose front moves;
-//! out of order a range splits, and there are never more ranges than outstanding numbers. What has been confirmed
-//! waits, as ranges too, for [`Confirms::flush`], which joins it to as few frames as §15.3 allows.
+//! Outstanding sequence numbers are kept as ranges, oldest first. In-order confirms advance the front of a single range. An out-of-order
+//! confirm splits a range, so there are never more ranges than outstanding numbers. Confirmed numbers also wait as ranges, until
+//! [`Confirms::flush`] merges them into as few frames as the `multiple` flag allows.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -23,23 +23,23 @@ pub(super) enum Confirmation {
 /// The confirm state of one channel.
 #[derive(Debug, Default)]
 pub(super) struct Confirms {
-    /// The last number given.
+    /// The last sequence number assigned.
     last: u64,
     outstanding: VecDeque<Range>,
-    /// Numbers in these ranges.
+    /// The count of sequence numbers in `outstanding`.
     unanswered: u64,
     acked: Vec<Range>,
     nacked: Vec<Range>,
 }
 
 impl Confirms {
-    /// The number of the next publish, from 1.
-    pub fn number(&mut self) -> u64 {
-        self.numbers(1)
+    /// Assigns the sequence number of the next publish, starting at 1.
+    pub fn next_number(&mut self) -> u64 {
+        self.next_numbers(1)
     }
 
-    /// As [`Self::number`] so many times; the first.
-    pub fn numbers(&mut self, count: u64) -> u64 {
+    /// Assigns `count` sequence numbers and returns the first.
+    pub fn next_numbers(&mut self, count: u64) -> u64 {
         let first = self.last + 1;
         self.last += count;
         self.unanswered += count;
@@ -53,7 +53,7 @@ impl Confirms {
         first
     }
 
-    /// How many are not answered.
+    /// Returns the number of unconfirmed publishes.
     pub fn outstanding(&self) -> u64 {
         self.unanswered
     }
@@ -63,11 +63,11 @@ impl Confirms {
         !self.acked.is_empty() || !self.nacked.is_empty()
     }
 
-    /// `number`, or all up to it, are safe. Numbers that are not outstanding are ignored.
+    /// Confirms `number`, or all numbers up to it if `multiple` is set. Numbers that are not outstanding are ignored.
     pub fn confirm(&mut self, number: u64, multiple: bool) {
         if !multiple {
             if self.remove(number) {
-                note(&mut self.acked, number, number);
+                push_range(&mut self.acked, number, number);
             }
             return;
         }
@@ -82,11 +82,11 @@ impl Confirms {
             } else {
                 range.first = last + 1;
             }
-            note(&mut self.acked, first, last);
+            push_range(&mut self.acked, first, last);
         }
     }
 
-    /// These are safe, and no others.
+    /// Confirms exactly these numbers.
     pub fn confirm_run(&mut self, numbers: RangeInclusive<u64>) {
         let oldest = self.outstanding.front().map(|range| range.first);
         if oldest == Some(*numbers.start()) {
@@ -95,15 +95,15 @@ impl Confirms {
         numbers.for_each(|number| self.confirm(number, false));
     }
 
-    /// `number` was refused.
-    pub fn refuse(&mut self, number: u64) {
+    /// Negatively confirms `number`.
+    pub fn nack(&mut self, number: u64) {
         if self.remove(number) {
-            note(&mut self.nacked, number, number);
+            push_range(&mut self.nacked, number, number);
         }
     }
 
     fn remove(&mut self, number: u64) -> bool {
-        // In order is by far the most frequent; no search then.
+        // Confirms usually arrive in order, which needs no search.
         let at = match self.outstanding.front() {
             Some(range) if range.last >= number => 0,
             Some(_) => self
@@ -136,8 +136,8 @@ impl Confirms {
         true
     }
 
-    /// Everything confirmed or refused since the last flush, as frames in sending order. Nacks come first, as their
-    /// numbers bound what an ack with `multiple` may cover.
+    /// Emits the acks and nacks accumulated since the last flush, in sending order. Nacks come first, and limit what an ack with `multiple`
+    /// may cover.
     pub fn flush(&mut self, mut send: impl FnMut(Confirmation)) {
         let unanswered = self.outstanding.front().map_or(self.last + 1, |r| r.first);
         self.acked.sort_unstable_by_key(|range| range.first);
@@ -163,14 +163,14 @@ impl Confirms {
     }
 }
 
-fn note(ranges: &mut Vec<Range>, first: u64, last: u64) {
+fn push_range(ranges: &mut Vec<Range>, first: u64, last: u64) {
     match ranges.last_mut() {
         Some(range) if range.last + 1 == first => range.last = last,
         _ => ranges.push(Range { first, last }),
     }
 }
 
-/// One frame for all below `cutoff`, single ones for the rest. A lone number is never sent as `multiple`.
+/// Emits one frame for all numbers below `cutoff`, and one for each of the rest. A single number is never sent with `multiple`.
 fn emit(ranges: &[Range], cutoff: u64, mut send: impl FnMut(u64, bool)) {
     let below = ranges.iter().take_while(|range| range.first < cutoff);
     let (mut highest, mut count) = (0, 0);
@@ -200,7 +200,7 @@ mod test {
     fn with_published(count: u64) -> Confirms {
         let mut confirms = Confirms::default();
         for expected in 1..=count {
-            assert_eq!(confirms.number(), expected);
+            assert_eq!(confirms.next_number(), expected);
         }
         confirms
     }
@@ -226,7 +226,7 @@ mod test {
     }
 
     #[test]
-    fn what_is_below_the_smallest_outstanding_number_is_one_ack_and_the_rest_are_singles() {
+    fn only_confirms_below_the_oldest_outstanding_publish_are_merged() {
         let mut confirms = with_published(7);
         for number in [2, 1, 3, 5, 6] {
             confirms.confirm(number, false);
@@ -253,7 +253,7 @@ mod test {
         let mut confirms = with_published(5);
         confirms.confirm(1, false);
         confirms.confirm(2, false);
-        confirms.refuse(3);
+        confirms.nack(3);
         confirms.confirm(4, false);
         assert_eq!(
             flushed(&mut confirms),
@@ -276,13 +276,13 @@ mod test {
 
     proptest! {
         #[test]
-        fn every_number_is_answered_exactly_once_and_as_the_broker_said(
+        fn every_publish_gets_exactly_one_correct_confirm(
             steps in proptest::collection::vec((0..60u64, 0..8u8), 1..200)
         ) {
             let mut confirms = with_published(40);
             let mut open: BTreeSet<u64> = (1..=40).collect();
             let (mut acked, mut nacked) = (BTreeSet::new(), BTreeSet::new());
-            // As a client keeps its books: `multiple` answers all that is not answered yet.
+            // Models the client's view: `multiple` covers all unconfirmed numbers up to the one given.
             let mut client: BTreeSet<u64> = (1..=40).collect();
             let (mut client_acked, mut client_nacked) = (BTreeSet::new(), BTreeSet::new());
             for (number, kind) in steps {
@@ -294,7 +294,7 @@ mod test {
                     }
                     1 => {
                         if open.remove(&number) { nacked.insert(number); }
-                        confirms.refuse(number);
+                        confirms.nack(number);
                     }
                     2 => confirms.flush(|one| {
                         let (number, multiple, to) = match one {
@@ -324,7 +324,7 @@ mod test {
     #[test]
     fn a_run_confirms_nothing_before_it() {
         let mut confirms = Confirms::default();
-        while confirms.number() < 6 {}
+        while confirms.next_number() < 6 {}
         let mut after = |run| {
             let mut sent = Vec::new();
             confirms.confirm_run(run);

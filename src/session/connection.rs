@@ -1,4 +1,4 @@
-//! The connection as a whole: its state, its input gate, and which part of the session a frame is for.
+//! The `Session` type: connection state, input flow control and frame dispatch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,10 +7,10 @@ use amq_protocol::protocol::channel::AMQPMethod as ChannelClass;
 use amq_protocol::protocol::connection::{AMQPMethod as Class, Blocked, Unblocked};
 use bytes::BytesMut;
 
-use super::channel::{Channel, Mode, Stage};
+use super::channel::{Channel, ChannelPhase, Mode};
 use super::channels::Channels;
-use super::content::{Assembled, ChannelFrame, Content, Incoming};
-use super::core::{Core, Failure, IntoClass, error, ids, short};
+use super::content::{AssembledCommand, ChannelFrame, Content, IncomingPublish};
+use super::core::{Core, Failure, IntoClass, class_and_method_ids, error, to_short_string};
 use super::timers::Timers;
 use super::{Body, ChannelRequest, PublishRun, Request, SessionConfig};
 use leveret_amqp::{AMQPClass, FieldTable, Frame, FrameDecoder, Method, ReplyCode};
@@ -18,47 +18,46 @@ use leveret_base::{ChannelId, Millis};
 
 const ZERO: ChannelId = ChannelId(0);
 
-const METHOD_DUE: &str = "expected method frame, got non method frame instead";
+const EXPECTED_METHOD_FRAME: &str = "expected method frame, got non method frame instead";
 
-/// Where the connection is in its life (§3.8).
+/// The lifecycle state of a connection.
 #[derive(Debug)]
 pub(super) enum SessionState {
-    /// Nothing but bytes of the protocol header yet.
+    /// Waiting for the protocol header.
     Header,
-    /// connection.start is out.
+    /// connection.start was sent.
     Starting,
-    /// The broker checks the login.
+    /// The broker is checking the login.
     LoggingIn,
-    /// connection.tune is out.
+    /// connection.tune was sent.
     Tuning,
     /// Tuned; connection.open is expected.
     Tuned,
-    /// The broker opens the vhost.
+    /// The broker is opening the vhost.
     Opening,
     Running,
-    /// The client has asked to close (`None`), or an error ends the connection: what its channels were told before comes to
-    /// its end first.
+    /// The client sent close (`None`) or an error occurred (`Some`). Channels are finishing the commands that they have already received.
     Finishing(Option<Failure>),
-    /// The broker tidies up; then close goes out (`Some`), or close-ok to the client's close (`None`).
+    /// The broker is cleaning up. Afterwards the session sends close (`Some`), or close-ok for the client's close (`None`).
     Closing(Option<Failure>),
-    /// connection.close is out.
+    /// connection.close was sent.
     AwaitingCloseOk,
-    /// Failed before a close frame would be understood: silent until the brake ends.
-    Braking,
+    /// The handshake failed before the client could understand a close frame. Nothing is sent, and the socket is closed after a delay.
+    DelayingClose,
     /// The socket is to be closed.
     Closed,
 }
 
-/// A connection-level request whose answer is to come. Answers come in order.
+/// A connection-level request that awaits its answer. Answers arrive in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AwaitedByConnection {
+pub(super) enum PendingConnectionRequest {
     Login,
     Open,
     UpdateSecret,
     Close,
 }
 
-/// What the client said of itself.
+/// The client's properties and capabilities, from start-ok.
 #[derive(Debug, Default)]
 pub(super) struct ClientInfo {
     pub properties: Arc<FieldTable>,
@@ -67,24 +66,24 @@ pub(super) struct ClientInfo {
     pub authentication_failure_close: bool,
 }
 
-/// One client connection's protocol machine.
+/// The AMQP protocol state machine of one client connection.
 #[derive(Debug)]
 pub struct Session {
     pub(super) core: Core,
     pub(super) channels: Channels,
     pub(super) decoder: FrameDecoder,
     pub(super) state: SessionState,
-    pub(super) asked: VecDeque<AwaitedByConnection>,
+    pub(super) pending: VecDeque<PendingConnectionRequest>,
     pub(super) timers: Timers,
     pub(super) client: ClientInfo,
-    /// By which SASL mechanism the client logs in.
+    /// The SASL mechanism that the client chose.
     pub(super) mechanism: String,
     /// Negotiated; 0 = no limit.
     pub(super) channel_max: u16,
     pub(super) heartbeat: Millis,
-    /// Frames cannot be told apart any more: input is read and dropped.
-    pub(super) deaf: bool,
-    /// The broker stops.
+    /// Frame boundaries were lost after a decode error, so input is read and discarded.
+    pub(super) framing_lost: bool,
+    /// The broker is shutting down.
     pub(super) stopping: bool,
     pub(super) close_reason: Option<String>,
     pub(super) abandoned: bool,
@@ -92,12 +91,12 @@ pub struct Session {
     /// Channels with confirms to flush.
     pub(super) dirty: Vec<ChannelId>,
     alarm: Option<String>,
-    /// The alarm met content of this connection: nothing is read until it ends.
+    /// The connection sent content during a resource alarm. Nothing is read until the alarm clears.
     pub(super) blocked: bool,
 }
 
 impl Session {
-    /// A connection just accepted, waiting for the protocol header.
+    /// Creates the session of a newly accepted connection, which waits for the protocol header.
     #[must_use]
     pub fn new(config: Arc<SessionConfig>, now: Millis) -> Self {
         Self {
@@ -106,12 +105,12 @@ impl Session {
             core: Core::new(config, now),
             channels: Channels::default(),
             state: SessionState::Header,
-            asked: VecDeque::new(),
+            pending: VecDeque::new(),
             client: ClientInfo::default(),
             mechanism: String::new(),
             channel_max: 0,
             heartbeat: Millis(0),
-            deaf: false,
+            framing_lost: false,
             stopping: false,
             close_reason: None,
             abandoned: false,
@@ -122,22 +121,22 @@ impl Session {
         }
     }
 
-    /// Takes complete frames from the front of `input` while [`Self::wants_input`]; what is left must be given again,
-    /// with more behind it, once it does.
+    /// Consumes complete frames from the front of `input` while [`Self::wants_input`] is true. The caller must pass the remainder again,
+    /// with any new bytes appended, when the session next wants input.
     pub fn handle_input(&mut self, input: &mut BytesMut, now: Millis) {
         self.core.now = now;
         while self.wants_input() && !input.is_empty() {
-            if self.deaf || matches!(self.state, SessionState::Braking) {
+            if self.framing_lost || matches!(self.state, SessionState::DelayingClose) {
                 input.clear();
                 return;
             }
             if matches!(self.state, SessionState::Header) {
-                if !self.protocol_header(input) {
+                if !self.read_protocol_header(input) {
                     return;
                 }
                 continue;
             }
-            match self.whole_publish(input) {
+            match self.try_fast_publish(input) {
                 Ok(false) => {}
                 Ok(true) => continue,
                 Err(failure) => {
@@ -149,13 +148,13 @@ impl Session {
             match self.decoder.decode(input) {
                 Ok(Some(frame)) => {
                     let bytes = before - input.len();
-                    if let Err(failure) = self.frame(frame, bytes) {
+                    if let Err(failure) = self.handle_frame(frame, bytes) {
                         self.fail(failure);
                     }
                 }
                 Ok(None) => return,
                 Err(error) => {
-                    self.deaf = true;
+                    self.framing_lost = true;
                     let failure = (error, self.decoder.failed_method());
                     let failure = self.misplaced_header().unwrap_or(failure);
                     self.fail(failure);
@@ -164,39 +163,39 @@ impl Session {
         }
     }
 
-    /// Takes the three frames of a publish in one step, and those of its like behind it, if they are all there and their channel is
-    /// free; whether it did. Frame by frame the same comes of them.
-    fn whole_publish(&mut self, input: &mut BytesMut) -> Result<bool, Failure> {
+    /// Fast path: consumes all three frames of a publish, and any matching publishes after it, if they are complete and their channel is
+    /// idle. Returns whether it did. The result is the same as decoding frame by frame.
+    fn try_fast_publish(&mut self, input: &mut BytesMut) -> Result<bool, Failure> {
         if !matches!(self.state, SessionState::Running) || self.alarm.is_some() {
             return Ok(false);
         }
-        let Some(whole) = self.decoder.whole_publish(input) else {
+        let Some(complete) = self.decoder.peek_publish(input) else {
             return Ok(false);
         };
-        let id = whole.channel;
-        let Some(channel) = self.channels.open(id) else {
+        let id = complete.channel;
+        let Some(channel) = self.channels.get_open(id) else {
             return Ok(false);
         };
-        if channel.asked.is_some() || !matches!(channel.content, Content::Method) {
+        if channel.pending.is_some() || !matches!(channel.content, Content::Method) {
             return Ok(false);
         }
         let config = &self.core.config;
         if !matches!(channel.mode, Mode::Tx(_))
-            && !config.stamps.rewrite_publishes()
-            && let Some(plain) = self
-                .decoder
-                .plain_publishes(whole, config.max_message_size, input)
+            && !config.stamps.rewrites_publishes()
+            && let Some(plain) =
+                self.decoder
+                    .take_plain_publishes(complete, config.max_message_size, input)
         {
             let confirm = match &mut channel.mode {
-                Mode::Confirm(confirms) => Some(confirms.numbers(plain.count)),
+                Mode::Confirm(confirms) => Some(confirms.next_numbers(plain.count)),
                 _ => None,
             };
             self.core
-                .ask_channel(id, ChannelRequest::Publishes(PublishRun { plain, confirm }));
+                .push_channel_request(id, ChannelRequest::Publishes(PublishRun { plain, confirm }));
             return Ok(true);
         }
-        let (publish, properties, body) = whole.take(input);
-        let incoming = Incoming {
+        let (publish, properties, body) = complete.take(input);
+        let incoming = IncomingPublish {
             publish,
             properties,
             size: body.len() as u64,
@@ -206,13 +205,13 @@ impl Session {
             },
         };
         if let Err(error) = channel.publish(&mut self.core, incoming) {
-            self.soften(id, Err((error, (60, 40))))?;
+            self.handle_channel_error(id, Err((error, (60, 40))))?;
         }
         Ok(true)
     }
 
-    /// Whether more input would be taken: not while an answer at connection level is awaited, the alarm blocks a
-    /// publisher, busy channels hold too much, or too many requests wait to be polled.
+    /// Whether the session accepts more input. It does not while a connection-level request is pending, an alarm blocks it, channel
+    /// backlogs are full, or too many requests are unpolled.
     #[must_use]
     pub fn wants_input(&self) -> bool {
         match self.state {
@@ -221,8 +220,10 @@ impl Session {
             | SessionState::Tuning
             | SessionState::Tuned
             | SessionState::AwaitingCloseOk
-            | SessionState::Braking => true,
-            SessionState::Running => !self.blocked && self.asked.is_empty() && self.core.has_room(),
+            | SessionState::DelayingClose => true,
+            SessionState::Running => {
+                !self.blocked && self.pending.is_empty() && self.core.has_room()
+            }
             SessionState::LoggingIn
             | SessionState::Opening
             | SessionState::Finishing(_)
@@ -231,8 +232,8 @@ impl Session {
         }
     }
 
-    /// Raises (`Some`: `low on memory` …) or clears the resource alarm. Only a connection that sends content is
-    /// stopped by it, and told if it can take that (§3.6).
+    /// Raises (`Some`, with a reason such as `low on memory`) or clears the resource alarm. A connection is blocked only once it sends
+    /// content, and gets connection.blocked if it supports that.
     pub fn set_blocked(&mut self, reason: Option<&str>) {
         self.alarm = reason.map(str::to_owned);
         if self.alarm.is_some() || !std::mem::take(&mut self.blocked) {
@@ -245,14 +246,14 @@ impl Session {
         }
     }
 
-    /// The next thing to do. Poll until `None` after every call that takes input or an answer, then offer the rest
-    /// of the input again.
+    /// Returns the next request for the broker. After every call that passes input or an answer, poll until `None` and then offer the
+    /// remaining input again.
     pub fn poll_request(&mut self) -> Option<Request> {
         self.core.poll()
     }
 
-    fn frame(&mut self, frame: Frame, bytes: usize) -> Result<(), Failure> {
-        let (channel, piece) = match frame {
+    fn handle_frame(&mut self, handle_frame: Frame, bytes: usize) -> Result<(), Failure> {
+        let (channel, part) = match handle_frame {
             Frame::Heartbeat { channel: ZERO } => return Ok(()),
             Frame::Heartbeat { channel } => {
                 let text = format!("type 8, heartbeat frame on channel {channel}");
@@ -267,7 +268,7 @@ impl Session {
             Frame::Body { channel, body } => (channel, ChannelFrame::Body(body)),
         };
         if channel == ZERO {
-            let kind = match piece {
+            let kind = match part {
                 ChannelFrame::Header(_) => 2,
                 _ => 3,
             };
@@ -276,25 +277,26 @@ impl Session {
         if !matches!(self.state, SessionState::Running) {
             return self.unexpected("channel frame before connection.open-ok");
         }
-        let content = !matches!(piece, ChannelFrame::Method(_));
-        self.channel_frame(channel, piece, bytes)?;
+        let content = !matches!(part, ChannelFrame::Method(_));
+        self.handle_channel_frame(channel, part, bytes)?;
         if content {
-            self.obey_alarm();
+            self.block_if_alarmed();
         }
         Ok(())
     }
 
-    /// A content header that cannot be read: where a method is due, that is the fault.
+    /// Returns the error for an undecodable content header that arrived where a method was expected. That error takes precedence over the
+    /// decode error.
     fn misplaced_header(&mut self) -> Option<Failure> {
         let id = self.decoder.failed_header()?;
-        let due = |channel: &mut Channel| matches!(channel.content, Content::Method);
-        if id == ZERO || !self.channels.get(id).is_none_or(due) {
+        let expects_method = |channel: &mut Channel| matches!(channel.content, Content::Method);
+        if id == ZERO || !self.channels.get(id).is_none_or(expects_method) {
             return None;
         }
-        self.unexpected(METHOD_DUE).err()
+        self.unexpected(EXPECTED_METHOD_FRAME).err()
     }
 
-    /// 505; but once close is out any frame may come.
+    /// Fails with 505 UNEXPECTED_FRAME, unless close was already sent, after which any frame is tolerated.
     fn unexpected(&self, text: &str) -> Result<(), Failure> {
         if matches!(self.state, SessionState::AwaitingCloseOk) {
             return Ok(());
@@ -302,70 +304,70 @@ impl Session {
         Err((error(ReplyCode::UnexpectedFrame, text), (0, 0)))
     }
 
-    fn obey_alarm(&mut self) {
+    fn block_if_alarmed(&mut self) {
         let Some(reason) = &self.alarm else { return };
         self.blocked = true;
         if self.client.blocked_notify && matches!(self.state, SessionState::Running) {
             let blocked = Class::Blocked(Blocked {
-                reason: short(reason),
+                reason: to_short_string(reason),
             });
             self.core.send(ZERO, &blocked.class());
         }
     }
 
-    fn channel_frame(
+    fn handle_channel_frame(
         &mut self,
         id: ChannelId,
-        piece: ChannelFrame,
+        part: ChannelFrame,
         bytes: usize,
     ) -> Result<(), Failure> {
         let Some(channel) = self.channels.get(id) else {
-            return match piece {
-                ChannelFrame::Method(method) => self.unopened(id, &method),
+            return match part {
+                ChannelFrame::Method(method) => self.handle_unopened_channel(id, &method),
                 _ if self.channels.was_just_closed(id, self.core.now) => Ok(()),
-                _ => self.unexpected(METHOD_DUE),
+                _ => self.unexpected(EXPECTED_METHOD_FRAME),
             };
         };
-        let keep_max = match channel.stage {
-            Stage::Open => self.core.config.max_message_size,
-            Stage::Failing | Stage::AwaitingCloseOk => 0,
+        let keep_max = match channel.phase {
+            ChannelPhase::Open => self.core.config.max_message_size,
+            ChannelPhase::Failing | ChannelPhase::AwaitingCloseOk => 0,
         };
         let ids = match channel.content {
             Content::Method => (0, 0),
             Content::Header(_) | Content::Body(_) => (60, 40),
         };
-        match channel.content.take(piece, keep_max) {
-            Ok(Some(command)) => self.command(id, command, bytes),
+        match channel.content.take(part, keep_max) {
+            Ok(Some(command)) => self.handle_command(id, command, bytes),
             Ok(None) => Ok(()),
             Err(error) => Err((error, ids)),
         }
     }
 
-    /// A complete command for a channel, open or not.
-    pub(super) fn command(
+    /// Handles a complete command for a channel, which need not be open.
+    pub(super) fn handle_command(
         &mut self,
         id: ChannelId,
-        command: Assembled,
+        handle_command: AssembledCommand,
         bytes: usize,
     ) -> Result<(), Failure> {
         let Some(channel) = self.channels.get(id) else {
-            return match command {
-                Assembled::Method(method) => self.unopened(id, &method),
-                Assembled::Publish(_) => Err((expected_open(), (60, 40))),
+            return match handle_command {
+                AssembledCommand::Method(method) => self.handle_unopened_channel(id, &method),
+                AssembledCommand::Publish(_) => Err((expected_open(), (60, 40))),
             };
         };
-        if channel.stage != Stage::Open {
-            if channel.discard(&mut self.core, &command) {
+        if channel.phase != ChannelPhase::Open {
+            if channel.discard(&mut self.core, &handle_command) {
                 self.channels.close_acknowledged(id, self.core.now);
             }
             return Ok(());
         }
-        let done = channel.accept(&mut self.core, command, bytes);
-        self.soften(id, done)
+        let done = channel.accept(&mut self.core, handle_command, bytes);
+        self.handle_channel_error(id, done)
     }
 
-    /// Only channel.open may come on a number that is not open.
-    fn unopened(&mut self, id: ChannelId, method: &Method) -> Result<(), Failure> {
+    /// Handles a method on a channel that is not open, where only channel.open is valid.
+    fn handle_unopened_channel(&mut self, id: ChannelId, method: &Method) -> Result<(), Failure> {
         let open = matches!(method, Method::Other(class)
             if matches!(**class, AMQPClass::Channel(ChannelClass::Open(_))));
         if !open && self.channels.was_just_closed(id, self.core.now) {
@@ -379,7 +381,7 @@ impl Session {
             return Ok(());
         }
         if !open {
-            return Err((expected_open(), ids(method)));
+            return Err((expected_open(), class_and_method_ids(method)));
         }
         let (count, max) = (self.channels.len(), usize::from(self.channel_max));
         if max != 0 && count >= max {
@@ -392,8 +394,8 @@ impl Session {
         Ok(())
     }
 
-    /// A channel's error closes the channel, if its code says so; else it is passed on.
-    pub(super) fn soften(
+    /// Closes the channel on a soft error. A hard error is returned, so that it closes the connection.
+    pub(super) fn handle_channel_error(
         &mut self,
         id: ChannelId,
         result: Result<(), Failure>,
@@ -407,7 +409,7 @@ impl Session {
             }
             Err(hard) => {
                 if let Some(channel) = self.channels.get(id) {
-                    channel.give_up(&mut self.core);
+                    channel.abandon(&mut self.core);
                 }
                 Err(hard)
             }
@@ -415,23 +417,23 @@ impl Session {
         }
     }
 
-    /// Gives back the room for requests, if none waits.
-    pub fn rest(&mut self) {
-        self.core.rest();
+    /// Frees the request queue's memory if it is empty.
+    pub fn shrink_buffers(&mut self) {
+        self.core.shrink_buffers();
     }
 
-    /// Bytes to send; the shell takes from its front.
+    /// Returns the bytes to send. The connection task consumes them from the front.
     pub fn output(&mut self) -> &mut BytesMut {
         &mut self.core.output
     }
 
-    /// Whether the shell closes the socket once the output is flushed.
+    /// Whether the socket should be closed once the output is flushed.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         matches!(self.state, SessionState::Closed)
     }
 
-    /// Why the connection failed, for the log; `None` if the client closed it.
+    /// Returns the reason that the connection failed, for the log, or `None` if the client closed it.
     #[must_use]
     pub fn close_reason(&self) -> Option<&str> {
         self.close_reason.as_deref()
@@ -455,13 +457,13 @@ impl Session {
         (!self.core.user.is_empty()).then_some(&self.core.user)
     }
 
-    /// The SASL mechanism the client chose, once it did.
+    /// The SASL mechanism that the client chose; empty before start-ok.
     #[must_use]
     pub fn mechanism(&self) -> &str {
         &self.mechanism
     }
 
-    /// Bytes of a frame, negotiated; 0 = no limit, or not yet tuned.
+    /// The negotiated maximum frame size in bytes; 0 = no limit, or not yet tuned.
     #[must_use]
     pub fn frame_max(&self) -> u32 {
         self.core.frame_max

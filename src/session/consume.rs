@@ -1,5 +1,4 @@
-//! The basic class but for publish and the settlements: qos, consume, cancel, get, recover. And the small classes
-//! confirm and access.
+//! The `basic` methods qos, consume, cancel, get and recover, and the `confirm` and `access` classes.
 
 use amq_protocol::protocol::access::{AMQPMethod as Access, RequestOk};
 use amq_protocol::protocol::basic::{
@@ -7,7 +6,7 @@ use amq_protocol::protocol::basic::{
 };
 use amq_protocol::protocol::confirm::{AMQPMethod as Confirm, SelectOk};
 
-use super::channel::{Channel, Mode, Then, unimplemented};
+use super::channel::{Channel, Continuation, Mode, unimplemented};
 use super::confirms::Confirms;
 use super::core::{Core, IntoClass, error};
 use super::publish::REPLY_TO;
@@ -33,9 +32,9 @@ impl Channel {
                 Ok(())
             }
             Basic::RecoverAsync(m) => self.recover(core, m.requeue),
-            // The answer to our own basic.cancel.
+            // The client's response to a basic.cancel from the broker.
             Basic::CancelOk(_) => Ok(()),
-            // The codec gives these as variants of their own; here they are what they would be there.
+            // The decoder normally returns these as dedicated `Method` variants. Handle them the same way.
             Basic::Ack(m) => self.ack(core, m.delivery_tag, m.multiple),
             Basic::Nack(m) => self.nack(core, m.delivery_tag, m.multiple, m.requeue),
             Basic::Reject(m) => self.reject(core, m.delivery_tag, m.requeue),
@@ -55,10 +54,11 @@ impl Channel {
         }
     }
 
-    /// global=false sets what later consumers get and lifts the channel's limit; global=true sets that limit (§17.1).
+    /// Handles basic.qos. global=false sets the prefetch of later consumers and removes the channel-wide limit; global=true sets that
+    /// limit.
     ///
     /// # Errors
-    /// 540 for any prefetch size.
+    /// 540 for a non-zero prefetch size.
     pub(super) fn qos(
         &mut self,
         core: &mut Core,
@@ -75,18 +75,18 @@ impl Channel {
         if !global {
             self.prefetch = prefetch_count;
         }
-        if limit == self.limit {
+        if limit == self.global_prefetch {
             core.send(self.id, &ok);
         } else {
-            self.limit = limit;
+            self.global_prefetch = limit;
             let request = ChannelRequest::LimitChannel { prefetch: limit };
-            self.ask(core, request, Then::Reply(Some(ok)), (60, 10));
+            self.send_request(core, request, Continuation::Reply(Some(ok)), (60, 10));
         }
         Ok(())
     }
 
     fn consume(&mut self, core: &mut Core, consume: Consume) -> Result<(), ProtocolError> {
-        let queue = self.named_queue(consume.queue.into())?;
+        let queue = self.resolve_queue_name(consume.queue.into())?;
         let tag = String::from(consume.consumer_tag);
         if !tag.is_empty() && self.tags.contains_key(&tag) {
             return Err(error(
@@ -94,7 +94,7 @@ impl Channel {
                 format!("attempt to reuse consumer tag '{tag}'"),
             ));
         }
-        let then = Then::Consume {
+        let continuation = Continuation::Consume {
             no_wait: consume.nowait,
         };
         if queue == REPLY_TO {
@@ -110,7 +110,12 @@ impl Channel {
                     "reply consumer cannot acknowledge",
                 ));
             }
-            self.ask(core, ChannelRequest::ConsumeReplies { tag }, then, (60, 20));
+            self.send_request(
+                core,
+                ChannelRequest::ConsumeReplies { tag },
+                continuation,
+                (60, 20),
+            );
             return Ok(());
         }
         if let Some(max) = core.config.consumer_max_per_channel
@@ -128,13 +133,18 @@ impl Channel {
             exclusive: consume.exclusive,
             arguments: consume.arguments,
             prefetch: self.prefetch,
-            channel_limited: self.limit != 0,
+            channel_limited: self.global_prefetch != 0,
         };
-        self.ask(core, ChannelRequest::Consume(request), then, (60, 20));
+        self.send_request(
+            core,
+            ChannelRequest::Consume(request),
+            continuation,
+            (60, 20),
+        );
         Ok(())
     }
 
-    /// The consumer is gone from here on, so that nothing is delivered after cancel-ok; its leases stay.
+    /// Removes the consumer immediately, so that nothing is delivered after cancel-ok. Its leases remain.
     fn cancel(&mut self, core: &mut Core, cancel: Cancel) {
         let consumer = self.tags.remove(cancel.consumer_tag.as_str());
         let ok = (!cancel.nowait).then(|| {
@@ -152,7 +162,7 @@ impl Channel {
         self.consumers.remove(&consumer);
         self.reply.take_if(|reply| reply.consumer == consumer);
         let request = ChannelRequest::Cancel { consumer };
-        self.ask(core, request, Then::Reply(ok), (60, 30));
+        self.send_request(core, request, Continuation::Reply(ok), (60, 30));
     }
 
     pub(super) fn get(
@@ -163,9 +173,9 @@ impl Channel {
     ) -> Result<(), ProtocolError> {
         let queue = std::str::from_utf8(queue)
             .map_err(|_| error(ReplyCode::FrameError, "Malformed UTF-8 in shortstr"))?;
-        let queue = self.named_queue(queue.to_owned())?;
+        let queue = self.resolve_queue_name(queue.to_owned())?;
         let request = ChannelRequest::Get { queue, no_ack };
-        self.ask(core, request, Then::Get, (60, 70));
+        self.send_request(core, request, Continuation::Get, (60, 70));
         Ok(())
     }
 
@@ -193,7 +203,7 @@ impl Channel {
         Ok(())
     }
 
-    /// access.request grants everything, as nobody has checked tickets for a long time.
+    /// Handles access.request, which always succeeds because access tickets are obsolete.
     pub(super) fn access(&mut self, core: &mut Core, method: &Access) -> Result<(), ProtocolError> {
         let Access::Request(_) = method else {
             return Err(unimplemented());

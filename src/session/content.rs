@@ -1,8 +1,8 @@
-//! Puts a channel's frames together: a method, or basic.publish with its header and body.
+//! Assembles a channel's frames into commands: a method, or basic.publish with its header and body.
 //!
-//! Framing errors are found here, when the frame comes, whatever the channel is busy with (§1). A body that will be
-//! refused or discarded is counted, not kept. Small body frames are copied together, so that a body sent a byte at a
-//! time costs no more memory than one sent at once.
+//! Framing errors are detected as each frame arrives, even if the channel is busy. A body that will be refused or discarded is counted but
+//! not stored. Small body frames are copied into one buffer, so a body sent one byte at a time uses no more memory than one sent in a
+//! single frame.
 
 use bytes::{Bytes, BytesMut};
 
@@ -10,21 +10,21 @@ use super::Body;
 use leveret_amqp::{ContentHeader, Method, ProtocolError, Publish, RawProperties, ReplyCode};
 use leveret_base::limits::BODY_SIZE_CEILING_BYTES;
 
-/// Body frames below this many bytes are copied together; larger ones stay slices of the input.
+/// Body frames smaller than this are copied into one buffer. Larger ones stay slices of the input.
 const SLICE_BYTES_MIN: usize = 1024;
 
 const BASIC: u16 = 60;
 
 /// A complete method with its content.
 #[derive(Debug)]
-pub(super) enum Assembled {
+pub(super) enum AssembledCommand {
     Method(Method),
-    Publish(Incoming),
+    Publish(IncomingPublish),
 }
 
-/// basic.publish as it came. The body is empty, though `size` is not 0, if it was not kept.
+/// A basic.publish as received. If the body was not stored, it is empty although `size` is not 0.
 #[derive(Debug)]
-pub(super) struct Incoming {
+pub(super) struct IncomingPublish {
     pub publish: Publish,
     pub properties: RawProperties,
     pub body: Body,
@@ -39,21 +39,21 @@ pub(super) enum ChannelFrame {
     Body(Bytes),
 }
 
-/// What the channel expects next.
+/// The kind of frame that the channel expects next.
 #[derive(Debug, Default)]
 pub(super) enum Content {
     #[default]
     Method,
     Header(Publish),
-    Body(Partial),
+    Body(PartialBody),
 }
 
 #[derive(Debug)]
-pub(super) struct Partial {
-    incoming: Incoming,
-    owed: u64,
+pub(super) struct PartialBody {
+    incoming: IncomingPublish,
+    remaining: u64,
     keep: bool,
-    small: BytesMut,
+    small_frames: BytesMut,
 }
 
 fn unexpected(text: impl Into<String>) -> ProtocolError {
@@ -61,43 +61,45 @@ fn unexpected(text: impl Into<String>) -> ProtocolError {
 }
 
 impl Content {
-    /// Takes one frame; the command it completes, if it does. Bodies above `keep_max` bytes are counted, not kept.
+    /// Consumes one frame and returns the command that it completes, if any. Bodies above `keep_max` bytes are counted but not stored.
     ///
     /// # Errors
-    /// The 505 and 501 of §1, which close the connection.
+    /// 505 for an unexpected frame and 501 for an invalid body size. Both close the connection.
     pub fn take(
         &mut self,
-        piece: ChannelFrame,
+        frame: ChannelFrame,
         keep_max: u64,
-    ) -> Result<Option<Assembled>, ProtocolError> {
-        match (std::mem::take(self), piece) {
+    ) -> Result<Option<AssembledCommand>, ProtocolError> {
+        match (std::mem::take(self), frame) {
             (Self::Method, ChannelFrame::Method(Method::Publish(publish))) => {
                 *self = Self::Header(publish);
                 Ok(None)
             }
-            (Self::Method, ChannelFrame::Method(method)) => Ok(Some(Assembled::Method(method))),
+            (Self::Method, ChannelFrame::Method(method)) => {
+                Ok(Some(AssembledCommand::Method(method)))
+            }
             (Self::Method, _) => Err(unexpected(
                 "expected method frame, got non method frame instead",
             )),
             (Self::Header(publish), ChannelFrame::Header(header)) => {
-                self.begin(publish, header, keep_max)
+                self.begin_body(publish, header, keep_max)
             }
             (Self::Header(_), _) => Err(unexpected(
                 "expected content header for class 60, got non content header frame instead",
             )),
-            (Self::Body(partial), ChannelFrame::Body(bytes)) => self.go_on(partial, bytes),
+            (Self::Body(partial), ChannelFrame::Body(bytes)) => self.add_body_frame(partial, bytes),
             (Self::Body(_), _) => Err(unexpected(
                 "expected content body, got non content body frame instead",
             )),
         }
     }
 
-    fn begin(
+    fn begin_body(
         &mut self,
         publish: Publish,
         header: ContentHeader,
         keep_max: u64,
-    ) -> Result<Option<Assembled>, ProtocolError> {
+    ) -> Result<Option<AssembledCommand>, ProtocolError> {
         if header.class_id != BASIC {
             return Err(unexpected(format!(
                 "expected content header for class 60, got one for class {} instead",
@@ -118,65 +120,65 @@ impl Content {
                 ),
             ));
         }
-        let incoming = Incoming {
+        let incoming = IncomingPublish {
             publish,
             properties: header.properties,
             body: Body::default(),
             size,
         };
         if size == 0 {
-            return Ok(Some(Assembled::Publish(incoming)));
+            return Ok(Some(AssembledCommand::Publish(incoming)));
         }
-        *self = Self::Body(Partial {
+        *self = Self::Body(PartialBody {
             incoming,
-            owed: size,
+            remaining: size,
             keep: size <= keep_max,
-            small: BytesMut::new(),
+            small_frames: BytesMut::new(),
         });
         Ok(None)
     }
 
-    fn go_on(
+    fn add_body_frame(
         &mut self,
-        mut partial: Partial,
+        mut partial: PartialBody,
         bytes: Bytes,
-    ) -> Result<Option<Assembled>, ProtocolError> {
-        let Some(owed) = partial.owed.checked_sub(bytes.len() as u64) else {
+    ) -> Result<Option<AssembledCommand>, ProtocolError> {
+        let Some(remaining) = partial.remaining.checked_sub(bytes.len() as u64) else {
             return Err(ProtocolError::new(
                 ReplyCode::FrameError,
                 "content body frame exceeds remaining content size",
             ));
         };
-        partial.owed = owed;
+        partial.remaining = remaining;
         if partial.keep {
             partial.add(bytes);
         }
-        if owed > 0 {
+        if remaining > 0 {
             *self = Self::Body(partial);
             return Ok(None);
         }
-        partial.end_small();
-        Ok(Some(Assembled::Publish(partial.incoming)))
+        partial.flush_small_frames();
+        Ok(Some(AssembledCommand::Publish(partial.incoming)))
     }
 }
 
-impl Partial {
+impl PartialBody {
     fn add(&mut self, bytes: Bytes) {
         let body = &mut self.incoming.body;
         body.size += bytes.len();
-        if self.owed == 0 && body.parts.is_empty() && self.small.is_empty() {
+        if self.remaining == 0 && body.parts.is_empty() && self.small_frames.is_empty() {
             body.parts.push(bytes);
         } else if bytes.len() < SLICE_BYTES_MIN {
-            self.small.extend_from_slice(&bytes);
+            self.small_frames.extend_from_slice(&bytes);
         } else {
-            self.end_small();
+            self.flush_small_frames();
             self.incoming.body.parts.push(bytes);
         }
     }
 
-    fn end_small(&mut self) {
-        if !self.small.is_empty() {
-            let bytes = self.small.split().freeze();
+    fn flush_small_frames(&mut self) {
+        if !self.small_frames.is_empty() {
+            let bytes = self.small_frames.split().freeze();
             self.incoming.body.parts.push(bytes);
         }
     }
@@ -204,21 +206,21 @@ mod test {
         }
     }
 
-    fn run(pieces: Vec<ChannelFrame>) -> Result<Option<Assembled>, String> {
+    fn run(frames: Vec<ChannelFrame>) -> Result<Option<AssembledCommand>, String> {
         let mut content = Content::default();
         let mut last = Ok(None);
-        for piece in pieces {
+        for frame in frames {
             assert!(matches!(last, Ok(None)), "a frame after the end");
             last = content
-                .take(piece, 1 << 20)
+                .take(frame, 1 << 20)
                 .map_err(|error| error.to_string());
         }
         last
     }
 
-    fn body_of(pieces: Vec<ChannelFrame>) -> Vec<usize> {
-        match run(pieces) {
-            Ok(Some(Assembled::Publish(incoming))) => {
+    fn body_part_sizes(frames: Vec<ChannelFrame>) -> Vec<usize> {
+        match run(frames) {
+            Ok(Some(AssembledCommand::Publish(incoming))) => {
                 assert_eq!(incoming.body.size as u64, incoming.size);
                 incoming.body.parts.iter().map(Bytes::len).collect()
             }
@@ -228,16 +230,16 @@ mod test {
 
     #[test]
     fn an_empty_body_has_no_body_frame() {
-        assert!(body_of(vec![publish(), ChannelFrame::Header(header(0))]).is_empty());
+        assert!(body_part_sizes(vec![publish(), ChannelFrame::Header(header(0))]).is_empty());
     }
 
     #[test]
     fn body_frames_stay_slices_but_small_ones_are_joined() {
-        let mut pieces = vec![publish(), ChannelFrame::Header(header(6_000))];
+        let mut frames = vec![publish(), ChannelFrame::Header(header(6_000))];
         for size in [2000, 500, 400, 0, 100, 3000] {
-            pieces.push(ChannelFrame::Body(Bytes::from(vec![7; size])));
+            frames.push(ChannelFrame::Body(Bytes::from(vec![7; size])));
         }
-        assert_eq!(body_of(pieces), [2000, 1000, 3000]);
+        assert_eq!(body_part_sizes(frames), [2000, 1000, 3000]);
     }
 
     #[test]
@@ -292,8 +294,8 @@ mod test {
                 "501 FRAME_ERROR - content body size 536870913 exceeds maximum allowed size 536870912",
             ),
         ];
-        for (pieces, text) in table {
-            assert_eq!(run(pieces).unwrap_err(), text);
+        for (frames, text) in table {
+            assert_eq!(run(frames).unwrap_err(), text);
         }
     }
 
@@ -306,7 +308,7 @@ mod test {
             .take(ChannelFrame::Body(Bytes::from_static(b"0123456789")), 10)
             .unwrap();
         match content.take(ChannelFrame::Body(Bytes::from_static(b"a")), 10) {
-            Ok(Some(Assembled::Publish(incoming))) => {
+            Ok(Some(AssembledCommand::Publish(incoming))) => {
                 assert_eq!((incoming.size, incoming.body.size), (11, 0));
             }
             other => panic!("no publish: {other:?}"),

@@ -1,4 +1,4 @@
-//! What every channel of a connection shares: the output, the requests waiting to be polled, the login.
+//! State that all channels of a connection share: the output buffer, unpolled requests and the logged-in user.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use super::{ChannelRequest, Request, SessionConfig, Settlement};
 use leveret_amqp::{AMQPClass, Method, ProtocolError, ReplyCode, ShortString, encode};
 use leveret_base::{ChannelId, Millis};
 
-/// Requests that may wait to be polled before the session wants no more input.
+/// Maximum number of unpolled requests before the session stops taking input.
 const REQUESTS_MAX: usize = 1024;
 
-/// What a request is charged beyond its body, bytes.
+/// Overhead in bytes charged to a request on top of its body.
 const REQUEST_BYTES: usize = 256;
 
-/// An error with the class and method id of what failed; (0, 0) if it was no method.
+/// An error with the class and method IDs of the failed method, or (0, 0) if no method caused it.
 pub(super) type Failure = (ProtocolError, (u16, u16));
 
 #[derive(Debug)]
@@ -25,11 +25,11 @@ pub(super) struct Core {
     pub output: BytesMut,
     /// The latest time seen.
     pub now: Millis,
-    /// Negotiated, bytes; 0 = no limit.
+    /// The negotiated maximum frame size in bytes; 0 = no limit.
     pub frame_max: u32,
     pub user: String,
     pub impersonator: bool,
-    /// The client takes basic.cancel.
+    /// The client supports basic.cancel from the broker.
     pub cancel_notify: bool,
     /// Bytes of all channels' backlogs.
     pub backlog_bytes: usize,
@@ -61,15 +61,15 @@ impl Core {
     }
 
     #[inline]
-    pub fn ask(&mut self, request: Request) {
+    pub fn push_request(&mut self, request: Request) {
         self.request_bytes += cost(&request);
         self.publishes += usize::from(is_publish(&request));
         self.requests.push_back(request);
     }
 
     #[inline]
-    pub fn ask_channel(&mut self, channel: ChannelId, request: ChannelRequest) {
-        self.ask(Request::Channel(channel, request));
+    pub fn push_channel_request(&mut self, channel: ChannelId, request: ChannelRequest) {
+        self.push_request(Request::Channel(channel, request));
     }
 
     #[inline]
@@ -80,29 +80,30 @@ impl Core {
         Some(request)
     }
 
-    /// Adds a settlement to the last request if that settles on the same channel, so that a burst of acks is one.
+    /// Queues a settlement. It is added to the last request if that settles on the same channel, so that a burst of acks becomes one
+    /// request.
     pub fn settle(&mut self, id: ChannelId, settlement: Settlement) {
         if let Some(Request::Channel(last, ChannelRequest::Settle(list))) = self.requests.back_mut()
             && *last == id
         {
             let before = list.len();
-            join(list, settlement);
+            merge_settlement(list, settlement);
             self.request_bytes += (list.len() - before) * size_of::<Settlement>();
         } else {
-            self.ask_channel(id, ChannelRequest::Settle(vec![settlement]));
+            self.push_channel_request(id, ChannelRequest::Settle(vec![settlement]));
         }
     }
 
-    /// Drops a failed channel's requests that nobody has polled, but for settlements, which its client meant.
-    /// Whether one of them had an answer to come.
-    pub fn forget(&mut self, id: ChannelId) -> bool {
+    /// Drops a failed channel's unpolled requests, except settlements, which must still apply. Returns whether a dropped request was
+    /// awaiting an answer.
+    pub fn drop_channel_requests(&mut self, id: ChannelId) -> bool {
         let mut awaited = false;
         let (mut bytes, mut publishes) = (0, 0);
         self.requests.retain(|request| {
-            let Request::Channel(channel, of_channel) = request else {
+            let Request::Channel(channel, channel_request) = request else {
                 return true;
             };
-            if *channel != id || matches!(of_channel, ChannelRequest::Settle(_)) {
+            if *channel != id || matches!(channel_request, ChannelRequest::Settle(_)) {
                 return true;
             }
             let publish = is_publish(request);
@@ -116,13 +117,13 @@ impl Core {
         awaited
     }
 
-    pub fn rest(&mut self) {
+    pub fn shrink_buffers(&mut self) {
         if self.requests.is_empty() {
             self.requests.shrink_to_fit();
         }
     }
 
-    /// Whether publishes wait to be polled: each may still be refused.
+    /// Whether any publishes are unpolled. Each of them may still be refused.
     pub fn has_publishes(&self) -> bool {
         self.publishes > 0
     }
@@ -156,12 +157,12 @@ fn cost(request: &Request) -> usize {
     REQUEST_BYTES + body
 }
 
-/// Runs a new settlement may be joined to, counted from the end: consumers of one channel take turns.
-const JOIN_LOOK_BACK: usize = 8;
+/// The number of most recent runs that a new settlement may merge into. More than one, because a channel's consumers interleave.
+const MERGE_WINDOW: usize = 8;
 
-/// Adds a settlement to a list, lengthening one of its last runs where it follows on.
-pub(super) fn join(list: &mut Vec<Settlement>, new: Settlement) {
-    let recent = list.iter_mut().rev().take(JOIN_LOOK_BACK);
+/// Adds a settlement to a list, extending a recent run if the settlement directly follows it.
+pub(super) fn merge_settlement(list: &mut Vec<Settlement>, new: Settlement) {
+    let recent = list.iter_mut().rev().take(MERGE_WINDOW);
     for run in recent {
         if run.consumer == new.consumer {
             if run.outcome == new.outcome && run.last.checked_add(1) == Some(new.first) {
@@ -174,8 +175,8 @@ pub(super) fn join(list: &mut Vec<Settlement>, new: Settlement) {
     list.push(new);
 }
 
-/// A string of ours, or one echoed, as a short string; cut if it were too long for one.
-pub(super) fn short(text: &str) -> ShortString {
+/// Converts text to a short string, truncating it to 255 bytes on a character boundary.
+pub(super) fn to_short_string(text: &str) -> ShortString {
     let mut end = text.len().min(255);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -183,13 +184,13 @@ pub(super) fn short(text: &str) -> ShortString {
     ShortString::try_new(&text[..end]).unwrap_or_default()
 }
 
-/// A short error.
+/// Shorthand for [`ProtocolError::new`].
 pub(super) fn error(code: ReplyCode, text: impl Into<String>) -> ProtocolError {
     ProtocolError::new(code, text)
 }
 
 /// Class and method id.
-pub(super) fn ids(method: &Method) -> (u16, u16) {
+pub(super) fn class_and_method_ids(method: &Method) -> (u16, u16) {
     match method {
         Method::Publish(_) => (60, 40),
         Method::Qos { .. } => (60, 10),
@@ -230,7 +231,7 @@ mod test {
     use leveret_base::ConsumerId;
 
     #[test]
-    fn neighbours_of_one_consumer_join_even_when_consumers_take_turns() {
+    fn consecutive_settlements_merge_when_consumers_are_interleaved() {
         let mut list = Vec::new();
         let one = |consumer, no, outcome| Settlement {
             consumer: ConsumerId(consumer),
@@ -239,11 +240,11 @@ mod test {
             outcome,
         };
         for no in 1..=3 {
-            join(&mut list, one(1, no, Ack));
-            join(&mut list, one(2, no + 10, Ack));
+            merge_settlement(&mut list, one(1, no, Ack));
+            merge_settlement(&mut list, one(2, no + 10, Ack));
         }
-        join(&mut list, one(1, 4, Reject));
-        join(&mut list, one(1, 5, Ack));
+        merge_settlement(&mut list, one(1, 4, Reject));
+        merge_settlement(&mut list, one(1, 5, Ack));
         let runs: Vec<_> = list
             .iter()
             .map(|s| (s.consumer.0, s.first, s.last))

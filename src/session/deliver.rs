@@ -1,11 +1,11 @@
-//! What the broker does to channels unasked: answers, deliveries, returns, confirms, cancels, late errors.
+//! Calls from the broker to a session's channels: answers, deliveries, returns, confirms, cancellations and late errors.
 
 use std::ops::RangeInclusive;
 
 use amq_protocol::protocol::basic::{AMQPMethod as Basic, Cancel};
 
-use super::answer::Life;
-use super::channel::{Mode, Then};
+use super::answer::ChannelStatus;
+use super::channel::{Continuation, Mode};
 use super::confirms::Confirms;
 use super::connection::Session;
 use super::core::{Failure, IntoClass};
@@ -14,39 +14,39 @@ use leveret_amqp::{ProtocolError, ShortString, encode};
 use leveret_base::{ChannelId, ConsumerId};
 
 impl Session {
-    /// Answers a channel's request; requests of one channel are answered in their order. An answer for a channel
-    /// that is gone is dropped.
+    /// Answers a channel's request. Each channel's requests must be answered in order. An answer for a closed channel is dropped.
     pub fn answer_channel(&mut self, id: ChannelId, answer: ChannelAnswer) {
-        if let Err(failure) = self.take_answer(id, answer) {
+        if let Err(failure) = self.apply_answer(id, answer) {
             self.fail(failure);
         }
         self.finish_channels();
     }
 
-    fn take_answer(&mut self, id: ChannelId, answer: ChannelAnswer) -> Result<(), Failure> {
+    fn apply_answer(&mut self, id: ChannelId, answer: ChannelAnswer) -> Result<(), Failure> {
         let Some(channel) = self.channels.get(id) else {
             return Ok(());
         };
-        let done = match channel.answered(&mut self.core, answer) {
-            Ok(Life::GoesOn) => channel.run_backlog(&mut self.core),
-            Ok(Life::Ended) => {
+        let done = match channel.handle_answer(&mut self.core, answer) {
+            Ok(ChannelStatus::Alive) => channel.run_backlog(&mut self.core),
+            Ok(ChannelStatus::Ended) => {
                 let backlog = channel.take_backlog(&mut self.core);
                 self.channels.remove(id);
-                // What came behind the close is for whatever is opened under the number next.
+                // Commands received after the close belong to the next channel opened with this number.
                 for (command, bytes) in backlog {
-                    self.command(id, command, bytes)?;
+                    self.handle_command(id, command, bytes)?;
                 }
                 return Ok(());
             }
             Err(failure) => Err(failure),
         };
-        self.soften(id, done)
+        self.handle_channel_error(id, done)
     }
 
-    /// Sends one message to a consumer, under the channel's next delivery tag, and keeps its lease until it is
-    /// settled (not for no-ack). The lease may be held for the consumer by another, of another part of its queue.
-    /// False, and nothing done, if the channel or the consumer is gone, or the client has asked to cancel it: the
-    /// message must go back.
+    /// Sends a message to a consumer with the channel's next delivery tag. Unless the consumer is no-ack, keeps the lease until it is
+    /// settled. The lease's holder may differ from `consumer` if the message is from another partition of the queue.
+    ///
+    /// Returns false and does nothing if the channel or consumer is gone or the client has cancelled the consumer. The caller must then
+    /// requeue the message.
     #[expect(clippy::too_many_arguments, reason = "basic.deliver's own")]
     #[must_use]
     pub fn deliver(
@@ -89,13 +89,13 @@ impl Session {
         channel.map_or(0, |channel| channel.unacked.last_tag())
     }
 
-    /// A delivery is not the channel's to settle any more; whether it was.
+    /// Removes an unacknowledged delivery from the channel. Returns whether it was there.
     pub fn forget_delivery(&mut self, channel: ChannelId, tag: u64) -> bool {
         let channel = self.channels.get(channel);
         channel.is_some_and(|channel| channel.unacked.take(tag).is_some())
     }
 
-    /// Sends basic.return; before the confirm of the same publish.
+    /// Sends basic.return. Call it before confirming the same publish.
     #[expect(clippy::too_many_arguments, reason = "basic.return's own")]
     pub fn return_message(
         &mut self,
@@ -107,7 +107,7 @@ impl Session {
         properties: &[u8],
         body: &[u8],
     ) {
-        if self.channels.open(channel).is_none() {
+        if self.channels.get_open(channel).is_none() {
             return;
         }
         let (output, frame_max) = (&mut self.core.output, self.core.frame_max);
@@ -122,8 +122,8 @@ impl Session {
         encode::content(output, channel, frame_max, properties, body);
     }
 
-    /// The publish with this number, or all up to it, are safe. Goes out with [`Self::flush_confirms`]. Any order;
-    /// a number is counted once.
+    /// Confirms the publish with this number, or all up to it if `multiple` is set. [`Self::flush_confirms`] sends the ack. Confirms may
+    /// arrive in any order, and duplicates are ignored.
     pub fn confirm(&mut self, channel: ChannelId, number: u64, multiple: bool) {
         self.change_confirms(channel, |confirms| confirms.confirm(number, multiple));
     }
@@ -133,9 +133,9 @@ impl Session {
         self.change_confirms(channel, |confirms| confirms.confirm_run(numbers));
     }
 
-    /// The publish with this number was refused.
-    pub fn refuse(&mut self, channel: ChannelId, number: u64) {
-        self.change_confirms(channel, |confirms| confirms.refuse(number));
+    /// Negatively confirms the publish with this number.
+    pub fn nack_publish(&mut self, channel: ChannelId, number: u64) {
+        self.change_confirms(channel, |confirms| confirms.nack(number));
     }
 
     fn change_confirms(&mut self, id: ChannelId, change: impl FnOnce(&mut Confirms)) {
@@ -150,7 +150,7 @@ impl Session {
         }
     }
 
-    /// Writes the acks and nacks since the last flush, joined; to be called before the output is written.
+    /// Writes the merged acks and nacks accumulated since the last flush. Call it before writing the output.
     pub fn flush_confirms(&mut self) {
         for id in self.dirty.drain(..) {
             if let Some(channel) = self.channels.get(id) {
@@ -159,10 +159,10 @@ impl Session {
         }
     }
 
-    /// A consumer ended by no wish of the client's: sends basic.cancel to clients that can take it.
+    /// Cancels a consumer on the broker's initiative, and sends basic.cancel if the client supports it.
     pub fn cancel_consumer(&mut self, channel: ChannelId, consumer: ConsumerId) {
         let notify = self.core.cancel_notify;
-        let Some(open) = self.channels.open(channel) else {
+        let Some(open) = self.channels.get_open(channel) else {
             return;
         };
         let Some(found) = open.consumers.remove(&consumer) else {
@@ -184,33 +184,35 @@ impl Session {
         }
     }
 
-    /// Whether the client takes basic.cancel.
+    /// Whether the client supports basic.cancel from the broker.
     #[must_use]
-    pub fn takes_cancel(&self) -> bool {
+    pub fn supports_cancel_notify(&self) -> bool {
         self.core.cancel_notify
     }
 
-    /// An error found after its method, such as a publish to an exchange that does not exist (class 60, method 40).
-    /// Publishes of the channel not yet polled are dropped.
+    /// Fails a channel for an error found after its method was processed, such as a publish to a missing exchange (class 60, method 40).
+    /// The channel's unpolled publishes are dropped.
     pub fn fail_channel(
         &mut self,
         channel: ChannelId,
         error: ProtocolError,
         class_method: (u16, u16),
     ) {
-        let closing = |asked: &Then| matches!(asked, Then::CloseOk | Then::Close(..));
-        let Some(open) = self.channels.open(channel) else {
+        let closing = |pending: &Continuation| {
+            matches!(pending, Continuation::CloseOk | Continuation::Close(..))
+        };
+        let Some(open) = self.channels.get_open(channel) else {
             return;
         };
         if open
-            .asked
+            .pending
             .as_ref()
-            .is_some_and(|asked| closing(&asked.then))
+            .is_some_and(|pending| closing(&pending.continuation))
         {
             return;
         }
         if error.code.is_hard() {
-            open.give_up(&mut self.core);
+            open.abandon(&mut self.core);
             self.fail((error, class_method));
         } else {
             open.fail_late(&mut self.core, error, class_method);

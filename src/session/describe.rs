@@ -1,10 +1,10 @@
-//! What a session tells of itself to listings; costs nothing until it is asked.
+//! Session and channel details for listings, computed only on request.
 
 use super::channel::Mode;
 use super::connection::Session;
 use leveret_base::{ChannelId, ConsumerId, Millis};
 
-/// One channel as it is.
+/// A snapshot of one channel's state.
 #[derive(Clone, Debug)]
 pub struct ChannelState {
     /// Its number.
@@ -44,7 +44,7 @@ impl Session {
             .map(|channel| ChannelState {
                 number: channel.id.0,
                 prefetch: channel.prefetch,
-                global_prefetch: channel.limit,
+                global_prefetch: channel.global_prefetch,
                 unacked: channel.unacked.len(),
                 unconfirmed: unconfirmed(&channel.mode),
                 uncommitted: match &channel.mode {
@@ -66,7 +66,7 @@ impl Session {
 
     /// The tag of a channel's consumer.
     #[must_use]
-    pub fn tag_of(&self, channel: ChannelId, consumer: ConsumerId) -> Option<String> {
+    pub fn consumer_tag(&self, channel: ChannelId, consumer: ConsumerId) -> Option<String> {
         let mut tags = self
             .channels
             .iter()
@@ -76,14 +76,14 @@ impl Session {
         tags.find_map(|(tag, of)| (*of == consumer).then(|| tag.clone()))
     }
 
-    /// What a channel holds: unsettled and unconfirmed messages.
+    /// Returns a channel's numbers of unacknowledged and unconfirmed messages.
     #[must_use]
-    pub fn load(&mut self, channel: ChannelId) -> Option<[u64; 2]> {
+    pub fn outstanding_counts(&mut self, channel: ChannelId) -> Option<[u64; 2]> {
         let channel = self.channels.get(channel)?;
         Some([channel.unacked.len() as u64, unconfirmed(&channel.mode)])
     }
 
-    /// Whether an alarm stops this connection.
+    /// Whether a resource alarm blocks this connection.
     #[must_use]
     pub fn is_blocked(&self) -> bool {
         self.blocked
@@ -95,7 +95,7 @@ impl Session {
         self.heartbeat
     }
 
-    /// Channels negotiated; 0 = no limit.
+    /// The negotiated channel limit; 0 = no limit.
     #[must_use]
     pub fn channel_max(&self) -> u16 {
         self.channel_max

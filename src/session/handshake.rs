@@ -1,41 +1,40 @@
-//! From the protocol header to connection.open-ok, and the connection class while running (§3.1 to §3.6).
+//! The handshake from the protocol header to connection.open-ok, and the `connection` methods of an open connection.
 
 use amq_protocol::protocol::connection::{
     AMQPMethod as Class, CloseOk, OpenOk, Start, StartOk, Tune, TuneOk, UpdateSecretOk,
 };
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::connection::{AwaitedByConnection, ClientInfo, Session, SessionState};
-use super::core::{Failure, IntoClass, error, ids};
+use super::connection::{ClientInfo, PendingConnectionRequest, Session, SessionState};
+use super::core::{Failure, IntoClass, class_and_method_ids, error};
 use super::{ConnectionAnswer, Request, sasl};
 use leveret_amqp::{AMQPClass, AMQPValue, FieldTable, Method, ReplyCode};
 use leveret_base::{ChannelId, Millis};
 
 const ZERO: ChannelId = ChannelId(0);
 
-/// The only protocol we speak, and what a client that speaks another is told.
+/// The header of the only supported protocol. It is also the response to an unsupported header.
 const HEADER: &[u8; 8] = b"AMQP\x00\x00\x09\x01";
-/// 0-9 as old clients announce it; the same from there on.
+/// The AMQP 0-9 header that old clients send. They are treated as 0-9-1 clients.
 const HEADER_OLD: &[u8; 8] = b"AMQP\x01\x01\x00\x09";
 
-/// Smallest frame-max a client may choose, bytes. RabbitMQ asks for 8192 since 4.1, which shuts out clients that
-/// never meant harm.
+/// Minimum frame-max that a client may choose, in bytes. RabbitMQ requires 8192 since 4.1, which locks out some otherwise valid clients.
 const FRAME_MAX_MIN: u32 = 4096;
 
-fn refused(code: ReplyCode, text: impl Into<String>, method: u16) -> Failure {
+fn connection_failure(code: ReplyCode, text: impl Into<String>, method: u16) -> Failure {
     (error(code, text), (10, method))
 }
 
 impl Session {
-    /// Takes the protocol header; false while it is not complete.
-    pub(super) fn protocol_header(&mut self, input: &mut BytesMut) -> bool {
+    /// Consumes the protocol header. Returns false if it is incomplete or unsupported.
+    pub(super) fn read_protocol_header(&mut self, input: &mut BytesMut) -> bool {
         let Some(header) = input.first_chunk::<8>() else {
             return false;
         };
         if header != HEADER && header != HEADER_OLD {
             self.core.output.extend_from_slice(HEADER);
             input.clear();
-            self.closed(Some("unsupported protocol header".to_owned()));
+            self.mark_closed(Some("unsupported protocol header".to_owned()));
             return false;
         }
         input.advance(HEADER.len());
@@ -53,7 +52,7 @@ impl Session {
 
     /// A method on channel 0.
     pub(super) fn connection_method(&mut self, method: Method) -> Result<(), Failure> {
-        let method_ids = ids(&method);
+        let method_ids = class_and_method_ids(&method);
         let class = match method {
             Method::Other(class) => *class,
             Method::Unknown { .. } if matches!(self.state, SessionState::Running) => {
@@ -69,7 +68,7 @@ impl Session {
         };
         match (&self.state, method) {
             (SessionState::AwaitingCloseOk, Class::CloseOk(_)) => {
-                self.closed(None);
+                self.mark_closed(None);
                 Ok(())
             }
             (SessionState::AwaitingCloseOk, Class::Close(_)) => {
@@ -85,13 +84,13 @@ impl Session {
             (SessionState::Tuned, Class::Open(open)) => {
                 let vhost = String::from(open.virtual_host);
                 self.state = SessionState::Opening;
-                self.ask(AwaitedByConnection::Open, Request::Open { vhost });
+                self.send_request(PendingConnectionRequest::Open, Request::Open { vhost });
                 Ok(())
             }
             (SessionState::Running, Class::UpdateSecret(update)) => {
                 let secret = Bytes::copy_from_slice(update.new_secret.as_bytes());
-                self.ask(
-                    AwaitedByConnection::UpdateSecret,
+                self.send_request(
+                    PendingConnectionRequest::UpdateSecret,
                     Request::UpdateSecret { secret },
                 );
                 Ok(())
@@ -112,23 +111,23 @@ impl Session {
         Err((error(ReplyCode::ChannelError, text), ids))
     }
 
-    pub(super) fn ask(&mut self, asked: AwaitedByConnection, request: Request) {
-        self.asked.push_back(asked);
-        self.core.ask(request);
+    pub(super) fn send_request(&mut self, pending: PendingConnectionRequest, request: Request) {
+        self.pending.push_back(pending);
+        self.core.push_request(request);
     }
 
     fn start_ok(&mut self, start_ok: StartOk) -> Result<(), Failure> {
-        self.client = client(start_ok.client_properties);
+        self.client = parse_client_info(start_ok.client_properties);
         self.core.cancel_notify = capability(&self.client.properties, "consumer_cancel_notify");
         let mechanism = String::from(start_ok.mechanism);
         let mut offered = self.core.config.mechanisms.split(' ');
         if !offered.any(|one| one == mechanism) {
             let text = format!("unknown authentication mechanism '{mechanism}'");
-            return Err(refused(ReplyCode::CommandInvalid, text, 11));
+            return Err(connection_failure(ReplyCode::CommandInvalid, text, 11));
         }
         let Some(credentials) = sasl::credentials(&mechanism, start_ok.response.as_bytes()) else {
             let text = format!("response of mechanism {mechanism} is malformed");
-            return Err(refused(ReplyCode::SyntaxError, text, 11));
+            return Err(connection_failure(ReplyCode::SyntaxError, text, 11));
         };
         self.state = SessionState::LoggingIn;
         self.mechanism.clone_from(&mechanism);
@@ -136,19 +135,19 @@ impl Session {
             mechanism,
             credentials,
         };
-        self.ask(AwaitedByConnection::Login, login);
+        self.send_request(PendingConnectionRequest::Login, login);
         Ok(())
     }
 
     fn tune_ok(&mut self, tune_ok: &TuneOk) -> Result<(), Failure> {
         let offered = &self.core.config;
-        within(
+        check_negotiated(
             "frame_max",
             tune_ok.frame_max,
             FRAME_MAX_MIN,
             offered.frame_max,
         )?;
-        within(
+        check_negotiated(
             "channel_max",
             u32::from(tune_ok.channel_max),
             1,
@@ -163,22 +162,26 @@ impl Session {
         Ok(())
     }
 
-    /// Answers a connection-level request. One to a connection that closes meanwhile is dropped.
+    /// Answers a connection-level request. The answer is dropped if the connection has since started to close.
     pub fn answer(&mut self, answer: ConnectionAnswer) {
-        let Some(asked) = self.asked.pop_front() else {
+        let Some(pending) = self.pending.pop_front() else {
             return;
         };
-        match (asked, &self.state, answer) {
-            (AwaitedByConnection::Close, _, _) => self.finish_close(),
+        match (pending, &self.state, answer) {
+            (PendingConnectionRequest::Close, _, _) => self.finish_close(),
             (
                 _,
                 SessionState::Closing(_)
                 | SessionState::AwaitingCloseOk
-                | SessionState::Braking
+                | SessionState::DelayingClose
                 | SessionState::Closed,
                 _,
             ) => {}
-            (AwaitedByConnection::Login, _, ConnectionAnswer::LoggedIn { user, impersonator }) => {
+            (
+                PendingConnectionRequest::Login,
+                _,
+                ConnectionAnswer::LoggedIn { user, impersonator },
+            ) => {
                 self.core.user = user;
                 self.core.impersonator = impersonator;
                 self.state = SessionState::Tuning;
@@ -190,24 +193,26 @@ impl Session {
                 self.core.send(ZERO, &tune.class());
             }
             (
-                AwaitedByConnection::Login,
+                PendingConnectionRequest::Login,
                 SessionState::LoggingIn,
                 ConnectionAnswer::LoginRefused,
             ) => self.refuse_login(),
-            (AwaitedByConnection::Open, _, ConnectionAnswer::Opened) => {
+            (PendingConnectionRequest::Open, _, ConnectionAnswer::Opened) => {
                 self.state = SessionState::Running;
                 self.timers.handshake_done();
                 self.core.send(ZERO, &Class::OpenOk(OpenOk {}).class());
             }
-            (AwaitedByConnection::UpdateSecret, _, ConnectionAnswer::Done) => {
+            (PendingConnectionRequest::UpdateSecret, _, ConnectionAnswer::Done) => {
                 let ok = Class::UpdateSecretOk(UpdateSecretOk {});
                 self.core.send(ZERO, &ok.class());
             }
-            (asked, _, answer) => {
-                let ids = match asked {
-                    AwaitedByConnection::Login => (10, 11),
-                    AwaitedByConnection::Open => (10, 40),
-                    AwaitedByConnection::UpdateSecret | AwaitedByConnection::Close => (10, 70),
+            (pending, _, answer) => {
+                let ids = match pending {
+                    PendingConnectionRequest::Login => (10, 11),
+                    PendingConnectionRequest::Open => (10, 40),
+                    PendingConnectionRequest::UpdateSecret | PendingConnectionRequest::Close => {
+                        (10, 70)
+                    }
                 };
                 let error = match answer {
                     ConnectionAnswer::Failed(error) => error,
@@ -219,8 +224,8 @@ impl Session {
     }
 }
 
-/// The client's choice against our offer; only without a limit of ours may it choose none.
-fn within(name: &str, chosen: u32, min: u32, offered: u32) -> Result<(), Failure> {
+/// Checks a value from tune-ok against the server's offer. The client may choose 0 (no limit) only if the server offered 0.
+fn check_negotiated(name: &str, chosen: u32, min: u32, offered: u32) -> Result<(), Failure> {
     let (bound, chosen) = match (chosen, offered) {
         (0, 0) => return Ok(()),
         (0, _) => (
@@ -238,10 +243,10 @@ fn within(name: &str, chosen: u32, min: u32, offered: u32) -> Result<(), Failure
         _ => return Ok(()),
     };
     let text = format!("negotiated {name} = {chosen} {bound}");
-    Err(refused(ReplyCode::NotAllowed, text, 31))
+    Err(connection_failure(ReplyCode::NotAllowed, text, 31))
 }
 
-fn client(properties: FieldTable) -> ClientInfo {
+fn parse_client_info(properties: FieldTable) -> ClientInfo {
     let name = match properties.inner().get("connection_name") {
         Some(AMQPValue::LongString(name)) => Some(name.to_string()),
         _ => None,

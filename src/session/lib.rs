@@ -1,21 +1,20 @@
-//! F2, the sans-IO protocol machine of one client connection: bytes and answers in, bytes and requests out.
+//! The sans-I/O AMQP state machine of one client connection: bytes and answers in, bytes and requests out.
 //!
-//! The shell gives input to [`Session::handle_input`], polls [`Request`]s until there are none, and offers what is
-//! left of the input again whenever [`Session::wants_input`]. The broker answers each request that has an answer,
-//! those of one channel in their order, and delivers, confirms, returns and cancels when it likes; then
-//! [`Session::flush_confirms`], and the output goes to the socket.
+//! The connection task passes input to [`Session::handle_input`], polls [`Request`]s until there are none, and offers the remaining input
+//! again whenever [`Session::wants_input`]. The broker answers each channel's requests in order, and may deliver, confirm, return and
+//! cancel at any time. It then calls [`Session::flush_confirms`] and writes the output to the socket.
 //!
-//! Invariants: a channel's commands run in order, one awaiting its answer at a time; every frame of a message is
-//! written without another between; delivery tags and confirm numbers count from 1 without gaps; after close-ok or
-//! our close nothing more is sent on a channel.
+//! Invariants:
+//! - A channel's commands run in order, with at most one awaiting an answer.
+//! - The frames of a message are written contiguously.
+//! - Delivery tags and confirm numbers count from 1 without gaps.
+//! - Nothing more is sent on a channel after close-ok or the broker's close.
 //!
-//! Limits: backlogs and requests not polled are bounded by `backlog_bytes_max` (then input stops), a body by
-//! `max_message_size`, a transaction by bytes, the ring of unsettled deliveries by what the broker delivers. The
-//! output is bounded by whoever delivers.
+//! `backlog_bytes_max` limits backlogs and unpolled requests, `max_message_size` limits bodies, and transactions have a byte limit. The
+//! broker must limit unsettled deliveries and the output. It also handles sockets, clocks, queues, permissions and routing.
 //!
-//! Not here: sockets, clocks, queues, permissions, routing. What differs from RabbitMQ on purpose: frame-max may be
-//! chosen down to 4096; methods behind an unanswered tx.commit wait instead of failing; unknown methods are answered
-//! 503.
+//! Deliberate differences from RabbitMQ: frame-max may be as low as 4096, methods after a pending tx.commit wait instead of failing, and
+//! unknown methods get 503.
 
 pub mod admission;
 mod answer;
@@ -31,26 +30,26 @@ mod core;
 mod deliver;
 mod describe;
 mod handshake;
+mod interceptors;
 mod publish;
 mod request;
 mod sasl;
 mod settle;
-mod stamp;
 mod timers;
 mod topology;
 mod tx;
 mod unacked;
 
-pub use admission::copy_keys;
+pub use admission::cc_and_bcc_keys;
 pub use config::SessionConfig;
 pub use connection::Session;
 pub use describe::ChannelState;
+pub use interceptors::MessageInterceptors;
 pub use request::{
     BindingRequest, Body, ChannelAnswer, ChannelRequest, ConnectionAnswer, ConsumeRequest,
     Credentials, ExchangeDeclaration, Lease, PublishRequest, PublishRun, QueueDeclaration, Request,
     SettleOutcome, Settlement,
 };
-pub use stamp::Stamps;
 
 #[cfg(test)]
 mod test;

@@ -1,47 +1,48 @@
-//! The checks of basic.publish that need no topology, and what of the content is rewritten (§15.1, §18, §19).
+//! The checks of basic.publish that need no topology, and the rewriting of its properties.
 //!
-//! A message with two faults is refused for the one RabbitMQ meets first: `immediate` and the size, then the broker's own
-//! checks (write permission, exchange exists), then what is wrong with the properties.
+//! A message with several errors is refused for the one that RabbitMQ would find first: `immediate` and the size, then the broker's checks
+//! (write permission, existence of the exchange), then invalid properties.
 
 use super::admission::{self, check_size, precondition};
-use super::content::Incoming;
+use super::content::IncomingPublish;
 use super::{PublishRequest, core::Core};
 use leveret_amqp::{ProtocolError, ReplyCode};
 
 /// The pseudo-queue of direct reply-to.
 pub(super) const REPLY_TO: &str = "amq.rabbitmq.reply-to";
 
-/// Property flags the broker looks at on the way in: headers, reply-to, expiration, user-id.
-const LOOKED_AT: u16 = 1 << 13 | 1 << 9 | 1 << 8 | 1 << 4;
+/// The flags of the properties that are inspected on publish: headers, reply-to, expiration and user-id.
+const INSPECTED_FLAGS: u16 = 1 << 13 | 1 << 9 | 1 << 8 | 1 << 4;
 
-/// Why a publish goes nowhere.
-pub(super) enum PublishFault {
-    /// Whatever else may be wrong with it.
-    First(ProtocolError),
-    /// If the broker finds nothing wrong with its exchange and the right to publish there.
-    AfterRights(Box<PublishRequest>, ProtocolError),
+/// The reason that a publish is refused, and when to report it.
+pub(super) enum PublishCheckError {
+    /// Reported at once, before any other error.
+    Immediate(ProtocolError),
+    /// Reported only if the exchange exists and the user may publish to it.
+    AfterAuthorization(Box<PublishRequest>, ProtocolError),
 }
 
-/// Checks a publish; its `confirm` is still to be set.
+/// Validates a publish and builds its request. The caller sets `confirm`.
 ///
 /// # Errors
 /// 540, or 406 with RabbitMQ's texts.
 #[inline]
 pub(super) fn check(
-    incoming: Incoming,
+    incoming: IncomingPublish,
     reply_token: Option<&str>,
     core: &Core,
-) -> Result<PublishRequest, PublishFault> {
+) -> Result<PublishRequest, PublishCheckError> {
     if incoming.publish.immediate {
         let error = ProtocolError::new(ReplyCode::NotImplemented, "immediate=true");
-        return Err(PublishFault::First(error));
+        return Err(PublishCheckError::Immediate(error));
     }
-    check_size(incoming.size, core.config.max_message_size).map_err(PublishFault::First)?;
+    check_size(incoming.size, core.config.max_message_size)
+        .map_err(PublishCheckError::Immediate)?;
     let mut request = PublishRequest {
         exchange: incoming.publish.exchange,
         routing_key: incoming.publish.routing_key,
-        more_keys: Vec::new(),
-        blind: 0,
+        extra_keys: Vec::new(),
+        bcc_count: 0,
         mandatory: incoming.publish.mandatory,
         properties: incoming.properties,
         body: incoming.body,
@@ -49,10 +50,13 @@ pub(super) fn check(
         confirm: None,
     };
     if let [high, low, ..] = request.properties.0[..]
-        && u16::from_be_bytes([high, low]) & LOOKED_AT != 0
+        && u16::from_be_bytes([high, low]) & INSPECTED_FLAGS != 0
         && let Err(error) = check_properties(&mut request, reply_token, core)
     {
-        return Err(PublishFault::AfterRights(Box::new(request), error));
+        return Err(PublishCheckError::AfterAuthorization(
+            Box::new(request),
+            error,
+        ));
     }
     let config = &core.config;
     request.properties =
@@ -66,7 +70,7 @@ fn check_properties(
     core: &Core,
 ) -> Result<(), ProtocolError> {
     let properties = &request.properties;
-    let replied = if properties.reply_to().as_deref() == Some(REPLY_TO.as_bytes()) {
+    let rewritten = if properties.reply_to().as_deref() == Some(REPLY_TO.as_bytes()) {
         let token =
             reply_token.ok_or_else(|| precondition("fast reply consumer does not exist"))?;
         Some(properties.with_reply_to(format!("{REPLY_TO}.{token}").as_bytes()))
@@ -75,9 +79,9 @@ fn check_properties(
     };
     let admitted = admission::check_properties(properties, &core.user, || core.impersonator)?;
     request.ttl_ms = admitted.ttl_ms;
-    (request.more_keys, request.blind) = (admitted.more_keys, admitted.blind);
-    if let Some(replied) = replied {
-        request.properties = replied;
+    (request.extra_keys, request.bcc_count) = (admitted.extra_keys, admitted.bcc_count);
+    if let Some(rewritten) = rewritten {
+        request.properties = rewritten;
     }
     if request.properties.has_headers() {
         request.properties = request.properties.without_header(b"BCC");

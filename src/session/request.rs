@@ -1,8 +1,8 @@
-//! What a client asked for, typed, and what the broker answers. The only place where AMQP's frames become requests.
+//! The typed requests that a session makes of the broker, and the broker's answers.
 //!
-//! A request that has an answer makes its channel busy: later frames of that channel wait in the session (bounded;
-//! past the bound the session wants no input) until the answer has come, so a channel's methods happen in order.
-//! Other channels go on. `Publish` and `Settle` have no answer and never wait.
+//! A request that needs an answer makes its channel busy. Later frames on that channel wait in a bounded backlog until the answer arrives,
+//! so a channel's methods run in order. Other channels are not affected. `Publish` and `Settle` need no answer and never make a channel
+//! busy.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use leveret_amqp::{FieldTable, PlainPublishes, ProtocolError, RawProperties};
 use leveret_base::{ChannelId, ConsumerId};
 
-/// What the connection, or one of its channels, wants done.
+/// A request from the connection or one of its channels.
 #[derive(Clone, Debug)]
 pub enum Request {
     /// Check a login. Answer: [`ConnectionAnswer::LoggedIn`] or [`ConnectionAnswer::LoginRefused`].
@@ -22,27 +22,27 @@ pub enum Request {
     Open { vhost: String },
     /// connection.update-secret. Answer: [`ConnectionAnswer::Done`] or [`ConnectionAnswer::Failed`].
     UpdateSecret { secret: Bytes },
-    /// The connection closes (by either side): drop every channel, consumer and exclusive queue.
-    /// Answer: [`ConnectionAnswer::Done`], upon which close or close-ok goes out.
+    /// Either side is closing the connection: drop every channel, consumer and exclusive queue. Answer: [`ConnectionAnswer::Done`], after
+    /// which close or close-ok is sent.
     CloseConnection,
-    /// Something on a channel.
+    /// A channel-level request.
     Channel(ChannelId, ChannelRequest),
 }
 
-/// What a client shows of itself.
+/// The credentials that a client presents.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Credentials {
-    /// PLAIN and AMQPLAIN both end here.
+    /// PLAIN or AMQPLAIN.
     Password {
         /// User name.
         user: String,
         /// Password, never logged.
         password: Bytes,
     },
-    /// EXTERNAL: the certificate it came with. What it answers counts for nothing.
+    /// EXTERNAL: the client's TLS certificate. The SASL response is ignored.
     Certificate,
-    /// ANONYMOUS: nothing.
-    Nothing,
+    /// ANONYMOUS: no credentials.
+    Anonymous,
 }
 
 impl std::fmt::Debug for Credentials {
@@ -53,7 +53,7 @@ impl std::fmt::Debug for Credentials {
                 .field("user", user)
                 .finish_non_exhaustive(),
             Self::Certificate => f.write_str("Certificate"),
-            Self::Nothing => f.write_str("Nothing"),
+            Self::Anonymous => f.write_str("Anonymous"),
         }
     }
 }
@@ -61,11 +61,11 @@ impl std::fmt::Debug for Credentials {
 /// Answer to a connection-level request.
 #[derive(Clone, Debug)]
 pub enum ConnectionAnswer {
-    /// The login is good: connection.tune goes out.
+    /// The login succeeded, and the session sends connection.tune.
     LoggedIn { user: String, impersonator: bool },
-    /// 403 to clients that can take it, silence and a closed socket after the brake for the others.
+    /// The login failed. Clients that support it get a 403 close; for the others, the socket is closed after a delay.
     LoginRefused,
-    /// connection.open-ok goes out.
+    /// The session sends connection.open-ok.
     Opened,
     /// Done.
     Done,
@@ -73,17 +73,18 @@ pub enum ConnectionAnswer {
     Failed(ProtocolError),
 }
 
-/// What a channel wants done. Names are as sent except where said.
+/// A request from a channel. Names are as the client sent them, unless noted.
 #[derive(Clone, Debug)]
 pub enum ChannelRequest {
     /// channel.open. Answer: `Done` or `Failed` (limits).
     Open,
-    /// No answer. In confirm mode the broker later calls `confirm` or `refuse` with `confirm`'s number.
+    /// No answer. In confirm mode, the broker later calls `Session::confirm` or `Session::nack_publish` with the request's `confirm`
+    /// number.
     Publish(PublishRequest),
-    /// As a `Publish` for each. If one fails its channel, those behind it do not count.
+    /// Equivalent to one `Publish` per message. If one fails the channel, the rest are dropped.
     Publishes(PublishRun),
-    /// A publish that goes nowhere, or not yet: only whether its exchange exists and may be published to is asked.
-    /// Answer: `Done` or `Failed` (403, 404).
+    /// Checks only that the exchange exists and the user may publish to it, for a publish that is invalid or part of a transaction. Answer:
+    /// `Done` or `Failed` (403, 404).
     CheckPublish(Box<PublishRequest>),
     /// tx.commit: publish all in order, then settle all, wait until every queue has confirmed.
     /// Answer: `Done`, or `Failed` (406 `partial tx completion`).
@@ -91,9 +92,9 @@ pub enum ChannelRequest {
         publishes: Vec<PublishRequest>,
         settlements: Vec<Settlement>,
     },
-    /// No answer. The leases are no longer in the channel's ring.
+    /// No answer. The session has already removed the leases from the channel's unacknowledged deliveries.
     Settle(Vec<Settlement>),
-    /// Answer: `Done` or `Failed`. `no_wait` is the session's business everywhere: the answer is always given.
+    /// Answer: `Done` or `Failed`. The session handles `no_wait` for all methods, so the broker always answers.
     DeclareExchange(ExchangeDeclaration),
     /// Answer: `Done` or `Failed`. CR and LF are already stripped from names here and below.
     DeleteExchange { exchange: String, if_unused: bool },
@@ -115,8 +116,8 @@ pub enum ChannelRequest {
         if_unused: bool,
         if_empty: bool,
     },
-    /// basic.qos global=true. Answer: `Done`. (global=false is the session's own: it becomes `ConsumeRequest::prefetch`,
-    /// and sends this with 0 if a limit was set.)
+    /// basic.qos global=true. Answer: `Done`. The session handles global=false itself, through `ConsumeRequest::prefetch`, and then sends
+    /// this with 0 if a limit was set.
     LimitChannel { prefetch: u16 },
     /// Answer: `Consuming` or `Failed`. Deliveries follow only after the answer.
     Consume(ConsumeRequest),
@@ -125,19 +126,20 @@ pub enum ChannelRequest {
     ConsumeReplies { tag: String },
     /// basic.cancel of a live consumer (unknown tags are answered by the session). Answer: `Done`.
     Cancel { consumer: ConsumerId },
-    /// basic.get. Answer: `Got`, `GotNothing` or `Failed`.
+    /// basic.get. Answer: `GetOk`, `GetEmpty` or `Failed`.
     Get { queue: String, no_ack: bool },
-    /// Nothing: what the session answers by itself waits for the fate of the publishes before it. Answer: `Done`, at once.
+    /// Does nothing. The session uses it to hold back a method until the publishes before it have been admitted or refused. Answer: `Done`,
+    /// immediately.
     Pass,
-    /// The channel is gone (closed by the client, or by an error): drop consumers, release leases.
-    /// Answer: `Done`, upon which close-ok (or channel.close) goes out.
+    /// The channel was closed by the client or by an error: drop its consumers and release its leases. Answer: `Done`, after which close-ok
+    /// or channel.close is sent.
     Close,
 }
 
 /// Answer to a channel's request.
 #[derive(Clone, Debug)]
 pub enum ChannelAnswer {
-    /// The method's ok, if it has one and was not no-wait.
+    /// Success. The session sends the method's ok response, if it has one and no-wait was not set.
     Done,
     /// queue.declare-ok.
     QueueDeclared {
@@ -155,7 +157,7 @@ pub enum ChannelAnswer {
         token: Option<String>,
     },
     /// get-ok.
-    Got {
+    GetOk {
         lease: Option<Lease>,
         redelivered: bool,
         exchange: Bytes,
@@ -163,12 +165,12 @@ pub enum ChannelAnswer {
         properties: RawProperties,
         body: Bytes,
         messages: u32,
-        /// What becomes of it is noted; no business of the session's.
+        /// Whether the message is traced. The session ignores this.
         traced: bool,
     },
     /// get-empty.
-    GotNothing,
-    /// A channel or connection error, by its code, with the ids of the method that was asked for.
+    GetEmpty,
+    /// A channel or connection error, depending on its code. It is reported with the IDs of the requesting method.
     Failed(ProtocolError),
 }
 
@@ -180,33 +182,33 @@ pub struct PublishRequest {
     /// Routing key, bytes as sent.
     pub routing_key: Bytes,
     /// CC and BCC keys, in order.
-    pub more_keys: Vec<Bytes>,
-    /// How many of those, at their end, are BCC's.
-    pub blind: usize,
+    pub extra_keys: Vec<Bytes>,
+    /// The number of trailing `extra_keys` that come from BCC.
+    pub bcc_count: usize,
     /// Return it if unroutable.
     pub mandatory: bool,
-    /// As to be stored: BCC stripped, reply-to substituted; otherwise the client's bytes.
+    /// The properties to store: the client's bytes, with BCC removed and reply-to substituted.
     pub properties: RawProperties,
     /// The body.
     pub body: Body,
-    /// `expiration`, ms, checked.
+    /// The validated `expiration` property, in milliseconds.
     pub ttl_ms: Option<u64>,
     /// Sequence number on the channel from 1, in confirm mode. In tx mode the index in the commit.
     pub confirm: Option<u64>,
 }
 
-/// Publishes in a row about which there is nothing to check or rewrite.
+/// Consecutive publishes whose properties need no validation or rewriting.
 #[derive(Clone, Debug)]
 pub struct PublishRun {
-    /// Themselves.
+    /// The messages.
     pub plain: PlainPublishes,
     /// The first one's sequence number on the channel, in confirm mode.
     pub confirm: Option<u64>,
 }
 
 impl PublishRun {
-    /// As if they had come one by one.
-    pub fn each(&self) -> impl Iterator<Item = PublishRequest> {
+    /// Returns the publishes as individual requests.
+    pub fn requests(&self) -> impl Iterator<Item = PublishRequest> {
         let PlainPublishes { method, frames, .. } = &self.plain;
         self.plain
             .contents()
@@ -214,8 +216,8 @@ impl PublishRun {
             .map(|(content, at)| PublishRequest {
                 exchange: method.exchange.clone(),
                 routing_key: method.routing_key.clone(),
-                more_keys: Vec::new(),
-                blind: 0,
+                extra_keys: Vec::new(),
+                bcc_count: 0,
                 mandatory: method.mandatory,
                 properties: RawProperties(frames.slice_ref(content.properties)),
                 body: Body {
@@ -300,13 +302,13 @@ pub struct Lease {
 /// Ends the leases `first ..= last` of one consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settlement {
-    /// Whose.
+    /// The holder of the leases.
     pub consumer: ConsumerId,
     /// First delivery number.
     pub first: u64,
     /// Last delivery number.
     pub last: u64,
-    /// How.
+    /// The outcome for all of them.
     pub outcome: SettleOutcome,
 }
 

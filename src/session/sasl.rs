@@ -6,13 +6,13 @@ use super::Credentials;
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::table_from_body;
 
-/// The credentials in a response; `None` if it is malformed or the mechanism is none of ours (§3.3).
+/// Parses the credentials in a SASL response. Returns `None` if it is malformed or the mechanism is unsupported.
 pub(super) fn credentials(mechanism: &str, response: &[u8]) -> Option<Credentials> {
     match mechanism {
         "PLAIN" => plain(response),
         "AMQPLAIN" => amqplain(response),
         "EXTERNAL" => Some(Credentials::Certificate),
-        "ANONYMOUS" => Some(Credentials::Nothing),
+        "ANONYMOUS" => Some(Credentials::Anonymous),
         _ => None,
     }
 }
@@ -20,15 +20,15 @@ pub(super) fn credentials(mechanism: &str, response: &[u8]) -> Option<Credential
 /// NUL, user, NUL, password. An authorization identity before the first NUL is malformed, and so is a third NUL.
 fn plain(response: &[u8]) -> Option<Credentials> {
     let mut parts = response.split(|byte| *byte == 0);
-    let (before, user, password) = (parts.next()?, parts.next()?, parts.next()?);
-    if !before.is_empty() || parts.next().is_some() {
+    let (authorization_id, user, password) = (parts.next()?, parts.next()?, parts.next()?);
+    if !authorization_id.is_empty() || parts.next().is_some() {
         return None;
     }
-    made(user, password)
+    password_credentials(user, password)
 }
 
-/// The entries of a field table without its length: LOGIN and PASSWORD, each a long string or bytes. Others may be
-/// there too.
+/// Parses a field table without its length prefix. LOGIN and PASSWORD must each be a long string or byte array, and other fields are
+/// ignored.
 fn amqplain(response: &[u8]) -> Option<Credentials> {
     let table = table_from_body(response).ok()?;
     let entry = |name: &str| match table.inner().get(name)? {
@@ -36,10 +36,10 @@ fn amqplain(response: &[u8]) -> Option<Credentials> {
         AMQPValue::ByteArray(bytes) => Some(bytes.as_slice()),
         _ => None,
     };
-    made(entry("LOGIN")?, entry("PASSWORD")?)
+    password_credentials(entry("LOGIN")?, entry("PASSWORD")?)
 }
 
-fn made(user: &[u8], password: &[u8]) -> Option<Credentials> {
+fn password_credentials(user: &[u8], password: &[u8]) -> Option<Credentials> {
     Some(Credentials::Password {
         user: std::str::from_utf8(user).ok()?.to_owned(),
         password: Bytes::copy_from_slice(password),
@@ -51,7 +51,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn responses_read_as_credentials_or_not_at_all() {
+    fn valid_responses_parse_and_malformed_ones_are_rejected() {
         let good = |user: &str, password: &'static [u8]| {
             Some(Credentials::Password {
                 user: user.to_owned(),
@@ -75,7 +75,7 @@ mod test {
             ("AMQPLAIN", b"\x05LOGINI\0\0\0\x01", None),
             ("AMQPLAIN", b"", None),
             ("EXTERNAL", b"anything", Some(Credentials::Certificate)),
-            ("ANONYMOUS", b"", Some(Credentials::Nothing)),
+            ("ANONYMOUS", b"", Some(Credentials::Anonymous)),
             ("SCRAM-SHA-256", b"", None),
         ] {
             assert_eq!(credentials(mechanism, response), expected, "{response:?}");

@@ -1,26 +1,26 @@
-//! basic.ack, nack, reject and recover (§17.5, §17.6).
+//! Settlement methods: basic.ack, nack, reject and recover.
 
 use super::channel::{Channel, Mode};
 use super::core::{Core, error};
 use super::tx::Transaction;
-use super::unacked::Taken;
+use super::unacked::TakenDelivery;
 use super::{SettleOutcome, Settlement};
 use leveret_amqp::{ProtocolError, ReplyCode};
 use leveret_base::ChannelId;
 
-fn unknown(tag: u64) -> ProtocolError {
+fn unknown_tag_error(tag: u64) -> ProtocolError {
     error(
         ReplyCode::PreconditionFailed,
         format!("unknown delivery tag {tag}"),
     )
 }
 
-/// Settles at once, or with the transaction.
+/// Settles a delivery immediately, or adds the settlement to the transaction.
 fn settle(
     id: ChannelId,
     core: &mut Core,
     transaction: Option<&mut Transaction>,
-    taken: Taken,
+    taken: TakenDelivery,
     outcome: SettleOutcome,
 ) {
     match transaction {
@@ -93,15 +93,19 @@ impl Channel {
             (0, true) => self.unacked.take_all(each),
             (_, true) => {
                 if !self.unacked.take_through(tag, each) {
-                    return Err(unknown(tag));
+                    return Err(unknown_tag_error(tag));
                 }
             }
-            (_, false) => each(self.unacked.take(tag).ok_or_else(|| unknown(tag))?),
+            (_, false) => each(
+                self.unacked
+                    .take(tag)
+                    .ok_or_else(|| unknown_tag_error(tag))?,
+            ),
         }
         Ok(())
     }
 
-    /// Gives everything unacked back to its queues; not part of a transaction.
+    /// Requeues all unacknowledged deliveries. This is not transactional.
     pub(super) fn recover(&mut self, core: &mut Core, requeue: bool) -> Result<(), ProtocolError> {
         if !requeue {
             return Err(error(ReplyCode::NotImplemented, "requeue=false"));

@@ -1,36 +1,36 @@
-//! What happens by itself: the handshake's end, heartbeats both ways (§3.7), the wait for close-ok, and the end of patience
-//! with a client that does not read.
+//! A session's timers: the handshake timeout, heartbeats in both directions, the close-ok timeout, and the write timeout for a client that
+//! does not read.
 
 use leveret_base::Millis;
 
-/// Samples in a row without a byte received after which the client is dead.
+/// Consecutive heartbeat intervals without input after which the client is considered dead.
 const MISSED_MAX: u8 = 2;
 
-/// How long output may wait without a byte of it being taken.
-const UNREAD_MAX: Millis = Millis(30_000);
+/// How long output may wait without the socket accepting any of it.
+const WRITE_TIMEOUT: Millis = Millis(30_000);
 
-/// What is due.
+/// An expired timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Due {
+pub(super) enum TimerEvent {
     SendHeartbeat,
-    HandshakeOver,
+    HandshakeTimeout,
     ClientDead,
     /// The client does not read.
-    Unread,
+    WriteTimeout,
     Close,
 }
 
-/// Output the socket does not take. Looked at when `check_at` has come, so that a busy connection sets no timer anew.
+/// Output that the socket has not accepted. It is checked only at `check_at`, so that a busy connection does not keep resetting a timer.
 #[derive(Clone, Copy, Debug)]
-struct Unsent {
-    waits: bool,
-    /// When it began to wait, or some of it was taken.
+struct UnsentOutput {
+    pending: bool,
+    /// The time at which the output began to wait, or was last partly written.
     since: Millis,
     check_at: Millis,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Beat {
+struct HeartbeatState {
     interval: Millis,
     send_at: Millis,
     sent_at: Millis,
@@ -43,9 +43,9 @@ struct Beat {
 pub(super) struct Timers {
     handshake_at: Option<Millis>,
     close_at: Option<Millis>,
-    beat: Option<Beat>,
-    unsent: Option<Unsent>,
-    unread_max: Millis,
+    heartbeat: Option<HeartbeatState>,
+    unsent: Option<UnsentOutput>,
+    write_timeout: Millis,
 }
 
 impl Timers {
@@ -53,9 +53,9 @@ impl Timers {
         Self {
             handshake_at: Some(handshake_at),
             close_at: None,
-            beat: None,
+            heartbeat: None,
             unsent: None,
-            unread_max: UNREAD_MAX,
+            write_timeout: WRITE_TIMEOUT,
         }
     }
 
@@ -65,7 +65,7 @@ impl Timers {
 
     /// Begins heartbeats every `interval`; none if it is 0.
     pub fn begin_heartbeats(&mut self, interval: Millis, now: Millis) {
-        self.beat = (interval.0 > 0).then(|| Beat {
+        self.heartbeat = (interval.0 > 0).then(|| HeartbeatState {
             interval,
             send_at: now.plus(Millis(interval.0 / 2)),
             sent_at: now,
@@ -75,46 +75,47 @@ impl Timers {
         });
     }
 
-    /// From now on nothing happens but the close, at `at` if given; or an earlier end, if the client does not read.
+    /// Cancels the handshake and heartbeat timers, and schedules the close for `at`, if any. The write timeout can still end the connection
+    /// earlier.
     pub fn close(&mut self, at: Option<Millis>) {
         self.handshake_at = None;
         self.close_at = at;
-        self.beat = None;
+        self.heartbeat = None;
     }
 
-    /// Whether output waits for the socket. The clock is asked only when that begins.
-    pub fn unsent(&mut self, waits: bool, clock: impl FnOnce() -> Millis) {
+    /// Records whether output is waiting for the socket. Reads the clock only when the wait begins.
+    pub fn unsent(&mut self, pending: bool, clock: impl FnOnce() -> Millis) {
         match &mut self.unsent {
-            Some(unsent) if unsent.waits == waits => {}
+            Some(unsent) if unsent.pending == pending => {}
             Some(unsent) => {
-                unsent.waits = waits;
-                if waits {
+                unsent.pending = pending;
+                if pending {
                     unsent.since = clock();
                 }
             }
-            None if waits => {
+            None if pending => {
                 let since = clock();
-                self.unsent = Some(Unsent {
-                    waits,
+                self.unsent = Some(UnsentOutput {
+                    pending,
                     since,
-                    check_at: since.plus(self.unread_max),
+                    check_at: since.plus(self.write_timeout),
                 });
             }
             None => {}
         }
     }
 
-    /// A client that does not read is not waited for longer than `limit` any more.
-    pub fn hurry(&mut self, limit: Millis) {
-        self.unread_max = limit;
+    /// Reduces the write timeout to `limit`.
+    pub fn shorten_write_timeout(&mut self, limit: Millis) {
+        self.write_timeout = limit;
         if let Some(unsent) = &mut self.unsent {
             unsent.check_at = unsent.since.plus(limit);
         }
     }
 
     pub fn sent(&mut self, now: Millis) {
-        if let Some(beat) = &mut self.beat {
-            beat.sent_at = now;
+        if let Some(heartbeat) = &mut self.heartbeat {
+            heartbeat.sent_at = now;
         }
         if let Some(unsent) = &mut self.unsent {
             unsent.since = now;
@@ -122,57 +123,59 @@ impl Timers {
     }
 
     pub fn received(&mut self) {
-        if let Some(beat) = &mut self.beat {
-            beat.received = true;
-            beat.missed = 0;
+        if let Some(heartbeat) = &mut self.heartbeat {
+            heartbeat.received = true;
+            heartbeat.missed = 0;
         }
     }
 
     pub fn next(&self) -> Option<Millis> {
-        let beat = self.beat.map(|beat| beat.send_at.min(beat.sample_at));
+        let heartbeat = self
+            .heartbeat
+            .map(|heartbeat| heartbeat.send_at.min(heartbeat.sample_at));
         let unsent = self.unsent.map(|unsent| unsent.check_at);
-        [self.handshake_at, self.close_at, beat, unsent]
+        [self.handshake_at, self.close_at, heartbeat, unsent]
             .into_iter()
             .flatten()
             .min()
     }
 
-    /// The next thing due at `now`. `listening` is false while nothing is read, and silence proves nothing.
-    pub fn due(&mut self, now: Millis, listening: bool) -> Option<Due> {
+    /// Returns the next timer that has expired at `now`. While `reading` is false, missing input does not count as a missed heartbeat.
+    pub fn poll_expired(&mut self, now: Millis, reading: bool) -> Option<TimerEvent> {
         if self.close_at.is_some_and(|at| at <= now) {
-            return Some(Due::Close);
+            return Some(TimerEvent::Close);
         }
         if self.handshake_at.is_some_and(|at| at <= now) {
-            return Some(Due::HandshakeOver);
+            return Some(TimerEvent::HandshakeTimeout);
         }
         if let Some(unsent) = &mut self.unsent
             && unsent.check_at <= now
         {
-            unsent.check_at = unsent.since.plus(self.unread_max);
-            if !unsent.waits {
+            unsent.check_at = unsent.since.plus(self.write_timeout);
+            if !unsent.pending {
                 self.unsent = None;
             } else if unsent.check_at <= now {
-                return Some(Due::Unread);
+                return Some(TimerEvent::WriteTimeout);
             }
         }
-        let beat = self.beat.as_mut()?;
-        if beat.sample_at <= now {
-            let heard = std::mem::take(&mut beat.received) || !listening;
-            beat.missed = if heard { 0 } else { beat.missed + 1 };
-            beat.sample_at = now.plus(beat.interval);
-            if beat.missed >= MISSED_MAX {
-                return Some(Due::ClientDead);
+        let heartbeat = self.heartbeat.as_mut()?;
+        if heartbeat.sample_at <= now {
+            let alive = std::mem::take(&mut heartbeat.received) || !reading;
+            heartbeat.missed = if alive { 0 } else { heartbeat.missed + 1 };
+            heartbeat.sample_at = now.plus(heartbeat.interval);
+            if heartbeat.missed >= MISSED_MAX {
+                return Some(TimerEvent::ClientDead);
             }
         }
-        if beat.send_at <= now {
-            let half = Millis(beat.interval.0 / 2);
-            let silent_until = beat.sent_at.plus(half);
-            if silent_until > now {
-                beat.send_at = silent_until;
+        if heartbeat.send_at <= now {
+            let half = Millis(heartbeat.interval.0 / 2);
+            let next_send = heartbeat.sent_at.plus(half);
+            if next_send > now {
+                heartbeat.send_at = next_send;
                 return None;
             }
-            beat.send_at = now.plus(half);
-            return Some(Due::SendHeartbeat);
+            heartbeat.send_at = now.plus(half);
+            return Some(TimerEvent::SendHeartbeat);
         }
         None
     }
@@ -182,7 +185,7 @@ impl Timers {
 mod test {
     use super::*;
 
-    fn beating() -> Timers {
+    fn with_heartbeats() -> Timers {
         let mut timers = Timers::new(Millis(10_000));
         timers.handshake_done();
         timers.begin_heartbeats(Millis(1000), Millis(0));
@@ -191,22 +194,31 @@ mod test {
 
     #[test]
     fn a_server_is_never_silent_for_longer_than_half_the_timeout() {
-        let mut timers = beating();
+        let mut timers = with_heartbeats();
         assert_eq!(timers.next(), Some(Millis(500)));
-        assert_eq!(timers.due(Millis(500), true), Some(Due::SendHeartbeat));
+        assert_eq!(
+            timers.poll_expired(Millis(500), true),
+            Some(TimerEvent::SendHeartbeat)
+        );
         timers.sent(Millis(500));
-        assert_eq!(timers.due(Millis(1000), true), Some(Due::SendHeartbeat));
+        assert_eq!(
+            timers.poll_expired(Millis(1000), true),
+            Some(TimerEvent::SendHeartbeat)
+        );
         timers.sent(Millis(1001));
         timers.sent(Millis(1400));
-        assert_eq!(timers.due(Millis(1500), true), None);
+        assert_eq!(timers.poll_expired(Millis(1500), true), None);
         assert_eq!(timers.next(), Some(Millis(1900)));
-        assert_eq!(timers.due(Millis(1900), true), Some(Due::SendHeartbeat));
+        assert_eq!(
+            timers.poll_expired(Millis(1900), true),
+            Some(TimerEvent::SendHeartbeat)
+        );
     }
 
     #[test]
-    fn two_silent_samples_are_death_but_not_while_nothing_is_read() {
-        let mut timers = beating();
-        for (at, listening, received, dead) in [
+    fn two_missed_heartbeats_end_the_connection_unless_reading_is_paused() {
+        let mut timers = with_heartbeats();
+        for (at, reading, received, dead) in [
             (1000, true, false, false),
             (2000, true, true, false),
             (3000, true, false, false),
@@ -219,8 +231,8 @@ mod test {
             if at == 4000 {
                 timers.received();
             }
-            let due = timers.due(Millis(at), listening);
-            assert_eq!(due == Some(Due::ClientDead), dead, "at {at}");
+            let due = timers.poll_expired(Millis(at), reading);
+            assert_eq!(due == Some(TimerEvent::ClientDead), dead, "at {at}");
             if received {
                 timers.received();
             }
@@ -228,33 +240,36 @@ mod test {
     }
 
     #[test]
-    fn output_that_nobody_takes_waits_for_30_s_from_the_last_byte_taken() {
+    fn write_timeout_is_30_s_from_the_last_progress() {
         let mut timers = Timers::new(Millis(0));
         timers.handshake_done();
         timers.unsent(true, || Millis(1_000));
         timers.sent(Millis(5_000));
         assert_eq!(timers.next(), Some(Millis(31_000)));
-        assert_eq!(timers.due(Millis(31_000), true), None);
-        assert_eq!(timers.due(Millis(34_999), true), None);
-        assert_eq!(timers.due(Millis(35_000), true), Some(Due::Unread));
+        assert_eq!(timers.poll_expired(Millis(31_000), true), None);
+        assert_eq!(timers.poll_expired(Millis(34_999), true), None);
+        assert_eq!(
+            timers.poll_expired(Millis(35_000), true),
+            Some(TimerEvent::WriteTimeout)
+        );
 
-        // What was taken in the meantime begins anew, and a connection without output has no timer.
+        // The timeout restarts after the output drains, and a connection without pending output has no timer.
         let mut timers = Timers::new(Millis(0));
         timers.handshake_done();
         timers.unsent(true, || Millis(1_000));
         timers.unsent(false, || Millis(2_000));
         timers.unsent(true, || Millis(20_000));
-        assert_eq!(timers.due(Millis(31_000), true), None);
+        assert_eq!(timers.poll_expired(Millis(31_000), true), None);
         timers.unsent(false, || Millis(32_000));
-        assert_eq!(timers.due(Millis(50_000), true), None);
+        assert_eq!(timers.poll_expired(Millis(50_000), true), None);
         assert_eq!(timers.next(), None);
     }
 
     #[test]
-    fn an_interval_of_0_never_beats() {
-        let mut timers = beating();
+    fn zero_interval_disables_heartbeats() {
+        let mut timers = with_heartbeats();
         timers.begin_heartbeats(Millis(0), Millis(0));
         assert_eq!(timers.next(), None);
-        assert_eq!(timers.due(Millis(1 << 40), true), None);
+        assert_eq!(timers.poll_expired(Millis(1 << 40), true), None);
     }
 }

@@ -1,27 +1,27 @@
-//! The exchange and queue classes: names cleaned, the empty queue name resolved, and on to the broker.
+//! The `exchange` and `queue` methods. Strips newlines from names, resolves the empty queue name, and passes the request to the broker.
 
 use amq_protocol::protocol::exchange::{self, AMQPMethod as Exchange};
 use amq_protocol::protocol::queue::{self, AMQPMethod as Queue};
 
-use super::channel::{Channel, Then, unimplemented};
+use super::channel::{Channel, Continuation, unimplemented};
 use super::core::{Core, IntoClass, error};
 use super::{BindingRequest, ChannelRequest, ExchangeDeclaration, QueueDeclaration};
 use leveret_amqp::{AMQPClass, ProtocolError, ReplyCode, ShortString};
 
-/// CR and LF vanish from names without a word (§7).
-fn clean(name: ShortString) -> String {
+/// Silently removes CR and LF from a name, as RabbitMQ does.
+fn strip_newlines(name: ShortString) -> String {
     let mut name = String::from(name);
     name.retain(|c| !matches!(c, '\r' | '\n'));
     name
 }
 
-fn reply(no_wait: bool, ok: impl IntoClass) -> Then {
-    Then::Reply((!no_wait).then(|| ok.class()))
+fn reply(no_wait: bool, ok: impl IntoClass) -> Continuation {
+    Continuation::Reply((!no_wait).then(|| ok.class()))
 }
 
 impl Channel {
-    /// A queue named in a method: the channel's last declared one if the name is empty (§6.1).
-    pub(super) fn named_queue(&self, name: String) -> Result<String, ProtocolError> {
+    /// Resolves a queue name. An empty name means the queue that was last declared on the channel.
+    pub(super) fn resolve_queue_name(&self, name: String) -> Result<String, ProtocolError> {
         if !name.is_empty() {
             return Ok(name);
         }
@@ -36,10 +36,10 @@ impl Channel {
         method: Exchange,
         ids: (u16, u16),
     ) -> Result<(), ProtocolError> {
-        let (request, then) = match method {
+        let (request, continuation) = match method {
             Exchange::Declare(m) => (
                 ChannelRequest::DeclareExchange(ExchangeDeclaration {
-                    exchange: clean(m.exchange),
+                    exchange: strip_newlines(m.exchange),
                     kind: m.kind.into(),
                     passive: m.passive,
                     durable: m.durable,
@@ -51,15 +51,15 @@ impl Channel {
             ),
             Exchange::Delete(m) => (
                 ChannelRequest::DeleteExchange {
-                    exchange: clean(m.exchange),
+                    exchange: strip_newlines(m.exchange),
                     if_unused: m.if_unused,
                 },
                 reply(m.nowait, Exchange::DeleteOk(exchange::DeleteOk {})),
             ),
             Exchange::Bind(m) => (
                 ChannelRequest::BindExchange(BindingRequest {
-                    source: clean(m.source),
-                    destination: clean(m.destination),
+                    source: strip_newlines(m.source),
+                    destination: strip_newlines(m.destination),
                     routing_key: m.routing_key.into(),
                     arguments: m.arguments,
                 }),
@@ -67,8 +67,8 @@ impl Channel {
             ),
             Exchange::Unbind(m) => (
                 ChannelRequest::UnbindExchange(BindingRequest {
-                    source: clean(m.source),
-                    destination: clean(m.destination),
+                    source: strip_newlines(m.source),
+                    destination: strip_newlines(m.destination),
                     routing_key: m.routing_key.into(),
                     arguments: m.arguments,
                 }),
@@ -79,7 +79,7 @@ impl Channel {
             | Exchange::BindOk(_)
             | Exchange::UnbindOk(_) => return Err(unimplemented()),
         };
-        self.ask(core, request, then, ids);
+        self.send_request(core, request, continuation, ids);
         Ok(())
     }
 
@@ -89,17 +89,17 @@ impl Channel {
         method: Queue,
         ids: (u16, u16),
     ) -> Result<(), ProtocolError> {
-        let (request, then) = match method {
+        let (request, continuation) = match method {
             Queue::Declare(m) => (
                 ChannelRequest::DeclareQueue(QueueDeclaration {
-                    queue: clean(m.queue),
+                    queue: strip_newlines(m.queue),
                     passive: m.passive,
                     durable: m.durable,
                     exclusive: m.exclusive,
                     auto_delete: m.auto_delete,
                     arguments: m.arguments,
                 }),
-                Then::DeclareQueue { no_wait: m.nowait },
+                Continuation::DeclareQueue { no_wait: m.nowait },
             ),
             Queue::Bind(m) => (
                 ChannelRequest::BindQueue(self.binding(
@@ -117,21 +117,21 @@ impl Channel {
                     m.routing_key,
                     m.arguments,
                 )?),
-                Then::Reply(Some(AMQPClass::Queue(Queue::UnbindOk(queue::UnbindOk {})))),
+                Continuation::Reply(Some(AMQPClass::Queue(Queue::UnbindOk(queue::UnbindOk {})))),
             ),
             Queue::Purge(m) => (
                 ChannelRequest::PurgeQueue {
-                    queue: self.named_queue(m.queue.into())?,
+                    queue: self.resolve_queue_name(m.queue.into())?,
                 },
-                Then::Purge { no_wait: m.nowait },
+                Continuation::Purge { no_wait: m.nowait },
             ),
             Queue::Delete(m) => (
                 ChannelRequest::DeleteQueue {
-                    queue: self.named_queue(clean(m.queue))?,
+                    queue: self.resolve_queue_name(strip_newlines(m.queue))?,
                     if_unused: m.if_unused,
                     if_empty: m.if_empty,
                 },
-                Then::Delete {
+                Continuation::Delete {
                     no_wait: m.nowait,
                     cancels: Vec::new(),
                 },
@@ -142,11 +142,12 @@ impl Channel {
             | Queue::PurgeOk(_)
             | Queue::DeleteOk(_) => return Err(unimplemented()),
         };
-        self.ask(core, request, then, ids);
+        self.send_request(core, request, continuation, ids);
         Ok(())
     }
 
-    /// With queue and key both empty the key is the queue's name too; with a queue named, an empty key stays empty.
+    /// Builds a binding request. If both the queue and the routing key are empty, both default to the last declared queue. With an explicit
+    /// queue, an empty key stays empty.
     fn binding(
         &self,
         queue: ShortString,
@@ -154,15 +155,15 @@ impl Channel {
         routing_key: ShortString,
         arguments: leveret_amqp::FieldTable,
     ) -> Result<BindingRequest, ProtocolError> {
-        let queue = clean(queue);
+        let queue = strip_newlines(queue);
         let shortcut = queue.is_empty();
-        let destination = self.named_queue(queue)?;
+        let destination = self.resolve_queue_name(queue)?;
         let mut routing_key = String::from(routing_key);
         if shortcut && routing_key.is_empty() {
             routing_key.clone_from(&destination);
         }
         Ok(BindingRequest {
-            source: clean(exchange),
+            source: strip_newlines(exchange),
             destination,
             routing_key,
             arguments,

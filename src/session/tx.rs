@@ -1,34 +1,34 @@
-//! Transactions: publishes and settlements wait for tx.commit (§16).
+//! Transactions: publishes and settlements are buffered until tx.commit.
 //!
-//! Tags leave the ring when they are settled, and go back to their places on rollback. A client that never commits
-//! is stopped at [`TRANSACTION_BYTES_MAX`]. RabbitMQ refuses methods that come while a commit is unanswered; here
-//! they wait, as after any other method.
+//! A delivery tag stops being unacknowledged when it is settled, and is restored on rollback. A transaction is limited to
+//! [`TRANSACTION_BYTES_MAX`]. RabbitMQ refuses methods that arrive while a commit is pending; here they wait, as they do after any other
+//! method.
 
 use amq_protocol::protocol::tx::{AMQPMethod as Class, CommitOk, RollbackOk, SelectOk};
 
-use super::channel::{Channel, Mode, Then, unimplemented};
-use super::core::{Core, IntoClass, error, join};
-use super::unacked::Taken;
+use super::channel::{Channel, Continuation, Mode, unimplemented};
+use super::core::{Core, IntoClass, error, merge_settlement};
+use super::unacked::TakenDelivery;
 use super::{ChannelRequest, PublishRequest, SettleOutcome, Settlement};
 use leveret_amqp::{ProtocolError, ReplyCode};
 
-/// Bytes one transaction may hold; past it the channel fails with 406.
+/// Maximum size of a transaction. Above it, the channel fails with 406.
 const TRANSACTION_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// What a publish is charged beyond its body and its properties, bytes.
+/// Overhead in bytes charged to a publish on top of its body and properties.
 const PUBLISH_BYTES: usize = 512;
 
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
     publishes: Vec<PublishRequest>,
-    settled: Vec<(Taken, SettleOutcome)>,
+    settled: Vec<(TakenDelivery, SettleOutcome)>,
     bytes: usize,
 }
 
 impl Transaction {
     /// Keeps a publish for the commit.
     pub fn publish(&mut self, request: PublishRequest) -> Result<(), ProtocolError> {
-        let keys: usize = request.more_keys.iter().map(|key| key.len() + 64).sum();
+        let keys: usize = request.extra_keys.iter().map(|key| key.len() + 64).sum();
         self.bytes += PUBLISH_BYTES + request.body.size + request.properties.0.len() + keys;
         if self.bytes > TRANSACTION_BYTES_MAX {
             return Err(error(
@@ -40,18 +40,18 @@ impl Transaction {
         Ok(())
     }
 
-    /// Which publish of the transaction the next one is, from 0.
-    pub fn next(&self) -> u64 {
+    /// Returns the index, from 0, that the next publish gets in the transaction.
+    pub fn next_index(&self) -> u64 {
         self.publishes.len() as u64
     }
 
-    /// Publishes and settlements kept.
+    /// Returns the numbers of buffered publishes and settlements.
     pub fn sizes(&self) -> (usize, usize) {
         (self.publishes.len(), self.settled.len())
     }
 
-    /// Keeps a settlement for the commit. Bounded by what the ring held.
-    pub fn settle(&mut self, taken: Taken, outcome: SettleOutcome) {
+    /// Buffers a settlement for the commit. Their number is bounded by the channel's unacknowledged deliveries.
+    pub fn settle(&mut self, taken: TakenDelivery, outcome: SettleOutcome) {
         self.settled.push((taken, outcome));
     }
 }
@@ -79,8 +79,8 @@ impl Channel {
                     publishes, settled, ..
                 } = self.end_transaction()?;
                 let mut settlements = Vec::new();
-                for (Taken { lease, .. }, outcome) in settled {
-                    join(
+                for (TakenDelivery { lease, .. }, outcome) in settled {
+                    merge_settlement(
                         &mut settlements,
                         Settlement {
                             consumer: lease.consumer,
@@ -95,7 +95,7 @@ impl Channel {
                     settlements,
                 };
                 let ok = Class::CommitOk(CommitOk {}).class();
-                self.ask(core, request, Then::Reply(Some(ok)), (90, 20));
+                self.send_request(core, request, Continuation::Reply(Some(ok)), (90, 20));
                 Ok(())
             }
             Class::Rollback(_) => {
@@ -109,7 +109,7 @@ impl Channel {
         }
     }
 
-    /// The transaction so far; an empty one begins.
+    /// Takes the current transaction and starts an empty one.
     fn end_transaction(&mut self) -> Result<Transaction, ProtocolError> {
         match &mut self.mode {
             Mode::Tx(transaction) => Ok(std::mem::take(transaction)),
@@ -130,12 +130,12 @@ mod test {
     use leveret_amqp::RawProperties;
 
     #[test]
-    fn a_transaction_that_only_grows_is_refused() {
+    fn oversized_transaction_is_refused() {
         let publish = |size| PublishRequest {
             exchange: Bytes::new(),
             routing_key: Bytes::new(),
-            more_keys: Vec::new(),
-            blind: 0,
+            extra_keys: Vec::new(),
+            bcc_count: 0,
             mandatory: false,
             properties: RawProperties::default(),
             body: Body {

@@ -1,16 +1,15 @@
-//! The channel's ring: which delivery tag holds which lease, until the client settles it.
+//! A channel's unacknowledged deliveries: a ring buffer that maps delivery tags to leases.
 //!
-//! Tags only grow, so the entries are sorted, and an entry is never further back than its tag is from the first one:
-//! with every tag in the ring its place is plain arithmetic, with gaps (no-ack deliveries, earlier settles) a binary
-//! search of what is before that place. A settled entry in the middle is marked and swept once such marks outnumber
-//! the others, so the ring stays within twice what is outstanding, and every operation is O(1) amortised but for
-//! that search.
+//! Tags only increase, so the entries are sorted. Without gaps, an entry's index is its tag minus the first tag. With gaps (from no-ack
+//! deliveries or earlier settlements), a binary search finds it. A settled entry in the middle is only marked, and marked entries are swept
+//! once they outnumber the rest. The ring therefore stays within twice the outstanding count, and every operation except the search is
+//! amortised O(1).
 
 use std::collections::VecDeque;
 
 use super::Lease;
 
-/// Marks are not worth a sweep below this many.
+/// No sweep is done until more than this many entries are marked as settled.
 const SWEEP_MIN: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +21,7 @@ struct Outstanding {
 
 /// One outstanding delivery, taken out of the ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Taken {
+pub(super) struct TakenDelivery {
     pub tag: u64,
     pub lease: Lease,
 }
@@ -32,7 +31,7 @@ pub(super) struct Taken {
 pub(super) struct Unacked {
     ring: VecDeque<Outstanding>,
     settled: usize,
-    /// The delivery tag given last.
+    /// The last delivery tag assigned.
     tag: u64,
 }
 
@@ -42,7 +41,7 @@ impl Unacked {
         self.ring.len() - self.settled
     }
 
-    /// The tag of the next delivery. Its lease, if it has one to settle, is recorded under it.
+    /// Assigns the next delivery tag, and records the lease under it if there is one.
     pub fn deliver(&mut self, lease: Option<Lease>) -> u64 {
         self.tag += 1;
         if let Some(lease) = lease {
@@ -51,7 +50,7 @@ impl Unacked {
         self.tag
     }
 
-    /// The delivery tag given last.
+    /// Returns the last delivery tag assigned.
     pub fn last_tag(&self) -> u64 {
         self.tag
     }
@@ -78,17 +77,17 @@ impl Unacked {
     }
 
     /// Takes one delivery out; `None` if it is not outstanding.
-    pub fn take(&mut self, tag: u64) -> Option<Taken> {
+    pub fn take(&mut self, tag: u64) -> Option<TakenDelivery> {
         let at = self.find(tag)?;
         let lease = self.ring[at].lease;
         self.ring[at].settled = true;
         self.settled += 1;
         self.trim();
-        Some(Taken { tag, lease })
+        Some(TakenDelivery { tag, lease })
     }
 
-    /// Takes everything up to `tag` out, oldest first; false, and nothing taken, if `tag` is not outstanding.
-    pub fn take_through(&mut self, tag: u64, mut each: impl FnMut(Taken)) -> bool {
+    /// Removes all deliveries up to and including `tag`, oldest first. Returns false and removes nothing if `tag` is not outstanding.
+    pub fn take_through(&mut self, tag: u64, mut each: impl FnMut(TakenDelivery)) -> bool {
         let Some(at) = self.find(tag) else {
             return false;
         };
@@ -96,7 +95,7 @@ impl Unacked {
             if entry.settled {
                 self.settled -= 1;
             } else {
-                each(Taken {
+                each(TakenDelivery {
                     tag: entry.tag,
                     lease: entry.lease,
                 });
@@ -107,9 +106,9 @@ impl Unacked {
     }
 
     /// Takes everything out, oldest first.
-    pub fn take_all(&mut self, mut each: impl FnMut(Taken)) {
+    pub fn take_all(&mut self, mut each: impl FnMut(TakenDelivery)) {
         for entry in self.ring.drain(..).filter(|entry| !entry.settled) {
-            each(Taken {
+            each(TakenDelivery {
                 tag: entry.tag,
                 lease: entry.lease,
             });
@@ -117,12 +116,12 @@ impl Unacked {
         self.settled = 0;
     }
 
-    /// Puts deliveries back at their places (tx.rollback).
-    pub fn put_back(&mut self, taken: impl Iterator<Item = Taken>) {
+    /// Restores deliveries in tag order, for tx.rollback.
+    pub fn put_back(&mut self, taken: impl Iterator<Item = TakenDelivery>) {
         self.ring.retain(|entry| !entry.settled);
         self.settled = 0;
         self.ring
-            .extend(taken.map(|Taken { tag, lease }| Outstanding {
+            .extend(taken.map(|TakenDelivery { tag, lease }| Outstanding {
                 tag,
                 lease,
                 settled: false,
@@ -185,37 +184,37 @@ mod test {
 
     proptest! {
         #[test]
-        fn the_ring_does_what_a_sorted_map_does(steps in proptest::collection::vec(step(), 1..400)) {
-            let (mut ring, mut twin, mut tag) = (Unacked::default(), BTreeMap::new(), 0);
+        fn ring_behaves_like_a_sorted_map(steps in proptest::collection::vec(step(), 1..400)) {
+            let (mut ring, mut model, mut tag) = (Unacked::default(), BTreeMap::new(), 0);
             for step in steps {
                 match step {
                     Step::Push { gap } => {
-                        // A gap is what no-ack deliveries leave.
+                        // No-ack deliveries leave gaps in the tags.
                         for _ in 1..gap {
                             ring.deliver(None);
                         }
                         tag += gap;
                         prop_assert_eq!(ring.deliver(Some(lease(tag))), tag);
-                        twin.insert(tag, lease(tag));
+                        model.insert(tag, lease(tag));
                     }
                     Step::Take(tag) => {
-                        prop_assert_eq!(ring.take(tag).map(|taken| taken.lease), twin.remove(&tag));
+                        prop_assert_eq!(ring.take(tag).map(|taken| taken.lease), model.remove(&tag));
                     }
                     Step::TakeThrough(tag) => {
                         let mut taken = Vec::new();
                         let found = ring.take_through(tag, |one| taken.push(one.tag));
-                        prop_assert_eq!(found, twin.contains_key(&tag));
+                        prop_assert_eq!(found, model.contains_key(&tag));
                         let mut expected = Vec::new();
                         if found {
-                            let rest = twin.split_off(&(tag + 1));
-                            expected = std::mem::replace(&mut twin, rest).into_keys().collect();
+                            let rest = model.split_off(&(tag + 1));
+                            expected = std::mem::replace(&mut model, rest).into_keys().collect();
                         }
                         prop_assert_eq!(taken, expected);
                     }
                     Step::TakeAll => {
                         let mut taken = Vec::new();
                         ring.take_all(|one| taken.push(one.tag));
-                        prop_assert_eq!(taken, std::mem::take(&mut twin).into_keys().collect::<Vec<_>>());
+                        prop_assert_eq!(taken, std::mem::take(&mut model).into_keys().collect::<Vec<_>>());
                     }
                     Step::TakeAndPutBack(tag) => {
                         let mut taken = Vec::new();
@@ -223,8 +222,8 @@ mod test {
                         ring.put_back(taken.into_iter());
                     }
                 }
-                prop_assert_eq!(ring.len(), twin.len());
-                prop_assert!(ring.ring.len() <= 2 * twin.len() + SWEEP_MIN + 1);
+                prop_assert_eq!(ring.len(), model.len());
+                prop_assert!(ring.ring.len() <= 2 * model.len() + SWEEP_MIN + 1);
             }
         }
     }

@@ -1,162 +1,162 @@
-//! What a shovel's parameter says, and whether it may (RabbitMQ's `rabbit_shovel_parameters`).
+//! The definition of a shovel, as stored in its runtime parameter (`rabbit_shovel_parameters` in RabbitMQ).
 //!
-//! Not here: how it is read (terms.rs), who may define one.
+//! Parsing and validation are in `terms`. The HTTP API decides who may define a shovel.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use lapin::BasicProperties as AMQPProperties;
 
-use super::terms;
-use super::uri::Uri;
+use super::parse;
+use super::uri::ShovelUri;
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldTable, ShortString};
-use leveret_core::Filter;
+use leveret_core::MessageFilter;
 
-/// When the message is taken from the source.
+/// The point at which a message is acknowledged at the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AckMode {
-    /// When it has come: at most once.
+    /// On delivery: at most once.
     NoAck,
-    /// When it is on its way to the destination: at most once.
+    /// After it is published to the destination: at most once.
     OnPublish,
-    /// When the destination has confirmed it: at least once.
+    /// After the destination has confirmed it: at least once.
     OnConfirm,
 }
 
-/// When a shovel has done its work and goes.
+/// The condition for a shovel to finish and delete itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeleteAfter {
-    /// It stays.
+    /// It runs until it is deleted.
     Never,
-    /// After as many messages as are ready at its start.
+    /// After as many messages as were ready when it started.
     QueueLength,
-    /// After this many.
+    /// After this many messages.
     Messages(u64),
 }
 
-/// Where messages come from.
+/// The source of a shovel's messages.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Source {
-    /// A queue, and what it is declared with if it is not there.
+pub enum ShovelSource {
+    /// A queue, which is declared if it is missing.
     Queue {
         /// Its name.
         name: String,
-        /// Its arguments.
+        /// The arguments to declare it with.
         arguments: FieldTable,
     },
-    /// An exchange: a queue of the shovel's own is bound to it.
+    /// An exchange, to which the shovel binds its own exclusive queue.
     Exchange {
         /// Its name.
         name: String,
-        /// Of the binding.
+        /// The binding key.
         key: String,
     },
-    /// An address of AMQP 1.0, which is not spoken.
+    /// An AMQP 1.0 address, which is not supported.
     Address(String),
 }
 
-/// Where messages go.
+/// The destination of a shovel's messages.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Destination {
-    /// A queue, and what it is declared with if it is not there.
+pub enum ShovelDestination {
+    /// A queue, which is declared if it is missing.
     Queue {
         /// Its name.
         name: String,
-        /// Its arguments.
+        /// The arguments to declare it with.
         arguments: FieldTable,
     },
-    /// Where they were published before, but for what is said here.
+    /// Each message's original exchange and routing key, unless they are overridden here.
     Exchange {
-        /// Another exchange.
+        /// The exchange to use instead.
         name: Option<String>,
-        /// Another key.
+        /// The routing key to use instead.
         key: Option<String>,
     },
-    /// The queue each message died in last.
-    Home,
-    /// An address of AMQP 1.0.
+    /// The queue that last dead-lettered each message (`dest-home`).
+    OriginalQueue,
+    /// An AMQP 1.0 address, which is not supported.
     Address(String),
 }
 
-/// A shovel as it is defined.
+/// A parsed shovel definition.
 #[derive(Clone, Debug)]
-pub struct Definition {
-    /// Addresses of the source; one is taken at each attempt.
-    pub source_uris: Vec<Uri>,
-    /// Addresses of the destination.
-    pub destination_uris: Vec<Uri>,
-    /// From where.
-    pub source: Source,
-    /// To where.
-    pub destination: Destination,
-    /// A missing source queue is an error (true), or made (false).
+pub struct ShovelDefinition {
+    /// The source's URIs. Each attempt picks one at random.
+    pub source_uris: Vec<ShovelUri>,
+    /// The destination's URIs.
+    pub destination_uris: Vec<ShovelUri>,
+    /// The source.
+    pub source: ShovelSource,
+    /// The destination.
+    pub destination: ShovelDestination,
+    /// Whether a missing source queue is an error (true) or is declared (false).
     pub source_predeclared: Option<bool>,
-    /// The same of the destination's.
+    /// The same for the destination queue.
     pub destination_predeclared: Option<bool>,
-    /// Arguments of its consumer.
+    /// The arguments of the source consumer.
     pub consumer_arguments: FieldTable,
-    /// It reads what the queue keeps of the past from here on: seconds back, or milliseconds since 1970.
+    /// The time from which to read the queue's retained messages, as seconds ago or as milliseconds since the Unix epoch.
     pub rewind_to: Option<i64>,
-    /// It takes nothing from its source, be that the past of a queue or a stream.
-    pub reads: bool,
-    /// Only these go; the others stay where they are.
-    pub filter: Option<Arc<Filter>>,
-    /// Messages under way.
+    /// Whether the shovel reads retained messages or a stream, and so removes nothing from its source.
+    pub read_only: bool,
+    /// Only matching messages are forwarded. The others stay in the source.
+    pub filter: Option<Arc<MessageFilter>>,
+    /// The maximum number of messages in flight.
     pub prefetch: u16,
     /// See [`AckMode`].
     pub ack_mode: AckMode,
     /// See [`DeleteAfter`].
     pub delete_after: DeleteAfter,
-    /// `None`: it is not tried again.
+    /// The delay before a restart after a failure. `None` disables restarts.
     pub reconnect_delay: Option<Duration>,
-    /// At most so many messages a second.
+    /// The maximum number of messages per second.
     pub rate: Option<u32>,
     /// Properties set in every message.
     pub properties: FieldTable,
-    /// `x-shovelled` is added to the headers.
+    /// Whether to add the `x-shovelled` header.
     pub forward_headers: bool,
-    /// `x-moved-count` is, one more each time.
+    /// Whether to increment the `x-moved-count` header.
     pub count_header: bool,
-    /// `x-shovelled-timestamp` is.
+    /// Whether to add the `x-shovelled-timestamp` header.
     pub timestamp_header: bool,
 }
-impl Definition {
-    /// Reads a parameter's value; `name` is the shovel's.
+impl ShovelDefinition {
+    /// Parses the parameter value of the shovel called `name`.
     ///
     /// # Errors
-    /// A line for each thing that is wrong, in RabbitMQ's words as far as they are English.
-    pub fn read(name: &str, value: &AMQPValue) -> Result<Self, String> {
-        terms::read(name, value)
+    /// One line per problem, using RabbitMQ's wording where that is plain English.
+    pub fn parse(name: &str, value: &AMQPValue) -> Result<Self, String> {
+        parse::read(name, value)
     }
 
-    /// Queues, exchanges and keys it is about, by the names of their keys.
-    pub fn places(&self) -> Vec<(&'static str, String)> {
-        let mut places = match &self.source {
-            Source::Queue { name, .. } => vec![("src-queue", name.clone())],
-            Source::Exchange { name, key } => vec![
+    /// Returns the shovel's queues, exchanges and routing keys, each with its key in the definition.
+    pub fn fields(&self) -> Vec<(&'static str, String)> {
+        let mut fields = match &self.source {
+            ShovelSource::Queue { name, .. } => vec![("src-queue", name.clone())],
+            ShovelSource::Exchange { name, key } => vec![
                 ("src-exchange", name.clone()),
                 ("src-exchange-key", key.clone()),
             ],
-            Source::Address(address) => vec![("src-address", address.clone())],
+            ShovelSource::Address(address) => vec![("src-address", address.clone())],
         };
         match &self.destination {
-            Destination::Queue { name, .. } => places.push(("dest-queue", name.clone())),
-            Destination::Exchange { name, key } => {
+            ShovelDestination::Queue { name, .. } => fields.push(("dest-queue", name.clone())),
+            ShovelDestination::Exchange { name, key } => {
                 let named = [("dest-exchange", name), ("dest-exchange-key", key)];
                 let named = named.into_iter();
-                places.extend(named.filter_map(|(key, value)| Some((key, value.clone()?))));
+                fields.extend(named.filter_map(|(key, value)| Some((key, value.clone()?))));
             }
-            Destination::Home => places.push(("dest-home", "true".to_owned())),
-            Destination::Address(address) => places.push(("dest-address", address.clone())),
+            ShovelDestination::OriginalQueue => fields.push(("dest-home", "true".to_owned())),
+            ShovelDestination::Address(address) => fields.push(("dest-address", address.clone())),
         }
-        places
+        fields
     }
 
-    /// Properties with those it sets.
+    /// Returns the properties with the definition's overrides applied.
     #[must_use]
-    pub fn overwrite(&self, mut properties: AMQPProperties) -> AMQPProperties {
-        let texts = |value: &AMQPValue| match value {
+    pub fn apply_publish_properties(&self, mut properties: AMQPProperties) -> AMQPProperties {
+        let short_string = |value: &AMQPValue| match value {
             AMQPValue::LongString(text) => {
                 let text = String::from_utf8_lossy(text.as_bytes()).into_owned();
                 ShortString::try_new(text).unwrap_or_default()
@@ -165,7 +165,7 @@ impl Definition {
         };
         for (key, value) in self.properties.inner() {
             let number = as_int(value).and_then(|number| u64::try_from(number).ok());
-            let (number, text) = (number.unwrap_or_default(), texts(value));
+            let (number, text) = (number.unwrap_or_default(), short_string(value));
             let small = u8::try_from(number).unwrap_or(u8::MAX);
             properties = match key.as_str() {
                 "app_id" => properties.with_app_id(text),
@@ -187,10 +187,10 @@ impl Definition {
         properties
     }
 
-    /// Vhosts of this cluster it works in without naming a user: who defines it must have access to them.
-    pub fn own_vhosts(&self) -> impl Iterator<Item = &str> {
+    /// Returns the local vhosts that the shovel uses without credentials. The user who defines it must have access to them.
+    pub fn trusted_vhosts(&self) -> impl Iterator<Item = &str> {
         let uris = self.source_uris.iter().chain(&self.destination_uris);
-        let own = uris.filter(|uri| uri.host.is_none() && uri.login.is_none());
-        own.map(|uri| &*uri.vhost)
+        let local = uris.filter(|uri| uri.host.is_none() && uri.login.is_none());
+        local.map(|uri| &*uri.vhost)
     }
 }

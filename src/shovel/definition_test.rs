@@ -13,8 +13,8 @@ fn table(rows: &[(&str, AMQPValue)]) -> FieldTable {
     table
 }
 
-/// What is needed, and these.
-fn read(rows: &[(&str, AMQPValue)]) -> Result<Definition, String> {
+/// Parses a definition with the required keys plus `rows`.
+fn read(rows: &[(&str, AMQPValue)]) -> Result<ShovelDefinition, String> {
     let needed = [
         ("src-uri", text("amqp://")),
         ("dest-uri", text("amqp://")),
@@ -22,11 +22,11 @@ fn read(rows: &[(&str, AMQPValue)]) -> Result<Definition, String> {
         ("dest-queue", text("b")),
     ];
     let rows: Vec<_> = needed.into_iter().chain(rows.to_vec()).collect();
-    Definition::read("s", &AMQPValue::FieldTable(table(&rows)))
+    ShovelDefinition::parse("s", &AMQPValue::FieldTable(table(&rows)))
 }
 
 #[test]
-fn what_the_page_sends_to_move_messages_is_read() {
+fn parses_the_web_ui_move_messages_definition() {
     let definition = read(&[
         ("src-delete-after", text("queue-length")),
         ("src-prefetch-count", AMQPValue::LongLongInt(7)),
@@ -37,16 +37,16 @@ fn what_the_page_sends_to_move_messages_is_read() {
     assert_eq!(definition.delete_after, DeleteAfter::QueueLength);
     assert_eq!(definition.ack_mode, AckMode::OnConfirm);
     assert_eq!(definition.prefetch, 7);
-    assert_eq!(definition.own_vhosts().collect::<Vec<_>>(), ["/", "/"]);
+    assert_eq!(definition.trusted_vhosts().collect::<Vec<_>>(), ["/", "/"]);
     let places = [
         ("src-queue", "a".to_owned()),
         ("dest-queue", "b".to_owned()),
     ];
-    assert_eq!(definition.places(), places);
+    assert_eq!(definition.fields(), places);
 }
 
 #[test]
-fn older_names_of_keys_mean_the_same() {
+fn legacy_key_names_are_aliases() {
     let definition = read(&[
         ("delete-after", AMQPValue::LongLongInt(3)),
         ("prefetch-count", AMQPValue::LongLongInt(9)),
@@ -60,7 +60,7 @@ fn older_names_of_keys_mean_the_same() {
 }
 
 #[test]
-fn no_prefetch_is_a_bound_all_the_same() {
+fn prefetch_is_always_bounded() {
     for (count, bound) in [(0, 1000), (-1, 1000), (65_535, 65_535), (70_000, 65_535)] {
         let definition = read(&[("src-prefetch-count", AMQPValue::LongLongInt(count))]);
         assert_eq!(definition.unwrap().prefetch, bound, "{count}");
@@ -68,7 +68,7 @@ fn no_prefetch_is_a_bound_all_the_same() {
 }
 
 #[test]
-fn a_delay_of_nothing_means_that_it_is_not_tried_again() {
+fn zero_reconnect_delay_disables_restarts() {
     let delay = |seconds| {
         let definition = read(&[("reconnect-delay", AMQPValue::LongLongInt(seconds))]);
         definition
@@ -82,18 +82,18 @@ fn a_delay_of_nothing_means_that_it_is_not_tried_again() {
 }
 
 #[test]
-fn addresses_are_one_or_many() {
+fn uri_may_be_a_string_or_a_list() {
     let mut many = FieldArray::default();
     many.push(text("amqp://h1"));
     many.push(text("amqp://u:p@/v"));
     let definition = read(&[("src-uri", AMQPValue::FieldArray(many))]).unwrap();
     assert_eq!(definition.source_uris.len(), 2);
-    // Who logs in is checked when it does.
-    assert_eq!(definition.own_vhosts().collect::<Vec<_>>(), ["/"]);
+    // A URI with credentials is checked at login instead.
+    assert_eq!(definition.trusted_vhosts().collect::<Vec<_>>(), ["/"]);
 }
 
 #[test]
-fn what_is_wrong_is_said_in_the_words_of_the_original() {
+fn errors_use_rabbitmq_wording() {
     let number = |value| AMQPValue::LongLongInt(value);
     let row = |key, value| (key, value);
     for (rows, error) in [
@@ -162,11 +162,11 @@ fn what_is_wrong_is_said_in_the_words_of_the_original() {
     }
     let nothing = AMQPValue::FieldTable(FieldTable::default());
     assert_eq!(
-        Definition::read("s", &nothing).unwrap_err(),
+        ShovelDefinition::parse("s", &nothing).unwrap_err(),
         "Must specify 'src-exchange' or 'src-queue'\nKey \"dest-uri\" not found in s\nKey \"src-uri\" not found in s"
     );
     assert!(
-        Definition::read("s", &text("str"))
+        ShovelDefinition::parse("s", &text("str"))
             .unwrap_err()
             .starts_with("s should be an object, actually was \"str\"")
     );
@@ -182,7 +182,7 @@ fn properties_that_are_set_replace_those_of_the_message() {
     let before = lapin::BasicProperties::default()
         .with_content_type("json".into())
         .with_message_id("7".into());
-    let after = definition.overwrite(before);
+    let after = definition.apply_publish_properties(before);
     assert_eq!(
         after.content_type().as_ref().unwrap().as_str(),
         "text/plain"
@@ -204,7 +204,7 @@ fn properties_that_are_set_replace_those_of_the_message() {
 }
 
 #[test]
-fn an_end_in_another_protocol_has_its_own_keys() {
+fn amqp10_endpoint_has_its_own_keys() {
     let rows = [
         ("src-uri", text("amqp://h")),
         ("src-protocol", text("amqp10")),
@@ -213,14 +213,17 @@ fn an_end_in_another_protocol_has_its_own_keys() {
         ("dest-uri", text("amqp://")),
         ("dest-queue", text("b")),
     ];
-    let definition = Definition::read("s", &AMQPValue::FieldTable(table(&rows))).unwrap();
-    assert_eq!(definition.source, Source::Address("/queues/a".to_owned()));
-    assert_eq!(definition.places()[0].0, "src-address");
+    let definition = ShovelDefinition::parse("s", &AMQPValue::FieldTable(table(&rows))).unwrap();
+    assert_eq!(
+        definition.source,
+        ShovelSource::Address("/queues/a".to_owned())
+    );
+    assert_eq!(definition.fields()[0].0, "src-address");
 }
 
 #[test]
-fn a_way_home_has_no_other_destination_and_is_confirmed() {
-    let home = |more: &[(&str, AMQPValue)]| {
+fn redrive_excludes_other_destinations_and_requires_confirms() {
+    let redrive = |more: &[(&str, AMQPValue)]| {
         let rows = [
             ("src-uri", text("amqp://")),
             ("dest-uri", text("amqp://")),
@@ -229,23 +232,23 @@ fn a_way_home_has_no_other_destination_and_is_confirmed() {
             ("rate", AMQPValue::LongLongInt(50)),
         ];
         let rows: Vec<_> = rows.into_iter().chain(more.to_vec()).collect();
-        Definition::read("s", &AMQPValue::FieldTable(table(&rows)))
+        ShovelDefinition::parse("s", &AMQPValue::FieldTable(table(&rows)))
     };
-    let definition = home(&[]).unwrap();
-    assert_eq!(definition.destination, Destination::Home);
+    let definition = redrive(&[]).unwrap();
+    assert_eq!(definition.destination, ShovelDestination::OriginalQueue);
     assert_eq!(definition.rate, Some(50));
     for (key, value, words) in [
         ("dest-queue", text("x"), "dest-home"),
         ("ack-mode", text("on-publish"), "on-confirm"),
         ("rate", AMQPValue::LongLongInt(0), "rate"),
     ] {
-        let error = home(&[(key, value)]).unwrap_err();
+        let error = redrive(&[(key, value)]).unwrap_err();
         assert!(error.contains(words), "{error}");
     }
 }
 
 #[test]
-fn what_is_chosen_of_the_past_is_read() {
+fn rewind_and_filter_set_consumer_arguments() {
     let filter = table(&[
         ("routing-key", text("eu.#")),
         ("header", text("order=4711")),
@@ -256,22 +259,22 @@ fn what_is_chosen_of_the_past_is_read() {
         ("filter", AMQPValue::FieldTable(filter.clone())),
     ]);
     let copies = copies.unwrap();
-    assert!(copies.reads && copies.filter.is_some());
+    assert!(copies.read_only && copies.filter.is_some());
     let arguments = copies.consumer_arguments.inner();
     assert_eq!(
         arguments.get("x-rewind-to"),
         Some(&AMQPValue::LongLongInt(to))
     );
     assert!(!arguments.contains_key("x-visibility-timeout"));
-    // What is taken and does not fit is held, for as long as a consumer may.
-    let chosen = read(&[
+    // Messages that do not match the filter are held, so the consumer requests the longest lease.
+    let filtered = read(&[
         ("filter", AMQPValue::FieldTable(filter)),
         ("src-delete-after", text("queue-length")),
     ]);
-    let chosen = chosen.unwrap();
-    assert!(!chosen.reads);
+    let filtered = filtered.unwrap();
+    assert!(!filtered.read_only);
     assert_eq!(
-        chosen
+        filtered
             .consumer_arguments
             .inner()
             .get("x-visibility-timeout"),
@@ -280,7 +283,7 @@ fn what_is_chosen_of_the_past_is_read() {
 }
 
 #[test]
-fn a_choice_that_is_none_is_refused_with_the_reason() {
+fn invalid_filter_or_rewind_is_refused_with_a_reason() {
     let of = |key, value| AMQPValue::FieldTable(table(&[(key, value)]));
     let id = || of("message-id", text("m1"));
     let end = || ("src-delete-after", text("queue-length"));
@@ -326,7 +329,7 @@ fn a_choice_that_is_none_is_refused_with_the_reason() {
         ("src-exchange", text("e")),
         ("src-rewind-to", AMQPValue::LongLongInt(60)),
     ];
-    let refused = Definition::read("s", &AMQPValue::FieldTable(table(&rows)));
+    let refused = ShovelDefinition::parse("s", &AMQPValue::FieldTable(table(&rows)));
     assert_eq!(
         refused.unwrap_err(),
         "Cannot specify 'src-rewind-to' without 'src-queue'"

@@ -1,24 +1,25 @@
-//! Shovels: messages that the cluster itself takes from one place and puts to another, as parameters of the component
-//! `shovel` say (RabbitMQ's plugin of that name; the management page's "move messages" is one).
+//! Dynamic shovels, which move messages from a source to a destination. As in RabbitMQ's plugin, each is defined by a runtime parameter of
+//! the `shovel` component. The web UI's "move messages" creates one.
 //!
-//! - `definition`, `terms`, `uri`: what a parameter says.
-//! - `client`: a connection to either end, this cluster or another broker.
-//! - `worker`, `carry`: one shovel.
-//! - `status`: how it is; `results`: what those did that are gone.
+//! - `definition`, `terms`, `uri`: the definition and its parsing.
+//! - `client`: connections to this cluster or another broker.
+//! - `worker`, `carry`: running one shovel.
+//! - `status`: the state of a running shovel; `results`: the totals of finished ones.
 //!
-//! Shape: the node that leads the topology runs them all, so each runs once; another takes over where it does not.
-//! Invariant: with `on-confirm` a message leaves its source only when the destination has confirmed it, so a failure
-//! anywhere repeats messages and loses none. Bounds: a shovel holds no more than its prefetch, which is never unlimited.
-//! Not here: parameters' storage, who may set them, JSON; AMQP 1.0, static shovels.
+//! The topology's leader runs all shovels, so each runs once, and a new leader takes them over. With `on-confirm`, a message leaves its
+//! source only after the destination has confirmed it, so a failure can duplicate messages but never lose them. A shovel's memory is
+//! bounded by its prefetch, which is never unlimited.
+//!
+//! Parameter storage, authorisation and JSON are in other layers. AMQP 1.0 and static shovels are not supported.
 
-mod carry;
 mod client;
 mod definition;
 #[cfg(test)]
 mod definition_test;
+mod parse;
 mod results;
 mod status;
-mod terms;
+mod transfer;
 mod uri;
 mod worker;
 
@@ -31,44 +32,44 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use leveret_amqp::AMQPValue;
-use leveret_core::Node;
+use leveret_core::Broker;
 
-pub use definition::{Definition, Destination, Source};
-pub use results::Ended;
-pub use status::{Declared, Progress, State, View};
-pub use uri::Uri;
+pub use definition::{ShovelDefinition, ShovelDestination, ShovelSource};
+pub use results::FinishedShovel;
+pub use status::{DeclaredQueues, ShovelProgress, ShovelState, ShovelView};
+pub use uri::ShovelUri;
 
-use results::Results;
-use status::Status;
-use worker::Worker;
+use results::ShovelResults;
+use status::ShovelStatus;
+use worker::ShovelWorker;
 
-/// The component of their parameters.
+/// The runtime parameter component for shovels.
 pub const COMPONENT: &str = "shovel";
-/// How soon a new leader takes over.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The interval between leadership checks, which bounds how long a new leader takes to start the shovels.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Vhost and name.
-type Key = (String, String);
+type ShovelKey = (String, String);
 
-struct Running {
+struct RunningShovel {
     value: AMQPValue,
-    status: Arc<Status>,
+    status: Arc<ShovelStatus>,
     stop: CancellationToken,
 }
 
 /// The shovels that run on this node.
 pub struct Shovels {
-    node: Arc<Node>,
-    /// Queues must be there, where a definition does not say.
+    node: Arc<Broker>,
+    /// Whether queues must already exist, unless a definition specifies otherwise.
     predeclared: bool,
-    table: Mutex<BTreeMap<Key, Running>>,
-    results: Arc<Results>,
+    table: Mutex<BTreeMap<ShovelKey, RunningShovel>>,
+    results: Arc<ShovelResults>,
 }
 
 impl Shovels {
-    /// None yet. `predeclared`: queues must be there (`shovel.topology.predeclared`).
+    /// Creates an empty registry. `predeclared` requires queues to exist already (`shovel.topology.predeclared`).
     #[must_use]
-    pub fn new(node: Arc<Node>, predeclared: bool) -> Arc<Self> {
+    pub fn new(node: Arc<Broker>, predeclared: bool) -> Arc<Self> {
         Arc::new(Self {
             node,
             predeclared,
@@ -77,22 +78,22 @@ impl Shovels {
         })
     }
 
-    /// Those that ran here and are gone, the last first.
+    /// Returns the shovels that finished or were stopped on this node, most recent first.
     #[must_use]
-    pub fn ended(&self) -> Vec<Ended> {
+    pub fn finished(&self) -> Vec<FinishedShovel> {
         self.results.all()
     }
 
-    /// Those that run here, by vhost and name.
+    /// Returns the shovels running on this node, ordered by vhost and name.
     #[must_use]
-    pub fn all(&self) -> Vec<View> {
+    pub fn all(&self) -> Vec<ShovelView> {
         let table = self.table.lock();
         let rows = table.iter();
         rows.map(|((vhost, name), running)| running.status.view(vhost, name))
             .collect()
     }
 
-    /// Ends one that runs here and starts it again; whether there is one.
+    /// Restarts a shovel. Returns false if it is not running on this node.
     pub fn restart(&self, vhost: &str, name: &str) -> bool {
         let key = (vhost.to_owned(), name.to_owned());
         let mut table = self.table.lock();
@@ -105,13 +106,13 @@ impl Shovels {
         true
     }
 
-    fn leads(&self) -> bool {
+    fn is_topology_leader(&self) -> bool {
         self.node.cluster.topology_group().is_leader()
     }
 
-    /// What this node should run.
-    fn wanted(&self) -> BTreeMap<Key, AMQPValue> {
-        if !self.leads() {
+    /// Returns the shovels that this node should run.
+    fn desired(&self) -> BTreeMap<ShovelKey, AMQPValue> {
+        if !self.is_topology_leader() {
             return BTreeMap::new();
         }
         self.node.cluster.topology.read(|topology| {
@@ -122,35 +123,35 @@ impl Shovels {
         })
     }
 
-    fn follow(&self) {
-        let wanted = self.wanted();
+    fn reconcile(&self) {
+        let desired = self.desired();
         let mut table = self.table.lock();
         table.retain(|(vhost, name), running| {
-            let now = wanted.get(&(vhost.clone(), name.clone()));
-            let stays = now == Some(&running.value);
-            if !stays {
-                let why = match now {
+            let current = desired.get(&(vhost.clone(), name.clone()));
+            let unchanged = current == Some(&running.value);
+            if !unchanged {
+                let reason = match current {
                     Some(_) => "its definition changed, so it restarts",
-                    None if self.leads() => "it was deleted",
+                    None if self.is_topology_leader() => "it was deleted",
                     None => "the new topology leader runs it now",
                 };
-                tracing::info!(vhost, name, "shovel stopped on this node: {why}");
+                tracing::info!(vhost, name, "shovel stopped on this node: {reason}");
                 running.stop.cancel();
             }
-            stays
+            unchanged
         });
-        for (key, value) in wanted {
-            if let Entry::Vacant(place) = table.entry(key) {
-                let started = self.start(place.key(), value);
-                place.insert(started);
+        for (key, value) in desired {
+            if let Entry::Vacant(slot) = table.entry(key) {
+                let started = self.start(slot.key(), value);
+                slot.insert(started);
             }
         }
     }
 
-    fn start(&self, (vhost, name): &Key, value: AMQPValue) -> Running {
-        let status = Arc::new(Status::default());
+    fn start(&self, (vhost, name): &ShovelKey, value: AMQPValue) -> RunningShovel {
+        let status = Arc::new(ShovelStatus::default());
         let stop = CancellationToken::new();
-        let worker = Worker {
+        let worker = ShovelWorker {
             node: Arc::clone(&self.node),
             vhost: vhost.clone(),
             name: name.clone(),
@@ -159,9 +160,11 @@ impl Shovels {
             status: Arc::clone(&status),
             results: Arc::clone(&self.results),
         };
-        let ends = stop.clone();
-        self.node.supervisor.spawn("shovel", worker.run(ends));
-        Running {
+        let worker_stop = stop.clone();
+        self.node
+            .supervisor
+            .spawn("shovel", worker.run(worker_stop));
+        RunningShovel {
             value,
             status,
             stop,
@@ -169,22 +172,22 @@ impl Shovels {
     }
 }
 
-/// Starts and ends shovels until the node stops.
+/// Starts and stops shovels to match their parameters, until the node stops.
 pub async fn run(shovels: Arc<Shovels>) {
     let node = Arc::clone(&shovels.node);
     let mut changed = node.cluster.topology.changes();
-    let mut look = tokio::time::interval(LOOK_EVERY);
+    let mut ticker = tokio::time::interval(LEADER_CHECK_INTERVAL);
     loop {
         tokio::select! {
-            more = changed.changed() => if more.is_err() { return },
-            _ = look.tick() => {}
+            result = changed.changed() => if result.is_err() { return },
+            _ = ticker.tick() => {}
             () = node.supervisor.stopping() => return,
         }
-        shovels.follow();
+        shovels.reconcile();
     }
 }
 
-// Names of headers: what a shovel adds, and what it leaves out.
+// The headers that a shovel adds or removes.
 mod header {
     pub const SHOVELLED: &str = "x-shovelled";
     pub const TIMESTAMP: &str = "x-shovelled-timestamp";

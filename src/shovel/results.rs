@@ -1,7 +1,6 @@
-//! What shovels did that are gone: one that has moved what it was to move is deleted, and whoever started it wants to know how
-//! many messages that were.
+//! The results of finished shovels. A shovel deletes itself when it is done, but its user still needs to know how many messages it moved.
 //!
-//! Bounds: the last [`KEPT_MAX`], in the memory of the node that ran them.
+//! The node that ran them keeps the last [`KEPT_MAX`] results in memory.
 
 use std::collections::VecDeque;
 
@@ -11,38 +10,38 @@ use leveret_base::Millis;
 
 const KEPT_MAX: usize = 200;
 
-/// How one ended.
+/// The result of one shovel.
 #[derive(Clone, Debug)]
-pub struct Ended {
+pub struct FinishedShovel {
     /// Its vhost.
     pub vhost: String,
     /// Its name.
     pub name: String,
-    /// When, since the epoch.
+    /// The time at which it ended, since the Unix epoch.
     pub at: Millis,
-    /// It did all it was to do; otherwise somebody stopped it.
-    pub through: bool,
-    /// Messages that went.
+    /// Whether it completed its work, as opposed to being stopped.
+    pub completed: bool,
+    /// The number of messages forwarded.
     pub forwarded: u64,
-    /// Messages that were looked at and stayed.
-    pub stayed: u64,
+    /// The number of messages that were examined and left in the source.
+    pub skipped: u64,
 }
 
-/// See the module's head.
+/// The most recent results, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Results(Mutex<VecDeque<Ended>>);
+pub(super) struct ShovelResults(Mutex<VecDeque<FinishedShovel>>);
 
-impl Results {
-    pub(super) fn note(&self, ended: Ended) {
-        let mut kept = self.0.lock();
-        if kept.len() >= KEPT_MAX {
-            kept.pop_front();
+impl ShovelResults {
+    pub(super) fn record(&self, finished: FinishedShovel) {
+        let mut results = self.0.lock();
+        if results.len() >= KEPT_MAX {
+            results.pop_front();
         }
-        kept.push_back(ended);
+        results.push_back(finished);
     }
 
-    /// The last first.
-    pub(super) fn all(&self) -> Vec<Ended> {
+    /// Returns the results, most recent first.
+    pub(super) fn all(&self) -> Vec<FinishedShovel> {
         self.0.lock().iter().rev().cloned().collect()
     }
 }

@@ -1,4 +1,4 @@
-//! How a shovel is.
+//! The state and progress of a running shovel.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,46 +7,46 @@ use parking_lot::Mutex;
 
 use leveret_base::{Clock, Millis, WallClock};
 
-use super::definition::{Definition, Source};
+use super::definition::{ShovelDefinition, ShovelSource};
 
-/// No end is set.
+/// The stored value of `remaining` for a shovel without a message limit.
 const UNLIMITED: u64 = u64::MAX;
 
 /// The queues that a shovel had to declare. RabbitMQ's shovel does the same, so a mistyped name is not an error.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Declared {
+pub struct DeclaredQueues {
     /// The source queue.
     pub source: bool,
     /// The destination queue.
     pub destination: bool,
 }
 
-/// Where it stands.
+/// The state of a shovel.
 #[derive(Clone, Debug, Default)]
-pub enum State {
-    /// On its way to both ends.
+pub enum ShovelState {
+    /// Connecting to the source and destination.
     #[default]
     Starting,
-    /// Between these addresses, as they may be shown.
+    /// Transferring messages.
     Running {
-        /// The source's.
+        /// The source URI, without credentials.
         source: String,
-        /// The destination's.
+        /// The destination URI, without credentials.
         destination: String,
-        /// What it does.
-        definition: Box<Definition>,
+        /// The shovel's definition.
+        definition: Box<ShovelDefinition>,
         /// The queues that did not exist, so that the shovel declared them.
-        declared: Declared,
+        declared: DeclaredQueues,
     },
-    /// It failed, and is tried again after a while if its definition says so.
+    /// Failed. It restarts after a delay if its definition allows that.
     Terminated {
-        /// Why.
+        /// The reason for the failure.
         reason: String,
     },
 }
 
-impl State {
-    /// As RabbitMQ calls it.
+impl ShovelState {
+    /// Returns RabbitMQ's name for the state.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -57,59 +57,59 @@ impl State {
     }
 }
 
-/// What it has done since it last started.
+/// A shovel's progress since it last started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
-    /// Messages until it goes; `None`: it stays.
+pub struct ShovelProgress {
+    /// The number of messages left before it finishes. `None` means no limit.
     pub remaining: Option<u64>,
     /// Messages sent and not confirmed.
     pub pending: u64,
-    /// Messages that are through.
+    /// Messages forwarded successfully.
     pub forwarded: u64,
-    /// Messages it has looked at: those that do not fit its filter, too.
-    pub looked: u64,
+    /// Messages examined, including those that did not match the filter.
+    pub examined: u64,
 }
 
-impl Progress {
-    /// So many more have come.
-    pub(super) fn look_at(&mut self, count: u64) {
-        self.looked += count;
+impl ShovelProgress {
+    /// Counts newly examined messages.
+    pub(super) fn add_examined(&mut self, count: u64) {
+        self.examined += count;
         if let Some(remaining) = &mut self.remaining {
             *remaining = remaining.saturating_sub(count);
         }
     }
 
-    /// One of them will come again.
-    pub(super) fn look_again(&mut self) {
-        self.looked = self.looked.saturating_sub(1);
+    /// Takes back the count of one message, which will be delivered again.
+    pub(super) fn undo_examined(&mut self) {
+        self.examined = self.examined.saturating_sub(1);
         if let Some(remaining) = &mut self.remaining {
             *remaining += 1;
         }
     }
 }
 
-/// A shovel as it is shown.
+/// A snapshot of a shovel, for the API.
 #[derive(Clone, Debug)]
-pub struct View {
+pub struct ShovelView {
     /// Its vhost.
     pub vhost: String,
     /// Its name.
     pub name: String,
-    /// Where it stands.
-    pub state: State,
-    /// Since when, ms since the epoch.
+    /// Its state.
+    pub state: ShovelState,
+    /// The time of the last state change, in ms since the Unix epoch.
     pub since: Millis,
-    /// The destination takes nothing at the moment (connection.blocked).
+    /// Whether the destination is blocking publishes (`connection.blocked`).
     pub blocked: bool,
-    /// How far it is.
-    pub progress: Progress,
+    /// Its progress.
+    pub progress: ShovelProgress,
 }
 
-impl View {
+impl ShovelView {
     /// Returns a warning if the shovel runs, but probably not as intended.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
-        let State::Running {
+        let ShovelState::Running {
             definition,
             declared,
             ..
@@ -117,71 +117,71 @@ impl View {
         else {
             return None;
         };
-        let Source::Queue { name, .. } = &definition.source else {
+        let ShovelSource::Queue { name, .. } = &definition.source else {
             return None;
         };
-        (declared.source && self.progress.looked == 0).then(|| {
+        (declared.source && self.progress.examined == 0).then(|| {
             format!("the source queue '{name}' did not exist, so the shovel declared it, and no message has arrived; check src-queue")
         })
     }
 }
 
 #[derive(Default)]
-struct Now {
-    state: State,
+struct CurrentState {
+    state: ShovelState,
     since: Millis,
     destination: Option<ConnectionStatus>,
 }
 
-/// Written by its worker, read by who asks.
+/// The shared status of a shovel, which its worker writes and the API reads.
 #[derive(Default)]
-pub(super) struct Status {
-    now: Mutex<Now>,
+pub(super) struct ShovelStatus {
+    current: Mutex<CurrentState>,
     remaining: AtomicU64,
     pending: AtomicU64,
     forwarded: AtomicU64,
-    looked: AtomicU64,
+    examined: AtomicU64,
 }
 
-impl Status {
-    pub(super) fn set(&self, state: State, destination: Option<ConnectionStatus>) {
+impl ShovelStatus {
+    pub(super) fn set(&self, state: ShovelState, destination: Option<ConnectionStatus>) {
         let since = WallClock.now();
-        *self.now.lock() = Now {
+        *self.current.lock() = CurrentState {
             state,
             since,
             destination,
         };
     }
 
-    pub(super) fn progress(&self, progress: Progress) {
+    pub(super) fn progress(&self, progress: ShovelProgress) {
         let remaining = progress.remaining.unwrap_or(UNLIMITED);
         self.remaining.store(remaining, Ordering::Relaxed);
         self.pending.store(progress.pending, Ordering::Relaxed);
         self.forwarded.store(progress.forwarded, Ordering::Relaxed);
-        self.looked.store(progress.looked, Ordering::Relaxed);
+        self.examined.store(progress.examined, Ordering::Relaxed);
     }
 
-    /// How far it is.
-    pub(super) fn so_far(&self) -> Progress {
+    /// Returns the current progress.
+    pub(super) fn current_progress(&self) -> ShovelProgress {
         let remaining = self.remaining.load(Ordering::Relaxed);
-        Progress {
+        ShovelProgress {
             remaining: (remaining != UNLIMITED).then_some(remaining),
             pending: self.pending.load(Ordering::Relaxed),
             forwarded: self.forwarded.load(Ordering::Relaxed),
-            looked: self.looked.load(Ordering::Relaxed),
+            examined: self.examined.load(Ordering::Relaxed),
         }
     }
 
-    pub(super) fn view(&self, vhost: &str, name: &str) -> View {
-        let now = self.now.lock();
-        let destination = now.destination.as_ref();
-        View {
+    pub(super) fn view(&self, vhost: &str, name: &str) -> ShovelView {
+        let current = self.current.lock();
+        let destination = current.destination.as_ref();
+        ShovelView {
             vhost: vhost.to_owned(),
             name: name.to_owned(),
-            state: now.state.clone(),
-            since: now.since,
+            state: current.state.clone(),
+            since: current.since,
             blocked: destination.is_some_and(ConnectionStatus::blocked),
-            progress: self.so_far(),
+            progress: self.current_progress(),
         }
     }
 }

@@ -1,6 +1,6 @@
-//! `amqp://user:password@host:port/vhost?heartbeat=…`: where an end of a shovel is.
+//! Parses the URI of a shovel's source or destination: `amqp://user:password@host:port/vhost?heartbeat=…`.
 //!
-//! As RabbitMQ's Erlang client reads it: without a host it is the cluster itself. Not here: opening files it names.
+//! As in RabbitMQ's Erlang client, a URI without a host refers to the local cluster. Files named in the query are not opened here.
 
 use std::path::PathBuf;
 
@@ -8,37 +8,37 @@ use percent_encoding::percent_decode_str;
 
 use leveret_net::tls::TlsClientOptions;
 
-/// The port without TLS, and with it.
-const PORTS: [u16; 2] = [5672, 5671];
-/// Where no vhost is named.
-const VHOST: &str = "/";
+/// The default ports without and with TLS.
+const DEFAULT_PORTS: [u16; 2] = [5672, 5671];
+/// The vhost of a URI that names none.
+const DEFAULT_VHOST: &str = "/";
 
-/// See the module's head.
+/// A parsed AMQP URI.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Uri {
-    /// The address as it may be shown: no credentials, no query.
-    pub shown: String,
-    /// Host and port; `None`: this cluster.
+pub struct ShovelUri {
+    /// The URI without credentials and query, which is safe to display.
+    pub redacted: String,
+    /// The host and port. `None` means the local cluster.
     pub host: Option<(String, u16)>,
     /// Name and password, if any.
     pub login: Option<(String, String)>,
     /// Its vhost.
     pub vhost: String,
-    /// How, with `amqps`.
+    /// The TLS options of an `amqps` URI.
     pub tls: Option<TlsClientOptions>,
-    /// SASL's EXTERNAL.
+    /// Whether to use the SASL EXTERNAL mechanism.
     pub external: bool,
-    /// Seconds; 0: none.
+    /// The heartbeat interval in seconds. 0 disables heartbeats.
     pub heartbeat: Option<u16>,
-    /// Milliseconds.
+    /// The connection timeout in milliseconds.
     pub connection_timeout: Option<u64>,
-    /// Channels.
+    /// The maximum number of channels.
     pub channel_max: Option<u16>,
-    /// Bytes.
+    /// The maximum frame size in bytes.
     pub frame_max: Option<u32>,
 }
 
-fn decoded(text: &str) -> Result<String, String> {
+fn percent_decode(text: &str) -> Result<String, String> {
     let text = percent_decode_str(text).decode_utf8();
     text.map(Into::into).map_err(|_| "not UTF-8".to_owned())
 }
@@ -49,19 +49,20 @@ fn number<T: std::str::FromStr>(key: &str, value: &str) -> Result<T, String> {
         .map_err(|_| format!("{key} is not a number in the allowed range: {value}"))
 }
 
-impl Uri {
-    /// Reads one.
+impl ShovelUri {
+    /// Parses a URI.
     ///
     /// # Errors
     /// `"…" not a valid URI: …`.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let shown = shown(text);
-        read(text, shown.clone()).map_err(|why| format!("\"{shown}\" not a valid URI: {why}"))
+        let redacted = redact(text);
+        read(text, redacted.clone())
+            .map_err(|reason| format!("\"{redacted}\" not a valid URI: {reason}"))
     }
 }
 
-/// The text without credentials and query, whatever else it is.
-fn shown(text: &str) -> String {
+/// Removes the credentials and query, even if the text is not a valid URI.
+fn redact(text: &str) -> String {
     let text = text.split('?').next().unwrap_or_default();
     let Some((scheme, rest)) = text.split_once("://") else {
         return text.to_owned();
@@ -72,7 +73,7 @@ fn shown(text: &str) -> String {
     format!("{scheme}://{host}{path}")
 }
 
-fn read(text: &str, shown: String) -> Result<Uri, String> {
+fn read(text: &str, redacted: String) -> Result<ShovelUri, String> {
     let (scheme, rest) = text.split_once("://").ok_or("no scheme")?;
     let tls = match scheme {
         "amqp" => None,
@@ -84,21 +85,24 @@ fn read(text: &str, shown: String) -> Result<Uri, String> {
         Some(at) => (&rest[..at], &rest[at + 1..]),
         None => (rest, ""),
     };
-    let (login, place) = match authority.rsplit_once('@') {
-        Some((login, place)) => {
+    let (login, host_port) = match authority.rsplit_once('@') {
+        Some((login, host_port)) => {
             let (user, password) = login.split_once(':').unwrap_or((login, ""));
-            (Some((decoded(user)?, decoded(password)?)), place)
+            (
+                Some((percent_decode(user)?, percent_decode(password)?)),
+                host_port,
+            )
         }
         None => (None, authority),
     };
     let vhost = match path {
-        "" => VHOST.to_owned(),
+        "" => DEFAULT_VHOST.to_owned(),
         path if path.contains('/') => return Err("more than one segment for the vhost".to_owned()),
-        path => decoded(path)?,
+        path => percent_decode(path)?,
     };
-    let mut uri = Uri {
-        shown,
-        host: host(place, PORTS[usize::from(tls.is_some())])?,
+    let mut uri = ShovelUri {
+        redacted,
+        host: host(host_port, DEFAULT_PORTS[usize::from(tls.is_some())])?,
         login,
         vhost,
         tls,
@@ -110,35 +114,35 @@ fn read(text: &str, shown: String) -> Result<Uri, String> {
     };
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        uri.set(key, decoded(value)?)?;
+        uri.set(key, percent_decode(value)?)?;
     }
     Ok(uri)
 }
 
-/// `host`, `host:port`, `[address]:port`, or nothing.
-fn host(place: &str, default: u16) -> Result<Option<(String, u16)>, String> {
-    let (host, port) = match place.strip_prefix('[') {
+/// Parses `host`, `host:port`, `[address]:port` or an empty string.
+fn host(host_port: &str, default: u16) -> Result<Option<(String, u16)>, String> {
+    let (host, port) = match host_port.strip_prefix('[') {
         Some(rest) => {
             let (address, port) = rest.split_once(']').ok_or("unbalanced bracket")?;
             (address.to_owned(), port)
         }
         None => {
-            let at = place.find(':').unwrap_or(place.len());
-            (decoded(&place[..at])?, &place[at..])
+            let at = host_port.find(':').unwrap_or(host_port.len());
+            (percent_decode(&host_port[..at])?, &host_port[at..])
         }
     };
     let port = match port.strip_prefix(':').unwrap_or(port) {
         "" => default,
         digits => number("the port", digits)?,
     };
-    match (host.is_empty(), place.is_empty()) {
+    match (host.is_empty(), host_port.is_empty()) {
         (true, false) => Err("a port without a host".to_owned()),
         (true, true) => Ok(None),
         (false, _) => Ok(Some((host, port))),
     }
 }
 
-impl Uri {
+impl ShovelUri {
     fn set(&mut self, key: &str, value: String) -> Result<(), String> {
         match key {
             "heartbeat" => self.heartbeat = Some(number(key, &value)?),
@@ -156,7 +160,7 @@ impl Uri {
     }
 
     fn set_tls(&mut self, key: &str, value: String) -> Result<(), String> {
-        // RabbitMQ takes them without TLS too, where they mean nothing.
+        // RabbitMQ accepts and ignores TLS parameters on an `amqp` URI.
         let mut unused = TlsClientOptions::default();
         let tls = self.tls.as_mut().unwrap_or(&mut unused);
         match key {
@@ -172,7 +176,7 @@ impl Uri {
                 "verify_none" => tls.verify = false,
                 _ => return Err(format!("unknown verify {value}")),
             },
-            // `depth`, `fail_if_no_peer_cert`, and what RabbitMQ does not know either.
+            // Ignore `depth`, `fail_if_no_peer_cert`, and parameters that RabbitMQ does not know either.
             _ => {}
         }
         Ok(())
@@ -184,8 +188,8 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_uri_says_where_and_as_whom() {
-        let uri = Uri::parse(
+    fn parses_host_credentials_vhost_and_query() {
+        let uri = ShovelUri::parse(
             "amqps://a%20b:p%40ss:w@[::1]:77/v%2Fh?heartbeat=5&verify=verify_peer&cacertfile=/a/b",
         );
         let uri = uri.unwrap();
@@ -196,18 +200,18 @@ mod test {
         let tls = uri.tls.unwrap();
         assert!(tls.verify);
         assert_eq!(tls.authorities, Some("/a/b".into()));
-        assert_eq!(uri.shown, "amqps://[::1]:77/v%2Fh");
+        assert_eq!(uri.redacted, "amqps://[::1]:77/v%2Fh");
     }
 
     #[test]
-    fn without_a_host_it_is_this_cluster() {
+    fn uri_without_a_host_means_the_local_cluster() {
         for (text, vhost, login) in [
             ("amqp://", "/", None),
             ("amqp:///v", "v", None),
             ("amqp:///%2F", "/", None),
             ("amqp://u:p@/v", "v", Some(("u".to_owned(), "p".to_owned()))),
         ] {
-            let uri = Uri::parse(text).unwrap();
+            let uri = ShovelUri::parse(text).unwrap();
             assert_eq!(
                 (uri.host, &*uri.vhost, uri.login),
                 (None, vhost, login),
@@ -217,14 +221,14 @@ mod test {
     }
 
     #[test]
-    fn ports_and_vhosts_have_defaults_and_what_is_not_known_means_nothing() {
-        let port = |text| Uri::parse(text).unwrap().host.unwrap().1;
+    fn port_and_vhost_have_defaults_and_unknown_parameters_are_ignored() {
+        let port = |text| ShovelUri::parse(text).unwrap().host.unwrap().1;
         assert_eq!(port("amqp://h"), 5672);
         assert_eq!(port("amqps://h"), 5671);
         assert_eq!(port("amqp://h:1/"), 1);
-        assert_eq!(Uri::parse("amqp://h").unwrap().vhost, "/");
+        assert_eq!(ShovelUri::parse("amqp://h").unwrap().vhost, "/");
         assert_eq!(
-            Uri::parse("amqp://h?dummy=x&depth=3&verify=verify_none")
+            ShovelUri::parse("amqp://h?dummy=x&depth=3&verify=verify_none")
                 .unwrap()
                 .tls,
             None
@@ -232,7 +236,7 @@ mod test {
     }
 
     #[test]
-    fn what_is_no_uri_is_refused_and_never_shows_a_password() {
+    fn invalid_uri_is_refused_without_revealing_the_password() {
         for text in [
             "h:p@x",
             "http://u:secret@h",
@@ -244,7 +248,7 @@ mod test {
             "amqp://u:secret@[::1/v",
             "amqp://u:%ff@h",
         ] {
-            let error = Uri::parse(text).unwrap_err();
+            let error = ShovelUri::parse(text).unwrap_err();
             assert!(error.contains("not a valid URI"), "{error}");
             assert!(!error.contains("secret"), "{error}");
         }

@@ -1,6 +1,6 @@
-//! One shovel: connects, carries, and starts again after a failure until it is told to stop or has done its work.
+//! Runs one shovel: connects, transfers messages, and restarts after a failure until it is stopped or finished.
 //!
-//! Not here: what it does with the messages (carry.rs).
+//! The message transfer itself is in `carry`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,91 +14,91 @@ use lapin::{Channel, Connection};
 use tokio_util::sync::CancellationToken;
 
 use super::COMPONENT;
-use super::carry::{End, Ends, Held, consume};
-use super::client::{Fault, connect};
-use super::definition::{AckMode, Definition, DeleteAfter, Destination, Source};
-use super::results::{Ended, Results};
-use super::status::{Declared, Progress, State, Status};
-use super::uri::Uri;
+use super::client::{ShovelError, connect};
+use super::definition::{AckMode, DeleteAfter, ShovelDefinition, ShovelDestination, ShovelSource};
+use super::results::{FinishedShovel, ShovelResults};
+use super::status::{DeclaredQueues, ShovelProgress, ShovelState, ShovelStatus};
+use super::transfer::{HeldMessages, ShovelTransfer, TransferEnd, consume};
+use super::uri::ShovelUri;
 use leveret_base::{Clock, WallClock};
-use leveret_core::{Direct, Node};
+use leveret_core::{Broker, DirectClient};
 use leveret_topology::{SettingsCommand, TopologyCommand};
 
-/// What is on its way when a shovel is stopped is waited for so long.
-const STOP_LIMIT: Duration = Duration::from_secs(5);
-const NOT_SPOKEN: &str = "AMQP 1.0 is not supported";
+/// The time that a stopped shovel waits for messages in flight.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+const AMQP10_UNSUPPORTED: &str = "AMQP 1.0 is not supported";
 const FULL: &str = "the shovel reached its limit of skipped messages and requeued them; remove them from the queue to reach the \
                     messages behind them";
 
-pub(super) struct Worker {
-    pub node: Arc<Node>,
+pub(super) struct ShovelWorker {
+    pub node: Arc<Broker>,
     pub vhost: String,
     pub name: String,
-    /// What its parameter says.
+    /// The value of the shovel's parameter.
     pub value: AMQPValue,
-    /// What holds where it does not say.
+    /// The default for `src-predeclared` and `dest-predeclared`.
     pub predeclared: bool,
-    pub status: Arc<Status>,
-    /// Where it notes what it did.
-    pub results: Arc<Results>,
+    pub status: Arc<ShovelStatus>,
+    /// The store for the shovel's final result.
+    pub results: Arc<ShovelResults>,
 }
 
-impl Worker {
+impl ShovelWorker {
     pub(super) async fn run(self, stop: CancellationToken) {
         let stopped = async {
             stop.cancelled().await;
-            tokio::time::sleep(STOP_LIMIT).await;
+            tokio::time::sleep(STOP_TIMEOUT).await;
         };
         tokio::select! {
-            () = self.work(&stop) => {}
+            () = self.run_with_restarts(&stop) => {}
             () = stopped => {}
             () = self.node.supervisor.stopping() => {}
         }
     }
 
-    async fn work(&self, stop: &CancellationToken) {
+    async fn run_with_restarts(&self, stop: &CancellationToken) {
         let (vhost, name) = (&self.vhost, &self.name);
-        let definition = match Definition::read(name, &self.value) {
+        let definition = match ShovelDefinition::parse(name, &self.value) {
             Ok(definition) => definition,
-            // It came in before it was checked.
-            Err(reason) => return self.terminated(reason),
+            // The parameter was stored without validation.
+            Err(reason) => return self.set_terminated(reason),
         };
-        if matches!(definition.source, Source::Address(_))
-            || matches!(definition.destination, Destination::Address(_))
+        if matches!(definition.source, ShovelSource::Address(_))
+            || matches!(definition.destination, ShovelDestination::Address(_))
         {
-            return self.terminated(NOT_SPOKEN.to_owned());
+            return self.set_terminated(AMQP10_UNSUPPORTED.to_owned());
         }
-        let (mut said, mut before) = (String::new(), 0);
+        let (mut last_reason, mut forwarded_earlier) = (String::new(), 0);
         while !stop.is_cancelled() {
-            self.status.set(State::Starting, None);
+            self.status.set(ShovelState::Starting, None);
             match self.attempt(&definition, stop).await {
-                Ok(End::Through) => {
-                    // Before it is gone: who sees that asks for it.
-                    self.note(true, before);
-                    return self.done().await;
+                Ok(TransferEnd::Completed) => {
+                    // Record the result first, because a client that sees the shovel disappear will request it.
+                    self.record_result(true, forwarded_earlier);
+                    return self.delete_parameter().await;
                 }
-                Ok(End::Stopped) => return self.note(false, before),
-                Ok(End::Full) => {
+                Ok(TransferEnd::Stopped) => return self.record_result(false, forwarded_earlier),
+                Ok(TransferEnd::HeldLimitReached) => {
                     tracing::warn!(vhost, name, "shovel stopped: {FULL}");
-                    return self.terminated(FULL.to_owned());
+                    return self.set_terminated(FULL.to_owned());
                 }
-                Err(fault) => {
-                    before += self.status.so_far().forwarded;
-                    self.status.progress(Progress::default());
-                    let reason = fault.to_string();
+                Err(error) => {
+                    forwarded_earlier += self.status.current_progress().forwarded;
+                    self.status.progress(ShovelProgress::default());
+                    let reason = error.to_string();
                     let next = match definition.reconnect_delay {
                         Some(delay) => format!("retrying in {} s", delay.as_secs()),
                         None => "it will not restart automatically".to_owned(),
                     };
-                    // What goes on is said once.
-                    match reason == said {
+                    // Log a repeated failure as a warning only once.
+                    match reason == last_reason {
                         true => tracing::debug!(vhost, name, reason, "shovel failed again"),
                         false => {
                             tracing::warn!(vhost, name, error = reason, "shovel failed; {next}");
                         }
                     }
-                    said.clone_from(&reason);
-                    self.terminated(reason);
+                    last_reason.clone_from(&reason);
+                    self.set_terminated(reason);
                 }
             }
             let Some(delay) = definition.reconnect_delay else {
@@ -111,27 +111,29 @@ impl Worker {
         }
     }
 
-    /// Keeps what it did; `before`: messages that went before it last failed.
-    fn note(&self, through: bool, before: u64) {
-        let Progress {
-            forwarded, looked, ..
-        } = self.status.so_far();
-        self.results.note(Ended {
+    /// Records the shovel's result. `forwarded_earlier` counts the messages forwarded before its last failure.
+    fn record_result(&self, completed: bool, forwarded_earlier: u64) {
+        let ShovelProgress {
+            forwarded,
+            examined: looked,
+            ..
+        } = self.status.current_progress();
+        self.results.record(FinishedShovel {
             vhost: self.vhost.clone(),
             name: self.name.clone(),
             at: WallClock.now(),
-            through,
-            forwarded: before + forwarded,
-            stayed: looked.saturating_sub(forwarded),
+            completed,
+            forwarded: forwarded_earlier + forwarded,
+            skipped: looked.saturating_sub(forwarded),
         });
     }
 
-    fn terminated(&self, reason: String) {
-        self.status.set(State::Terminated { reason }, None);
+    fn set_terminated(&self, reason: String) {
+        self.status.set(ShovelState::Terminated { reason }, None);
     }
 
-    /// Its work is done: it goes, if it is still the one that was asked for.
-    async fn done(&self) {
+    /// Deletes the parameter of a finished shovel, unless its definition has changed since.
+    async fn delete_parameter(&self) {
         let (vhost, name) = (self.vhost.clone(), self.name.clone());
         let topology = &self.node.cluster.topology;
         let same = topology.read(|topology| {
@@ -147,51 +149,62 @@ impl Worker {
             vhost: vhost.clone(),
             name: name.clone(),
         };
-        let direct = Direct::operator(&self.node, &vhost);
-        if let Err(error) = direct.change(TopologyCommand::Settings(delete)).await {
+        let direct = DirectClient::operator(&self.node, &vhost);
+        if let Err(error) = direct
+            .change_topology(TopologyCommand::Settings(delete))
+            .await
+        {
             tracing::warn!(vhost, name, %error, "failed to delete a finished shovel");
         }
     }
 
-    /// From connecting to the end of its work.
+    /// Makes one attempt: connects, declares the queues and transfers messages.
     async fn attempt(
         &self,
-        definition: &Definition,
+        definition: &ShovelDefinition,
         stop: &CancellationToken,
-    ) -> Result<End, Fault> {
-        let title = format!("Shovel {}", self.name);
-        let any = |uris: &[Uri]| {
+    ) -> Result<TransferEnd, ShovelError> {
+        let connection_name = format!("Shovel {}", self.name);
+        let pick_random = |uris: &[ShovelUri]| {
             let at = rand::random_range(0..uris.len().max(1));
-            uris.get(at).cloned().ok_or(Fault::Other("no address"))
+            uris.get(at)
+                .cloned()
+                .ok_or(ShovelError::Other("no address"))
         };
         let (source_uri, destination_uri) = (
-            any(&definition.source_uris)?,
-            any(&definition.destination_uris)?,
+            pick_random(&definition.source_uris)?,
+            pick_random(&definition.destination_uris)?,
         );
-        let source = connect(&self.node, "source", &source_uri, &title).await?;
-        let destination = connect(&self.node, "destination", &destination_uri, &title).await?;
+        let source = connect(&self.node, "source", &source_uri, &connection_name).await?;
+        let destination = connect(
+            &self.node,
+            "destination",
+            &destination_uri,
+            &connection_name,
+        )
+        .await?;
         let from = source.create_channel().await?;
         let to = destination.create_channel().await?;
-        let mut declared = Declared::default();
-        if let Destination::Queue { name, arguments } = &definition.destination {
+        let mut declared = DeclaredQueues::default();
+        if let ShovelDestination::Queue { name, arguments } = &definition.destination {
             let predeclared = definition.destination_predeclared;
             let predeclared = predeclared.unwrap_or(self.predeclared);
-            declared.destination = ensure(&destination, name, arguments, predeclared)
+            declared.destination = ensure_queue(&destination, name, arguments, predeclared)
                 .await?
                 .is_none();
         }
-        let (queue, found) = prepare(&source, &from, definition, self.predeclared).await?;
+        let (queue, found) = prepare_source(&source, &from, definition, self.predeclared).await?;
         declared.source = found.is_none();
         let ready = found.unwrap_or(0);
-        let progress = Progress {
+        let progress = ShovelProgress {
             remaining: match definition.delete_after {
                 DeleteAfter::Never => None,
-                // What is ready says nothing of the past: it goes on until there is no more.
+                // The ready count does not include retained messages, so run until there are no more.
                 DeleteAfter::QueueLength if definition.rewind_to.is_some() => None,
                 DeleteAfter::QueueLength => Some(ready),
                 DeleteAfter::Messages(count) => Some(count),
             },
-            ..Progress::default()
+            ..ShovelProgress::default()
         };
         if definition.ack_mode == AckMode::OnConfirm {
             to.confirm_select(ConfirmSelectOptions::default()).await?;
@@ -200,9 +213,9 @@ impl Worker {
             .await?;
         let consumer = consume(&from, &queue, &definition.consumer_arguments).await?;
         self.status.progress(progress);
-        let state = State::Running {
-            source: source_uri.shown.clone(),
-            destination: destination_uri.shown.clone(),
+        let state = ShovelState::Running {
+            source: source_uri.redacted.clone(),
+            destination: destination_uri.redacted.clone(),
             definition: Box::new(definition.clone()),
             declared,
         };
@@ -211,8 +224,8 @@ impl Worker {
         tracing::info!(
             vhost,
             name,
-            from = source_uri.shown,
-            to = destination_uri.shown,
+            from = source_uri.redacted,
+            to = destination_uri.redacted,
             "shovel started"
         );
         if declared.source {
@@ -224,28 +237,35 @@ impl Worker {
                 "shovel declared its source queue, which did not exist; check src-queue for a typo"
             );
         }
-        let ends = Ends {
+        let transfer = ShovelTransfer {
             definition,
             from,
             to,
             queue,
             consumer,
-            row: self.row(definition, &source_uri, &destination_uri),
+            shovelled_entry: self.shovelled_entry(definition, &source_uri, &destination_uri),
             progress,
-            held: Held::default(),
+            held: HeldMessages::default(),
         };
-        let lost = destination.events_listener().boxed();
-        // A channel that nobody has closes itself, and a connection cannot be closed meanwhile.
-        let _open = ends.from.clone();
-        let end = ends.carry(&self.status, lost, stop).await?;
-        // Behind the acks: what is closed has taken them.
+        let destination_events = destination.events_listener().boxed();
+        // Keep the channel open. A dropped channel closes itself, and the connection cannot be closed while it does.
+        let _open = transfer.from.clone();
+        let end = transfer
+            .transfer(&self.status, destination_events, stop)
+            .await?;
+        // The close follows the acks, so once it completes the broker has received them.
         source.close(200, "shovel is done".into()).await?;
         destination.close(200, "shovel is done".into()).await?;
         Ok(end)
     }
 
-    /// What tells where a message has been.
-    fn row(&self, definition: &Definition, source: &Uri, destination: &Uri) -> Option<AMQPValue> {
+    /// Builds the `x-shovelled` entry that records this hop.
+    fn shovelled_entry(
+        &self,
+        definition: &ShovelDefinition,
+        source: &ShovelUri,
+        destination: &ShovelUri,
+    ) -> Option<AMQPValue> {
         if !definition.forward_headers {
             return None;
         }
@@ -254,10 +274,10 @@ impl Worker {
             ("shovel-type", "dynamic".to_owned()),
             ("shovel-name", self.name.clone()),
             ("shovel-vhost", self.vhost.clone()),
-            ("src-uri", source.shown.clone()),
-            ("dest-uri", destination.shown.clone()),
+            ("src-uri", source.redacted.clone()),
+            ("dest-uri", destination.redacted.clone()),
         ];
-        rows.extend(definition.places());
+        rows.extend(definition.fields());
         let mut table = FieldTable::default();
         for (key, value) in rows {
             table.insert(key.into(), AMQPValue::LongString(value.into()));
@@ -267,17 +287,17 @@ impl Worker {
 }
 
 /// Returns the number of ready messages in a queue, or `None` if the queue did not exist and was declared.
-async fn ensure(
+async fn ensure_queue(
     connection: &Connection,
     queue: &str,
     arguments: &FieldTable,
     predeclared: bool,
-) -> Result<Option<u64>, Fault> {
+) -> Result<Option<u64>, ShovelError> {
     let passive = QueueDeclareOptions {
         passive: true,
         ..QueueDeclareOptions::default()
     };
-    // A refusal ends the channel.
+    // Use a separate channel, because a failed passive declare closes it.
     let channel = connection.create_channel().await?;
     let found = channel
         .queue_declare(queue.into(), passive, FieldTable::default())
@@ -299,26 +319,26 @@ async fn ensure(
     }
 }
 
-/// Prepares the source. Returns its queue, and the result of [`ensure`] for it.
-async fn prepare(
+/// Prepares the source. Returns its queue, and the result of [`ensure_queue`] for it.
+async fn prepare_source(
     connection: &Connection,
     channel: &Channel,
-    definition: &Definition,
+    definition: &ShovelDefinition,
     predeclared: bool,
-) -> Result<(ShortString, Option<u64>), Fault> {
+) -> Result<(ShortString, Option<u64>), ShovelError> {
     match &definition.source {
-        Source::Queue { name, arguments } => {
+        ShovelSource::Queue { name, arguments } => {
             let predeclared = definition.source_predeclared.unwrap_or(predeclared);
-            let ready = ensure(connection, name, arguments, predeclared).await?;
+            let ready = ensure_queue(connection, name, arguments, predeclared).await?;
             Ok((name.as_str().into(), ready))
         }
-        Source::Exchange { name, key } => {
-            let own = QueueDeclareOptions {
+        ShovelSource::Exchange { name, key } => {
+            let exclusive = QueueDeclareOptions {
                 exclusive: true,
                 ..QueueDeclareOptions::default()
             };
             let queue = channel
-                .queue_declare("".into(), own, FieldTable::default())
+                .queue_declare("".into(), exclusive, FieldTable::default())
                 .await?;
             let queue = queue.name().clone();
             let (exchange, key) = (name.as_str().into(), key.as_str().into());
@@ -328,6 +348,6 @@ async fn prepare(
                 .await?;
             Ok((queue, Some(0)))
         }
-        Source::Address(_) => Err(Fault::Other(NOT_SPOKEN)),
+        ShovelSource::Address(_) => Err(ShovelError::Other(AMQP10_UNSUPPORTED)),
     }
 }

@@ -1,102 +1,106 @@
-//! Who asks, and what things are called to them: keys, accounts, addresses.
+//! Authentication by access key, and the account IDs and URLs that clients see.
 //!
-//! An account is a vhost's number of twelve digits; a vhost without one is account 0.
+//! An account ID is a virtual host's twelve-digit number. A virtual host without one has account ID 0.
 
 use std::sync::LazyLock;
 
 use ring::hmac::{HMAC_SHA256, Key};
 
-use super::Queues;
-use super::signers::KeyHolder;
-use super::sigv4::{Signed, Unsigned};
+use super::QueueApi;
+use super::signer_cache::KeyHolder;
+use super::sigv4::{RequestSignature, SignatureError};
 use super::wire::QueueRequest;
 use leveret_base::{Clock, WallClock};
-use leveret_cluster::OpenKey;
-use leveret_topology::{account_of, account_text};
+use leveret_cluster::DecryptedAccessKey;
+use leveret_topology::{format_account, parse_account};
 
 static NO_KEY: LazyLock<Key> = LazyLock::new(|| Key::new(HMAC_SHA256, &[]));
 
-impl Queues {
-    /// The user and vhost behind a request that is signed by AWS Signature Version 4.
+impl QueueApi {
+    /// Verifies a request's AWS Signature Version 4, and returns its user and virtual host.
     ///
     /// # Errors
-    /// [`Unsigned`].
-    pub(super) fn signer(&self, asked: &QueueRequest) -> Result<KeyHolder, Unsigned> {
-        let signed = Signed::read(asked);
-        if let Err(Unsigned::Missing) = signed {
-            // Nobody has tried to log in.
-            return Err(Unsigned::Missing);
+    /// [`SignatureError`] describes why the request was not authenticated.
+    pub(super) fn signer(&self, request: &QueueRequest) -> Result<KeyHolder, SignatureError> {
+        let signed = RequestSignature::from_request(request);
+        if let Err(SignatureError::Missing) = signed {
+            // An unsigned request does not count as an authentication attempt.
+            return Err(SignatureError::Missing);
         }
-        let signer = signed.and_then(|signed| self.checked(asked, &signed));
-        self.count_login(asked, signer.is_ok());
+        let signer = signed.and_then(|signed| self.verified(request, &signed));
+        self.count_login(request, signer.is_ok());
         signer
     }
 
-    fn checked(&self, asked: &QueueRequest, signed: &Signed<'_>) -> Result<KeyHolder, Unsigned> {
+    fn verified(
+        &self,
+        request: &QueueRequest,
+        signed: &RequestSignature<'_>,
+    ) -> Result<KeyHolder, SignatureError> {
         let (version, now) = (self.node.cluster.topology.version(), WallClock.now());
-        // A refusal takes the same work, whether its key was used lately, only exists, or does not.
-        let known = self.signers.get(signed.credential, version);
-        let quick = signed.check(
-            asked,
-            known.as_ref().map_or(&NO_KEY, |holder| &holder.key),
+        // A refusal takes the same work whether the key is cached, uncached or unknown.
+        let cached = self.signers.get(signed.credential, version);
+        let cached_result = signed.check(
+            request,
+            cached.as_ref().map_or(&NO_KEY, |holder| &holder.key),
             now,
         );
-        if let (Some(holder), Ok(())) = (known, quick) {
+        if let (Some(holder), Ok(())) = (cached, cached_result) {
             return Ok(holder);
         }
-        let open = self.key(signed.key);
+        let open = self.access_key(signed.key);
         let key = signed.signing_key(open.as_ref().map_or("", |open| &open.secret));
-        let checked = signed.check(asked, &key, now);
-        let OpenKey { user, vhost, .. } = open.ok_or(Unsigned::UnknownKey)?;
-        checked?;
+        let verified = signed.check(request, &key, now);
+        let DecryptedAccessKey { user, vhost, .. } = open.ok_or(SignatureError::UnknownKey)?;
+        verified?;
         let holder = KeyHolder { user, vhost, key };
         self.signers
-            .keep(signed.credential, version, holder.clone());
+            .insert(signed.credential, version, holder.clone());
         Ok(holder)
     }
 
-    /// A key that is known.
-    pub(super) fn key(&self, id: &str) -> Option<OpenKey> {
+    /// Looks up an access key by ID.
+    pub(super) fn access_key(&self, id: &str) -> Option<DecryptedAccessKey> {
         self.node.cluster.access_key(id)
     }
 
-    /// Counts a request whose signature was checked, and says so if it was refused.
-    pub(super) fn count_login(&self, asked: &QueueRequest, good: bool) {
+    /// Counts an authentication attempt, and logs a warning if it failed.
+    pub(super) fn count_login(&self, request: &QueueRequest, succeeded: bool) {
         let stats = &self.node.stats;
         stats.http_auth_attempts.inc();
-        if good {
+        if succeeded {
             stats.http_auth_attempts_succeeded.inc();
         } else {
             stats.http_auth_attempts_failed.inc();
-            tracing::warn!(peer = %asked.peer, "refused an SQS, SNS or CMQ request: unknown access key or invalid signature");
+            tracing::warn!(peer = %request.peer, "refused an SQS, SNS or CMQ request: unknown access key or invalid signature");
         }
     }
 
-    /// A vhost's account.
+    /// Returns a virtual host's account ID.
     pub(super) fn account(&self, vhost: &str) -> String {
         let topology = &self.node.cluster.topology;
         let account = topology.read(|topology| topology.vhost_settings(vhost)?.account);
-        account_text(account.unwrap_or_default())
+        format_account(account.unwrap_or_default())
     }
 
-    /// The vhost of an account, if it is one.
-    pub(super) fn vhost_of(&self, account: &str) -> Option<String> {
-        let account = account_of(account)?;
+    /// Returns the virtual host that has this account ID, if any.
+    pub(super) fn vhost_of_account(&self, account: &str) -> Option<String> {
+        let account = parse_account(account)?;
         let topology = &self.node.cluster.topology;
         topology.read(|topology| topology.vhost_of_account(account).map(str::to_owned))
     }
 
-    /// What URLs that are answered begin with: the address that the client used, or the configured one.
-    pub(super) fn base(&self, asked: &QueueRequest) -> String {
+    /// Returns the base of the URLs in responses: the configured public URL, or else the address that the client used.
+    pub(super) fn base_url(&self, request: &QueueRequest) -> String {
         match &self.options.public_url {
             Some(url) => url.clone(),
-            None => [asked.scheme, "://", &asked.host].concat(),
+            None => [request.scheme, "://", &request.host].concat(),
         }
     }
 }
 
-impl Unsigned {
-    /// The error code of AWS's services.
+impl SignatureError {
+    /// Returns the AWS error code.
     pub(super) fn code(&self) -> &'static str {
         match self {
             Self::Missing => "MissingAuthenticationToken",
@@ -106,11 +110,11 @@ impl Unsigned {
         }
     }
 
-    /// What it says beside it.
-    pub(super) fn text(&self) -> String {
+    /// Returns the error message.
+    pub(super) fn message(&self) -> String {
         match self {
             Self::Missing => "The request is not signed: an access key is needed.".to_owned(),
-            Self::Malformed(what) => format!("The signature cannot be read: {what}."),
+            Self::Malformed(detail) => format!("The signature cannot be read: {detail}."),
             Self::UnknownKey => "The security token included in the request is invalid.".to_owned(),
             Self::Mismatch => {
                 "The request signature we calculated does not match the signature you provided. Check your secret access key."
@@ -122,8 +126,11 @@ impl Unsigned {
 }
 
 impl QueueRequest {
-    /// Whether it does not even try to say who asks.
+    /// Whether the request has no signature at all.
     pub(super) fn is_unsigned(&self) -> bool {
-        matches!(Signed::read(self), Err(Unsigned::Missing))
+        matches!(
+            RequestSignature::from_request(self),
+            Err(SignatureError::Missing)
+        )
     }
 }

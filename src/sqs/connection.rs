@@ -1,11 +1,12 @@
-//! One client's connection, which costs little while its client waits for messages.
+//! A client connection that uses little memory while its client is in a long poll.
 //!
-//! Need: ten thousand long polls at once. Shape: hyper reads requests and writes answers, with 16 KiB of buffers for each connection,
-//! and is there only while something is read or written. Whoever waits for messages is taken out of it: the request is in hand,
-//! nothing is left to write, and the socket is kept. When the answer is there, hyper begins anew with a short request in the place
-//! of the one it had read, and is given that answer for it; then it goes until the client asks again.
-//! Invariants: what the client sends meanwhile is read afterwards, in order. A client that leaves is noticed, and its wait dropped.
-//! Limits: hyper stays with a client that asks for other things, or has its messages within [`STAY`].
+//! The goal is ten thousand concurrent long polls. hyper needs 16 KiB of buffers per connection, so it runs only while a request is being
+//! read or a response written. When a long poll has to wait, hyper is dropped and only the socket and the pending response are kept. Once
+//! the response is ready, a new hyper connection is fed a short placeholder request and returns the response for it. hyper is then dropped
+//! again until the client's next request.
+//!
+//! Anything that the client sends in the meantime is read afterwards, in order. A disconnect is detected and cancels the long poll. hyper
+//! is kept for other requests, and for polls that complete within [`INLINE_POLL_TIMEOUT`].
 
 use std::convert::Infallible;
 use std::future::{Future, pending, poll_fn};
@@ -29,56 +30,56 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-use super::listener::answer;
+use super::listener::dispatch_request;
 use super::wire::QueueRequest;
-use super::{BODY_BYTES_MAX, Queues, error};
+use super::{BODY_BYTES_MAX, QueueApi, error};
 use leveret_http::time_limits::{ActiveRequest, read_body};
 use leveret_http::web::WebStream;
 
-/// What a client that waits may send ahead; more stays in its socket.
+/// The maximum number of bytes read ahead from a waiting client. The rest stays in the socket.
 const AHEAD_BYTES_MAX: usize = 4096;
 
-/// So many requests for messages stay in hyper at a time, each for so long: where messages are there, beginning anew would cost more
-/// than the answer.
-pub const STAYING_MAX: usize = 64;
-const STAY: Duration = Duration::from_millis(20);
+/// Up to this many long polls at a time stay in hyper, each for [`INLINE_POLL_TIMEOUT`]. If messages are available, restarting hyper would
+/// cost more than the response itself.
+pub const INLINE_POLLS_MAX: usize = 64;
+const INLINE_POLL_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// The socket, behind what was read of it before.
-struct Line<S> {
-    before: Bytes,
+/// A socket whose reads first return bytes that were read from it earlier.
+struct PrefixedStream<S> {
+    prefix: Bytes,
     stream: S,
-    desk: Arc<Desk>,
+    handoff: Arc<Handoff>,
 }
 
-/// What passes between a connection and its requests.
+/// State shared between a connection and its request handlers.
 #[derive(Default)]
-struct Desk {
-    /// Who waits, to be taken out of hyper.
-    waiting: Mutex<Option<Waiting>>,
-    /// What hyper is to answer to the request that stands for the one that waited.
-    answer: Mutex<Option<Response<Body>>>,
-    /// Nothing was asked since the last answer to one who waited.
+struct Handoff {
+    /// A long poll that is ready to be moved out of hyper.
+    parked: Mutex<Option<Parked>>,
+    /// The long poll's response, which hyper returns for the placeholder request.
+    response: Mutex<Option<Response<Body>>>,
+    /// No request has arrived since the last long poll's response.
     idle: AtomicBool,
-    /// Something was written that is not known to have gone out: TLS keeps a part to itself when the client is slow.
+    /// Some output may not have been flushed. TLS buffers data when the client is slow.
     unsent: AtomicBool,
 }
 
-/// Why hyper is not needed for a while.
+/// The reason why hyper can be dropped for now.
 enum Pause {
-    /// Until there is an answer.
-    Waiting(Waiting),
-    /// Until there is a request.
+    /// A long poll is waiting for its response.
+    Parked(Parked),
+    /// The connection is waiting for the next request.
     Idle,
 }
 
-impl Desk {
+impl Handoff {
     fn pause(&self) -> Option<Pause> {
-        // Else the poll that goes on sending comes here again.
+        // Keep hyper until the output is flushed. The poll that continues the write checks again.
         if self.unsent.load(Ordering::Relaxed) {
             return None;
         }
-        let waiting = self.waiting.lock().take().map(Pause::Waiting);
-        waiting.or_else(|| {
+        let parked = self.parked.lock().take().map(Pause::Parked);
+        parked.or_else(|| {
             self.idle
                 .swap(false, Ordering::Relaxed)
                 .then_some(Pause::Idle)
@@ -86,61 +87,61 @@ impl Desk {
     }
 }
 
-/// A request under way, and what hyper must know of it.
-struct Waiting {
-    answer: BoxFuture<'static, Response<Body>>,
+/// A pending long poll, with the request details that hyper needs to write its response.
+struct Parked {
+    response: BoxFuture<'static, Response<Body>>,
     version: Version,
     connection: Option<HeaderValue>,
     /// Keeps the idle limit from ending a long poll.
     _active: ActiveRequest,
 }
 
-impl Waiting {
-    /// Stands for the request when hyper begins anew.
-    fn head(&self, last: bool) -> BytesMut {
+impl Parked {
+    /// Builds the request that replaces the original one when hyper is restarted.
+    fn placeholder_request(&self, closing: bool) -> BytesMut {
         let version: &[u8] = match self.version {
             Version::HTTP_10 => b"GET / HTTP/1.0\r\n",
             _ => b"GET / HTTP/1.1\r\n",
         };
-        let mut head = BytesMut::from(version);
+        let mut placeholder_request = BytesMut::from(version);
         let close = HeaderValue::from_static("close");
-        if let Some(value) = last.then_some(&close).or(self.connection.as_ref()) {
-            head.extend_from_slice(b"Connection: ");
-            head.extend_from_slice(value.as_bytes());
-            head.extend_from_slice(b"\r\n");
+        if let Some(value) = closing.then_some(&close).or(self.connection.as_ref()) {
+            placeholder_request.extend_from_slice(b"Connection: ");
+            placeholder_request.extend_from_slice(value.as_bytes());
+            placeholder_request.extend_from_slice(b"\r\n");
         }
-        head.extend_from_slice(b"\r\n");
-        head
+        placeholder_request.extend_from_slice(b"\r\n");
+        placeholder_request
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Line<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for PrefixedStream<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let line = self.get_mut();
-        let some = line.before.len().min(into.remaining());
-        into.put_slice(&line.before[..some]);
-        line.before.advance(some);
-        // All that there is at once: hyper takes a larger buffer when it has read a part of a request.
-        match Pin::new(&mut line.stream).poll_read(context, into) {
-            Poll::Pending | Poll::Ready(Err(_)) if some > 0 => Poll::Ready(Ok(())),
+        let socket = self.get_mut();
+        let count = socket.prefix.len().min(into.remaining());
+        into.put_slice(&socket.prefix[..count]);
+        socket.prefix.advance(count);
+        // Return all available bytes at once, because hyper enlarges its buffer after reading a partial request.
+        match Pin::new(&mut socket.stream).poll_read(context, into) {
+            Poll::Pending | Poll::Ready(Err(_)) if count > 0 => Poll::Ready(Ok(())),
             read => read,
         }
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Line<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for PrefixedStream<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         from: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let line = self.get_mut();
-        line.desk.unsent.store(true, Ordering::Relaxed);
-        Pin::new(&mut line.stream).poll_write(context, from)
+        let socket = self.get_mut();
+        socket.handoff.unsent.store(true, Ordering::Relaxed);
+        Pin::new(&mut socket.stream).poll_write(context, from)
     }
 
     fn poll_write_vectored(
@@ -148,9 +149,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Line<S> {
         context: &mut Context<'_>,
         from: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let line = self.get_mut();
-        line.desk.unsent.store(true, Ordering::Relaxed);
-        Pin::new(&mut line.stream).poll_write_vectored(context, from)
+        let socket = self.get_mut();
+        socket.handoff.unsent.store(true, Ordering::Relaxed);
+        Pin::new(&mut socket.stream).poll_write_vectored(context, from)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -158,10 +159,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Line<S> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let line = self.get_mut();
-        let flushed = Pin::new(&mut line.stream).poll_flush(context);
+        let socket = self.get_mut();
+        let flushed = Pin::new(&mut socket.stream).poll_flush(context);
         let unsent = flushed.is_pending();
-        line.desk.unsent.store(unsent, Ordering::Relaxed);
+        socket.handoff.unsent.store(unsent, Ordering::Relaxed);
         flushed
     }
 
@@ -170,19 +171,19 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Line<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> Line<S> {
-    /// Reads a little; whether the client is still there.
-    async fn more(&mut self, ahead: &mut BytesMut) -> bool {
-        let mut some = [0; 64];
-        let count = self.stream.read(&mut some).await.unwrap_or_default();
-        ahead.extend_from_slice(&some[..count]);
+impl<S: AsyncRead + Unpin> PrefixedStream<S> {
+    /// Reads a few bytes into `ahead`. Returns whether the client is still connected.
+    async fn read_ahead(&mut self, ahead: &mut BytesMut) -> bool {
+        let mut buffer = [0; 64];
+        let count = self.stream.read(&mut buffer).await.unwrap_or_default();
+        ahead.extend_from_slice(&buffer[..count]);
         count > 0
     }
 
-    /// Completes when the client has left. What it sends is kept.
-    async fn left(&mut self, ahead: &mut BytesMut) {
+    /// Completes when the client disconnects. Anything that it sends is kept in `ahead`.
+    async fn disconnected(&mut self, ahead: &mut BytesMut) {
         while ahead.len() < AHEAD_BYTES_MAX {
-            if !self.more(ahead).await {
+            if !self.read_ahead(ahead).await {
                 return;
             }
         }
@@ -190,43 +191,46 @@ impl<S: AsyncRead + Unpin> Line<S> {
     }
 }
 
-/// Who a connection is with.
-struct Caller {
-    queues: Arc<Queues>,
+/// The state of one client's connection.
+struct ClientConnection {
+    queues: Arc<QueueApi>,
     scheme: &'static str,
     peer: SocketAddr,
-    desk: Arc<Desk>,
+    handoff: Arc<Handoff>,
 }
 
-impl Caller {
-    /// Lets hyper read and write until it is not needed for a while, or the connection is over.
-    async fn converse(&self, line: Line<WebStream>) -> Option<(Line<WebStream>, Pause)> {
-        let (queues, desk) = (Arc::clone(&self.queues), Arc::clone(&self.desk));
-        let (scheme, peer, activity) = (self.scheme, self.peer, line.stream.activity());
+impl ClientConnection {
+    /// Runs hyper until it can be paused. Returns `None` if the connection has ended.
+    async fn run_hyper(
+        &self,
+        socket: PrefixedStream<WebStream>,
+    ) -> Option<(PrefixedStream<WebStream>, Pause)> {
+        let (queues, handoff) = (Arc::clone(&self.queues), Arc::clone(&self.handoff));
+        let (scheme, peer, activity) = (self.scheme, self.peer, socket.stream.activity());
         let service = service_fn(move |request| {
-            desk.idle.store(false, Ordering::Relaxed);
+            handoff.idle.store(false, Ordering::Relaxed);
             handle(
                 Arc::clone(&queues),
-                Arc::clone(&desk),
+                Arc::clone(&handoff),
                 scheme,
                 peer,
                 request,
                 activity.begin_request(),
             )
         });
-        let connection = http1::Builder::new().serve_connection(TokioIo::new(line), service);
+        let connection = http1::Builder::new().serve_connection(TokioIo::new(socket), service);
         let mut connection = Box::new(connection);
-        let (mut stopping, mut last) = (pin!(self.queues.node.supervisor.stopped()), false);
+        let (mut stopping, mut closing) = (pin!(self.queues.node.supervisor.stopped()), false);
         let pause = poll_fn(|context| {
-            // A client that breaks off is nobody's fault.
+            // An aborted connection is not an error of the server, so the result is ignored.
             let mut ended = Pin::new(&mut *connection).poll(context).is_ready();
-            // Not before the first poll: hyper would end what has not read anything yet.
-            if !last && stopping.as_mut().poll(context).is_ready() {
-                last = true;
+            // Shut down only after the first poll, because hyper closes a connection that has not read anything yet.
+            if !closing && stopping.as_mut().poll(context).is_ready() {
+                closing = true;
                 Pin::new(&mut *connection).graceful_shutdown();
                 ended = ended || Pin::new(&mut *connection).poll(context).is_ready();
             }
-            match self.desk.pause() {
+            match self.handoff.pause() {
                 _ if ended => Poll::Ready(None),
                 None => Poll::Pending,
                 pause => Poll::Ready(pause),
@@ -234,89 +238,94 @@ impl Caller {
         });
         let pause = pause.await?;
         let http1::Parts { io, read_buf, .. } = connection.into_parts();
-        let mut line = io.into_inner();
-        line.before = [&*read_buf, &*line.before].concat().into();
-        Some((line, pause))
+        let mut socket = io.into_inner();
+        socket.prefix = [&*read_buf, &*socket.prefix].concat().into();
+        Some((socket, pause))
     }
 }
 
-/// Serves a client until it leaves, or the node stops.
-pub async fn serve(queues: Arc<Queues>, stream: WebStream, scheme: &'static str, peer: SocketAddr) {
+/// Serves a client until it disconnects or the node stops.
+pub async fn serve(
+    queues: Arc<QueueApi>,
+    stream: WebStream,
+    scheme: &'static str,
+    peer: SocketAddr,
+) {
     let supervisor = queues.node.supervisor.clone();
-    let desk = Arc::new(Desk::default());
-    let mut line = Line {
-        before: Bytes::new(),
+    let handoff = Arc::new(Handoff::default());
+    let mut socket = PrefixedStream {
+        prefix: Bytes::new(),
         stream,
-        desk: Arc::clone(&desk),
+        handoff: Arc::clone(&handoff),
     };
-    let client = Caller {
+    let client = ClientConnection {
         queues,
         scheme,
         peer,
-        desk,
+        handoff,
     };
     loop {
-        let mut ahead = BytesMut::from(&*std::mem::take(&mut line.before));
+        let mut ahead = BytesMut::from(&*std::mem::take(&mut socket.prefix));
         if ahead.is_empty() {
             tokio::select! {
-                there = line.more(&mut ahead) => if !there { return },
+                connected = socket.read_ahead(&mut ahead) => if !connected { return },
                 () = supervisor.stopping() => return,
             }
         }
-        line.before = ahead.freeze();
-        let Some((same, pause)) = client.converse(line).await else {
+        socket.prefix = ahead.freeze();
+        let Some((returned, pause)) = client.run_hyper(socket).await else {
             return;
         };
-        line = same;
-        if let Pause::Waiting(mut waiting) = pause {
-            let mut ahead = BytesMut::from(&*std::mem::take(&mut line.before));
-            let answer = tokio::select! {
-                answer = &mut waiting.answer => answer,
-                () = line.left(&mut ahead) => return,
+        socket = returned;
+        if let Pause::Parked(mut parked) = pause {
+            let mut ahead = BytesMut::from(&*std::mem::take(&mut socket.prefix));
+            let response = tokio::select! {
+                response = &mut parked.response => response,
+                () = socket.disconnected(&mut ahead) => return,
             };
-            *client.desk.answer.lock() = Some(answer);
-            let mut before = waiting.head(supervisor.is_stopping());
-            before.unsplit(ahead);
-            line.before = before.freeze();
+            *client.handoff.response.lock() = Some(response);
+            let mut prefix = parked.placeholder_request(supervisor.is_stopping());
+            prefix.unsplit(ahead);
+            socket.prefix = prefix.freeze();
         }
     }
 }
 
 async fn handle(
-    queues: Arc<Queues>,
-    desk: Arc<Desk>,
+    queues: Arc<QueueApi>,
+    handoff: Arc<Handoff>,
     scheme: &'static str,
     peer: SocketAddr,
     request: Request<Incoming>,
     active: ActiveRequest,
 ) -> Result<Response<Body>, Infallible> {
-    if let Some(answer) = desk.answer.lock().take() {
-        desk.idle.store(true, Ordering::Relaxed);
-        return Ok(answer);
+    if let Some(response) = handoff.response.lock().take() {
+        handoff.idle.store(true, Ordering::Relaxed);
+        return Ok(response);
     }
     let (parts, body) = request.into_parts();
     let limit = queues.api.time_limits().read;
     let body = match read_body(Body::new(body), BODY_BYTES_MAX, limit).await {
         Ok(body) => body,
         Err(error) => {
-            let asked = QueueRequest::new(parts, Default::default(), scheme, peer);
-            return Ok(error::unreadable(&asked, error));
+            let queue_request = QueueRequest::new(parts, Default::default(), scheme, peer);
+            return Ok(error::body_error_response(&queue_request, error));
         }
     };
     let (version, connection) = (parts.version, parts.headers.get(CONNECTION).cloned());
-    let asked = QueueRequest::new(parts, body, scheme, peer);
-    let waits = asked.may_wait();
-    let mut answer = answer(Arc::clone(&queues), asked);
-    if !waits {
-        return Ok(answer.await);
+    let queue_request = QueueRequest::new(parts, body, scheme, peer);
+    let may_wait = queue_request.may_wait();
+    let mut response = dispatch_request(Arc::clone(&queues), queue_request);
+    if !may_wait {
+        return Ok(response.await);
     }
-    if let Ok(_place) = queues.staying.try_acquire()
-        && let Ok(answer) = tokio::time::timeout(STAY, &mut answer).await
+    if let Ok(_permit) = queues.inline_polls.try_acquire()
+        && let Ok(response) = tokio::time::timeout(INLINE_POLL_TIMEOUT, &mut response).await
     {
-        return Ok(answer);
+        return Ok(response);
     }
-    *desk.waiting.lock() = Some(Waiting {
-        answer,
+    *handoff.parked.lock() = Some(Parked {
+        response,
         version,
         connection,
         _active: active,
@@ -332,23 +341,23 @@ mod test {
     use super::*;
 
     #[tokio::test]
-    async fn hyper_stays_until_all_has_gone_out() {
+    async fn hyper_is_kept_until_all_output_is_flushed() {
         let (near, mut far) = duplex(10);
-        let desk = Arc::new(Desk::default());
-        let mut line = Line {
-            before: Bytes::new(),
-            // Takes all at once, and sends it bit by bit.
+        let handoff = Arc::new(Handoff::default());
+        let mut socket = PrefixedStream {
+            prefix: Bytes::new(),
+            // Accepts all bytes at once and sends them gradually, as TLS does.
             stream: BufStream::new(near),
-            desk: Arc::clone(&desk),
+            handoff: Arc::clone(&handoff),
         };
-        line.write_all(&[1; 20]).await.unwrap();
-        desk.idle.store(true, Ordering::Relaxed);
-        assert!(desk.pause().is_none());
-        assert!(line.flush().now_or_never().is_none());
-        assert!(desk.pause().is_none());
+        socket.write_all(&[1; 20]).await.unwrap();
+        handoff.idle.store(true, Ordering::Relaxed);
+        assert!(handoff.pause().is_none());
+        assert!(socket.flush().now_or_never().is_none());
+        assert!(handoff.pause().is_none());
         let mut got = [0; 20];
-        let (flushed, read) = tokio::join!(line.flush(), far.read_exact(&mut got));
+        let (flushed, read) = tokio::join!(socket.flush(), far.read_exact(&mut got));
         assert!(flushed.is_ok() && read.is_ok() && got == [1; 20]);
-        assert!(matches!(desk.pause(), Some(Pause::Idle)));
+        assert!(matches!(handoff.pause(), Some(Pause::Idle)));
     }
 }

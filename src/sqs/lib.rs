@@ -1,27 +1,27 @@
-//! Queues over HTTP, for programs that know Tencent's CMQ or Amazon's SQS and SNS: the queues that AMQP clients use.
+//! The Amazon SQS and SNS and Tencent CMQ APIs, served on the same queues that AMQP clients use.
 //!
-//! Need: the SDKs of these services work unchanged with another URL and key. Shape: [`connection`] reads a request whole, and
-//! [`listener`] hands it to who knows its [`wire`] form; each form is a folder with one function, from an [`QueueRequest`] to a response in
-//! the form's own words, errors included. What a form does goes through `broker::Direct`, as the key's user. Limits: a request has at
-//! most [`BODY_BYTES_MAX`]. Not here: rules of queues.
+//! These services' SDKs work unchanged, given another URL and access key. [`connection`] reads a complete request, and [`listener`]
+//! dispatches it by its [`wire`] protocol. Each protocol has a directory with one entry point, which turns a [`QueueRequest`] into a
+//! response or error in that protocol's format. Handlers act through `broker::DirectClient` as the access key's user, so the queue
+//! semantics stay in the lower layers. Request bodies are limited to [`BODY_BYTES_MAX`].
 
 mod access;
 mod cmq;
 mod connection;
 mod digest;
 mod error;
-mod given;
 mod listener;
 mod md5_lanes;
 mod messages;
 mod purges;
-mod seen;
-mod signers;
+mod settings;
+mod signer_cache;
 mod sigv4;
 #[cfg(feature = "sim")]
 mod simulated;
 mod sns;
 mod sqs;
+mod visibility;
 mod wire;
 mod xml;
 
@@ -32,27 +32,27 @@ use tokio::sync::{Mutex, MutexGuard, Semaphore};
 
 use self::wire::QueueRequest;
 use leveret_amqp::attributes;
-use leveret_core::Node;
+use leveret_core::Broker;
 use leveret_management::api::{self, Api};
-use leveret_pubsub::push::Shared;
+use leveret_pubsub::push::PushService;
 use leveret_pubsub::topics::Topics;
 use leveret_queue::set::QueueStats;
 use leveret_topology::QueueRecord;
 
-/// Text of 1 MiB whose every byte is escaped, and what stands around it.
+/// Enough for a 1 MiB message with every byte percent-encoded, plus the rest of the request.
 const BODY_BYTES_MAX: usize = 4 << 20;
 
-/// Queues that are made at once on this node; those of one name one after another.
-const CREATED_AT_ONCE: usize = 32;
+/// The number of queues that this node can create concurrently. Creations of the same name are serialised.
+const CREATION_LOCKS: usize = 32;
 
-/// What clients are told.
+/// Configuration of the SQS, SNS and CMQ APIs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueuesOptions {
     /// The region in ARNs.
     pub region: String,
-    /// What URLs of queues begin with; without it the address that a request came to. Does not end with `/`.
+    /// The base of queue URLs, without a trailing `/`. Defaults to the address that the request was sent to.
     pub public_url: Option<String>,
-    /// SQS refuses to purge a queue again within a minute, as Amazon does.
+    /// Refuse a second SQS purge of a queue within a minute, as Amazon does.
     pub strict_purge: bool,
 }
 
@@ -66,27 +66,27 @@ impl Default for QueuesOptions {
     }
 }
 
-/// What requests are answered from.
-pub struct Queues {
-    node: Arc<Node>,
+/// The state shared by all SQS, SNS and CMQ requests.
+pub struct QueueApi {
+    node: Arc<Broker>,
     api: Arc<Api>,
     options: QueuesOptions,
     topics: Arc<Topics>,
-    pushes: Arc<Shared>,
-    creations: [Mutex<()>; CREATED_AT_ONCE],
-    /// See [`connection::STAYING_MAX`].
-    staying: Semaphore,
-    signers: signers::Signers,
-    purges: parking_lot::Mutex<purges::Purges>,
+    pushes: Arc<PushService>,
+    creation_locks: [Mutex<()>; CREATION_LOCKS],
+    /// See [`connection::INLINE_POLLS_MAX`].
+    inline_polls: Semaphore,
+    signers: signer_cache::SignerCache,
+    purges: parking_lot::Mutex<purges::RecentPurges>,
 }
 
-impl Queues {
-    /// Over a started node, and what its API knows.
+impl QueueApi {
+    /// Creates the state for a node that has started, sharing the management API's state.
     #[must_use]
     pub fn new(
-        node: Arc<Node>,
+        node: Arc<Broker>,
         api: Arc<Api>,
-        pushes: Arc<Shared>,
+        pushes: Arc<PushService>,
         options: QueuesOptions,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -95,29 +95,29 @@ impl Queues {
             node,
             api,
             options,
-            creations: Default::default(),
+            creation_locks: Default::default(),
             signers: Default::default(),
             purges: Default::default(),
-            staying: Semaphore::new(connection::STAYING_MAX),
+            inline_polls: Semaphore::new(connection::INLINE_POLLS_MAX),
         })
     }
 
-    /// The turn of who makes a queue of this name.
-    async fn creating(&self, name: &str) -> MutexGuard<'_, ()> {
+    /// Takes the lock that serialises creations of this name.
+    async fn lock_creation(&self, name: &str) -> MutexGuard<'_, ()> {
         let mut hasher = DefaultHasher::new();
         name.hash(&mut hasher);
-        let turn = hasher.finish() as usize % CREATED_AT_ONCE;
-        self.creations[turn].lock().await
+        let index = hasher.finish() as usize % CREATION_LOCKS;
+        self.creation_locks[index].lock().await
     }
 
-    /// What a queue is like now.
-    async fn figures(&self, queue: &QueueRecord) -> QueueStats {
-        let one = self.all_figures(std::slice::from_ref(queue)).await;
-        one.into_iter().next().unwrap_or_default()
+    /// Returns a queue's current statistics.
+    async fn queue_stats(&self, queue: &QueueRecord) -> QueueStats {
+        let stats = self.all_queue_stats(std::slice::from_ref(queue)).await;
+        stats.into_iter().next().unwrap_or_default()
     }
 
-    /// The same of several, in their order.
-    async fn all_figures(&self, queues: &[QueueRecord]) -> Vec<QueueStats> {
-        api::figures_of(&self.api, queues).await
+    /// Returns the statistics of several queues, in the same order.
+    async fn all_queue_stats(&self, queues: &[QueueRecord]) -> Vec<QueueStats> {
+        api::stats_of_queues(&self.api, queues).await
     }
 }

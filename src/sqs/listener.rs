@@ -1,6 +1,6 @@
-//! Takes requests in, and hands each to who knows its form.
+//! Accepts connections, and dispatches each request to the handler for its protocol.
 //!
-//! Invariant: whatever is sent is answered, in the form it came in as far as that can be seen.
+//! Every request gets a response, in the request's own protocol as far as that can be determined.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use axum::body::Body;
 use axum::http::Response;
 use futures_util::future::{BoxFuture, Either};
 
-use super::wire::{Form, QueueRequest};
-use super::{Queues, cmq, connection, sns, sqs};
+use super::wire::{QueueRequest, WireProtocol};
+use super::{QueueApi, cmq, connection, sns, sqs};
 use leveret_core::deadline::RequestTimeout;
 use leveret_http::web::{ClientAddress, WebListener, client_presence};
 
-impl Queues {
-    /// Serves until the node stops; `scheme` is what URLs of this listener begin with.
+impl QueueApi {
+    /// Serves until the node stops. `scheme` is the URL scheme of this listener.
     pub async fn serve(self: Arc<Self>, listener: WebListener, scheme: &'static str) {
         let serve = |stream, ClientAddress(peer)| {
             connection::serve(Arc::clone(&self), stream, scheme, peer)
@@ -54,14 +54,16 @@ fn is_message_action(action: &str) -> bool {
     action == "Publish" || action.ends_with("Message") || action.ends_with("MessageVisibility")
 }
 
-/// Each form's own function; one that is not served yet says so in its own words.
-pub(super) fn answer(
-    queues: Arc<Queues>,
-    asked: QueueRequest,
+/// Dispatches a request to the SQS, SNS or CMQ handler.
+pub(super) fn dispatch_request(
+    queues: Arc<QueueApi>,
+    request: QueueRequest,
 ) -> BoxFuture<'static, Response<Body>> {
-    match asked.form() {
-        Form::SqsJson | Form::SqsQuery => Box::pin(sqs::answer(queues, asked)),
-        Form::Sns => Box::pin(sns::answer(queues, asked)),
-        Form::Cmq => Box::pin(cmq::answer(queues, asked)),
+    match request.protocol() {
+        WireProtocol::SqsJson | WireProtocol::SqsQuery => {
+            Box::pin(sqs::sqs_response(queues, request))
+        }
+        WireProtocol::Sns => Box::pin(sns::sns_response(queues, request)),
+        WireProtocol::Cmq => Box::pin(cmq::cmq_response(queues, request)),
     }
 }

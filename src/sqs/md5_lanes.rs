@@ -1,33 +1,33 @@
-//! MD5 (RFC 1321) of several texts at once.
+//! Computes the MD5 (RFC 1321) of several inputs in parallel with SIMD.
 //!
-//! Need: SQS wants the digest of every body twice, and each step of MD5 waits for the one before, which leaves most of a core idle.
-//! Shape: each text is a lane of a vector. The crates that do this are pre-releases full of unsafe code, or want texts of one length.
-//! Not here: one text, for which `md-5` is quicker.
+//! SQS needs the digest of every body twice, and each MD5 step depends on the previous one, which leaves most of a core idle. Here each
+//! input occupies one lane of a vector. Existing crates are either pre-releases with much unsafe code, or require inputs of equal length.
+//! For a single input, `md-5` is faster.
 
 use std::array::from_fn;
 use std::sync::LazyLock;
 
 use wide::u32x4;
 
-/// Three vectors, for a batch of ten.
+/// Three vectors of four lanes, enough for a batch of ten.
 pub const LANES: usize = 12;
 const VECTORS: usize = LANES / 4;
 const BLOCK: usize = 64;
-const BEGIN: [u32; 4] = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476];
+const INITIAL_STATE: [u32; 4] = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476];
 
-/// One word of each text.
+/// One word from each input.
 type Words = [u32x4; VECTORS];
 
 static SINES: LazyLock<[u32; 64]> =
     LazyLock::new(|| from_fn(|step| ((step as f64 + 1.0).sin().abs() * 4_294_967_296.0) as u32));
 
-/// With its end mark and its length.
+/// Returns the number of blocks in an input, including its end marker and length.
 fn blocks(text: &[u8]) -> usize {
     (text.len() + 9).div_ceil(BLOCK)
 }
 
-/// Whether these are done sooner side by side, where all take as long as the longest.
-pub fn is_worth(texts: &[&[u8]]) -> bool {
+/// Whether hashing these inputs in parallel is faster, given that all lanes take as long as the longest input.
+pub fn is_worthwhile(texts: &[&[u8]]) -> bool {
     let each = || texts.iter().copied().map(blocks);
     each().sum::<usize>() >= 4 * each().max().unwrap_or(1)
 }
@@ -35,8 +35,8 @@ pub fn is_worth(texts: &[&[u8]]) -> bool {
 fn block(text: &[u8], number: usize) -> [u8; BLOCK] {
     let mut block = [0; BLOCK];
     if let Some(rest) = text.get(number * BLOCK..) {
-        if let Some(whole) = rest.first_chunk() {
-            return *whole;
+        if let Some(full_block) = rest.first_chunk() {
+            return *full_block;
         }
         block[..rest.len()].copy_from_slice(rest);
         block[rest.len()] = 0x80;
@@ -47,10 +47,10 @@ fn block(text: &[u8], number: usize) -> [u8; BLOCK] {
     block
 }
 
-/// Of at most [`LANES`] texts, in their order.
+/// Returns the digests of at most [`LANES`] inputs, in the same order.
 pub fn digests(texts: &[&[u8]]) -> impl Iterator<Item = [u8; 16]> + use<> {
     let (mut state, mut words) = (
-        BEGIN.map(|word| [u32x4::splat(word); VECTORS]),
+        INITIAL_STATE.map(|word| [u32x4::splat(word); VECTORS]),
         [[0; LANES]; 16],
     );
     let mut digests = [[0; 16]; LANES];
@@ -114,7 +114,7 @@ mod test {
 
     proptest! {
         #[test]
-        fn each_digest_is_that_of_its_text_alone(texts in vec(vec(any::<u8>(), 0..200), 0..=LANES)) {
+        fn parallel_digests_match_individual_digests(texts in vec(vec(any::<u8>(), 0..200), 0..=LANES)) {
             let texts: Vec<&[u8]> = texts.iter().map(Vec::as_slice).collect();
             let alone: Vec<[u8; 16]> = texts.iter().map(|text| Md5::digest(text).into()).collect();
             prop_assert_eq!(digests(&texts).collect::<Vec<_>>(), alone);

@@ -1,10 +1,11 @@
-//! AWS Signature Version 4: who asks, and whether it was them.
+//! Verification of AWS Signature Version 4.
 //!
-//! Shape: [`Signed::read`] finds the signature in the `Authorization` header or, presigned, in the query string; [`Signed::check`]
-//! builds anew what the client signed, from the headers it lists, the real path and query, and the body. Clients differ in how they
-//! write a path or query that is escaped, so each way seen is tried; all of them cover the same request.
-//! Invariant: signatures are compared in constant time. Limits: a clock may be [`SKEW_S`] off; a presigned request is good for as
-//! long as it says, at most [`EXPIRES_MAX_S`]. Not here: keys, and how each service words an error.
+//! [`RequestSignature::from_request`] finds the signature in the `Authorization` header or, for a presigned request, in the query string.
+//! [`RequestSignature::check`] rebuilds the canonical request from the signed headers, the actual path and query, and the body. Clients
+//! differ in how they escape the path and query, so each known encoding is tried. All of them describe the same request.
+//!
+//! Signatures are compared in constant time. A client's clock may be off by up to [`SKEW_S`] seconds. A presigned request is valid for as
+//! long as it specifies, up to [`EXPIRES_MAX_S`]. Key lookup and the services' error texts are in `access`.
 
 use axum::http::header::{AUTHORIZATION, HeaderName};
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
@@ -14,7 +15,7 @@ use time::{Date, Month};
 
 use super::wire::QueueRequest;
 use leveret_base::Millis;
-use leveret_base::text::escaped;
+use leveret_base::text::percent_encode;
 use leveret_management::api::decode;
 
 static DATE: HeaderName = HeaderName::from_static("x-amz-date");
@@ -23,44 +24,44 @@ const SKEW_S: i64 = 15 * 60;
 const EXPIRES_MAX_S: i64 = 7 * 24 * 3600;
 const SERVICES: [&str; 2] = ["sqs", "sns"];
 
-/// Why a request is nobody's.
+/// The reason why a request is not authenticated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unsigned {
-    /// It has no signature.
+pub enum SignatureError {
+    /// The request has no signature.
     Missing,
-    /// What should be one is none.
+    /// The signature cannot be parsed.
     Malformed(&'static str),
-    /// Its key is not known.
+    /// The access key is unknown.
     UnknownKey,
-    /// It was signed with another secret, or changed since.
+    /// The request was signed with another secret, or modified after signing.
     Mismatch,
-    /// It was signed too long ago, or by a clock that is too far off.
+    /// The request was signed too long ago, or the client's clock is too far off.
     Expired,
 }
 
-/// A signature and what it says about itself.
+/// A request's signature and its parameters.
 #[derive(Debug)]
-pub struct Signed<'a> {
+pub struct RequestSignature<'a> {
     /// `KEY/DATE/REGION/SERVICE/aws4_request`.
     pub credential: &'a str,
-    /// The id of the key.
+    /// The access key ID.
     pub key: &'a str,
-    /// The credential behind that.
+    /// The rest of the credential, after the key ID.
     scope: &'a str,
     date: &'a str,
     headers: &'a str,
     signature: &'a str,
-    /// Presigned: for how long it is good, in seconds.
+    /// How long a presigned request is valid, in seconds.
     expires: Option<i64>,
 }
 
-/// In hexadecimal digits.
+/// Returns the SHA-256 digest in hexadecimal.
 pub fn sha256(bytes: &[u8]) -> String {
     HEXLOWER.encode(digest(&SHA256, bytes).as_ref())
 }
 
-/// Seconds since 1970 of `20261217T200000Z`.
-fn moment(text: &str) -> Option<i64> {
+/// Parses a timestamp such as `20261217T200000Z` into Unix seconds.
+fn parse_timestamp(text: &str) -> Option<i64> {
     let (date, time) = text.strip_suffix('Z')?.split_once('T')?;
     let part = |text: &str, from: usize, to: usize| text.get(from..to)?.parse::<u8>().ok();
     if date.len() != 8 || time.len() != 6 {
@@ -74,22 +75,22 @@ fn moment(text: &str) -> Option<i64> {
     Some(at.ok()?.assume_utc().unix_timestamp())
 }
 
-impl<'a> Signed<'a> {
-    /// What a request says about its signature.
+impl<'a> RequestSignature<'a> {
+    /// Extracts the signature from a request.
     ///
     /// # Errors
-    /// [`Unsigned::Missing`], [`Unsigned::Malformed`].
-    pub fn read(asked: &'a QueueRequest) -> Result<Self, Unsigned> {
-        match asked.header(&AUTHORIZATION) {
-            Some(header) => Self::in_header(asked, header),
-            None if asked.parameter("X-Amz-Signature").is_some() => Self::in_query(asked),
-            None => Err(Unsigned::Missing),
+    /// [`SignatureError::Missing`] or [`SignatureError::Malformed`].
+    pub fn from_request(request: &'a QueueRequest) -> Result<Self, SignatureError> {
+        match request.header(&AUTHORIZATION) {
+            Some(header) => Self::from_header(request, header),
+            None if request.parameter("X-Amz-Signature").is_some() => Self::from_query(request),
+            None => Err(SignatureError::Missing),
         }
     }
 
-    fn in_header(asked: &'a QueueRequest, header: &'a str) -> Result<Self, Unsigned> {
+    fn from_header(request: &'a QueueRequest, header: &'a str) -> Result<Self, SignatureError> {
         let malformed = || {
-            Unsigned::Malformed(
+            SignatureError::Malformed(
                 "the Authorization header is not AWS4-HMAC-SHA256 with Credential, SignedHeaders and Signature",
             )
         };
@@ -108,8 +109,8 @@ impl<'a> Signed<'a> {
             return Err(malformed());
         };
         let (key, scope) = credential.split_once('/').ok_or_else(malformed)?;
-        let date = asked.header(&DATE);
-        let date = date.ok_or(Unsigned::Malformed("there is no X-Amz-Date header"))?;
+        let date = request.header(&DATE);
+        let date = date.ok_or(SignatureError::Malformed("there is no X-Amz-Date header"))?;
         Ok(Self {
             credential,
             key,
@@ -121,10 +122,10 @@ impl<'a> Signed<'a> {
         })
     }
 
-    fn in_query(asked: &'a QueueRequest) -> Result<Self, Unsigned> {
+    fn from_query(request: &'a QueueRequest) -> Result<Self, SignatureError> {
         let malformed =
-            || Unsigned::Malformed("the query string lacks a parameter of its signature");
-        let part = |name: &str| asked.parameter(name).ok_or_else(malformed);
+            || SignatureError::Malformed("the query string lacks a parameter of its signature");
+        let part = |name: &str| request.parameter(name).ok_or_else(malformed);
         if part("X-Amz-Algorithm")? != ALGORITHM {
             return Err(malformed());
         }
@@ -142,7 +143,7 @@ impl<'a> Signed<'a> {
         })
     }
 
-    /// What a secret signs with in this scope.
+    /// Derives the signing key for this scope from a secret.
     pub fn signing_key(&self, secret: &str) -> Key {
         let key = Key::new(HMAC_SHA256, format!("AWS4{secret}").as_bytes());
         self.scope.splitn(4, '/').fold(key, |key, part| {
@@ -150,76 +151,81 @@ impl<'a> Signed<'a> {
         })
     }
 
-    /// Whether it is good now. Any region is taken.
+    /// Verifies the signature at time `now`. Any region is accepted.
     ///
     /// # Errors
-    /// [`Unsigned`], but for an unknown key.
-    pub fn check(&self, asked: &QueueRequest, key: &Key, now: Millis) -> Result<(), Unsigned> {
+    /// A [`SignatureError`] if the signature is malformed, expired or does not match.
+    pub fn check(
+        &self,
+        request: &QueueRequest,
+        key: &Key,
+        now: Millis,
+    ) -> Result<(), SignatureError> {
         let scope: Vec<&str> = self.scope.split('/').collect();
         let [day, _region, service, "aws4_request"] = scope[..] else {
-            return Err(Unsigned::Malformed(
+            return Err(SignatureError::Malformed(
                 "the credential's scope is not DATE/REGION/SERVICE/aws4_request",
             ));
         };
         if !SERVICES.contains(&service) {
-            return Err(Unsigned::Malformed(
+            return Err(SignatureError::Malformed(
                 "the credential is scoped to another service",
             ));
         }
-        let at = moment(self.date).filter(|_| self.date.starts_with(day));
-        let at = at.ok_or(Unsigned::Malformed(
+        let at = parse_timestamp(self.date).filter(|_| self.date.starts_with(day));
+        let at = at.ok_or(SignatureError::Malformed(
             "the date does not match the credential's scope",
         ))?;
         let now = i64::try_from(now.0 / 1000).unwrap_or(i64::MAX);
-        let good_for = self.expires.map_or(SKEW_S, |s| s.clamp(0, EXPIRES_MAX_S));
-        if now < at - SKEW_S || now > at + good_for {
-            return Err(Unsigned::Expired);
+        let valid_for = self.expires.map_or(SKEW_S, |s| s.clamp(0, EXPIRES_MAX_S));
+        if now < at - SKEW_S || now > at + valid_for {
+            return Err(SignatureError::Expired);
         }
-        let given = HEXLOWER_PERMISSIVE.decode(self.signature.as_bytes()).ok();
-        let given = given
-            .filter(|given| given.len() == SHA256.output_len())
-            .ok_or(Unsigned::Malformed(
+        let signature = HEXLOWER_PERMISSIVE.decode(self.signature.as_bytes()).ok();
+        let signature = signature
+            .filter(|signature| signature.len() == SHA256.output_len())
+            .ok_or(SignatureError::Malformed(
                 "the signature is not 64 hexadecimal digits",
             ))?;
-        let rest = self.headers_and_body(asked)?;
+        let rest = self.headers_and_body(request)?;
         let is_signed = |path: &str, query: &str| {
-            let request = [asked.method.as_str(), path, query, &rest].join("\n");
+            let canonical_request = [request.method.as_str(), path, query, &rest].join("\n");
             let text = [
                 ALGORITHM,
                 self.date,
                 self.scope,
-                &sha256(request.as_bytes()),
+                &sha256(canonical_request.as_bytes()),
             ]
             .join("\n");
-            verify(key, text.as_bytes(), &given).is_ok()
+            verify(key, text.as_bytes(), &signature).is_ok()
         };
-        let as_written = self.query(asked, false);
-        if is_signed(&asked.path, &as_written) {
+        let as_written = self.canonical_query(request, false);
+        if is_signed(&request.path, &as_written) {
             return Ok(());
         }
-        let (path, ruled) = (
-            escaped(&asked.path).replace("%2F", "/"),
-            self.query(asked, true),
+        let (path, normalized) = (
+            percent_encode(&request.path).replace("%2F", "/"),
+            self.canonical_query(request, true),
         );
-        let good = is_signed(&asked.path, &ruled)
+        let valid = is_signed(&request.path, &normalized)
             || is_signed(&path, &as_written)
-            || is_signed(&path, &ruled);
-        good.then_some(()).ok_or(Unsigned::Mismatch)
+            || is_signed(&path, &normalized);
+        valid.then_some(()).ok_or(SignatureError::Mismatch)
     }
 
-    /// What the client has signed behind the query.
-    fn headers_and_body(&self, asked: &QueueRequest) -> Result<String, Unsigned> {
+    /// Returns the part of the canonical request that follows the query: the signed headers and the body's digest.
+    fn headers_and_body(&self, request: &QueueRequest) -> Result<String, SignatureError> {
         if !self.headers.split(';').any(|name| name == "host") {
-            return Err(Unsigned::Malformed("the Host header is not signed"));
+            return Err(SignatureError::Malformed("the Host header is not signed"));
         }
         let mut headers = String::with_capacity(512);
         for name in self.headers.split(';') {
             if name == "host" {
-                headers.extend(["host:", &asked.host, "\n"]);
+                headers.extend(["host:", &request.host, "\n"]);
                 continue;
             }
             headers.extend([name, ":"]);
-            let values = asked.headers.get_all(name).iter();
+            let values = request.headers.get_all(name).iter();
             let values = values.filter_map(|value| std::str::from_utf8(value.as_bytes()).ok());
             for (at, value) in values.enumerate() {
                 headers.extend((at > 0).then_some(','));
@@ -230,17 +236,17 @@ impl<'a> Signed<'a> {
             headers.push('\n');
         }
         headers.extend(["\n", self.headers, "\n"]);
-        HEXLOWER.encode_append(digest(&SHA256, &asked.body).as_ref(), &mut headers);
+        HEXLOWER.encode_append(digest(&SHA256, &request.body).as_ref(), &mut headers);
         Ok(headers)
     }
 
-    /// The query string in order, escaped by the rules or as the client wrote it.
-    fn query(&self, asked: &QueueRequest, ruled: bool) -> String {
-        let pairs = asked.query.split('&').filter(|pair| !pair.is_empty());
+    /// Returns the sorted query string, escaped as the specification requires if `normalized`, and otherwise as the client sent it.
+    fn canonical_query(&self, request: &QueueRequest, normalized: bool) -> String {
+        let pairs = request.query.split('&').filter(|pair| !pair.is_empty());
         let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         let pairs = pairs.filter(|(name, _)| *name != "X-Amz-Signature");
-        let part = |text: &str| match decode(text, false).filter(|_| ruled) {
-            Some(text) => escaped(&text),
+        let part = |text: &str| match decode(text, false).filter(|_| normalized) {
+            Some(text) => percent_encode(&text),
             None => text.to_owned(),
         };
         let mut pairs: Vec<_> = pairs
@@ -254,13 +260,13 @@ impl<'a> Signed<'a> {
 
 #[cfg(test)]
 mod test {
-    use super::super::wire::test::asked;
+    use super::super::wire::test::test_request;
     use super::*;
 
     const SECRET: &str = "secretexample";
     const NOW: Millis = Millis(1_797_537_600_000);
 
-    fn request(signature: &str, body: &str) -> QueueRequest {
+    fn signed_request(signature: &str, body: &str) -> QueueRequest {
         let authorization = format!(
             "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20261217/us-east-1/sqs/aws4_request, \
              SignedHeaders=content-type;host;x-amz-date;x-amz-target, Signature={signature}"
@@ -272,55 +278,65 @@ mod test {
             ("x-amz-date", "20261217T200000Z"),
             ("x-amz-target", "AmazonSQS.ListQueues"),
         ];
-        asked("POST", "/", &headers, body)
+        test_request("POST", "/", &headers, body)
     }
 
-    /// Made by botocore's signer.
-    const GOOD: &str = "731e85dd6629f94cea0aeb6ccc246f94d51d52e294e9b81869997cfca56b3875";
+    /// Generated with botocore's signer.
+    const VALID_SIGNATURE: &str =
+        "731e85dd6629f94cea0aeb6ccc246f94d51d52e294e9b81869997cfca56b3875";
 
     #[test]
-    fn a_request_is_good_as_it_was_signed_and_in_no_other_way() {
-        let check = |asked: &QueueRequest, secret: &str, now| {
-            let signed = Signed::read(asked)?;
+    fn only_an_unmodified_timely_request_verifies() {
+        let check = |request: &QueueRequest, secret: &str, now| {
+            let signed = RequestSignature::from_request(request)?;
             assert_eq!(signed.key, "AKIDEXAMPLE");
-            signed.check(asked, &signed.signing_key(secret), now)
+            signed.check(request, &signed.signing_key(secret), now)
         };
-        let good = request(GOOD, "{}");
-        assert_eq!(check(&good, SECRET, NOW), Ok(()));
-        assert_eq!(check(&good, SECRET, Millis(NOW.0 + 899_000)), Ok(()));
+        let valid = signed_request(VALID_SIGNATURE, "{}");
+        assert_eq!(check(&valid, SECRET, NOW), Ok(()));
+        assert_eq!(check(&valid, SECRET, Millis(NOW.0 + 899_000)), Ok(()));
         for late in [NOW.0 + 901_000, NOW.0 - 901_000] {
-            assert_eq!(check(&good, SECRET, Millis(late)), Err(Unsigned::Expired));
+            assert_eq!(
+                check(&valid, SECRET, Millis(late)),
+                Err(SignatureError::Expired)
+            );
         }
-        assert_eq!(check(&good, "other", NOW), Err(Unsigned::Mismatch));
-        let changed = request(GOOD, "{ }");
-        assert_eq!(check(&changed, SECRET, NOW), Err(Unsigned::Mismatch));
-        let short = request(&GOOD[1..], "{}");
+        assert_eq!(check(&valid, "other", NOW), Err(SignatureError::Mismatch));
+        let changed = signed_request(VALID_SIGNATURE, "{ }");
+        assert_eq!(check(&changed, SECRET, NOW), Err(SignatureError::Mismatch));
+        let short = signed_request(&VALID_SIGNATURE[1..], "{}");
         assert!(matches!(
             check(&short, SECRET, NOW),
-            Err(Unsigned::Malformed(_))
+            Err(SignatureError::Malformed(_))
         ));
     }
 
     #[test]
-    fn what_is_no_signature_is_said_to_be_none() {
-        let none = asked("POST", "/", &[], "");
-        assert_eq!(Signed::read(&none).unwrap_err(), Unsigned::Missing);
+    fn missing_and_malformed_signatures_are_reported() {
+        let none = test_request("POST", "/", &[], "");
+        assert_eq!(
+            RequestSignature::from_request(&none).unwrap_err(),
+            SignatureError::Missing
+        );
         for header in [
             "Basic Z3Vlc3Q6Z3Vlc3Q=",
             "AWS4-HMAC-SHA256 Credential=x",
             "",
         ] {
-            let wrong = asked("POST", "/", &[("authorization", header)], "");
+            let malformed = test_request("POST", "/", &[("authorization", header)], "");
             assert!(
-                matches!(Signed::read(&wrong), Err(Unsigned::Malformed(_))),
+                matches!(
+                    RequestSignature::from_request(&malformed),
+                    Err(SignatureError::Malformed(_))
+                ),
                 "{header}"
             );
         }
     }
 
     #[test]
-    fn a_moment_is_read_whole_or_not_at_all() {
-        assert_eq!(moment("20261217T200000Z"), Some(1_797_537_600));
+    fn only_complete_timestamps_are_parsed() {
+        assert_eq!(parse_timestamp("20261217T200000Z"), Some(1_797_537_600));
         for text in [
             "",
             "20261217T200000",
@@ -328,7 +344,7 @@ mod test {
             "2026-12-17T20:00Z",
             "20261217T2000é",
         ] {
-            assert_eq!(moment(text), None, "{text}");
+            assert_eq!(parse_timestamp(text), None, "{text}");
         }
     }
 }

@@ -11,26 +11,26 @@ use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use ring::hmac::{HMAC_SHA256, Key, sign};
 
-use super::listener::answer;
+use super::listener::dispatch_request;
 use super::sigv4::sha256;
 use super::wire::QueueRequest;
-use super::{Queues, QueuesOptions};
-use leveret_core::Node;
-use leveret_core::alarm::Limits;
+use super::{QueueApi, QueuesOptions};
+use leveret_core::Broker;
+use leveret_core::alarm::AlarmLimits;
 use leveret_management::api::Api;
-use leveret_management::host::{About, Host};
-use leveret_management::{ApiOptions, Names};
-use leveret_pubsub::push::{PushOptions, Shared, Trust};
+use leveret_management::host::{ProcessHandle, ProcessInfo};
+use leveret_management::{ApiOptions, NodeDescription};
+use leveret_pubsub::push::{PushOptions, PushService, TrustedRoots};
 use leveret_shovel::Shovels;
 
 const HOST: &str = "simulated";
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 
-impl Queues {
-    /// Creates the handlers of a simulated node with default options. They listen nowhere and push nothing.
+impl QueueApi {
+    /// Creates the handlers of a simulated node with default options. They have no listener and push no messages.
     #[must_use]
-    pub fn simulated(node: &Arc<Node>) -> Option<Arc<Self>> {
-        let names = Names {
+    pub fn simulated(node: &Arc<Broker>) -> Option<Arc<Self>> {
+        let names = NodeDescription {
             node: node.cluster.node_name().to_owned(),
             cluster_id: String::new(),
             version: String::new(),
@@ -42,14 +42,14 @@ impl Queues {
         let api = Api::new(
             Arc::clone(node),
             names,
-            Limits::new(u64::MAX, 0, PathBuf::new()),
+            AlarmLimits::new(u64::MAX, 0, PathBuf::new()),
             Vec::new(),
             ApiOptions::default(),
             Shovels::new(Arc::clone(node), false),
-            Host::new(About::default(), Arc::default()).0,
+            ProcessHandle::new(ProcessInfo::default(), Arc::default()).0,
         );
-        let trust = Trust::read(None).ok()?;
-        let pushes = Shared::new(Arc::clone(node), PushOptions::default(), trust);
+        let trust = TrustedRoots::read(None).ok()?;
+        let pushes = PushService::new(Arc::clone(node), PushOptions::default(), trust);
         let options = QueuesOptions::default();
         Some(Self::new(Arc::clone(node), api, pushes, options))
     }
@@ -84,7 +84,8 @@ impl Queues {
             .header("authorization", authorization);
         let (parts, ()) = request.body(()).ok()?.into_parts();
         let peer = (Ipv4Addr::LOCALHOST, 1).into();
-        let response = answer(self, QueueRequest::new(parts, body.into(), "http", peer)).await;
+        let response =
+            dispatch_request(self, QueueRequest::new(parts, body.into(), "http", peer)).await;
         let status = response.status().as_u16();
         let body = axum::body::to_bytes(response.into_body(), usize::MAX).await;
         Some((status, body.ok()?))

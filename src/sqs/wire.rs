@@ -1,13 +1,13 @@
-//! A request as it came, and which of the four forms it has.
+//! A received request, and detection of which of the four protocols it uses.
 //!
-//! | what arrives | it is |
+//! | Request | Protocol |
 //! | --- | --- |
-//! | path `/v2/index.php` | CMQ |
-//! | header `X-Amz-Target` | SQS, JSON |
-//! | parameters with `Version=2010-03-31`, or signed for `sns`, or an unsigned link of SNS's | SNS |
-//! | other parameters | SQS, query |
+//! | Path `/v2/index.php` | CMQ |
+//! | Header `X-Amz-Target` | SQS, JSON |
+//! | Parameters with `Version=2010-03-31`, a signature for `sns`, or an unsigned SNS link | SNS |
+//! | Any other parameters | SQS, query |
 //!
-//! `Content-Type` decides nothing: some SDKs send forms without it.
+//! `Content-Type` is ignored, because some SDKs send forms without it.
 
 use std::net::SocketAddr;
 
@@ -17,26 +17,26 @@ use bytes::Bytes;
 use super::sns;
 use leveret_management::api::decode;
 
-/// CMQ's one path.
+/// The only path of the CMQ API.
 const CMQ_PATH: &str = "/v2/index.php";
 static TARGET: HeaderName = HeaderName::from_static("x-amz-target");
 const SNS_VERSION: &str = "2010-03-31";
 const SQS_VERSION: &str = "2012-11-05";
 
-/// What language a request speaks, and wants to be answered in.
+/// The protocol of a request and its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Form {
+pub enum WireProtocol {
     /// Parameters in, JSON out, always 200.
     Cmq,
-    /// JSON both ways.
+    /// JSON in, JSON out.
     SqsJson,
     /// Parameters in, XML out.
     SqsQuery,
-    /// The same, with SNS's names.
+    /// Parameters in, XML out, with SNS's element names.
     Sns,
 }
 
-/// A request, read whole.
+/// A request with its complete body.
 #[derive(Debug)]
 pub struct QueueRequest {
     /// Its method.
@@ -47,7 +47,7 @@ pub struct QueueRequest {
     pub query: String,
     /// The Host header, with a port if it names one.
     pub host: String,
-    /// `http` or `https`: how it came here.
+    /// The listener's scheme, `http` or `https`.
     pub scheme: &'static str,
     /// Decoded parameters, in order: those of the query string, then those of a form.
     pub parameters: Vec<(String, String)>,
@@ -59,21 +59,21 @@ pub struct QueueRequest {
     pub headers: HeaderMap,
     /// Its body as sent.
     pub body: Bytes,
-    /// From where.
+    /// The client's address.
     pub peer: SocketAddr,
 }
 
 impl QueueRequest {
-    /// Takes a request apart.
+    /// Parses a request.
     pub fn new(parts: request::Parts, body: Bytes, scheme: &'static str, peer: SocketAddr) -> Self {
         let host = parts.headers.get(header::HOST);
         let host = host.and_then(|host| host.to_str().ok()).map(str::to_owned);
-        let named = parts.uri.authority().map(ToString::to_string);
-        let mut asked = Self {
+        let authority = parts.uri.authority().map(ToString::to_string);
+        let mut request = Self {
             method: parts.method,
             path: parts.uri.path().to_owned(),
             query: parts.uri.query().unwrap_or_default().to_owned(),
-            host: host.or(named).unwrap_or_default(),
+            host: host.or(authority).unwrap_or_default(),
             scheme,
             parameters: Vec::new(),
             malformed: false,
@@ -82,9 +82,9 @@ impl QueueRequest {
             body,
             peer,
         };
-        asked.target = asked.header(&TARGET).map(str::to_owned);
-        asked.read_parameters();
-        asked
+        request.target = request.header(&TARGET).map(str::to_owned);
+        request.read_parameters();
+        request
     }
 
     fn read_parameters(&mut self) {
@@ -111,7 +111,7 @@ impl QueueRequest {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// A parameter; the first of its name.
+    /// Returns the first parameter with this name.
     pub fn parameter(&self, name: &str) -> Option<&str> {
         let mut pairs = self.parameters.iter();
         let found = pairs.find(|(known, _)| known == name);
@@ -119,40 +119,40 @@ impl QueueRequest {
     }
 
     /// The service that the request is signed for: the fourth part of `KEY/DATE/REGION/SERVICE/aws4_request`.
-    fn signed_for(&self) -> Option<&str> {
+    fn signed_service(&self) -> Option<&str> {
         let header = self.header(&header::AUTHORIZATION);
         let header = header.and_then(|text| Some(text.split_once("Credential=")?.1));
         let scope = header.or_else(|| self.parameter("X-Amz-Credential"))?;
         scope.split(['/', ',']).nth(3)
     }
 
-    /// Whether it asks for messages, of which there may be none for a while.
+    /// Whether the request receives messages, and so may be a long poll.
     pub fn may_wait(&self) -> bool {
         let target = self.target.as_deref();
         let action = target.or_else(|| self.parameter("Action"));
         action.is_some_and(|action| action.ends_with("ReceiveMessage"))
     }
 
-    /// See the module's head.
-    pub fn form(&self) -> Form {
+    /// Detects the request's protocol by its path, headers, `Version` parameter and signature scope.
+    pub fn protocol(&self) -> WireProtocol {
         if self.path == CMQ_PATH {
-            return Form::Cmq;
+            return WireProtocol::Cmq;
         }
         if self.target.is_some() {
-            return Form::SqsJson;
+            return WireProtocol::SqsJson;
         }
         if sns::is_certificate(&self.path) {
-            return Form::Sns;
+            return WireProtocol::Sns;
         }
         let link = matches!(
             self.parameter("Action"),
             Some("ConfirmSubscription" | "Unsubscribe")
         );
-        match (self.parameter("Version"), self.signed_for()) {
-            (Some(SNS_VERSION), _) | (None, Some("sns")) => Form::Sns,
-            (Some(SQS_VERSION), _) => Form::SqsQuery,
-            (_, None) if link => Form::Sns,
-            _ => Form::SqsQuery,
+        match (self.parameter("Version"), self.signed_service()) {
+            (Some(SNS_VERSION), _) | (None, Some("sns")) => WireProtocol::Sns,
+            (Some(SQS_VERSION), _) => WireProtocol::SqsQuery,
+            (_, None) if link => WireProtocol::Sns,
+            _ => WireProtocol::SqsQuery,
         }
     }
 }
@@ -163,8 +163,13 @@ pub mod test {
 
     use super::*;
 
-    /// A request to try things with.
-    pub fn asked(method: &str, uri: &str, headers: &[(&str, &str)], body: &str) -> QueueRequest {
+    /// Builds a request for tests.
+    pub fn test_request(
+        method: &str,
+        uri: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> QueueRequest {
         let mut request = Request::builder().method(method).uri(uri);
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -175,70 +180,70 @@ pub mod test {
     }
 
     #[test]
-    fn each_form_is_known_by_what_only_it_has() {
+    fn each_protocol_is_detected_by_its_distinguishing_feature() {
         let signed = "AWS4-HMAC-SHA256 Credential=AKID/20261217/us-east-1/sns/aws4_request, SignedHeaders=host";
         let target = ("x-amz-target", "AmazonSQS.SendMessage");
-        for (method, uri, header, body, form) in [
+        for (method, uri, header, body, protocol) in [
             (
                 "POST",
                 "/v2/index.php",
                 None,
                 "Action=SendMessage",
-                Form::Cmq,
+                WireProtocol::Cmq,
             ),
-            ("POST", "/", Some(target), "{}", Form::SqsJson),
+            ("POST", "/", Some(target), "{}", WireProtocol::SqsJson),
             (
                 "POST",
                 "/",
                 None,
                 "Action=X&Version=2012-11-05",
-                Form::SqsQuery,
+                WireProtocol::SqsQuery,
             ),
             (
                 "GET",
                 "/000000000000/q?Action=X&Version=2012-11-05",
                 None,
                 "",
-                Form::SqsQuery,
+                WireProtocol::SqsQuery,
             ),
             (
                 "POST",
                 "/",
                 None,
                 "Action=Publish&Version=2010-03-31",
-                Form::Sns,
+                WireProtocol::Sns,
             ),
             (
                 "POST",
                 "/",
                 Some(("authorization", signed)),
                 "Action=Publish",
-                Form::Sns,
+                WireProtocol::Sns,
             ),
             (
                 "GET",
                 "/?Action=ConfirmSubscription&Token=1",
                 None,
                 "",
-                Form::Sns,
+                WireProtocol::Sns,
             ),
-            ("GET", "/", None, "", Form::SqsQuery),
+            ("GET", "/", None, "", WireProtocol::SqsQuery),
         ] {
-            let asked = asked(method, uri, header.as_slice(), body);
-            assert_eq!(asked.form(), form, "{method} {uri} {body}");
+            let request = test_request(method, uri, header.as_slice(), body);
+            assert_eq!(request.protocol(), protocol, "{method} {uri} {body}");
         }
     }
 
     #[test]
-    fn parameters_come_from_the_query_and_from_a_form_without_a_type() {
-        let asked = asked("POST", "/?a=1%262", &[], "b=x+y%C3%A9&a=2&c");
+    fn parameters_come_from_the_query_and_a_form_without_content_type() {
+        let request = test_request("POST", "/?a=1%262", &[], "b=x+y%C3%A9&a=2&c");
         let pairs = [("a", "1&2"), ("b", "x yé"), ("a", "2"), ("c", "")];
         assert_eq!(
-            asked.parameters,
+            request.parameters,
             pairs.map(|(name, value)| (name.to_owned(), value.to_owned()))
         );
-        assert_eq!(asked.parameter("a"), Some("1&2"));
-        assert!(!asked.malformed);
-        assert!(super::test::asked("POST", "/", &[], "a=%zz").malformed);
+        assert_eq!(request.parameter("a"), Some("1&2"));
+        assert!(!request.malformed);
+        assert!(super::test::test_request("POST", "/", &[], "a=%zz").malformed);
     }
 }

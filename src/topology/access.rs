@@ -1,9 +1,10 @@
-//! Who may do what: users, permissions, topic permissions, limits.
+//! Access control: users, permissions, topic permissions and user limits.
 //!
-//! Need: every method of every client is checked, in the words RabbitMQ refuses it. Shape: permissions hang on their
-//! user, one per vhost, topic permissions one per exchange in it. Invariants: an empty pattern matches only the empty
-//! name, a pattern that does not compile matches nothing, and verifying a password takes the same steps whether the
-//! user exists or not. Not here: tags' meaning, loopback users.
+//! Every client operation is checked, and refused with RabbitMQ's error text. Permissions are stored with their user: one entry per vhost,
+//! and one topic permission per exchange.
+//!
+//! An empty pattern matches only the empty name, and an invalid pattern matches nothing. Verifying a password takes the same steps whether
+//! or not the user exists. User tags and loopback users are checked elsewhere.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +15,13 @@ use super::pattern::Pattern;
 use super::record::{exchange_title, queue_title};
 use leveret_amqp::{ProtocolError, ReplyCode};
 
-/// Whoever runs the broker, and what it does by itself: every right in every vhost there is. It is nobody's login name:
-/// there is never a user of this name.
+/// The internal user for the operator's commands and the broker's own actions. It has all permissions in every vhost. No real user can have
+/// this name.
 pub const OPERATOR: &str = "\0none";
 
-/// A user's name for people.
+/// Returns a user name for display.
 #[must_use]
-pub fn user_shown(name: &str) -> &str {
+pub fn display_user_name(name: &str) -> &str {
     name.trim_start_matches('\0')
 }
 
@@ -43,19 +44,19 @@ pub struct User {
     pub max_connections: Option<i64>,
     /// Channels it may have; `None` or negative: any number.
     pub max_channels: Option<i64>,
-    /// The topology's version when it was made: tells it from an older one of its name.
-    pub born: u64,
+    /// The topology's version when the user was created, which distinguishes it from an earlier user of the same name.
+    pub created_version: u64,
 }
 
 impl User {
     /// Whether it carries the tag.
     #[must_use]
     pub fn has_tag(&self, tag: &str) -> bool {
-        self.tags.iter().any(|known| known == tag)
+        self.tags.iter().any(|candidate| candidate == tag)
     }
 }
 
-/// One user's rights in one vhost.
+/// One user's permissions in one vhost.
 #[derive(Clone, Debug, Default)]
 pub struct Permissions {
     configure: Pattern,
@@ -63,7 +64,7 @@ pub struct Permissions {
     read: Pattern,
 }
 
-/// One user's rights on the routing keys of one topic exchange.
+/// One user's permissions on the routing keys of one topic exchange.
 #[derive(Clone, Debug, Default)]
 pub struct TopicPermissions {
     /// Keys it may publish with.
@@ -73,7 +74,7 @@ pub struct TopicPermissions {
 }
 
 impl Permissions {
-    /// Rights by three patterns.
+    /// Creates permissions from their three patterns.
     #[must_use]
     pub fn new(configure: String, write: String, read: String) -> Self {
         Self {
@@ -83,13 +84,13 @@ impl Permissions {
         }
     }
 
-    /// The pattern of one right.
+    /// The pattern of one permission.
     #[must_use]
     pub fn pattern(&self, permission: Permission) -> &str {
-        self.of(permission).source()
+        self.get(permission).source()
     }
 
-    fn of(&self, permission: Permission) -> &Pattern {
+    fn get(&self, permission: Permission) -> &Pattern {
         match permission {
             Permission::Configure => &self.configure,
             Permission::Write => &self.write,
@@ -98,7 +99,7 @@ impl Permissions {
     }
 }
 
-/// A right.
+/// A kind of permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
     /// Declare, delete.
@@ -119,7 +120,7 @@ impl Permission {
     }
 }
 
-/// What a right is about.
+/// The resource that a permission applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resource<'a> {
     /// An exchange; empty for the default one, which patterns see as `amq.default`.
@@ -129,7 +130,7 @@ pub enum Resource<'a> {
 }
 
 impl Topology {
-    /// The user, if the password is theirs. Empty passwords and empty hashes never are.
+    /// Returns the user if the password is correct. An empty password or an empty hash never matches.
     #[must_use]
     pub fn authenticate(&self, user: &str, password: &str) -> Option<&User> {
         let user = self.users.get(user);
@@ -147,15 +148,15 @@ impl Topology {
     /// Whether the user has any permissions in the vhost, which must exist.
     #[must_use]
     pub fn vhost_access(&self, user: &str, vhost: &str) -> bool {
-        let known = self.users.get(user);
-        let granted = known.is_some_and(|known| known.permissions.contains_key(vhost));
+        let record = self.users.get(user);
+        let granted = record.is_some_and(|record| record.permissions.contains_key(vhost));
         self.has_vhost(vhost) && (granted || user == OPERATOR)
     }
 
-    /// Whether the user may; in the same way for things that do not exist.
+    /// Checks a user's permission on a resource, whether or not the resource exists.
     ///
     /// # Errors
-    /// 403 if not.
+    /// 403 if access is refused.
     pub fn check_permission(
         &self,
         user: &str,
@@ -167,12 +168,13 @@ impl Topology {
             Resource::Exchange("") => "amq.default",
             Resource::Exchange(name) | Resource::Queue(name) => name,
         };
-        let rights = self
+        let permissions = self
             .users
             .get(user)
             .and_then(|user| user.permissions.get(vhost));
         if user == OPERATOR
-            || rights.is_some_and(|rights| rights.of(permission).matches(self.level, name))
+            || permissions
+                .is_some_and(|permissions| permissions.get(permission).matches(self.level, name))
         {
             return Ok(());
         }
@@ -187,10 +189,10 @@ impl Topology {
         Err(ProtocolError::new(ReplyCode::AccessRefused, text))
     }
 
-    /// A passive declare: any of the three rights will do; the refusal names `configure`.
+    /// Checks a passive declaration, for which any of the three permissions is enough. The error names `configure`.
     ///
     /// # Errors
-    /// 403 if there is none.
+    /// 403 if the user has none of them.
     pub fn check_any_permission(
         &self,
         user: &str,
@@ -201,11 +203,11 @@ impl Topology {
             .or_else(|_| self.check_permission(user, vhost, resource, Permission::Read))
             .or_else(|_| self.check_permission(user, vhost, resource, Permission::Configure))
     }
-    /// Whether the user may publish (`Write`) or bind (`Read`) with these keys. Only topic exchanges ask, and only those
-    /// the user has topic permissions for.
+    /// Checks that the user may publish (`Write`) or bind (`Read`) with these keys. This applies only to topic exchanges for which the user
+    /// has topic permissions.
     ///
     /// # Errors
-    /// 403 if not.
+    /// 403 if access is refused.
     pub fn check_topic<'k>(
         &self,
         user: &str,
@@ -214,14 +216,14 @@ impl Topology {
         permission: Permission,
         keys: impl IntoIterator<Item = &'k [u8]>,
     ) -> Result<(), ProtocolError> {
-        let Some(known) = self.users.get(user) else {
+        let Some(record) = self.users.get(user) else {
             return Ok(());
         };
-        if known.topic_permissions.is_empty() {
+        if record.topic_permissions.is_empty() {
             return Ok(());
         }
         let name = (vhost.to_owned(), exchange.to_owned());
-        let Some(rights) = known.topic_permissions.get(&name) else {
+        let Some(permissions) = record.topic_permissions.get(&name) else {
             return Ok(());
         };
         let kind = self.exchange(vhost, exchange).map(Exchange::routes_as);
@@ -229,8 +231,8 @@ impl Topology {
             return Ok(());
         }
         let pattern = match permission {
-            Permission::Read => &rights.read,
-            _ => &rights.write,
+            Permission::Read => &permissions.read,
+            _ => &permissions.write,
         };
         for key in keys {
             let key = String::from_utf8_lossy(key);

@@ -1,17 +1,16 @@
-//! Account numbers: how the names and addresses of the HTTP APIs call a vhost.
+//! Account numbers, which identify a vhost in the names and URLs of the HTTP queue APIs.
 //!
-//! Shape: twelve digits for each vhost, by the map both ways. Invariants: no two vhosts have the same; `/` has 0 unless it was
-//! given another; the others draw theirs from their name, so it is the same again in another cluster. From
-//! [`ClusterLevel::FOURTH`] on.
+//! Each vhost has a unique twelve-digit number, from [`ClusterLevel::FOURTH`] on. Unless one is set explicitly, `/` has 0 and any other
+//! vhost derives its number from its name, so it is the same in every cluster.
 
 use super::command::TopologyReply;
 use super::{Topology, no_vhost, precondition};
 use leveret_amqp::ProtocolError;
 use leveret_base::{ClusterLevel, Digest};
 
-/// Digits of an account.
+/// Number of digits in an account number.
 pub const ACCOUNT_DIGITS: usize = 12;
-/// How many there are.
+/// Number of possible account numbers.
 const ACCOUNTS: u64 = 1_000_000_000_000;
 
 impl Topology {
@@ -21,7 +20,8 @@ impl Topology {
         self.accounts.get(&account).map(String::as_str)
     }
 
-    /// Answer: `Done`; 530 without the vhost, 406 if it is no such number or another vhost's.
+    /// Sets a vhost's account number. Fails with 530 if the vhost does not exist, and with 406 if the number is too long or belongs to
+    /// another vhost.
     pub(super) fn set_account(
         &mut self,
         vhost: String,
@@ -41,25 +41,25 @@ impl Topology {
             }
             None => {}
         }
-        self.forget_account(&vhost);
-        self.give_account(&vhost, account);
-        self.changed();
+        self.release_account(&vhost);
+        self.assign_account(&vhost, account);
+        self.bump_version();
         Ok(TopologyReply::Done)
     }
 
-    pub(super) fn give_account(&mut self, vhost: &str, account: u64) {
+    pub(super) fn assign_account(&mut self, vhost: &str, account: u64) {
         if let Some(known) = self.vhosts.get_mut(vhost) {
             known.settings.account = Some(account);
             self.accounts.insert(account, vhost.to_owned());
         }
     }
 
-    pub(super) fn forget_account(&mut self, vhost: &str) {
+    pub(super) fn release_account(&mut self, vhost: &str) {
         self.accounts.retain(|_, known| known.as_str() != vhost);
     }
 
     /// Gives a number to each vhost that has none.
-    pub(super) fn number_vhosts(&mut self) {
+    pub(super) fn assign_missing_accounts(&mut self) {
         if self.level < ClusterLevel::FOURTH {
             return;
         }
@@ -68,12 +68,12 @@ impl Topology {
         let without: Vec<String> = without.map(|(name, _)| name.clone()).collect();
         for vhost in without {
             let account = self.free_account(&vhost);
-            self.give_account(&vhost, account);
+            self.assign_account(&vhost, account);
         }
     }
 
     fn free_account(&self, vhost: &str) -> u64 {
-        let mut account = drawn_account(vhost);
+        let mut account = default_account(vhost);
         while (account == 0 && vhost != "/") || self.accounts.contains_key(&account) {
             account = (account + 1) % ACCOUNTS;
         }
@@ -81,22 +81,22 @@ impl Topology {
     }
 }
 
-/// A number as the APIs write it.
+/// Formats an account number as the APIs write it.
 #[must_use]
-pub fn account_text(account: u64) -> String {
+pub fn format_account(account: u64) -> String {
     format!("{account:012}")
 }
 
-/// The number that was written so; `None` if it is none.
+/// Parses an account number of exactly twelve digits.
 #[must_use]
-pub fn account_of(text: &str) -> Option<u64> {
+pub fn parse_account(text: &str) -> Option<u64> {
     let digits = text.len() == ACCOUNT_DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|_| digits)
 }
 
-/// The number a vhost has unless it was given another, or another vhost has it.
+/// The account number that a vhost gets by default, if no other vhost has it.
 #[must_use]
-pub fn drawn_account(vhost: &str) -> u64 {
+pub fn default_account(vhost: &str) -> u64 {
     if vhost == "/" {
         return 0;
     }

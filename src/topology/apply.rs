@@ -1,9 +1,9 @@
-//! One command at a time: the machine's only way to change.
+//! Applies commands, which are the only way to change the topology.
 //!
-//! Need: replicas that apply the same commands hold the same topology. Invariant: a failed command changes nothing.
+//! Replicas that apply the same commands have the same topology. A command that fails changes nothing.
 
 use super::access::{OPERATOR, Permissions, User};
-use super::command::{Removed, Seed, TopologyCommand, TopologyReply};
+use super::command::{InitialDefinitions, Removed, TopologyCommand, TopologyReply};
 use super::members::{NodeRecord, NodeState};
 use super::password::Hashing;
 use super::settings::VhostSettings;
@@ -13,7 +13,7 @@ use leveret_base::{ClusterLevel, Millis, NodeId, QueueId};
 use leveret_queue::Meta;
 
 impl Topology {
-    /// Applies one command. Of its entry only the time matters, to what is kept of when things were made.
+    /// Applies one command. Only the time in `meta` is used, for creation and modification timestamps.
     pub fn apply(&mut self, meta: Meta, command: TopologyCommand) -> TopologyReply {
         self.dispatch(meta.now, command)
             .unwrap_or_else(TopologyReply::Failed)
@@ -58,20 +58,20 @@ impl Topology {
                 tags,
             } => {
                 self.put_user(name, password_hash, Hashing::Sha256, tags);
-                self.changed();
+                self.bump_version();
                 Ok(TopologyReply::Done)
             }
             TopologyCommand::DeleteUser { name } => {
                 if self.users.remove(&name).is_some() {
                     self.keys.retain(|_, key| key.user != name);
                     self.access_version = self.access_version.wrapping_add(1);
-                    self.changed();
+                    self.bump_version();
                 }
                 Ok(TopologyReply::Done)
             }
             TopologyCommand::Settings(command) => self.change_settings(command),
             TopologyCommand::Keys(command) => self.change_keys(now, command),
-            TopologyCommand::GiveQueue(command) => self.give_queue(now, command),
+            TopologyCommand::UpdateQueue(command) => self.update_queue(now, command),
             TopologyCommand::SetAccount { vhost, account } => self.set_account(vhost, account),
             TopologyCommand::SetPermissions {
                 user,
@@ -92,14 +92,19 @@ impl Topology {
             TopologyCommand::ClearPermissions { user, vhost } => {
                 let user = self.users.get_mut(&user);
                 if user.is_some_and(|user| user.permissions.remove(&vhost).is_some()) {
-                    self.changed();
+                    self.bump_version();
                 }
                 Ok(TopologyReply::Done)
             }
         }
     }
 
-    fn open_node(&mut self, node: NodeId, incarnation: u64, first: Option<Seed>) -> TopologyReply {
+    fn open_node(
+        &mut self,
+        node: NodeId,
+        incarnation: u64,
+        first: Option<InitialDefinitions>,
+    ) -> TopologyReply {
         if self.level >= ClusterLevel::SIXTH && self.has_left(node) {
             return TopologyReply::Removed(Removed::default());
         }
@@ -120,20 +125,20 @@ impl Topology {
         known.incarnation = incarnation;
         self.last_node = self.last_node.max(node);
         let removed = self.close_node(node, incarnation - 1);
-        self.changed();
+        self.bump_version();
         TopologyReply::Removed(removed)
     }
 
-    fn seed(&mut self, seed: Seed) {
+    fn seed(&mut self, seed: InitialDefinitions) {
         self.add_vhost(&seed.vhost, seed.default_queue_type);
         let name = seed.user;
         self.put_user(name.clone(), seed.password_hash, Hashing::Sha256, seed.tags);
         let [configure, write, read] = seed.permissions;
         if let Some(user) = self.users.get_mut(&name) {
-            let rights = Permissions::new(configure, write, read);
-            user.permissions.insert(seed.vhost, rights);
+            let permissions = Permissions::new(configure, write, read);
+            user.permissions.insert(seed.vhost, permissions);
         }
-        self.changed();
+        self.bump_version();
     }
 
     pub(super) fn add_vhost(&mut self, name: &str, default_queue_type: String) {
@@ -142,14 +147,14 @@ impl Topology {
         } else {
             let settings = VhostSettings {
                 default_queue_type,
-                born: self.version,
+                created_version: self.version,
                 ..VhostSettings::default()
             };
             let vhost = Vhost::new(name, settings);
             self.vhosts.insert(name.to_owned(), vhost);
-            self.number_vhosts();
+            self.assign_missing_accounts();
         }
-        self.changed();
+        self.bump_version();
     }
 
     fn delete_vhost(&mut self, name: &str) -> Result<TopologyReply, ProtocolError> {
@@ -176,9 +181,9 @@ impl Topology {
         }
         self.parameters.retain(|(_, vhost, _), _| vhost != name);
         self.keys.retain(|_, key| key.vhost != name);
-        self.forget_account(name);
+        self.release_account(name);
         self.access_version = self.access_version.wrapping_add(1);
-        self.changed();
+        self.bump_version();
         Ok(TopologyReply::Removed(removed))
     }
 
@@ -192,10 +197,10 @@ impl Topology {
         if name == OPERATOR {
             return;
         }
-        let born = self.version;
+        let created_version = self.version;
         let user = self.users.entry(name).or_insert_with_key(|name| User {
             name: name.clone(),
-            born,
+            created_version,
             ..User::default()
         });
         user.password_hash = password_hash;
@@ -217,7 +222,7 @@ impl Topology {
             return Err(ProtocolError::new(ReplyCode::NotFound, text));
         };
         user.permissions.insert(vhost, permissions);
-        self.changed();
+        self.bump_version();
         Ok(TopologyReply::Done)
     }
 }

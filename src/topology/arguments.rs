@@ -1,15 +1,15 @@
-//! Queue arguments: what each type knows, what a value may be, when two declarations agree.
+//! Queue arguments: which ones each queue type supports, their valid values, and the equivalence of two declarations.
 //!
-//! Need: refuse what RabbitMQ refuses, in its words. Shape: one table of (argument, types, rule). Invariant: the order of
-//! the table is the order of the checks; where RabbitMQ has another, it is beside the table. What RabbitMQ 4.3 removed stays
-//! accepted. Not here: what the arguments do.
+//! Invalid arguments are refused as RabbitMQ refuses them, with the same texts. One table lists each argument with its queue types and its
+//! rule, in the order of the checks. Where RabbitMQ uses another order, that is listed separately. Arguments that RabbitMQ 4.3 removed are
+//! still accepted.
 
 use std::sync::LazyLock;
 
 use super::policy_keys::{SEGMENT_BYTES_MAX, max_age_s};
 use super::precondition;
 use super::record::{QueueKind, QueueRecord, queue_title};
-use super::table::{integer, lookup, show, text, view};
+use super::table::{format_value, integer, lookup, text, view};
 use leveret_amqp::value::type_name;
 use leveret_amqp::{AMQPValue, FieldTable, ProtocolError};
 use leveret_base::limits::{
@@ -19,7 +19,7 @@ use leveret_base::limits::{
 use leveret_base::{ClusterLevel, Millis};
 
 #[derive(Clone, Copy)]
-enum Rule {
+enum ArgumentRule {
     Any,
     Text,
     Bool,
@@ -39,82 +39,134 @@ enum Rule {
 }
 
 const TYPE: &str = "x-queue-type";
-const C: u8 = 1;
-const Q: u8 = 2;
-const S: u8 = 4;
+const CLASSIC: u8 = 1;
+const QUORUM: u8 = 2;
+const STREAM: u8 = 4;
 const LOCATORS: &[&[u8]] = &[b"client-local", b"balanced", b"random", b"least-leaders"];
 const OVERFLOWS: &[&[u8]] = &[b"drop-head", b"reject-publish", b"reject-publish-dlx"];
 const STRATEGIES: &[&[u8]] = &[b"at-most-once", b"at-least-once"];
 const TEN_YEARS: u64 = TTL_MS_MAX;
-/// Sets one queue may be spread over.
+/// Maximum number of partitions of one queue.
 const PARTS_MAX: u64 = 64;
 
-/// A queue argument, the types that have it, and what it may be.
-type Known = (&'static str, u8, Rule);
+/// A queue argument, the queue types that support it, and the rule for its value.
+type KnownArgument = (&'static str, u8, ArgumentRule);
 
 /// Known queue arguments, in the order in which RabbitMQ checks their values.
-const TABLE: &[Known] = &[
-    ("x-expires", C | Q, Rule::Between1(TEN_YEARS)),
-    ("x-message-ttl", C | Q, Rule::AtMost(TEN_YEARS)),
-    ("x-dead-letter-exchange", C | Q, Rule::Text),
-    ("x-dead-letter-routing-key", C | Q, Rule::DeadLetterKey),
+const TABLE: &[KnownArgument] = &[
+    (
+        "x-expires",
+        CLASSIC | QUORUM,
+        ArgumentRule::Between1(TEN_YEARS),
+    ),
+    (
+        "x-message-ttl",
+        CLASSIC | QUORUM,
+        ArgumentRule::AtMost(TEN_YEARS),
+    ),
+    (
+        "x-dead-letter-exchange",
+        CLASSIC | QUORUM,
+        ArgumentRule::Text,
+    ),
+    (
+        "x-dead-letter-routing-key",
+        CLASSIC | QUORUM,
+        ArgumentRule::DeadLetterKey,
+    ),
     (
         "x-dead-letter-strategy",
-        Q,
-        Rule::Word(STRATEGIES, "invalid_dlx_strategy"),
+        QUORUM,
+        ArgumentRule::Word(STRATEGIES, "invalid_dlx_strategy"),
     ),
-    ("x-max-length", C | Q, Rule::AtLeast0),
-    ("x-max-length-bytes", C | Q | S, Rule::AtLeast0),
-    ("x-max-in-memory-length", Q, Rule::AtLeast0),
-    ("x-max-in-memory-bytes", Q, Rule::AtLeast0),
-    ("x-max-priority", C, Rule::Priority),
+    ("x-max-length", CLASSIC | QUORUM, ArgumentRule::AtLeast0),
+    (
+        "x-max-length-bytes",
+        CLASSIC | QUORUM | STREAM,
+        ArgumentRule::AtLeast0,
+    ),
+    ("x-max-in-memory-length", QUORUM, ArgumentRule::AtLeast0),
+    ("x-max-in-memory-bytes", QUORUM, ArgumentRule::AtLeast0),
+    ("x-max-priority", CLASSIC, ArgumentRule::Priority),
     (
         "x-overflow",
-        C | Q,
-        Rule::Word(OVERFLOWS, "invalid_overflow"),
+        CLASSIC | QUORUM,
+        ArgumentRule::Word(OVERFLOWS, "invalid_overflow"),
     ),
-    ("x-queue-mode", C, Rule::Any),
-    ("x-queue-version", C, Rule::Version),
-    ("x-single-active-consumer", C | Q, Rule::Bool),
-    (TYPE, C | Q | S, Rule::Text),
+    ("x-queue-mode", CLASSIC, ArgumentRule::Any),
+    ("x-queue-version", CLASSIC, ArgumentRule::Version),
+    (
+        "x-single-active-consumer",
+        CLASSIC | QUORUM,
+        ArgumentRule::Bool,
+    ),
+    (TYPE, CLASSIC | QUORUM | STREAM, ArgumentRule::Text),
     (
         "x-queue-leader-locator",
-        C | Q | S,
-        Rule::Word(LOCATORS, "invalid_queue_locator_arg"),
+        CLASSIC | QUORUM | STREAM,
+        ArgumentRule::Word(LOCATORS, "invalid_queue_locator_arg"),
     ),
-    ("x-quorum-initial-group-size", Q, Rule::AtLeast1),
-    ("x-delivery-limit", Q, Rule::Any),
-    ("x-consumer-timeout", C | Q, Rule::AtLeast0),
-    ("x-consumer-disconnected-timeout", Q, Rule::AtLeast0),
-    ("x-visibility-timeout", C | Q, Rule::Visibility),
-    ("x-strict-lease", C | Q, Rule::Bool),
+    (
+        "x-quorum-initial-group-size",
+        QUORUM,
+        ArgumentRule::AtLeast1,
+    ),
+    ("x-delivery-limit", QUORUM, ArgumentRule::Any),
+    (
+        "x-consumer-timeout",
+        CLASSIC | QUORUM,
+        ArgumentRule::AtLeast0,
+    ),
+    (
+        "x-consumer-disconnected-timeout",
+        QUORUM,
+        ArgumentRule::AtLeast0,
+    ),
+    (
+        "x-visibility-timeout",
+        CLASSIC | QUORUM,
+        ArgumentRule::Visibility,
+    ),
+    ("x-strict-lease", CLASSIC | QUORUM, ArgumentRule::Bool),
     (
         "x-retention",
-        C | Q,
-        Rule::Between(RETENTION_MS_MIN, RETENTION_MS_MAX),
+        CLASSIC | QUORUM,
+        ArgumentRule::Between(RETENTION_MS_MIN, RETENTION_MS_MAX),
     ),
-    ("x-rewind", C | Q, Rule::Rewind),
-    ("x-deduplication", C | Q, Rule::Between1(RETENTION_MS_MAX)),
+    ("x-rewind", CLASSIC | QUORUM, ArgumentRule::Rewind),
+    (
+        "x-deduplication",
+        CLASSIC | QUORUM,
+        ArgumentRule::Between1(RETENTION_MS_MAX),
+    ),
     (
         "x-receive-limit",
-        C | Q,
-        Rule::Between(1, RECEIVE_LIMIT_MAX),
+        CLASSIC | QUORUM,
+        ArgumentRule::Between(1, RECEIVE_LIMIT_MAX),
     ),
-    ("x-message-groups", C | Q, Rule::Groups),
-    ("x-trace", C | Q | S, Rule::Bool),
-    ("x-receipt-handle", C | Q, Rule::Bool),
-    ("x-parts", C | Q, Rule::Between1(PARTS_MAX)),
-    ("x-delayed-retry-type", Q, Rule::Text),
-    ("x-delayed-retry-min", Q, Rule::AtLeast1),
-    ("x-delayed-retry-max", Q, Rule::AtLeast1),
-    ("x-initial-cluster-size", S, Rule::AtLeast1),
-    ("x-max-age", S, Rule::MaxAge),
-    ("x-stream-max-segment-size-bytes", S, Rule::AtLeast0),
-    ("x-stream-filter-size-bytes", S, Rule::AtLeast0),
+    ("x-message-groups", CLASSIC | QUORUM, ArgumentRule::Groups),
+    ("x-trace", CLASSIC | QUORUM | STREAM, ArgumentRule::Bool),
+    ("x-receipt-handle", CLASSIC | QUORUM, ArgumentRule::Bool),
+    (
+        "x-parts",
+        CLASSIC | QUORUM,
+        ArgumentRule::Between1(PARTS_MAX),
+    ),
+    ("x-delayed-retry-type", QUORUM, ArgumentRule::Text),
+    ("x-delayed-retry-min", QUORUM, ArgumentRule::AtLeast1),
+    ("x-delayed-retry-max", QUORUM, ArgumentRule::AtLeast1),
+    ("x-initial-cluster-size", STREAM, ArgumentRule::AtLeast1),
+    ("x-max-age", STREAM, ArgumentRule::MaxAge),
+    (
+        "x-stream-max-segment-size-bytes",
+        STREAM,
+        ArgumentRule::AtLeast0,
+    ),
+    ("x-stream-filter-size-bytes", STREAM, ArgumentRule::AtLeast0),
 ];
 
-/// From which level on an argument is known: nodes of earlier releases take anything for it.
-fn since(key: &str) -> ClusterLevel {
+/// The feature level from which an argument is checked. Nodes of earlier releases accept any value for it.
+fn required_level(key: &str) -> ClusterLevel {
     match key {
         "x-retention" | "x-rewind" | "x-deduplication" => ClusterLevel::SECOND,
         "x-trace" | "x-receipt-handle" => ClusterLevel::THIRD,
@@ -124,7 +176,7 @@ fn since(key: &str) -> ClusterLevel {
     }
 }
 
-/// What RabbitMQ compares first of a quorum queue, before the rest of the table.
+/// The arguments of a quorum queue that RabbitMQ compares before the rest of the table.
 const QUORUM_COMPARED_FIRST: &[&str] = &[
     "x-dead-letter-exchange",
     "x-dead-letter-routing-key",
@@ -142,7 +194,7 @@ const QUORUM_COMPARED_FIRST: &[&str] = &[
 ];
 
 /// The table by name, the order in which RabbitMQ looks for arguments of other types.
-static BY_NAME: LazyLock<Vec<Known>> = LazyLock::new(|| {
+static BY_NAME: LazyLock<Vec<KnownArgument>> = LazyLock::new(|| {
     let mut known = TABLE.to_vec();
     known.sort_unstable_by_key(|(key, ..)| *key);
     known
@@ -150,9 +202,9 @@ static BY_NAME: LazyLock<Vec<Known>> = LazyLock::new(|| {
 
 fn bit(kind: QueueKind) -> u8 {
     match kind {
-        QueueKind::Classic => C,
-        QueueKind::Quorum => Q,
-        QueueKind::Stream => S,
+        QueueKind::Classic => CLASSIC,
+        QueueKind::Quorum => QUORUM,
+        QueueKind::Stream => STREAM,
     }
 }
 
@@ -172,7 +224,7 @@ pub(super) fn validate(
     if let Some(value) = lookup(arguments, TYPE) {
         expect_text(value).map_err(|reason| invalid(TYPE, &title, &reason))?;
     }
-    let known = |(key, ..): &&Known| level >= since(key);
+    let known = |(key, ..): &&KnownArgument| level >= required_level(key);
     for (key, kinds, rule) in TABLE.iter().filter(known) {
         if kinds & bit(kind) != 0
             && let Some(value) = lookup(arguments, key)
@@ -190,39 +242,39 @@ pub(super) fn validate(
     Ok(())
 }
 
-/// The refusal of a type that no queue has.
+/// The error for an unknown queue type.
 pub(super) fn unsupported_type(
     vhost: &str,
     name: &str,
     arguments: &FieldTable,
     type_name: &str,
 ) -> ProtocolError {
-    let given = lookup(arguments, TYPE).filter(|value| text(value).is_none());
-    let reason = given.map_or_else(
+    let declared_type = lookup(arguments, TYPE).filter(|value| text(value).is_none());
+    let reason = declared_type.map_or_else(
         || format!("\"unsupported queue type '{type_name}'\""),
         unacceptable,
     );
     invalid(TYPE, &queue_title(vhost, name), &reason)
 }
 
-fn check(rule: Rule, value: &AMQPValue, arguments: &FieldTable) -> Result<(), String> {
+fn check(rule: ArgumentRule, value: &AMQPValue, arguments: &FieldTable) -> Result<(), String> {
     match rule {
-        Rule::Any => Ok(()),
-        Rule::Text => expect_text(value).map(|_| ()),
-        Rule::Bool if matches!(value, AMQPValue::Boolean(_)) => Ok(()),
-        Rule::Bool => Err(unacceptable(value)),
-        Rule::AtLeast0 => range(value, 0, u64::MAX, "value_too_large"),
-        Rule::AtLeast1 => range(value, 1, u64::MAX, "value_too_large"),
-        Rule::AtMost(max) => range(value, 0, max, "value_too_large"),
-        Rule::Between1(max) => range(value, 1, max, "value_too_large"),
-        Rule::Priority => range(value, 0, 255, "max_value_exceeded"),
-        Rule::Version => match integer_of(value)? {
+        ArgumentRule::Any => Ok(()),
+        ArgumentRule::Text => expect_text(value).map(|_| ()),
+        ArgumentRule::Bool if matches!(value, AMQPValue::Boolean(_)) => Ok(()),
+        ArgumentRule::Bool => Err(unacceptable(value)),
+        ArgumentRule::AtLeast0 => range(value, 0, u64::MAX, "value_too_large"),
+        ArgumentRule::AtLeast1 => range(value, 1, u64::MAX, "value_too_large"),
+        ArgumentRule::AtMost(max) => range(value, 0, max, "value_too_large"),
+        ArgumentRule::Between1(max) => range(value, 1, max, "value_too_large"),
+        ArgumentRule::Priority => range(value, 0, 255, "max_value_exceeded"),
+        ArgumentRule::Version => match integer_of(value)? {
             1 | 2 => Ok(()),
             other => Err(format!("\"unsupported queue version '{other}'\"")),
         },
-        Rule::Visibility => visibility(value).map(|_| ()),
-        Rule::Between(min, max) => between(value, min, max).map(|_| ()),
-        Rule::Rewind => {
+        ArgumentRule::Visibility => visibility(value).map(|_| ()),
+        ArgumentRule::Between(min, max) => between(value, min, max).map(|_| ()),
+        ArgumentRule::Rewind => {
             let rewind = between(value, 0, RETENTION_MS_MAX)?;
             let retention = lookup(arguments, "x-retention").and_then(integer);
             let longer = retention.is_some_and(|kept| i128::from(kept) < i128::from(rewind));
@@ -231,25 +283,25 @@ fn check(rule: Rule, value: &AMQPValue, arguments: &FieldTable) -> Result<(), St
                 false => Ok(()),
             }
         }
-        Rule::Groups if *value == AMQPValue::Boolean(true) => {
+        ArgumentRule::Groups if *value == AMQPValue::Boolean(true) => {
             let others = ["x-max-priority", "x-rewind"].into_iter();
             let mut others = others.filter(|other| lookup(arguments, other).is_some());
-            let parts = QueueRecord::wanted_parts(arguments) > 1;
+            let parts = QueueRecord::requested_parts(arguments) > 1;
             let other = others.next().or(parts.then_some("x-parts"));
             other.map_or(Ok(()), |other| {
                 Err(format!("\"not together with {other}\""))
             })
         }
-        Rule::Groups => check(Rule::Bool, value, arguments),
-        Rule::DeadLetterKey => {
+        ArgumentRule::Groups => check(ArgumentRule::Bool, value, arguments),
+        ArgumentRule::DeadLetterKey => {
             expect_text(value)?;
             let paired = lookup(arguments, "x-dead-letter-exchange").is_some();
             paired
                 .then_some(())
                 .ok_or_else(|| "routing_key_but_no_dlx_defined".to_owned())
         }
-        Rule::MaxAge => max_age(value).map(|_| ()),
-        Rule::Word(words, reason) => {
+        ArgumentRule::MaxAge => max_age(value).map(|_| ()),
+        ArgumentRule::Word(words, reason) => {
             let known = words.contains(&expect_text(value)?);
             known.then_some(()).ok_or_else(|| reason.to_owned())
         }
@@ -296,7 +348,7 @@ fn between(value: &AMQPValue, min: u64, max: u64) -> Result<u64, String> {
     Ok(number)
 }
 
-/// A span such as `7D`.
+/// Parses a duration such as `7D`.
 pub(super) fn max_age(value: &AMQPValue) -> Result<Millis, String> {
     let span = std::str::from_utf8(expect_text(value)?).ok();
     let span = span
@@ -305,7 +357,7 @@ pub(super) fn max_age(value: &AMQPValue) -> Result<Millis, String> {
     span.map(Millis).ok_or_else(|| "invalid_max_age".to_owned())
 }
 
-/// What RabbitMQ looks at last when a stream is declared.
+/// The final checks that RabbitMQ makes when a stream is declared.
 pub(super) fn check_stream(arguments: &FieldTable) -> Result<(), ProtocolError> {
     let value = |key| lookup(arguments, key).and_then(integer);
     let key = "x-stream-max-segment-size-bytes";
@@ -319,7 +371,7 @@ pub(super) fn check_stream(arguments: &FieldTable) -> Result<(), ProtocolError> 
     Ok(())
 }
 
-/// Whether a redeclaration's arguments agree with a queue's; unknown ones do not count.
+/// Checks that a redeclaration's arguments are equivalent to the queue's. Unknown arguments are ignored.
 pub(super) fn check_equivalent(
     queue: &QueueRecord,
     arguments: &FieldTable,
@@ -329,7 +381,9 @@ pub(super) fn check_equivalent(
         QueueKind::Quorum => QUORUM_COMPARED_FIRST,
         QueueKind::Classic | QueueKind::Stream => &[],
     };
-    let known = |(key, kinds, _): &&Known| level >= since(key) && kinds & bit(queue.kind) != 0;
+    let known = |(key, kinds, _): &&KnownArgument| {
+        level >= required_level(key) && kinds & bit(queue.kind) != 0
+    };
     let known = TABLE.iter().filter(known);
     let keys = first.iter().chain(known.map(|(key, ..)| key));
     for key in keys {
@@ -339,9 +393,8 @@ pub(super) fn check_equivalent(
     Ok(())
 }
 
-/// What a classic declaration of a quorum queue must agree in where checks are relaxed (RabbitMQ:
-/// rabbit_queue_type_util, relaxed checks on redeclaration).
-const SHARED: &[&str] = &[
+/// The arguments that must match when a quorum queue is redeclared as classic with relaxed checks (rabbit_queue_type_util in RabbitMQ).
+const RELAXED_COMPARED: &[&str] = &[
     "x-dead-letter-exchange",
     "x-dead-letter-routing-key",
     "x-expires",
@@ -351,16 +404,19 @@ const SHARED: &[&str] = &[
     "x-message-ttl",
 ];
 
-/// Whether a classic declaration asks for a queue like this one of another type.
-pub(super) fn check_like(queue: &QueueRecord, arguments: &FieldTable) -> Result<(), ProtocolError> {
-    for key in SHARED {
+/// Checks that a classic declaration is equivalent to this queue of another type, under relaxed checks.
+pub(super) fn check_relaxed_equivalent(
+    queue: &QueueRecord,
+    arguments: &FieldTable,
+) -> Result<(), ProtocolError> {
+    for key in RELAXED_COMPARED {
         let current = lookup(&queue.arguments, key);
         equivalent_value(key, &queue.title(), lookup(arguments, key), current)?;
     }
     Ok(())
 }
 
-/// Whether two optional values of an argument agree.
+/// Checks that two optional values of an argument are equivalent.
 pub(super) fn equivalent_value(
     key: &str,
     title: &str,
@@ -377,22 +433,28 @@ pub(super) fn equivalent_value(
     Err(inequivalent(key, title, &received, &current))
 }
 
-/// Of two values, one that is void reads as one that is not there.
+/// Formats a value for an error text. A void value is shown like a missing one.
 fn quoted(value: &AMQPValue) -> String {
     match value {
         AMQPValue::Void => "none".to_owned(),
-        value => format!("'{}'", show(value)),
+        value => format!("'{}'", format_value(value)),
     }
 }
 
 fn described(value: Option<&AMQPValue>) -> String {
     value.map_or_else(
         || "none".to_owned(),
-        |value| format!("the value '{}' of type '{}'", show(value), type_name(value)),
+        |value| {
+            format!(
+                "the value '{}' of type '{}'",
+                format_value(value),
+                type_name(value)
+            )
+        },
     )
 }
 
-/// The refusal of a redeclaration.
+/// The error for an inequivalent redeclaration.
 pub(super) fn inequivalent(key: &str, title: &str, received: &str, current: &str) -> ProtocolError {
     precondition(format!(
         "inequivalent arg '{key}' for {title}: received {received} but current is {current}"

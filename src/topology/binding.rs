@@ -1,8 +1,9 @@
-//! Bindings: bind, unbind, and what goes when one of its ends goes.
+//! Bindings: bind, unbind, and the cleanup when a source or destination is deleted.
 //!
-//! Need: both ends of every binding exist, and an auto-delete exchange goes with its last outgoing one. Shape: bindings
-//! belong to their source, sorted by destination; a count per (destination, source) finds them from the other end.
-//! Permissions are checked before existence and so by the asker, with [`Topology::check_bind`].
+//! Both ends of every binding exist, and an auto-delete exchange is deleted with its last outgoing binding. Bindings are stored with their
+//! source, sorted by destination. A count per destination and source finds them from the other end.
+//!
+//! Permissions are checked before existence, so the caller checks them with [`Topology::check_bind`].
 
 use std::sync::Arc;
 
@@ -17,16 +18,16 @@ use super::{
 use crate::route::{check_headers_binding, consistent_hash_weight};
 use leveret_amqp::{FieldTable, ProtocolError};
 
-/// The pseudo-queue of direct reply-to, and what addresses of its consumers begin with.
+/// The pseudo-queue of direct reply-to, which is also the prefix of its consumers' addresses.
 const REPLY_TO: &str = "amq.rabbitmq.reply-to";
-/// `#` a topic binding key may use.
+/// Maximum number of `#` wildcards in a topic binding key.
 const TOPIC_HASHES_MAX: usize = 2;
 
 impl Topology {
-    /// Whether the user may bind or unbind these: write where it goes, read where it comes from.
+    /// Checks that the user may bind or unbind, which needs write permission on the destination and read permission on the source.
     ///
     /// # Errors
-    /// 403 for the pseudo-queue of direct reply-to, without a right, or if one of them is the default exchange.
+    /// 403 for the direct reply-to pseudo-queue, for a missing permission, or if either end is the default exchange.
     pub fn check_bind(&self, user: &str, bind: &Bind) -> Result<(), ProtocolError> {
         let target = match &bind.destination {
             Destination::Queue(name) if name.starts_with(REPLY_TO) => {
@@ -44,7 +45,7 @@ impl Topology {
         self.check_topic(user, &bind.vhost, &bind.source, Permission::Read, [key])
     }
 
-    /// Whether this very binding is there.
+    /// Whether this exact binding exists.
     #[must_use]
     pub fn is_bound(&self, bind: &Bind) -> bool {
         let Some(vhost) = self.vhosts.get(&bind.vhost) else {
@@ -89,7 +90,7 @@ impl Topology {
         if let Some(vhost) = self.vhosts.get_mut(&bind.vhost)
             && vhost.insert_binding(&bind.source, target, bind.routing_key, bind.arguments)
         {
-            self.changed();
+            self.bump_version();
         }
         Ok(TopologyReply::Done)
     }
@@ -120,7 +121,7 @@ impl Topology {
             if let Some(vhost) = self.vhosts.get_mut(&bind.vhost)
                 && vhost.remove_binding(&bind.source, &key, &mut removed.exchanges)
             {
-                self.changed();
+                self.bump_version();
             }
         }
         Ok(TopologyReply::Removed(removed))
@@ -180,7 +181,7 @@ fn binding_key(target: Target, key: String, arguments: &FieldTable) -> BindingKe
 }
 
 impl Vhost {
-    /// Whether it is new.
+    /// Adds a binding. Returns whether it is new.
     pub(super) fn insert_binding(
         &mut self,
         source: &str,
@@ -204,7 +205,7 @@ impl Vhost {
         true
     }
 
-    /// Whether it was there.
+    /// Removes a binding. Returns whether it existed.
     fn remove_binding(
         &mut self,
         source: &str,
@@ -219,16 +220,16 @@ impl Vhost {
         }
         state.index.remove(&key.target, &key.key, &key.arguments);
         let name = state.exchange.name.clone();
-        let dies = state.exchange.auto_delete && state.bindings.is_empty();
-        self.forget_incoming(&key.target, &name);
-        if dies {
+        let auto_deleted = state.exchange.auto_delete && state.bindings.is_empty();
+        self.decrement_incoming(&key.target, &name);
+        if auto_deleted {
             self.remove_exchange(&name, removed);
         }
         true
     }
 
-    /// One binding of `source` to `target` less.
-    pub(super) fn forget_incoming(&mut self, target: &Target, source: &Arc<str>) {
+    /// Decrements the count of bindings from `source` to `target`.
+    pub(super) fn decrement_incoming(&mut self, target: &Target, source: &Arc<str>) {
         let Some(sources) = self.incoming.get_mut(target) else {
             return;
         };
@@ -243,7 +244,7 @@ impl Vhost {
         }
     }
 
-    /// Removes every binding to `target`; names the auto-delete exchanges that have none left.
+    /// Removes every binding to `target`. Returns the auto-delete exchanges that have no bindings left.
     pub(super) fn detach(&mut self, target: &Target) -> Vec<String> {
         let mut emptied = Vec::new();
         for source in self.incoming.remove(target).unwrap_or_default().into_keys() {
@@ -255,8 +256,8 @@ impl Vhost {
                 key: String::new(),
                 arguments: Vec::new(),
             };
-            let ours = state.bindings.range(first..).map(|(key, _)| key);
-            let keys: Vec<_> = ours
+            let to_target = state.bindings.range(first..).map(|(key, _)| key);
+            let keys: Vec<_> = to_target
                 .take_while(|key| key.target == *target)
                 .cloned()
                 .collect();
@@ -271,7 +272,7 @@ impl Vhost {
         emptied
     }
 
-    /// Removes every binding to `target`, and the auto-delete exchanges that lived from them.
+    /// Removes every binding to `target`, and the auto-delete exchanges that are left without bindings.
     pub(super) fn unbind_destination(&mut self, target: &Target, removed: &mut Vec<ExchangeName>) {
         for name in self.detach(target) {
             self.remove_exchange(&name, removed);

@@ -1,25 +1,25 @@
-//! The arguments of basic.consume: what each queue type knows, and what a value may be.
+//! The arguments of basic.consume: which ones each queue type supports, and their valid values.
 //!
-//! Need: refuse what RabbitMQ refuses, in its words. Not here: what the arguments do.
+//! Invalid arguments are refused as RabbitMQ refuses them, with the same texts.
 
 use super::arguments::{integer_of, invalid, max_age, range, unacceptable, visibility};
 use super::precondition;
 use super::record::{QueueKind, QueueRecord};
-use super::table::{Value, binary, integer, lookup, show, text, view};
+use super::table::{Value, erlang_binary, format_value, integer, lookup, text, view};
 use leveret_amqp::value::type_name;
 use leveret_amqp::{AMQPValue, FieldTable, ProtocolError};
 use leveret_base::Millis;
 use leveret_base::limits::TIME_SECONDS_FROM;
-use leveret_queue::set::{Overdue, StreamStart};
+use leveret_queue::set::{StreamStart, TimeoutAction};
 
 /// Arguments of streams only.
-const OF_STREAMS: &[&str] = &[
+const STREAM_ONLY: &[&str] = &[
     "x-stream-offset",
     "x-stream-filter",
     "x-stream-match-unfiltered",
 ];
 /// Arguments of all but streams.
-const OF_QUEUES: &[&str] = &[
+const QUEUE_ONLY: &[&str] = &[
     "x-priority",
     "x-consumer-timeout",
     "x-visibility-timeout",
@@ -27,15 +27,15 @@ const OF_QUEUES: &[&str] = &[
     "x-lease-mode",
     "x-receipt-handle",
 ];
-/// The lease of a connection that lives: a hundred years, ms.
-const LIFELONG: Millis = Millis(3_155_760_000_000);
+/// The lease duration for `x-lease-mode: connection`: a hundred years, in ms.
+const UNLIMITED_LEASE: Millis = Millis(3_155_760_000_000);
 
 /// Which messages of a stream a consumer wants.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamFilter {
-    /// Values of `x-stream-filter-value`, any of which will do.
+    /// The accepted values of `x-stream-filter-value`.
     pub values: Vec<Vec<u8>>,
-    /// Also those without one.
+    /// Whether messages without a filter value are accepted too.
     pub unfiltered: bool,
 }
 
@@ -56,41 +56,44 @@ pub struct ConsumerArguments {
     pub priority: i32,
     /// `x-visibility-timeout` or else `x-consumer-timeout`, ms.
     pub visibility: Option<Millis>,
-    /// What it hears of a lease that ends by its deadline, if not what the queue says.
-    pub overdue: Option<Overdue>,
+    /// The effect of a lease timeout, overriding the queue's setting.
+    pub timeout_action: Option<TimeoutAction>,
     /// `x-stream-offset`, or `x-rewind-to`.
     pub start: StreamStart,
     /// `x-lease-mode: time`: its leases outlive its connection.
-    pub outlived: bool,
-    /// `x-receipt-handle`, or what the queue says: its deliveries carry receipts.
+    pub keep_leases: bool,
+    /// `x-receipt-handle`, or else the queue's setting: deliveries carry receipts.
     pub receipts: bool,
     /// `x-stream-filter` and `x-stream-match-unfiltered`.
     pub filter: Option<StreamFilter>,
 }
 
 impl ConsumerArguments {
-    /// Reads them; unknown arguments are ignored.
+    /// Parses the arguments, ignoring unknown ones.
     ///
     /// # Errors
     /// 406 if a value has the wrong type or is out of range, or the argument belongs to another queue type.
     pub fn parse(queue: &QueueRecord, arguments: &FieldTable) -> Result<Self, ProtocolError> {
         let title = queue.title();
         let mut parsed = Self::default();
-        let foreign = match queue.kind {
-            QueueKind::Stream => OF_QUEUES,
-            QueueKind::Classic | QueueKind::Quorum => OF_STREAMS,
+        let unsupported = match queue.kind {
+            QueueKind::Stream => QUEUE_ONLY,
+            QueueKind::Classic | QueueKind::Quorum => STREAM_ONLY,
         };
-        if let Some(key) = foreign.iter().find(|key| lookup(arguments, key).is_some()) {
+        if let Some(key) = unsupported
+            .iter()
+            .find(|key| lookup(arguments, key).is_some())
+        {
             let module = queue.kind.module();
             let text = format!("invalid arg '{key}' for {title} of queue type {module}");
             return Err(precondition(text));
         }
         if queue.kind == QueueKind::Stream {
             if let Some(value) = lookup(arguments, "x-stream-offset") {
-                parsed.start =
-                    start(value).map_err(|reason| invalid("x-stream-offset", &title, &reason))?;
+                parsed.start = parse_stream_offset(value)
+                    .map_err(|reason| invalid("x-stream-offset", &title, &reason))?;
             }
-            parsed.filter = filter(arguments);
+            parsed.filter = parse_filter(arguments);
             return Ok(parsed);
         }
         if let Some(value) = lookup(arguments, "x-priority") {
@@ -104,14 +107,14 @@ impl ConsumerArguments {
                 .map_err(|reason| invalid("x-visibility-timeout", &title, &reason))?;
             parsed.visibility = Some(span);
         }
-        parsed.overdue = parsed.visibility.map(|_| Overdue::Nothing);
+        parsed.timeout_action = parsed.visibility.map(|_| TimeoutAction::Nothing);
         if let Some(value) = lookup(arguments, "x-consumer-timeout") {
             range(value, 0, u64::MAX, "value_too_large")
                 .map_err(|reason| invalid("x-consumer-timeout", &title, &reason))?;
             let span = integer(value).and_then(|span| u64::try_from(span).ok());
             if parsed.visibility.is_none() {
                 parsed.visibility = span.map(Millis);
-                parsed.overdue = Some(Overdue::Cancel);
+                parsed.timeout_action = Some(TimeoutAction::Cancel);
             }
         }
         let strict = match lookup(arguments, "x-strict-lease") {
@@ -122,33 +125,37 @@ impl ConsumerArguments {
             None => queue.strict_lease(),
         };
         match strict {
-            Some(true) => parsed.overdue = Some(Overdue::Close),
-            Some(false) => parsed.overdue = Some(Overdue::Nothing),
+            Some(true) => parsed.timeout_action = Some(TimeoutAction::Close),
+            Some(false) => parsed.timeout_action = Some(TimeoutAction::Nothing),
             None => {}
         }
-        parsed.third(queue, arguments)?;
+        parsed.parse_third_level(queue, arguments)?;
         Ok(parsed)
     }
 
-    /// Whether it reads the past of a queue that is no stream.
+    /// Whether the consumer reads the retained messages of a queue that is not a stream.
     #[must_use]
-    pub fn reads_past(&self, queue: &QueueRecord) -> bool {
+    pub fn reads_retained(&self, queue: &QueueRecord) -> bool {
         queue.kind != QueueKind::Stream && self.start != StreamStart::Next
     }
 
-    /// Reads the arguments that came with the third level.
-    fn third(&mut self, queue: &QueueRecord, arguments: &FieldTable) -> Result<(), ProtocolError> {
+    /// Parses the arguments added at feature level 3.
+    fn parse_third_level(
+        &mut self,
+        queue: &QueueRecord,
+        arguments: &FieldTable,
+    ) -> Result<(), ProtocolError> {
         let bad = |key: &str, value| invalid(key, &queue.title(), &unacceptable(value));
         if let Some(value) = lookup(arguments, "x-rewind-to") {
-            self.start = moment(value).ok_or_else(|| bad("x-rewind-to", value))?;
+            self.start = parse_rewind_target(value).ok_or_else(|| bad("x-rewind-to", value))?;
         }
         if let Some(value) = lookup(arguments, "x-lease-mode") {
             match text(value) {
                 Some(b"both") => {}
-                Some(b"time") => self.outlived = true,
+                Some(b"time") => self.keep_leases = true,
                 Some(b"connection") => {
-                    self.visibility = Some(LIFELONG);
-                    self.overdue = Some(Overdue::Nothing);
+                    self.visibility = Some(UNLIMITED_LEASE);
+                    self.timeout_action = Some(TimeoutAction::Nothing);
                 }
                 _ => return Err(bad("x-lease-mode", value)),
             }
@@ -156,33 +163,33 @@ impl ConsumerArguments {
         self.receipts = match lookup(arguments, "x-receipt-handle") {
             Some(AMQPValue::Boolean(receipts)) => *receipts,
             Some(value) => return Err(bad("x-receipt-handle", value)),
-            None => queue.gives_receipts(),
+            None => queue.has_receipts(),
         };
         Ok(())
     }
 }
 
-/// Where a reader of the past begins: a timestamp, Unix seconds or milliseconds, seconds ago (a smaller number), or a span (`1h`).
-fn moment(value: &AMQPValue) -> Option<StreamStart> {
+/// Parses `x-rewind-to`: a timestamp, Unix seconds or milliseconds, seconds ago (a smaller number), or a duration (`1h`).
+fn parse_rewind_target(value: &AMQPValue) -> Option<StreamStart> {
     if let AMQPValue::Timestamp(seconds) = value {
         return Some(StreamStart::Time(Millis(seconds.saturating_mul(1_000))));
     }
     if text(value).is_some() {
         return max_age(value).ok().map(StreamStart::Ago);
     }
-    let whole = u64::try_from(integer(value)?).ok()?;
-    Some(match whole >= TIME_SECONDS_FROM {
-        true => StreamStart::Time(Millis::named(whole)),
-        false => StreamStart::Ago(Millis(whole * 1_000)),
+    let number = u64::try_from(integer(value)?).ok()?;
+    Some(match number >= TIME_SECONDS_FROM {
+        true => StreamStart::Time(Millis::from_timestamp(number)),
+        false => StreamStart::Ago(Millis(number * 1_000)),
     })
 }
 
-/// Where a stream's consumer begins.
-fn start(value: &AMQPValue) -> Result<StreamStart, String> {
+/// Parses `x-stream-offset`.
+fn parse_stream_offset(value: &AMQPValue) -> Result<StreamStart, String> {
     let bad = || {
         let shown = match view(value) {
-            Value::Text(bytes) => binary(bytes),
-            _ => show(value),
+            Value::Text(bytes) => erlang_binary(bytes),
+            _ => format_value(value),
         };
         format!(
             "{{invalid_stream_offset_arg,{{{},{shown}}}}}",
@@ -194,7 +201,7 @@ fn start(value: &AMQPValue) -> Result<StreamStart, String> {
     }
     if let Some(word) = text(value) {
         return match word {
-            b"first" => Ok(StreamStart::First),
+            b"first" => Ok(StreamStart::OriginalPublish),
             b"last" => Ok(StreamStart::Last),
             b"next" => Ok(StreamStart::Next),
             _ => max_age(value).map(StreamStart::Ago).map_err(|_| bad()),
@@ -204,8 +211,8 @@ fn start(value: &AMQPValue) -> Result<StreamStart, String> {
     offset.map(StreamStart::Offset).ok_or_else(bad)
 }
 
-/// The filter, if one is given; values that are no text do not count.
-fn filter(arguments: &FieldTable) -> Option<StreamFilter> {
+/// Parses the stream filter, if there is one. Values that are not strings are ignored.
+fn parse_filter(arguments: &FieldTable) -> Option<StreamFilter> {
     let values = match lookup(arguments, "x-stream-filter")? {
         AMQPValue::FieldArray(values) => values.as_slice().iter().filter_map(text).collect(),
         value => vec![text(value)?],

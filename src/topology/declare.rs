@@ -1,18 +1,19 @@
-//! queue.declare, and the end of queues.
+//! queue.declare, and the deletion of queues.
 //!
-//! Need: the declare algorithm of AMQP as RabbitMQ runs it, checks in its order. Invariant: a queue that goes takes its
-//! bindings with it, and auto-delete exchanges that lived from them. Not here: counts, and the messages.
+//! The checks are RabbitMQ's, in the same order. Deleting a queue also deletes its bindings, and any auto-delete exchanges that are left
+//! without bindings. Messages and their counts are in the broker sets.
 
 use std::sync::Arc;
 
 use super::arguments::{
-    check_equivalent, check_like, check_stream, inequivalent, unsupported_type, validate,
+    check_equivalent, check_relaxed_equivalent, check_stream, inequivalent, unsupported_type,
+    validate,
 };
 use super::command::{DeclareQueue, Removed, TopologyReply};
-use super::given::Given;
-use super::policy::Subject;
+use super::policy::PolicySubject;
+use super::queue_settings::QueueSettings;
 use super::record::{Part, PartState, QueueKind, QueueRecord, queue_title};
-use super::table::{lookup, show, text};
+use super::table::{format_value, lookup, text};
 use super::{
     Permission, QueueTarget, Resource, Target, Topology, Vhost, locked, no_vhost, precondition,
     refused,
@@ -51,7 +52,7 @@ impl Topology {
                 && queue.kind == QueueKind::Quorum
                 && kind == Some(QueueKind::Classic)
             {
-                check_like(queue, &declare.arguments)?;
+                check_relaxed_equivalent(queue, &declare.arguments)?;
             } else {
                 check_same(queue, &declare, &arguments, self.level)?;
             }
@@ -63,7 +64,7 @@ impl Topology {
         let effective = kind.and_then(|kind| {
             vhost
                 .policies
-                .effective(self.level, Subject::Queue(kind), &declare.name)
+                .effective(self.level, PolicySubject::Queue(kind), &declare.name)
         });
         self.check_dead_letter(&declare)?;
         let title = queue_title(&declare.vhost, &declare.name);
@@ -98,15 +99,15 @@ impl Topology {
             incarnation: declare.incarnation,
             dead_letter: None,
             effective: None,
-            given: Given::default(),
+            settings: QueueSettings::default(),
         };
         if self.level >= ClusterLevel::FOURTH {
-            (record.given.created, record.given.modified) = (now, now);
+            (record.settings.created, record.settings.modified) = (now, now);
         }
         record.set_effective(effective);
         self.next_queue = self.next_queue.saturating_add(1);
         self.insert_queue(record.clone());
-        self.changed();
+        self.bump_version();
         Ok(TopologyReply::Queue {
             record: Box::new(record),
             created: true,
@@ -137,7 +138,7 @@ impl Topology {
     }
 
     pub(super) fn insert_queue(&mut self, mut record: QueueRecord) {
-        // Most queues have no argument but their type, and a table of one takes more room than the rest of a record.
+        // Share equal arguments: most queues have only their type, and even that table is larger than the rest of the record.
         if let Some((_, last)) = self.queues.last_key_value()
             && record.arguments.inner().len() == 1
             && record.arguments == last.arguments
@@ -145,7 +146,7 @@ impl Topology {
             record.arguments = Arc::clone(&last.arguments);
         }
         if let Some(before) = self.queues.get(&record.id).map(|old| old.parts.clone()) {
-            self.unload(&before);
+            self.decrement_loads(&before);
         }
         for part in &record.parts {
             *self.loads.entry(part.set).or_default() += 1;
@@ -168,9 +169,9 @@ impl Topology {
         if let Some(vhost) = self.vhosts.get_mut(&*record.vhost) {
             vhost.names.insert(record.name.as_bytes().into(), target);
         }
-        self.places.insert(record.id, target.set);
-        if record.takes_once() {
-            self.once.insert(record.id);
+        self.queue_sets.insert(record.id, target.set);
+        if record.has_deduplication() {
+            self.deduplicating.insert(record.id);
         }
         if record.has_groups() {
             self.grouped.insert(record.id);
@@ -181,7 +182,7 @@ impl Topology {
         self.queues.insert(record.id, Arc::new(record));
     }
 
-    fn unload(&mut self, parts: &[Part]) {
+    fn decrement_loads(&mut self, parts: &[Part]) {
         for part in parts {
             if let Some(load) = self.loads.get_mut(&part.set) {
                 *load = load.saturating_sub(1);
@@ -193,19 +194,19 @@ impl Topology {
         let Some(record) = self.queues.remove(&id).map(Arc::unwrap_or_clone) else {
             return;
         };
-        self.places.remove(&id);
+        self.queue_sets.remove(&id);
         self.spread.remove(&id);
-        self.once.remove(&id);
+        self.deduplicating.remove(&id);
         self.grouped.remove(&id);
         self.traced.remove(&id);
         self.draining.remove(&id);
-        self.unload(&record.parts);
+        self.decrement_loads(&record.parts);
         if let Some(vhost) = self.vhosts.get_mut(&*record.vhost) {
             vhost.names.remove(record.name.as_bytes());
             vhost.unbind_destination(&Target::Queue(id), &mut removed.exchanges);
         }
         removed.queues.push(record);
-        self.changed();
+        self.bump_version();
     }
 }
 
@@ -223,9 +224,9 @@ fn check_queue_limit(vhost: &Vhost, name: &str) -> Result<(), ProtocolError> {
 
 fn effective_type(declare: &DeclareQueue, default: &str) -> String {
     if let Some(value) = lookup(&declare.arguments, "x-queue-type") {
-        let given = show(value);
-        if !given.is_empty() && given != "undefined" {
-            return given;
+        let declared_type = format_value(value);
+        if !declared_type.is_empty() && declared_type != "undefined" {
+            return declared_type;
         }
     }
     let replicated = default == "quorum" || default == "stream";
@@ -238,8 +239,8 @@ fn effective_type(declare: &DeclareQueue, default: &str) -> String {
 
 fn with_type(arguments: &FieldTable, type_name: &str) -> FieldTable {
     let mut arguments = arguments.clone();
-    let given = lookup(&arguments, "x-queue-type");
-    let keep = given.is_some_and(|value| text(value).is_none());
+    let declared_type = lookup(&arguments, "x-queue-type");
+    let keep = declared_type.is_some_and(|value| text(value).is_none());
     if let (false, Ok(key)) = (keep, ShortString::try_new("x-queue-type")) {
         arguments.insert(key, AMQPValue::LongString(LongString::from(type_name)));
     }

@@ -1,4 +1,4 @@
-//! What the differential test has found in declarations and bindings.
+//! Regression tests for declarations and bindings, from the differential test against RabbitMQ.
 
 use super::Topology;
 use super::command::{Removed, TopologyCommand};
@@ -7,7 +7,7 @@ use leveret_amqp::AMQPValue;
 use leveret_base::SessionId;
 
 #[test]
-fn what_differs_first_depends_on_the_type() {
+fn first_inequivalent_argument_depends_on_the_queue_type() {
     let mut topology = open();
     let ttl = ("x-message-ttl", AMQPValue::LongInt(1));
     let exchange = ("x-dead-letter-exchange", long(""));
@@ -31,7 +31,7 @@ fn what_differs_first_depends_on_the_type() {
 }
 
 #[test]
-fn only_a_binding_that_is_there_is_another_connections_business() {
+fn unbind_checks_exclusive_ownership_only_if_the_binding_exists() {
     let mut topology = open();
     let mut own = queue("own", none());
     own.exclusive = true;
@@ -47,11 +47,11 @@ fn only_a_binding_that_is_there_is_another_connections_business() {
 }
 
 #[test]
-fn an_x_match_that_is_none_is_refused_in_rabbitmqs_words() {
+fn invalid_x_match_is_refused_with_rabbitmqs_text() {
     let mut topology = open();
     declare(&mut topology, queue("q", none())).unwrap();
     let expected = "expected all, any, all-with-x, or any-with-x";
-    for (given, words) in [
+    for (x_match, words) in [
         (
             long("some"),
             format!("field value <<\"some\">>; {expected}"),
@@ -66,7 +66,7 @@ fn an_x_match_that_is_none_is_refused_in_rabbitmqs_words() {
             "amq.headers",
             to_queue("q"),
             "",
-            args(&[("x-match", given)]),
+            args(&[("x-match", x_match)]),
         );
         let refused = run(&mut topology, TopologyCommand::Bind(bind)).unwrap_err();
         assert_eq!(refused, format!("406 Invalid x-match {words}"));

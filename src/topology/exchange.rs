@@ -1,7 +1,7 @@
-//! exchange.declare and exchange.delete, and the exchanges every vhost has.
+//! exchange.declare and exchange.delete, and the predeclared exchanges of every vhost.
 //!
-//! Need: RabbitMQ's checks in its order. Invariant: a deleted exchange takes its bindings in both directions with it.
-//! Not here: configure permission, which is checked before existence and so by the asker.
+//! The checks are RabbitMQ's, in the same order. Deleting an exchange also deletes its incoming and outgoing bindings. The configure
+//! permission is checked before existence, so the caller checks it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use std::sync::Arc;
 use super::arguments::{equivalent_value, inequivalent};
 use super::command::{DeclareExchange, Removed, TopologyReply};
 use super::exchange_record::{Exchange, ExchangeKind, HISTORY_LENGTH, delayed_kind};
-use super::policy::{Policies, Subject};
+use super::policy::{Policies, PolicySubject};
 use super::record::{ExchangeName, exchange_title};
 use super::settings::VhostSettings;
 use super::table::{integer, lookup, text};
 use super::{
-    ExchangeState, Index, Permission, Resource, Target, Topology, Vhost, default_refused, no_vhost,
-    precondition, refused,
+    BindingIndex, ExchangeState, Permission, Resource, Target, Topology, Vhost, default_refused,
+    no_vhost, precondition, refused,
 };
 use crate::route::ConsistentHashOf;
 use leveret_amqp::value::type_name;
@@ -38,7 +38,7 @@ const PREDECLARED: [(&str, ExchangeKind, bool); 7] = [
 impl ExchangeState {
     pub(super) fn new(exchange: Exchange) -> Self {
         Self {
-            index: Index::new(&exchange),
+            index: BindingIndex::new(&exchange),
             bindings: BTreeMap::new(),
             exchange,
         }
@@ -58,7 +58,7 @@ impl Vhost {
         }
     }
 
-    /// A vhost with the exchanges every vhost has.
+    /// A vhost with the predeclared exchanges.
     pub(super) fn new(name: &str, settings: VhostSettings) -> Self {
         let mut vhost = Self::bare(name);
         vhost.settings = settings;
@@ -84,22 +84,22 @@ impl Vhost {
         vhost
     }
 
-    /// Deletes an exchange, its bindings, and what lived from those.
+    /// Deletes an exchange, its bindings, and any auto-delete exchanges that are left without bindings.
     pub(super) fn remove_exchange(&mut self, name: &str, removed: &mut Vec<ExchangeName>) {
-        let mut waiting = vec![name.to_owned()];
-        while let Some(name) = waiting.pop() {
+        let mut pending = vec![name.to_owned()];
+        while let Some(name) = pending.pop() {
             let Some(state) = self.exchanges.remove(&name) else {
                 continue;
             };
             let source = &state.exchange.name;
             for key in state.bindings.keys() {
-                self.forget_incoming(&key.target, source);
+                self.decrement_incoming(&key.target, source);
             }
             removed.push(ExchangeName {
                 vhost: self.name.to_string(),
                 name,
             });
-            waiting.extend(self.detach(&Target::Exchange(source.clone())));
+            pending.extend(self.detach(&Target::Exchange(source.clone())));
         }
     }
 }
@@ -109,10 +109,10 @@ fn known_kind(kind: &str) -> Result<ExchangeKind, ProtocolError> {
         .ok_or_else(|| precondition(format!("unknown exchange type '{kind}'")))
 }
 
-/// What a type asks of the arguments.
+/// Checks the arguments that an exchange type requires.
 fn check_kind(kind: ExchangeKind, arguments: &FieldTable) -> Result<(), ProtocolError> {
     match kind {
-        ExchangeKind::ConsistentHash => ConsistentHashOf::of(arguments).map(|_| ()),
+        ExchangeKind::ConsistentHash => ConsistentHashOf::from_arguments(arguments).map(|_| ()),
         ExchangeKind::RecentHistory => {
             let length = lookup(arguments, HISTORY_LENGTH);
             let bad = length.is_some_and(|length| integer(length).is_none_or(|length| length < 1));
@@ -124,7 +124,7 @@ fn check_kind(kind: ExchangeKind, arguments: &FieldTable) -> Result<(), Protocol
             }
         }
         ExchangeKind::Delayed => match delayed_kind(arguments) {
-            Some(behind) => check_kind(behind, arguments),
+            Some(underlying) => check_kind(underlying, arguments),
             None => Err(precondition(
                 "Invalid argument, 'x-delayed-type' must be an existing exchange type".to_owned(),
             )),
@@ -145,10 +145,10 @@ fn check_deletable(vhost: &str, name: &str) -> Result<(), ProtocolError> {
 }
 
 impl Topology {
-    /// Whether the user may declare an exchange of this type and name.
+    /// Checks that the user may declare an exchange of this type and name.
     ///
     /// # Errors
-    /// 406 for an unknown type, 403 for the default exchange or without the right, in this order.
+    /// In this order: 406 for an unknown type, and 403 for the default exchange or a missing permission.
     pub fn check_declare_exchange(
         &self,
         user: &str,
@@ -163,10 +163,10 @@ impl Topology {
         self.check_permission(user, vhost, Resource::Exchange(name), Permission::Configure)
     }
 
-    /// Whether the user may delete an exchange of this name.
+    /// Checks that the user may delete an exchange of this name.
     ///
     /// # Errors
-    /// 403 for one that every vhost has, or without the right, in this order.
+    /// 403, first for a predeclared exchange and then for a missing permission.
     pub fn check_delete_exchange(
         &self,
         user: &str,
@@ -200,9 +200,10 @@ impl Topology {
         }
         self.check_alternate(&declare)?;
         check_kind(kind, &declare.arguments)?;
-        let effective = vhost
-            .policies
-            .effective(self.level, Subject::Exchange, &declare.name);
+        let effective =
+            vhost
+                .policies
+                .effective(self.level, PolicySubject::Exchange, &declare.name);
         let name: Arc<str> = Arc::from(declare.name.as_str());
         let mut record = Exchange {
             vhost: vhost.name.clone(),
@@ -224,7 +225,7 @@ impl Topology {
                 .exchanges
                 .insert(declare.name, ExchangeState::new(record));
         }
-        self.changed();
+        self.bump_version();
         Ok(TopologyReply::Done)
     }
 
@@ -266,7 +267,7 @@ impl Topology {
                 return Err(precondition(format!("{title} in use")));
             }
             vhost.remove_exchange(name, &mut removed.exchanges);
-            self.changed();
+            self.bump_version();
         }
         Ok(TopologyReply::Removed(removed))
     }

@@ -1,10 +1,10 @@
-//! Exchanges, as records: their types, and what their arguments and policies mean.
+//! Exchange records: their types, and the meaning of their arguments and policies.
 //!
-//! Not here: who may declare one ([`super::exchange`]), routing.
+//! Declaration is in [`super::exchange`].
 
 use std::sync::Arc;
 
-use super::policy::Effective;
+use super::policy::EffectivePolicy;
 use super::record::HISTORY_PREFIX;
 use super::table::{integer, lookup, text};
 use super::traces::traced;
@@ -30,9 +30,9 @@ pub enum ExchangeKind {
     Random,
     /// `x-local-random`: any one queue. Every node serves every queue, so all are local.
     LocalRandom,
-    /// `x-delayed-message`: routes as its argument `x-delayed-type` says, and messages wait for their header `x-delay`.
+    /// `x-delayed-message`: routes as the type in its `x-delayed-type` argument, and delays messages by their `x-delay` header.
     Delayed,
-    /// `x-recent-history`: fanout, and what is bound to it gets the last messages first.
+    /// `x-recent-history`: a fanout that first sends its most recent messages to each new binding.
     RecentHistory,
 }
 
@@ -90,10 +90,10 @@ pub struct Exchange {
     pub arguments: FieldTable,
     /// `alternate-exchange`, by its arguments or else its policy.
     pub alternate: Option<String>,
-    /// What becomes of messages published to it is noted.
+    /// Whether messages published to it are traced.
     pub traced: bool,
     /// The policies that apply to it.
-    pub effective: Option<Arc<Effective>>,
+    pub effective: Option<Arc<EffectivePolicy>>,
     /// The node that declared it.
     pub node: NodeId,
     /// That node's incarnation.
@@ -101,7 +101,7 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    /// The type it routes as: its own, or what stands behind x-delayed-message.
+    /// The type that it routes as: its own, or the underlying type of an `x-delayed-message` exchange.
     #[must_use]
     pub fn routes_as(&self) -> ExchangeKind {
         match self.kind {
@@ -110,7 +110,7 @@ impl Exchange {
         }
     }
 
-    /// How many messages it keeps for what is bound to it later, and in which queue; only x-recent-history does.
+    /// For an `x-recent-history` exchange: the queue that holds its history, and the number of messages kept.
     #[must_use]
     pub fn history(&self) -> Option<(String, u64)> {
         if self.kind != ExchangeKind::RecentHistory {
@@ -124,8 +124,8 @@ impl Exchange {
         ))
     }
 
-    /// Takes over what the policies say now.
-    pub(super) fn set_effective(&mut self, effective: Option<Arc<Effective>>) {
+    /// Applies the current effective policy.
+    pub(super) fn set_effective(&mut self, effective: Option<Arc<EffectivePolicy>>) {
         const KEY: &str = "alternate-exchange";
         let policy = effective
             .as_ref()
@@ -138,7 +138,7 @@ impl Exchange {
     }
 }
 
-/// The argument of x-recent-history that says how many messages it keeps.
+/// The argument of `x-recent-history` that sets the number of messages kept.
 pub(super) const HISTORY_LENGTH: &str = "x-recent-history-length";
 /// RabbitMQ's default.
 const HISTORY_LENGTH_DEFAULT: u64 = 20;
@@ -148,7 +148,7 @@ pub fn history_queue(exchange: &str) -> String {
     format!("{HISTORY_PREFIX}{exchange}")
 }
 
-/// What `x-delayed-type` names, if it is a type that can stand behind x-delayed-message.
+/// The type named by `x-delayed-type`, if it is valid for an `x-delayed-message` exchange.
 pub(super) fn delayed_kind(arguments: &FieldTable) -> Option<ExchangeKind> {
     let name = lookup(arguments, "x-delayed-type").and_then(text)?;
     let kind = ExchangeKind::from_name(std::str::from_utf8(name).ok()?)?;

@@ -21,23 +21,23 @@ use leveret_base::limits::KEYS_PER_USER_MAX;
 pub struct AccessKey {
     /// Its id, which requests name.
     pub id: String,
-    /// Whose rights it has.
+    /// The user whose permissions it has.
     pub user: String,
-    /// Where.
+    /// The vhost in which it is valid.
     pub vhost: String,
     /// Its secret, sealed.
     pub sealed: Vec<u8>,
-    /// When it was made, or imported last.
+    /// When it was created or last imported.
     pub created: Millis,
-    /// For people.
+    /// A free-form description.
     pub note: String,
 }
 
-/// One change of access keys, from [`ClusterLevel::FOURTH`](leveret_base::ClusterLevel::FOURTH) on. Answers are `Done` or `Failed`.
+/// A change to the access keys, from [`ClusterLevel::FOURTH`](leveret_base::ClusterLevel::FOURTH) on. The reply is `Done` or `Failed`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyCommand {
-    /// Makes a key, or replaces one of the same user. 404 without the user, 530 without the vhost, 406 if the id is another
-    /// user's or the user has as many as it may.
+    /// Creates a key, or replaces one of the same user. Fails with 404 for an unknown user, 530 for an unknown vhost, and 406 if the ID
+    /// belongs to another user or the user has reached the key limit.
     Put {
         id: String,
         user: String,
@@ -45,13 +45,13 @@ pub enum KeyCommand {
         sealed: Vec<u8>,
         note: String,
     },
-    /// The same secret in another seal, if the key still has the one it was opened from.
+    /// Replaces the sealed secret with a newly sealed copy, if it still equals `from`.
     Reseal {
         id: String,
         from: Vec<u8>,
         to: Vec<u8>,
     },
-    /// `Done` also if there is none.
+    /// Succeeds even if the key does not exist.
     Delete { id: String },
 }
 
@@ -87,7 +87,7 @@ impl Topology {
             }
             KeyCommand::Delete { id } => drop(self.keys.remove(&id)),
         }
-        self.changed();
+        self.bump_version();
         Ok(TopologyReply::Done)
     }
 

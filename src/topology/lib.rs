@@ -1,10 +1,12 @@
-//! The topology machine, set 0: vhosts, users, permissions, policies, exchanges, bindings and queue records.
+//! The topology state machine (broker set 0): vhosts, users, permissions, policies, exchanges, bindings and queue records.
 //!
-//! Need: every node knows all that exists and routes from its own copy. Shape: ordered maps of records, changed only by
-//! [`Topology::apply`]; beside them lookup-only hash maps and routing indices, derived and never walked. Invariants: a
-//! binding's two ends exist; every queue id is minted once; [`Topology::version`] rises with every change that can
-//! alter an answer. Limits: one vhost's objects are bounded by memory and `max-queues`.
-//! Not here: where queues are placed, the loopback rule, how many connections there are.
+//! Every node has a complete copy, and routes from it. The records are in ordered maps, changed only by [`Topology::apply`]. Hash maps and
+//! routing indexes are derived from them, and are used only for lookups, never iterated.
+//!
+//! Both ends of every binding exist, and a queue ID is never reused. [`Topology::version`] increases with every change that can alter the
+//! result of a query. A vhost's objects are limited by memory and `max-queues`.
+//!
+//! Queue placement, the loopback user rule and connection counts are handled elsewhere.
 
 mod access;
 mod accounts;
@@ -19,9 +21,6 @@ mod declare;
 mod declare_test;
 mod exchange;
 mod exchange_record;
-mod given;
-#[cfg(test)]
-mod given_test;
 mod keys;
 mod members;
 #[cfg(test)]
@@ -31,6 +30,9 @@ mod password;
 mod pattern;
 mod policy;
 mod policy_keys;
+mod queue_settings;
+#[cfg(test)]
+mod queue_settings_test;
 mod record;
 pub mod route;
 mod settings;
@@ -48,42 +50,44 @@ mod traces;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub use access::{OPERATOR, Permission, Permissions, Resource, TopicPermissions, User, user_shown};
-pub use accounts::{ACCOUNT_DIGITS, account_of, account_text, drawn_account};
+pub use access::{
+    OPERATOR, Permission, Permissions, Resource, TopicPermissions, User, display_user_name,
+};
+pub use accounts::{ACCOUNT_DIGITS, default_account, format_account, parse_account};
 pub use command::{
-    Bind, CodecError, DeclareExchange, DeclareQueue, Destination, Removed, Seed, TopologyCommand,
-    TopologyReply,
+    Bind, CodecError, DeclareExchange, DeclareQueue, Destination, InitialDefinitions, Removed,
+    TopologyCommand, TopologyReply,
 };
 pub use consumer_arguments::{ConsumerArguments, StreamFilter};
 pub use exchange_record::history_queue;
 pub use exchange_record::{Exchange, ExchangeKind};
-pub use given::{GiveQueue, Given};
 pub use keys::{AccessKey, KeyCommand};
 pub use members::{Formation, MembersCommand, NodeRecord, NodeState, SetRecord};
 pub use password::{Hashing, hash_password};
 pub use pattern::Pattern;
-pub use policy::{ApplyTo, Effective, Policy, PolicyScope, validate_policy};
+pub use policy::{ApplyTo, EffectivePolicy, Policy, PolicyScope, validate_policy};
 pub use policy_keys::max_age_s;
+pub use queue_settings::{QueueSettings, UpdateQueue};
 pub use record::{
     BindingRef, DeadLetterTarget, ExchangeName, Part, PartState, QueueDefaults, QueueKind,
     QueueRecord,
 };
 
 pub use settings::{LimitKind, Parameter, SettingsCommand, VhostSettings};
-pub use traces::Traces;
+pub use traces::TraceMode;
 
-use crate::route::{Index, QueueTarget, Target};
+use crate::route::{BindingIndex, QueueTarget, Target};
 use leveret_amqp::{AMQPValue, FieldTable, ProtocolError, ReplyCode};
 use leveret_base::{ClusterLevel, HashMap, HashSet, NodeId, QueueId, SessionId, SetId};
 use record::{exchange_title, queue_title};
 
-/// Everything that exists.
+/// All definitions and members of the cluster.
 #[derive(Debug)]
 pub struct Topology {
     version: u64,
     next_queue: u64,
     nodes: BTreeMap<NodeId, NodeRecord>,
-    /// Highest id a node ever had.
+    /// The highest node ID ever assigned.
     last_node: NodeId,
     /// The cluster's id; 0 until it is formed.
     cluster: u64,
@@ -96,31 +100,31 @@ pub struct Topology {
     /// Vhosts by account number.
     accounts: BTreeMap<u64, String>,
     queues: BTreeMap<QueueId, Arc<QueueRecord>>,
-    /// Where each queue takes messages. Lookup only.
-    places: HashMap<QueueId, SetId>,
-    /// Queues with several such places. Lookup only.
+    /// The broker set that accepts each queue's messages. Lookup only.
+    queue_sets: HashMap<QueueId, SetId>,
+    /// The queues with several active partitions. Lookup only.
     spread: HashMap<QueueId, Vec<SetId>>,
-    /// Queues that take a publish once. Lookup only.
-    once: HashSet<QueueId>,
+    /// Queues with deduplication. Lookup only.
+    deduplicating: HashSet<QueueId>,
     /// Queues with message groups. Lookup only.
     grouped: HashSet<QueueId>,
     /// Queues whose messages are traced. Lookup only.
     traced: HashSet<QueueId>,
-    /// Queues with a part in each set. Lookup only.
+    /// Number of queue partitions in each broker set. Lookup only.
     loads: HashMap<SetId, u64>,
-    /// Queues with a part that is draining or incoming.
+    /// Queues with a draining or incoming partition.
     draining: std::collections::BTreeSet<QueueId>,
-    /// Rises with every change of where a queue lives.
+    /// Increases whenever a queue's partitions change.
     parts_version: u64,
     /// Runtime parameters by component, vhost and name.
     parameters: BTreeMap<(String, String, String), Parameter>,
     /// Global parameters.
     globals: BTreeMap<String, AMQPValue>,
-    /// Rises when policies may have come to mean something else for queues that exist.
+    /// Increases when the effective policies of existing queues may have changed.
     policies_version: u64,
-    /// Queues that were given settings lately.
-    given_changes: given::Changes,
-    /// Rises when a user or a vhost goes.
+    /// Queues whose settings changed recently.
+    settings_changes: queue_settings::RecentChanges,
+    /// Increases when a user or a vhost is deleted.
     access_version: u64,
 }
 
@@ -140,10 +144,10 @@ pub(crate) struct Vhost {
 pub(crate) struct ExchangeState {
     pub(crate) exchange: Exchange,
     bindings: BTreeMap<BindingKey, FieldTable>,
-    pub(crate) index: Index,
+    pub(crate) index: BindingIndex,
 }
 
-/// What makes a binding of one source the same binding.
+/// The identity of a binding within its source exchange.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct BindingKey {
     target: Target,
@@ -159,7 +163,7 @@ impl Default for Topology {
 }
 
 impl Topology {
-    /// Nothing exists.
+    /// Creates an empty topology.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -175,9 +179,9 @@ impl Topology {
             vhosts: BTreeMap::new(),
             accounts: BTreeMap::new(),
             queues: BTreeMap::new(),
-            places: HashMap::default(),
+            queue_sets: HashMap::default(),
             spread: HashMap::default(),
-            once: HashSet::default(),
+            deduplicating: HashSet::default(),
             grouped: HashSet::default(),
             traced: HashSet::default(),
             loads: HashMap::default(),
@@ -186,42 +190,42 @@ impl Topology {
             parameters: BTreeMap::new(),
             globals: BTreeMap::new(),
             policies_version: 0,
-            given_changes: given::Changes::default(),
+            settings_changes: queue_settings::RecentChanges::default(),
             access_version: 0,
         }
     }
 
-    /// Rises when policies may have come to mean something else for queues that exist; not kept in snapshots.
+    /// Increases when the effective policies of existing queues may have changed. Not stored in snapshots.
     #[must_use]
     pub fn policies_version(&self) -> u64 {
         self.policies_version
     }
 
-    /// Rises when a user or a vhost goes; not kept in snapshots.
+    /// Increases when a user or a vhost is deleted. Not stored in snapshots.
     #[must_use]
     pub fn access_version(&self) -> u64 {
         self.access_version
     }
 
-    /// Rises with every change; what was cached at another version may be wrong.
+    /// Increases with every change. Anything cached at another version may be stale.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// Rises with every change of where an existing queue lives; not kept in snapshots.
+    /// Increases whenever an existing queue's partitions change. Not stored in snapshots.
     #[must_use]
     pub fn parts_version(&self) -> u64 {
         self.parts_version
     }
 
-    /// How many queues have a part in a set.
+    /// Number of queues with a partition in a broker set.
     #[must_use]
     pub fn queues_in(&self, set: SetId) -> u64 {
         self.loads.get(&set).copied().unwrap_or(0)
     }
 
-    /// Whether publishers to a queue must wait, because it is being switched to another set.
+    /// Whether publishers to a queue must wait, because it is being switched to another broker set.
     #[must_use]
     pub fn is_switching(&self, queue: QueueId) -> bool {
         self.draining.contains(&queue)
@@ -230,31 +234,34 @@ impl Topology {
                 .is_some_and(|record| record.incoming().is_some())
     }
 
-    /// Queues with a part that is draining or incoming.
+    /// Queues with a draining or incoming partition.
     pub fn draining(&self) -> impl Iterator<Item = &QueueRecord> {
         self.draining.iter().filter_map(|id| self.queue_by_id(*id))
     }
 
-    /// The sets that take a queue's messages, if they are several.
+    /// The broker sets that accept a queue's messages, if there are several.
     #[must_use]
     pub fn spread(&self, queue: QueueId) -> Option<&[SetId]> {
         self.spread.get(&queue).map(Vec::as_slice)
     }
 
-    /// Whether one of these queues takes a publish once.
+    /// Whether any of these queues deduplicates publishes.
     #[must_use]
-    pub fn takes_once(&self, targets: &[QueueTarget]) -> bool {
-        !self.once.is_empty() && targets.iter().any(|to| self.once.contains(&to.queue))
+    pub fn any_deduplicates(&self, targets: &[QueueTarget]) -> bool {
+        !self.deduplicating.is_empty()
+            && targets
+                .iter()
+                .any(|to| self.deduplicating.contains(&to.queue))
     }
 
-    /// Whether one of these queues must know which group a message is of.
+    /// Whether any of these queues needs a message's group.
     #[must_use]
     pub fn needs_group(&self, targets: &[QueueTarget]) -> bool {
         let grouped = |to: &QueueTarget| self.grouped.contains(&to.queue);
         !self.grouped.is_empty() && self.level >= ClusterLevel::FIFTH && targets.iter().any(grouped)
     }
 
-    /// Whether a queue has more than one part: it is spread, or moves.
+    /// Whether a queue has more than one partition, because it is spread or moving.
     #[must_use]
     pub fn has_parts(&self, queue: QueueId) -> bool {
         self.spread.contains_key(&queue) || self.draining.contains(&queue)
@@ -288,7 +295,7 @@ impl Topology {
         self.shared_queue(vhost, name).map(Arc::as_ref)
     }
 
-    /// As [`Self::queue`], for who keeps it as it is now.
+    /// Like [`Self::queue`], for callers that keep the current record.
     #[must_use]
     pub fn shared_queue(&self, vhost: &str, name: &str) -> Option<&Arc<QueueRecord>> {
         let target = self.vhosts.get(vhost)?.names.get(name.as_bytes())?;
@@ -308,7 +315,7 @@ impl Topology {
         Some(&state.exchange)
     }
 
-    /// Exchanges in all vhosts, those that every vhost has included.
+    /// Number of exchanges in all vhosts, including the predeclared ones.
     #[must_use]
     pub fn exchange_count(&self) -> u64 {
         let all = self.vhosts.values();
@@ -418,12 +425,12 @@ impl Topology {
         self.vhosts.get(vhost)
     }
 
-    pub fn place(&self, queue: QueueId) -> Option<QueueTarget> {
-        let set = *self.places.get(&queue)?;
+    pub fn queue_target(&self, queue: QueueId) -> Option<QueueTarget> {
+        let set = *self.queue_sets.get(&queue)?;
         Some(QueueTarget { queue, set })
     }
 
-    fn changed(&mut self) {
+    fn bump_version(&mut self) {
         self.version = self.version.wrapping_add(1);
     }
 }

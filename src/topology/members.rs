@@ -1,9 +1,10 @@
-//! Who belongs to the cluster, and which broker sets there are.
+//! The records of the cluster's nodes and broker sets.
 //!
-//! Need: every node knows the same members, where they are, and who holds which replica. Shape: records of nodes and
-//! sets beside the other records. Invariants: a node's id is given once, also to a node that comes back with an empty
-//! data folder under its old name; a set has at least one member, each of them known, and its leader of choice is one.
-//! Not here: whether a node is alive, and who leads in fact.
+//! They give every node the same view of the members, their addresses and their replicas. A node ID is never reused, even for a node that
+//! returns under its old name with an empty data directory. A broker set has at least one member, all its members are known nodes, and its
+//! preferred leader is one of them.
+//!
+//! The records do not show whether a node is alive, or which node actually leads.
 
 use bytes::BufMut;
 
@@ -15,14 +16,14 @@ use leveret_amqp::ProtocolError;
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{ClusterLevel, NodeId, QueueId, SetId};
 
-/// What a node is meant to do.
+/// The intended role of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeState {
-    /// Takes its share.
+    /// Holds its share of the replicas.
     Active,
-    /// Gives its replicas and leaderships away, to be taken out.
+    /// Hands over its replicas and leaderships, so that it can be taken out of service.
     Draining,
-    /// As draining; once it holds nothing it is no member any more.
+    /// Like `Draining`, but the node is removed from the cluster once it holds nothing.
     Leaving,
 }
 
@@ -35,11 +36,11 @@ pub struct NodeRecord {
     pub name: String,
     /// Where its peers reach it, `host:port`.
     pub address: String,
-    /// Names its data folder: a folder that was made anew is another node.
+    /// Identifies its data directory. A recreated directory makes it a different node.
     pub token: u64,
     /// Highest incarnation that has started; 0 if none has.
     pub incarnation: u64,
-    /// What it is meant to do.
+    /// Its intended role.
     pub state: NodeState,
 }
 
@@ -50,7 +51,7 @@ pub struct SetRecord {
     pub id: SetId,
     /// The nodes that hold a replica, ascending.
     pub members: Vec<NodeId>,
-    /// The one that should lead.
+    /// The preferred leader.
     pub leader: NodeId,
     /// How often its members were changed.
     pub generation: u64,
@@ -66,7 +67,7 @@ pub struct Formation {
 }
 
 impl Formation {
-    /// As many sets as nodes, each on [`SetRecord::REPLICAS`] of them, each led by another.
+    /// Creates one broker set per node, each with [`SetRecord::REPLICAS`] members and a different leader.
     fn sets(&self) -> impl Iterator<Item = SetRecord> + '_ {
         let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
         (0..ids.len()).map(move |at| {
@@ -104,13 +105,13 @@ impl Topology {
         self.nodes.get(&id)
     }
 
-    /// What all members know.
+    /// The cluster's feature level, which all members support.
     #[must_use]
     pub fn level(&self) -> ClusterLevel {
         self.level
     }
 
-    /// Whether a node was a member and is none any more; one that is not known yet has not left.
+    /// Whether a node was a member and has been removed. False for a node that has not joined yet.
     #[must_use]
     pub fn has_left(&self, id: NodeId) -> bool {
         id <= self.last_node && !self.nodes.contains_key(&id)
@@ -137,7 +138,7 @@ impl Topology {
             self.nodes.insert(node.id, node.clone());
         }
         self.sets = formation.sets().map(|set| (set.id, set)).collect();
-        self.changed();
+        self.bump_version();
     }
 
     fn add_node(
@@ -150,7 +151,7 @@ impl Topology {
             let id = node.id;
             if node.address != address {
                 node.address = address;
-                self.changed();
+                self.bump_version();
             }
             return Ok(TopologyReply::Node(id));
         }
@@ -159,7 +160,7 @@ impl Topology {
         }
         let id = NodeId(self.last_node.0 + 1);
         self.last_node = id;
-        // Whoever had this name lost its data: it can give nothing back, so it is on its way out.
+        // A previous node of this name has lost its data, so it is marked for removal.
         for node in self.nodes.values_mut().filter(|node| node.name == name) {
             node.state = NodeState::Leaving;
         }
@@ -172,16 +173,16 @@ impl Topology {
             state: NodeState::Active,
         };
         self.nodes.insert(id, record);
-        self.changed();
+        self.bump_version();
         Ok(TopologyReply::Node(id))
     }
 
-    /// Makes this the topology of another cluster, of one new node that has all there is: what a backup becomes. No command,
-    /// and nothing for a machine with replicas.
+    /// Converts this into the topology of a new cluster whose single node holds all broker sets, to restore a backup. This is not a
+    /// command, and must not be used on a replicated state machine.
     ///
     /// # Errors
-    /// No id is left for the node.
-    pub fn found_anew(
+    /// If no node ID is left.
+    pub fn found_from_backup(
         &mut self,
         cluster: u64,
         name: &str,
@@ -199,7 +200,7 @@ impl Topology {
         for node in others {
             self.remove_node(node)?;
         }
-        self.changed();
+        self.bump_version();
         Ok(founder)
     }
 
@@ -211,7 +212,7 @@ impl Topology {
         }
         let removed = self.close_node(node, u64::MAX);
         if self.nodes.remove(&node).is_some() {
-            self.changed();
+            self.bump_version();
         }
         Ok(TopologyReply::Removed(removed))
     }
@@ -224,11 +225,11 @@ impl Topology {
         let record = self.nodes.get_mut(&node);
         let record = record.ok_or_else(|| precondition(format!("no node {node}")))?;
         record.state = state;
-        self.changed();
+        self.bump_version();
         Ok(TopologyReply::Done)
     }
 
-    /// Id 0 makes a new set.
+    /// Stores a broker set's record. ID 0 creates a new set.
     fn put_set(&mut self, mut set: SetRecord) -> Result<TopologyReply, ProtocolError> {
         set.members.sort_unstable();
         set.members.dedup();
@@ -250,28 +251,28 @@ impl Topology {
         });
         if known != Some(&set) {
             self.sets.insert(id, set);
-            self.changed();
+            self.bump_version();
         }
         Ok(TopologyReply::Set(id))
     }
 
-    /// What incarnations of `node` up to `incarnation` owned goes with them.
+    /// Deletes the queues and exchanges owned by the incarnations of `node` up to `incarnation`.
     pub(super) fn close_node(&mut self, node: NodeId, incarnation: u64) -> Removed {
         let mut removed = Removed::default();
-        let gone = self.queues.values().filter(|queue| {
+        let owned = self.queues.values().filter(|queue| {
             queue.node == node && queue.incarnation <= incarnation && queue.is_local()
         });
-        let gone: Vec<QueueId> = gone.map(|queue| queue.id).collect();
-        for id in gone {
+        let owned: Vec<QueueId> = owned.map(|queue| queue.id).collect();
+        for id in owned {
             self.remove_queue(id, &mut removed);
         }
         for vhost in self.vhosts.values_mut() {
-            let gone = vhost.exchanges.iter().filter(|(_, state)| {
+            let owned = vhost.exchanges.iter().filter(|(_, state)| {
                 let exchange = &state.exchange;
                 !exchange.durable && exchange.node == node && exchange.incarnation <= incarnation
             });
-            let gone: Vec<String> = gone.map(|(name, _)| name.clone()).collect();
-            for name in gone {
+            let owned: Vec<String> = owned.map(|(name, _)| name.clone()).collect();
+            for name in owned {
                 vhost.remove_exchange(&name, &mut removed.exchanges);
             }
         }
@@ -280,9 +281,9 @@ impl Topology {
 }
 
 impl SetRecord {
-    /// The highest id a set may have.
+    /// The highest ID of a broker set.
     pub const ID_MAX: u32 = 1023;
-    /// Replicas of a set, as long as there are nodes enough.
+    /// Number of replicas of a broker set, if there are enough nodes.
     pub const REPLICAS: usize = 3;
 
     pub(super) fn encode(&self, out: &mut impl BufMut) {
@@ -330,7 +331,7 @@ impl NodeState {
 }
 
 impl NodeRecord {
-    /// Returns true for a record that a removed node created again below feature level 6. It stands for no member.
+    /// Returns true for a record that a removed node created again below feature level 6. It represents no member.
     #[must_use]
     pub fn is_nameless(&self) -> bool {
         self.name.is_empty() && self.token == 0
@@ -373,10 +374,10 @@ impl Formation {
         }
     }
 
-    /// Reads it.
+    /// Decodes a formation.
     ///
     /// # Errors
-    /// [`CodecError`] if these bytes are none.
+    /// [`CodecError`] if the bytes are not one.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         let cluster = reader.u64()?;
         let mut nodes = Vec::new();
@@ -387,35 +388,35 @@ impl Formation {
     }
 }
 
-/// A change of the members or the sets.
+/// A change to the nodes or the broker sets.
 #[derive(Clone, Debug, PartialEq)]
 pub enum MembersCommand {
-    /// The first nodes of the cluster and their sets. Changes nothing once there is a cluster. Answer: `Done`.
+    /// Forms the cluster with its first nodes and their broker sets. Changes nothing if it is already formed. Reply: `Done`.
     Form(Formation),
-    /// A node joins, or says where it is now. Answer: `Node`; the same id for the same token.
+    /// Adds a node, or updates its address. Reply: `Node`, with the same ID for the same token.
     AddNode {
         name: String,
         address: String,
         token: u64,
     },
-    /// Answer: `Removed`, or `Failed` while the node holds a replica.
+    /// Reply: `Removed`, or `Failed` while the node holds a replica.
     RemoveNode { node: NodeId },
-    /// Answer: `Done` or `Failed`.
+    /// Reply: `Done` or `Failed`.
     SetState { node: NodeId, state: NodeState },
-    /// A node is lost: what incarnations up to this one owned goes. Answer: `Removed`.
+    /// Declares a node lost, and deletes the objects owned by its incarnations up to this one. Reply: `Removed`.
     CloseNode { node: NodeId, incarnation: u64 },
-    /// Makes (id 0) or replaces a set. Answer: `Set` or `Failed`.
+    /// Creates (ID 0) or replaces a broker set. Reply: `Set` or `Failed`.
     PutSet(SetRecord),
-    /// Where a queue lives from now on. Answer: `Queue` or `Failed`.
+    /// Sets a queue's partitions. Reply: `Queue` or `Failed`.
     SetParts { queue: QueueId, parts: Vec<Part> },
-    /// As `SetParts`, only if the queue still has the `expected` parts (from feature level 6 on). Answer: `Queue` or `Failed`.
+    /// Like `SetParts`, but only if the queue still has the `expected` partitions (from feature level 6 on). Reply: `Queue` or `Failed`.
     ReplaceParts {
         queue: QueueId,
         expected: Vec<Part>,
         parts: Vec<Part>,
     },
-    /// All members know this level. Answer: `Done`.
-    Raise { level: ClusterLevel },
+    /// Enables a feature level that all members support. Reply: `Done`.
+    EnableLevel { level: ClusterLevel },
 }
 
 impl MembersCommand {
@@ -468,7 +469,7 @@ impl MembersCommand {
                 put_parts(out, expected);
                 put_parts(out, parts);
             }
-            Self::Raise { level } => {
+            Self::EnableLevel { level } => {
                 out.put_u8(8);
                 out.put_u8(level.0);
             }
@@ -504,7 +505,7 @@ impl MembersCommand {
                 expected: get_parts(reader)?,
                 parts: get_parts(reader)?,
             },
-            8 => Self::Raise {
+            8 => Self::EnableLevel {
                 level: ClusterLevel(reader.u8()?),
             },
             other => return Err(CodecError::UnknownTag(other)),
@@ -539,10 +540,10 @@ impl Topology {
                 expected,
                 parts,
             } => self.set_parts(queue, Some(&expected), parts),
-            MembersCommand::Raise { level } => {
+            MembersCommand::EnableLevel { level } => {
                 self.level = self.level.max(level);
-                self.number_vhosts();
-                self.changed();
+                self.assign_missing_accounts();
+                self.bump_version();
                 Ok(TopologyReply::Done)
             }
         }

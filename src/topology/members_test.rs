@@ -25,7 +25,7 @@ fn after_removed_node_starts(level: ClusterLevel) -> Topology {
             cluster: 7,
             nodes: vec![founder],
         }),
-        MembersCommand::Raise { level },
+        MembersCommand::EnableLevel { level },
         MembersCommand::AddNode {
             name: "rabbit@b".to_owned(),
             address: "b:1".to_owned(),

@@ -1,4 +1,4 @@
-//! The parts of a queue: the command that changes them, and their encoding in commands and snapshots.
+//! A queue's partitions: the command that changes them, and their encoding in commands and snapshots.
 
 use bytes::BufMut;
 
@@ -10,7 +10,7 @@ use leveret_base::coding::{Reader, Writer};
 use leveret_base::{QueueId, SetId};
 
 impl Topology {
-    /// Replaces the parts of a queue, if it has the `expected` ones. A repeat of the command succeeds.
+    /// Replaces a queue's partitions, if it has the `expected` ones. Repeating the command succeeds.
     pub(super) fn set_parts(
         &mut self,
         queue: QueueId,
@@ -32,7 +32,7 @@ impl Topology {
         record.parts = parts;
         self.insert_queue(record.clone());
         self.parts_version += 1;
-        self.changed();
+        self.bump_version();
         Ok(TopologyReply::Queue {
             record: Box::new(record),
             created: false,

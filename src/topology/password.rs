@@ -1,7 +1,7 @@
-//! Password hashes as RabbitMQ stores them: base64 of four bytes of salt and the digest of salt and password.
+//! Password hashes as RabbitMQ stores them: base64 of four bytes of salt, followed by the digest of the salt and password.
 //!
-//! Need: hashes that were exported elsewhere keep working. Shape: the algorithm travels under RabbitMQ's module name.
-//! Invariant: verifying takes the same steps whatever is wrong. Not here: who may log in, and from where.
+//! Hashes exported from RabbitMQ therefore keep working, and the algorithm is identified by RabbitMQ's module name. Verification takes the
+//! same steps whatever makes it fail.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -12,7 +12,7 @@ const SALT_BYTES: usize = 4;
 /// How a password was hashed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Hashing {
-    /// `rabbit_password_hashing_sha256`, what new passwords are hashed with if nothing else is configured.
+    /// `rabbit_password_hashing_sha256`, the default for new passwords.
     #[default]
     Sha256,
     /// `rabbit_password_hashing_sha512`.
@@ -22,7 +22,7 @@ pub enum Hashing {
 }
 
 impl Hashing {
-    /// RabbitMQ's name of it.
+    /// RabbitMQ's name for the algorithm.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -32,7 +32,7 @@ impl Hashing {
         }
     }
 
-    /// By RabbitMQ's name, in full or only its end.
+    /// Parses RabbitMQ's name, with or without its prefix.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         match name
@@ -55,22 +55,22 @@ impl Hashing {
     }
 
     fn digest(self, salt: &[u8], password: &str) -> Vec<u8> {
-        fn of<D: Digest>(salt: &[u8], password: &str) -> Vec<u8> {
+        fn hash_with<D: Digest>(salt: &[u8], password: &str) -> Vec<u8> {
             let mut hash = D::new();
             hash.update(salt);
             hash.update(password.as_bytes());
             hash.finalize().to_vec()
         }
         match self {
-            Self::Sha256 => of::<Sha256>(salt, password),
-            Self::Sha512 => of::<Sha512>(salt, password),
-            Self::Md5 => of::<md5::Md5>(salt, password),
+            Self::Sha256 => hash_with::<Sha256>(salt, password),
+            Self::Sha512 => hash_with::<Sha512>(salt, password),
+            Self::Md5 => hash_with::<md5::Md5>(salt, password),
         }
     }
 
-    /// The kind of a hash, by its length.
+    /// Detects the algorithm from the length of a hash.
     #[must_use]
-    pub fn of(stored: &str) -> Option<Self> {
+    pub fn detect(stored: &str) -> Option<Self> {
         let kinds = [Self::Sha256, Self::Sha512, Self::Md5];
         kinds.into_iter().find(|kind| kind.is_hash(stored))
     }
@@ -82,7 +82,7 @@ impl Hashing {
         bytes.is_ok_and(|bytes| bytes.len() == SALT_BYTES + self.len())
     }
 
-    /// Whether `password` is what was hashed. Empty passwords and unreadable hashes never match, in the same time.
+    /// Whether `password` matches the hash. Empty passwords and malformed hashes never match, and take the same time.
     pub(super) fn verify(self, stored: Option<&str>, password: &str) -> bool {
         let bytes = stored.and_then(|stored| STANDARD.decode(stored).ok());
         let bytes = bytes.filter(|bytes| bytes.len() == SALT_BYTES + self.len());
@@ -95,7 +95,7 @@ impl Hashing {
     }
 }
 
-/// Base64 of salt and the digest of salt and password, as RabbitMQ's module of this name makes it.
+/// Hashes a password in RabbitMQ's format: base64 of the salt, followed by the digest of the salt and password.
 #[must_use]
 pub fn hash_password(hashing: Hashing, salt: [u8; 4], password: &str) -> String {
     let mut bytes = salt.to_vec();

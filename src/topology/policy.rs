@@ -1,30 +1,32 @@
-//! Policies and operator policies: what they may say, which one applies to what, and what the two together mean.
+//! Policies and operator policies: validation, matching and merging, with RabbitMQ's rules and error texts.
 //!
-//! Need: RabbitMQ's rules of matching and merging, and its words of refusal. Invariants: at most one policy of each scope
-//! applies to a thing: the highest priority that matches, the first by name among equals; one with a key that a queue's type
-//! does not know does not match it.
-//! Not here: how the keys combine with declared arguments ([`super::record`]).
+//! At most one policy of each scope applies to a queue or exchange: the matching one with the highest priority, with ties going to the
+//! first by name. A policy does not match a queue whose type does not support one of its keys.
+//!
+//! [`super::record`] combines policy keys with declared arguments.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::pattern::Pattern;
-use super::policy_keys::{C, Merge, Q, S, allows, erlang, row, since};
+use super::policy_keys::{
+    CLASSIC, MergeRule, QUORUM, STREAM, format_erlang_term, is_valid_value, key_row, required_level,
+};
 use super::record::QueueKind;
 use super::table::integer;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::ClusterLevel;
 
-/// Whose policy it is.
+/// Distinguishes user policies from operator policies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PolicyScope {
-    /// The users'.
+    /// A regular policy.
     User,
-    /// The operator's: limits that users cannot exceed.
+    /// An operator policy, which sets limits that users cannot exceed.
     Operator,
 }
 
-/// What a policy applies to.
+/// The kinds of object that a policy applies to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ApplyTo {
     /// `all`.
@@ -39,7 +41,7 @@ pub enum ApplyTo {
 }
 
 impl ApplyTo {
-    /// RabbitMQ's name.
+    /// Returns the `apply-to` value that RabbitMQ uses.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -52,10 +54,10 @@ impl ApplyTo {
         }
     }
 
-    /// By RabbitMQ's name.
+    /// Parses an `apply-to` value.
     ///
     /// # Errors
-    /// RabbitMQ's words.
+    /// Returns RabbitMQ's error text if the value is unknown.
     pub fn from_name(name: &str) -> Result<Self, String> {
         Ok(match name {
             "all" => Self::All,
@@ -81,31 +83,31 @@ pub struct Policy {
     pub vhost: String,
     /// Its name, unique in vhost and scope.
     pub name: String,
-    /// Searched in names.
+    /// The regular expression that is searched for in queue and exchange names.
     pub pattern: Pattern,
-    /// What it applies to.
+    /// The kinds of object that it applies to.
     pub apply_to: ApplyTo,
-    /// Higher wins.
+    /// Of several matching policies, the one with the highest priority applies.
     pub priority: i64,
-    /// What it says.
+    /// The policy's keys and values.
     pub definition: FieldTable,
 }
 
-/// What applies to a queue or exchange.
+/// The policy and operator policy that apply to a queue or exchange.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Effective {
+pub struct EffectivePolicy {
     /// The policy's name.
     pub policy: Option<String>,
     /// The operator policy's name.
     pub operator: Option<String>,
-    /// Both, merged.
+    /// The merged definition of both policies.
     pub definition: FieldTable,
 }
 
-/// Whether a policy may be set.
+/// Validates a policy's pattern and definition.
 ///
 /// # Errors
-/// RabbitMQ's words.
+/// Returns RabbitMQ's error text if the policy is invalid.
 pub fn validate_policy(
     scope: PolicyScope,
     policy: &Policy,
@@ -120,14 +122,15 @@ pub fn validate_policy(
         return Err("no policy provided".to_owned());
     }
     let known = |key: &str| {
-        row(key).filter(|row| {
-            (scope == PolicyScope::User || row.3 != Merge::Refused) && level >= since(row.0)
+        key_row(key).filter(|row| {
+            (scope == PolicyScope::User || row.3 != MergeRule::UserOnly)
+                && level >= required_level(row.0)
         })
     };
     let unknown: Vec<String> = (&policy.definition)
         .into_iter()
         .filter(|(key, _)| known(key.as_str()).is_none())
-        .map(|(key, value)| format!("{{<<\"{}\">>,{}}}", key.as_str(), erlang(value)))
+        .map(|(key, value)| format!("{{<<\"{}\">>,{}}}", key.as_str(), format_erlang_term(value)))
         .collect();
     if !unknown.is_empty() {
         let list = unknown.join(",");
@@ -135,39 +138,42 @@ pub fn validate_policy(
     }
     for (key, value) in &policy.definition {
         if let Some((_, _, rule, _, title)) = known(key.as_str())
-            && !allows(*rule, value)
+            && !is_valid_value(*rule, value)
         {
-            return Err(format!("{} is not a valid {title}", erlang(value)));
+            return Err(format!(
+                "{} is not a valid {title}",
+                format_erlang_term(value)
+            ));
         }
     }
     Ok(())
 }
 
-/// What a policy is matched against.
+/// The kind of object that a policy is matched against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Subject {
+pub(super) enum PolicySubject {
     Exchange,
     Queue(QueueKind),
 }
 
-fn bit(kind: QueueKind) -> u8 {
+fn queue_kind_bit(kind: QueueKind) -> u8 {
     match kind {
-        QueueKind::Classic => C,
-        QueueKind::Quorum => Q,
-        QueueKind::Stream => S,
+        QueueKind::Classic => CLASSIC,
+        QueueKind::Quorum => QUORUM,
+        QueueKind::Stream => STREAM,
     }
 }
 
 impl Policy {
-    fn matches(&self, level: ClusterLevel, subject: Subject, name: &str) -> bool {
-        let meant = match (self.apply_to, subject) {
+    fn matches(&self, level: ClusterLevel, subject: PolicySubject, name: &str) -> bool {
+        let applies = match (self.apply_to, subject) {
             (ApplyTo::All, _)
-            | (ApplyTo::Queues, Subject::Queue(_))
-            | (ApplyTo::Exchanges, Subject::Exchange) => true,
-            (ApplyTo::Kind(kind), Subject::Queue(of)) => kind == of,
+            | (ApplyTo::Queues, PolicySubject::Queue(_))
+            | (ApplyTo::Exchanges, PolicySubject::Exchange) => true,
+            (ApplyTo::Kind(kind), PolicySubject::Queue(queue_kind)) => kind == queue_kind,
             _ => false,
         };
-        meant && self.suits(subject) && self.pattern.search_at(level, name)
+        applies && self.supports_keys(subject) && self.pattern.search_at(level, name)
     }
 
     /// Returns whether this policy wins over `other` when both match.
@@ -175,12 +181,12 @@ impl Policy {
         other.is_none_or(|other| (self.priority, &other.name) > (other.priority, &self.name))
     }
 
-    fn suits(&self, subject: Subject) -> bool {
-        let Subject::Queue(kind) = subject else {
+    fn supports_keys(&self, subject: PolicySubject) -> bool {
+        let PolicySubject::Queue(kind) = subject else {
             return true;
         };
         let mut keys = self.definition.inner().keys();
-        keys.all(|key| row(key.as_str()).is_none_or(|row| row.1 & bit(kind) != 0))
+        keys.all(|key| key_row(key.as_str()).is_none_or(|row| row.1 & queue_kind_bit(kind) != 0))
     }
 }
 
@@ -191,18 +197,18 @@ pub(crate) struct Policies {
     operator: BTreeMap<String, Arc<Policy>>,
 }
 
-/// Which policies apply: what [`Effective`] is made of.
-type Pair = (Option<Arc<Policy>>, Option<Arc<Policy>>);
+/// The matching user policy and operator policy, from which an [`EffectivePolicy`] is built.
+type PolicyPair = (Option<Arc<Policy>>, Option<Arc<Policy>>);
 
 impl Policies {
-    pub fn of(&self, scope: PolicyScope) -> &BTreeMap<String, Arc<Policy>> {
+    pub fn in_scope(&self, scope: PolicyScope) -> &BTreeMap<String, Arc<Policy>> {
         match scope {
             PolicyScope::User => &self.user,
             PolicyScope::Operator => &self.operator,
         }
     }
 
-    pub fn of_mut(&mut self, scope: PolicyScope) -> &mut BTreeMap<String, Arc<Policy>> {
+    pub fn in_scope_mut(&mut self, scope: PolicyScope) -> &mut BTreeMap<String, Arc<Policy>> {
         match scope {
             PolicyScope::User => &mut self.user,
             PolicyScope::Operator => &mut self.operator,
@@ -217,11 +223,11 @@ impl Policies {
         &self,
         level: ClusterLevel,
         scope: PolicyScope,
-        subject: Subject,
+        subject: PolicySubject,
         name: &str,
     ) -> Option<Arc<Policy>> {
         let mut best: Option<&Arc<Policy>> = None;
-        for policy in self.of(scope).values() {
+        for policy in self.in_scope(scope).values() {
             if policy.outranks(best) && policy.matches(level, subject, name) {
                 best = Some(policy);
             }
@@ -229,22 +235,22 @@ impl Policies {
         best.cloned()
     }
 
-    /// What applies to a queue or exchange of this name.
+    /// Returns the effective policy of the queue or exchange with this name.
     pub fn effective(
         &self,
         level: ClusterLevel,
-        subject: Subject,
+        subject: PolicySubject,
         name: &str,
-    ) -> Option<Arc<Effective>> {
+    ) -> Option<Arc<EffectivePolicy>> {
         if self.is_empty() {
             return None;
         }
         let best = |scope| self.best(level, scope, subject, name);
-        effective(&(best(PolicyScope::User), best(PolicyScope::Operator)))
+        merge_policies(&(best(PolicyScope::User), best(PolicyScope::Operator)))
     }
 }
 
-fn effective((user, operator): &Pair) -> Option<Arc<Effective>> {
+fn merge_policies((user, operator): &PolicyPair) -> Option<Arc<EffectivePolicy>> {
     let name = |policy: &Option<Arc<Policy>>| policy.as_ref().map(|policy| policy.name.clone());
     if user.is_none() && operator.is_none() {
         return None;
@@ -253,53 +259,53 @@ fn effective((user, operator): &Pair) -> Option<Arc<Effective>> {
         .as_ref()
         .map(|policy| policy.definition.clone())
         .unwrap_or_default();
-    for (key, theirs) in operator.iter().flat_map(|policy| &policy.definition) {
+    for (key, operator_value) in operator.iter().flat_map(|policy| &policy.definition) {
         let merged = match definition.inner().get(key.as_str()) {
-            Some(own) => merge(key.as_str(), own, theirs),
-            None => theirs.clone(),
+            Some(user_value) => merge(key.as_str(), user_value, operator_value),
+            None => operator_value.clone(),
         };
         definition.insert(key.clone(), merged);
     }
-    Some(Arc::new(Effective {
+    Some(Arc::new(EffectivePolicy {
         policy: name(user),
         operator: name(operator),
         definition,
     }))
 }
 
-fn merge(key: &str, own: &AMQPValue, operator: &AMQPValue) -> AMQPValue {
-    let how = row(key).map_or(Merge::Operator, |row| row.3);
-    let (Some(a), Some(b)) = (integer(own), integer(operator)) else {
+fn merge(key: &str, user_value: &AMQPValue, operator: &AMQPValue) -> AMQPValue {
+    let merge_rule = key_row(key).map_or(MergeRule::Operator, |row| row.3);
+    let (Some(a), Some(b)) = (integer(user_value), integer(operator)) else {
         return operator.clone();
     };
-    AMQPValue::LongLongInt(match how {
-        Merge::Least => a.min(b),
-        Merge::Most => a.max(b),
-        Merge::Limit => least_limit(a, b),
-        Merge::Refused | Merge::Operator => b,
+    AMQPValue::LongLongInt(match merge_rule {
+        MergeRule::Min => a.min(b),
+        MergeRule::Max => a.max(b),
+        MergeRule::Limit => stricter_limit(a, b),
+        MergeRule::UserOnly | MergeRule::Operator => b,
     })
 }
 
-/// Of two limits the stricter, negative ones being none.
-pub(super) fn least_limit(a: i64, b: i64) -> i64 {
+/// Returns the stricter of two limits. A negative value means unlimited.
+pub(super) fn stricter_limit(a: i64, b: i64) -> i64 {
     if a < 0 || b < 0 { a.max(b) } else { a.min(b) }
 }
 
-/// Computes the [`Effective`] policies of many objects. Objects under the same policies share one value.
-pub(super) struct Matcher<'a> {
+/// Computes the [`EffectivePolicy`] of many objects. Objects under the same policies share one value.
+pub(super) struct PolicyMatcher<'a> {
     level: ClusterLevel,
     /// The only policy that was set or deleted since the objects were last matched; `None` matches all policies again.
     changed: Option<(PolicyScope, &'a str)>,
-    made: Vec<(Pair, Option<Arc<Effective>>)>,
+    cache: Vec<(PolicyPair, Option<Arc<EffectivePolicy>>)>,
 }
 
-impl<'a> Matcher<'a> {
+impl<'a> PolicyMatcher<'a> {
     pub fn new(level: ClusterLevel, changed: Option<(PolicyScope, &'a str)>) -> Self {
-        let made = Vec::new();
+        let cache = Vec::new();
         Self {
             level,
             changed,
-            made,
+            cache,
         }
     }
 
@@ -308,7 +314,7 @@ impl<'a> Matcher<'a> {
         &self,
         policies: &Policies,
         (scope, before): (PolicyScope, Option<&str>),
-        subject: Subject,
+        subject: PolicySubject,
         name: &str,
     ) -> Option<Arc<Policy>> {
         let Some(changed) = self
@@ -317,22 +323,24 @@ impl<'a> Matcher<'a> {
         else {
             return policies.best(self.level, scope, subject, name);
         };
-        let all = policies.of(scope);
+        let all = policies.in_scope(scope);
         let before = before.and_then(|before| all.get(before));
-        let rival = all.get(changed.1).filter(|rival| {
-            changed.0 == scope && rival.outranks(before) && rival.matches(self.level, subject, name)
+        let candidate = all.get(changed.1).filter(|candidate| {
+            changed.0 == scope
+                && candidate.outranks(before)
+                && candidate.matches(self.level, subject, name)
         });
-        rival.or(before).cloned()
+        candidate.or(before).cloned()
     }
 
     /// Returns the policies that now apply to an object to which `before` applied.
     pub fn effective(
         &mut self,
         policies: &Policies,
-        subject: Subject,
+        subject: PolicySubject,
         name: &str,
-        before: Option<&Effective>,
-    ) -> Option<Arc<Effective>> {
+        before: Option<&EffectivePolicy>,
+    ) -> Option<Arc<EffectivePolicy>> {
         if policies.is_empty() {
             return None;
         }
@@ -348,14 +356,14 @@ impl<'a> Matcher<'a> {
             _ => false,
         };
         let known = self
-            .made
+            .cache
             .iter()
             .find(|(known, _)| same(&known.0, &pair.0) && same(&known.1, &pair.1));
-        if let Some((_, made)) = known {
-            return made.clone();
+        if let Some((_, effective_policy)) = known {
+            return effective_policy.clone();
         }
-        let made = effective(&pair);
-        self.made.push((pair, made.clone()));
-        made
+        let effective_policy = merge_policies(&pair);
+        self.cache.push((pair, effective_policy.clone()));
+        effective_policy
     }
 }

@@ -1,46 +1,47 @@
-//! What policies may say: one row per key, with the queue types that know it, what its value may be, and how an operator's
-//! value joins a user's.
+//! The table of policy keys. Each row has the queue types that support the key, its valid values, and the rule for merging an operator
+//! policy's value with a user policy's.
 
-use super::table::{Value, binary, integer, text, view};
+use super::table::{Value, erlang_binary, integer, text, view};
 use leveret_amqp::AMQPValue;
 use leveret_base::ClusterLevel;
 use leveret_base::limits::{RECEIVE_LIMIT_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN};
 
 #[derive(Clone, Copy)]
-pub(super) enum Rule {
+pub(super) enum ValueRule {
     Text,
     Integer,
     AtLeast(i64),
     Between(i64, i64),
-    Words(&'static [&'static str]),
+    OneOf(&'static [&'static str]),
     MaxAge,
     Flag,
     Any,
 }
 
-/// How an operator's value joins a user's; `None` where operators may not say it.
+/// The rule for merging an operator policy's value with a user policy's. `UserOnly` keys are invalid in operator policies.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Merge {
-    Refused,
-    Least,
-    Most,
+pub(super) enum MergeRule {
+    UserOnly,
+    Min,
+    Max,
     /// The larger if one is negative (no limit), else the smaller.
     Limit,
     Operator,
 }
 
-pub(super) const C: u8 = 1;
-pub(super) const Q: u8 = 2;
-pub(super) const S: u8 = 4;
-const ALL: u8 = C | Q | S;
+pub(super) const CLASSIC: u8 = 1;
+pub(super) const QUORUM: u8 = 2;
+pub(super) const STREAM: u8 = 4;
+const ALL: u8 = CLASSIC | QUORUM | STREAM;
 const LOCATORS: &[&str] = &["client-local", "balanced", "random", "least-leaders"];
 const OVERFLOWS: &[&str] = &["drop-head", "reject-publish", "reject-publish-dlx"];
 const STRATEGIES: &[&str] = &["at-most-once", "at-least-once"];
 const RETRIES: &[&str] = &["disabled", "all", "failed", "returned"];
 pub(super) const SEGMENT_BYTES_MAX: i64 = 3_000_000_000;
 
-/// From which level on a key is known. Those of later ones keep a policy from no queue, as they do not where they are unknown.
-pub(super) fn since(key: &str) -> ClusterLevel {
+/// Returns the feature level that introduced a key. Keys from later levels must be allowed on all queue types, because releases that do not
+/// know a key ignore it when matching.
+pub(super) fn required_level(key: &str) -> ClusterLevel {
     match key {
         "retention" | "rewind" | "deduplication" => ClusterLevel::SECOND,
         "trace" => ClusterLevel::THIRD,
@@ -49,116 +50,128 @@ pub(super) fn since(key: &str) -> ClusterLevel {
     }
 }
 
-/// Known keys; keys that concern exchanges only do not keep a policy from queues.
-const KEYS: &[(&str, u8, Rule, Merge, &str)] = {
-    use Merge::{Least, Limit, Most, Operator, Refused};
-    use Rule::{Any, AtLeast, Between, Flag, Integer, MaxAge, Text, Words};
+/// The known keys. Keys that only affect exchanges list all queue types, so that they do not stop a policy from matching a queue.
+const KEYS: &[(&str, u8, ValueRule, MergeRule, &str)] = {
+    use MergeRule::{Limit, Max, Min, Operator, UserOnly};
+    use ValueRule::{Any, AtLeast, Between, Flag, Integer, MaxAge, OneOf, Text};
     &[
         (
             "alternate-exchange",
             ALL,
             Text,
-            Refused,
+            UserOnly,
             "alternate exchange name",
         ),
         (
             "dead-letter-exchange",
-            C | Q,
+            CLASSIC | QUORUM,
             Text,
-            Refused,
+            UserOnly,
             "dead letter exchange name",
         ),
         (
             "dead-letter-routing-key",
-            C | Q,
+            CLASSIC | QUORUM,
             Text,
-            Refused,
+            UserOnly,
             "dead letter routing key",
         ),
         (
             "dead-letter-strategy",
-            Q,
-            Words(STRATEGIES),
-            Refused,
+            QUORUM,
+            OneOf(STRATEGIES),
+            UserOnly,
             "dead letter strategy",
         ),
-        ("message-ttl", C | Q, AtLeast(0), Least, "message TTL"),
-        ("expires", C | Q, AtLeast(1), Least, "queue expiry"),
-        ("max-length", C | Q, AtLeast(0), Least, "maximum length"),
+        (
+            "message-ttl",
+            CLASSIC | QUORUM,
+            AtLeast(0),
+            Min,
+            "message TTL",
+        ),
+        ("expires", CLASSIC | QUORUM, AtLeast(1), Min, "queue expiry"),
+        (
+            "max-length",
+            CLASSIC | QUORUM,
+            AtLeast(0),
+            Min,
+            "maximum length",
+        ),
         (
             "max-length-bytes",
             ALL,
             AtLeast(0),
-            Least,
+            Min,
             "maximum length in bytes",
         ),
         (
             "max-in-memory-length",
-            Q,
+            QUORUM,
             AtLeast(0),
-            Least,
+            Min,
             "maximum memory in bytes",
         ),
         (
             "max-in-memory-bytes",
-            Q,
+            QUORUM,
             AtLeast(0),
-            Least,
+            Min,
             "maximum memory in bytes",
         ),
         (
             "overflow",
-            C | Q,
-            Words(OVERFLOWS),
+            CLASSIC | QUORUM,
+            OneOf(OVERFLOWS),
             Operator,
             "overflow value",
         ),
-        ("delivery-limit", Q, Integer, Limit, "delivery limit"),
+        ("delivery-limit", QUORUM, Integer, Limit, "delivery limit"),
         (
             "consumer-timeout",
-            C | Q,
+            CLASSIC | QUORUM,
             AtLeast(0),
-            Refused,
+            UserOnly,
             "consumer timeout",
         ),
         (
             "consumer-disconnected-timeout",
-            Q,
+            QUORUM,
             AtLeast(0),
-            Refused,
+            UserOnly,
             "consumer disconnected timeout",
         ),
         (
             "delayed-retry-type",
-            Q,
-            Words(RETRIES),
+            QUORUM,
+            OneOf(RETRIES),
             Operator,
             "delayed retry type",
         ),
         (
             "delayed-retry-min",
-            Q,
+            QUORUM,
             AtLeast(1),
-            Most,
+            Max,
             "delayed retry min",
         ),
         (
             "delayed-retry-max",
-            Q,
+            QUORUM,
             AtLeast(1),
-            Least,
+            Min,
             "delayed retry max",
         ),
         (
             "queue-mode",
-            C,
-            Words(&["default", "lazy"]),
-            Refused,
+            CLASSIC,
+            OneOf(&["default", "lazy"]),
+            UserOnly,
             "queue-mode value",
         ),
         (
             "queue-version",
-            C,
+            CLASSIC,
             Between(1, 2),
             Operator,
             "queue version value",
@@ -166,126 +179,128 @@ const KEYS: &[(&str, u8, Rule, Merge, &str)] = {
         (
             "queue-leader-locator",
             ALL,
-            Words(LOCATORS),
-            Refused,
+            OneOf(LOCATORS),
+            UserOnly,
             "queue leader locator value",
         ),
         (
             "queue-master-locator",
             ALL,
             Text,
-            Refused,
+            UserOnly,
             "queue master locator value",
         ),
         (
             "target-group-size",
-            Q,
+            QUORUM,
             AtLeast(1),
-            Most,
+            Max,
             "target quorum group size",
         ),
         (
             "member-placement-tag",
-            Q,
+            QUORUM,
             Text,
             Operator,
             "member placement tag",
         ),
         (
             "initial-cluster-size",
-            S,
+            STREAM,
             AtLeast(0),
-            Refused,
+            UserOnly,
             "cluster size",
         ),
-        ("max-age", S, MaxAge, Refused, "max age"),
+        ("max-age", STREAM, MaxAge, UserOnly, "max age"),
         (
             "stream-max-segment-size-bytes",
-            S,
+            STREAM,
             Between(0, SEGMENT_BYTES_MAX),
-            Refused,
+            UserOnly,
             "segment size",
         ),
         (
             "stream-filter-size-bytes",
-            S,
+            STREAM,
             Between(16, 255),
-            Refused,
+            UserOnly,
             "filter size. Valid range is 16-255",
         ),
         (
             "retention",
             ALL,
             Between(RETENTION_MS_MIN as i64, RETENTION_MS_MAX as i64),
-            Least,
+            Min,
             "retention",
         ),
         (
             "rewind",
             ALL,
             Between(0, RETENTION_MS_MAX as i64),
-            Least,
+            Min,
             "rewind",
         ),
         (
             "deduplication",
             ALL,
             Between(1, RETENTION_MS_MAX as i64),
-            Least,
+            Min,
             "deduplication window",
         ),
         (
             "receive-limit",
-            C | Q,
+            CLASSIC | QUORUM,
             Between(1, RECEIVE_LIMIT_MAX as i64),
-            Least,
+            Min,
             "receive limit",
         ),
-        ("trace", ALL, Flag, Refused, "trace value"),
+        ("trace", ALL, Flag, UserOnly, "trace value"),
         (
             "federation-upstream",
             ALL,
             Text,
-            Refused,
+            UserOnly,
             "federation upstream name",
         ),
         (
             "federation-upstream-set",
             ALL,
             Text,
-            Refused,
+            UserOnly,
             "federation upstream set name",
         ),
         (
             "federation-upstream-pattern",
             ALL,
             Any,
-            Refused,
+            UserOnly,
             "federation upstream pattern",
         ),
     ]
 };
 
-pub(super) fn row(key: &str) -> Option<&'static (&'static str, u8, Rule, Merge, &'static str)> {
-    KEYS.iter().find(|row| row.0 == key)
+pub(super) fn key_row(
+    key: &str,
+) -> Option<&'static (&'static str, u8, ValueRule, MergeRule, &'static str)> {
+    KEYS.iter().find(|key_row| key_row.0 == key)
 }
 
-pub(super) fn allows(rule: Rule, value: &AMQPValue) -> bool {
+pub(super) fn is_valid_value(rule: ValueRule, value: &AMQPValue) -> bool {
     let word = text(value).map(String::from_utf8_lossy);
     let number = integer(value);
     match rule {
-        Rule::Any => true,
-        Rule::Text => word.is_some(),
-        Rule::Integer => number.is_some(),
-        Rule::AtLeast(min) => number.is_some_and(|number| number >= min),
-        Rule::Between(min, max) => number.is_some_and(|number| (min..=max).contains(&number)),
-        Rule::Words(words) => word.is_some_and(|word| words.contains(&&*word)),
-        Rule::MaxAge => word.is_some_and(|word| max_age_s(&word).is_some()),
-        Rule::Flag => matches!(value, AMQPValue::Boolean(_)),
+        ValueRule::Any => true,
+        ValueRule::Text => word.is_some(),
+        ValueRule::Integer => number.is_some(),
+        ValueRule::AtLeast(min) => number.is_some_and(|number| number >= min),
+        ValueRule::Between(min, max) => number.is_some_and(|number| (min..=max).contains(&number)),
+        ValueRule::OneOf(choices) => word.is_some_and(|word| choices.contains(&&*word)),
+        ValueRule::MaxAge => word.is_some_and(|word| max_age_s(&word).is_some()),
+        ValueRule::Flag => matches!(value, AMQPValue::Boolean(_)),
     }
 }
 
-/// `7D` as seconds, more than none; units Y, M, D, h, m, s.
+/// Parses a positive age such as `7D` into seconds. The units are Y, M, D, h, m and s.
 #[must_use]
 pub fn max_age_s(age: &str) -> Option<u64> {
     let (at, unit) = age.char_indices().next_back()?;
@@ -303,24 +318,26 @@ pub fn max_age_s(age: &str) -> Option<u64> {
     count.checked_mul(seconds)
 }
 
-/// A value as RabbitMQ prints it.
-pub(super) fn erlang(value: &AMQPValue) -> String {
+/// Formats a value as RabbitMQ prints it.
+pub(super) fn format_erlang_term(value: &AMQPValue) -> String {
     match value {
         AMQPValue::FieldTable(table) => {
             let entries: Vec<_> = table
                 .into_iter()
-                .map(|(key, value)| format!("<<\"{}\">> => {}", key.as_str(), erlang(value)))
+                .map(|(key, value)| {
+                    format!("<<\"{}\">> => {}", key.as_str(), format_erlang_term(value))
+                })
                 .collect();
             format!("#{{{}}}", entries.join(","))
         }
         AMQPValue::FieldArray(items) => {
-            let items: Vec<_> = items.as_slice().iter().map(erlang).collect();
+            let items: Vec<_> = items.as_slice().iter().map(format_erlang_term).collect();
             format!("[{}]", items.join(","))
         }
         other => match view(other) {
             Value::Int(number) => number.to_string(),
             Value::Float(number) => format!("{number:?}"),
-            Value::Text(bytes) => binary(bytes),
+            Value::Text(bytes) => erlang_binary(bytes),
             Value::Bool(flag) => flag.to_string(),
             Value::Time(time) => time.to_string(),
             Value::Void | Value::Wire(_) | Value::Other(_) => "null".to_owned(),

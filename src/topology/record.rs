@@ -1,19 +1,20 @@
-//! What exists, as records: queues, and the names of exchanges and bindings.
+//! The topology's records of queues, and the names of exchanges and bindings.
 //!
-//! Need: one place says what is kept of each thing and what the queue machine is told of it. Invariant: a record's
-//! arguments carry `x-queue-type`, and an exclusive queue is never durable. [`QueueRecord::config`] is where arguments
-//! and policies meet. Not here: who may change what.
+//! A queue record's arguments always include `x-queue-type`, and an exclusive queue is never durable. [`QueueRecord::config`] combines
+//! arguments and policies into the configuration of the queue's state machine.
 
 use std::sync::Arc;
 
 use super::arguments::max_age;
-use super::given::Given;
-use super::policy::{Effective, least_limit};
+use super::policy::{EffectivePolicy, stricter_limit};
+use super::queue_settings::QueueSettings;
 use super::table::{integer, lookup, text};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::VISIBILITY_TIMEOUT_MS_MIN;
 use leveret_base::{ClusterLevel, Millis, NodeId, QueueId, SessionId, SetId};
-use leveret_queue::set::{DelayedRetry, Keeps, Overdue, Overflow, QueueConfig, StreamRules};
+use leveret_queue::set::{
+    DelayedRetry, Overflow, QueueConfig, RetainConfig, StreamRules, TimeoutAction,
+};
 
 /// A queue's type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +38,7 @@ impl QueueKind {
         }
     }
 
-    /// RabbitMQ's module of the type, which its error texts name.
+    /// Returns the name of RabbitMQ's Erlang module for this type, which appears in error texts.
     #[must_use]
     pub fn module(self) -> &'static str {
         match self {
@@ -57,23 +58,23 @@ impl QueueKind {
     }
 }
 
-/// Whether a part takes new messages.
+/// The state of a partition, which determines whether it accepts new messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartState {
-    /// It does.
+    /// It accepts new messages.
     Active,
-    /// It only gives away what it has.
+    /// It only delivers the messages that it already has.
     Draining,
-    /// It is about to replace the active part. Publishers wait until it has (from feature level 6 on).
+    /// It is about to replace the active partition, and publishers wait until it has. Used from feature level 6 on.
     Incoming,
 }
 
-/// Where (a share of) a queue lives.
+/// One partition of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// The set.
+    /// The broker set that holds it.
     pub set: SetId,
-    /// What it is for.
+    /// Whether it accepts new messages.
     pub state: PartState,
 }
 
@@ -86,17 +87,17 @@ pub struct DeadLetterTarget {
     pub routing_key: Option<String>,
 }
 
-/// Queues that keep the last messages of exchanges; no client may take such a name.
+/// The name prefix of the queues that hold the history of `x-recent-history` exchanges. Clients cannot use it.
 pub(super) const HISTORY_PREFIX: &str = "amq.recent-history.";
 
-/// What the configuration file says about queues.
+/// Queue defaults from the configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueueDefaults {
     /// `consumer_timeout`, ms.
     pub consumer_timeout: Millis,
     /// Delivery limit of quorum queues without `x-delivery-limit`; `None` = unlimited.
     pub quorum_delivery_limit: Option<u32>,
-    /// Every return counts towards it, nack too (RabbitMQ before 4.3).
+    /// Whether every requeue counts towards the delivery limit, including a nack, as in RabbitMQ before 4.3.
     pub count_every_return: bool,
 }
 
@@ -119,7 +120,7 @@ pub struct QueueRecord {
     pub vhost: Arc<str>,
     /// Its name, unique in the vhost.
     pub name: String,
-    /// Survives restarts; false for exclusive queues whatever the client said.
+    /// Whether it survives restarts. Always false for exclusive queues, whatever the client declared.
     pub durable: bool,
     /// The connection that owns it, if it is exclusive.
     pub exclusive: Option<SessionId>,
@@ -129,22 +130,22 @@ pub struct QueueRecord {
     pub kind: QueueKind,
     /// Arguments, with `x-queue-type`.
     pub arguments: Arc<FieldTable>,
-    /// Where it lives; at least one part. From feature level 6 on, draining parts come first, oldest first.
+    /// Its partitions, at least one. From feature level 6 on, draining partitions come first, oldest first.
     pub parts: Vec<Part>,
     /// The node that declared it.
     pub node: NodeId,
     /// That node's incarnation.
     pub incarnation: u64,
-    /// Where its dead letters go, by its arguments or else its policy.
+    /// The dead-letter target, from its arguments or else its policy.
     pub dead_letter: Option<DeadLetterTarget>,
     /// The policies that apply to it.
-    pub effective: Option<Arc<Effective>>,
-    /// What it was given since it was declared.
-    pub given: Given,
+    pub effective: Option<Arc<EffectivePolicy>>,
+    /// Settings that were changed after it was declared.
+    pub settings: QueueSettings,
 }
 
 impl QueueRecord {
-    /// The set that takes its messages.
+    /// Returns the broker set of the first active partition, or of the first partition if none is active.
     #[must_use]
     pub fn set(&self) -> SetId {
         self.parts
@@ -154,7 +155,7 @@ impl QueueRecord {
             .map_or(SetId::local(self.node), |part| part.set)
     }
 
-    /// The sets that take its messages.
+    /// Returns the broker sets of the active partitions.
     pub fn active_sets(&self) -> impl Iterator<Item = SetId> + '_ {
         let active = self
             .parts
@@ -163,7 +164,7 @@ impl QueueRecord {
         active.map(|part| part.set)
     }
 
-    /// The set to which it is being switched, while publishers wait.
+    /// Returns the broker set that the queue is switching to. Publishers wait during the switch.
     #[must_use]
     pub fn incoming(&self) -> Option<SetId> {
         let mut parts = self.parts.iter();
@@ -171,42 +172,42 @@ impl QueueRecord {
         incoming.map(|part| part.set)
     }
 
-    /// Whether a move or a change of its spread is still in progress.
+    /// Returns whether a move or a change of partitions is still in progress.
     #[must_use]
     pub fn is_moving(&self) -> bool {
         let mut parts = self.parts.iter();
         parts.any(|part| part.state != PartState::Active)
     }
 
-    /// The sets that hold messages of it.
+    /// Returns the broker sets of all partitions.
     pub fn sets(&self) -> impl Iterator<Item = SetId> + '_ {
         self.parts.iter().map(|part| part.set)
     }
 
-    /// `x-parts`: over how many sets it is to be spread from the start.
+    /// Returns the initial number of partitions that `x-parts` requests.
     #[must_use]
-    pub fn wanted_parts(arguments: &FieldTable) -> usize {
-        let wanted = lookup(arguments, "x-parts").and_then(integer);
-        wanted
+    pub fn requested_parts(arguments: &FieldTable) -> usize {
+        let requested = lookup(arguments, "x-parts").and_then(integer);
+        requested
             .and_then(|parts| usize::try_from(parts).ok())
             .unwrap_or(1)
     }
 
-    /// Whether a part of it is in `set`.
+    /// Returns whether the queue has a partition in `set`.
     #[must_use]
-    pub fn lives_in(&self, set: SetId) -> bool {
+    pub fn has_part_in(&self, set: SetId) -> bool {
         self.parts.iter().any(|part| part.set == set)
     }
 
-    /// Whether it goes when its node restarts.
+    /// Returns whether the queue is deleted when its node restarts.
     #[must_use]
     pub fn is_local(&self) -> bool {
         self.exclusive.is_some() || self.parts.iter().any(|part| part.set.is_local())
     }
 
-    /// Whether it belongs to an exchange of type x-recent-history, and comes and goes with that.
+    /// Returns whether the queue belongs to an `x-recent-history` exchange, and is created and deleted with it.
     #[must_use]
-    pub fn keeps_history(&self) -> bool {
+    pub fn is_history_queue(&self) -> bool {
         self.name.starts_with(HISTORY_PREFIX)
     }
 
@@ -216,13 +217,13 @@ impl QueueRecord {
         queue_title(&self.vhost, &self.name)
     }
 
-    fn number(&self, name: &str) -> Option<u64> {
+    fn number_argument(&self, name: &str) -> Option<u64> {
         self.declared(name)
             .and_then(integer)
             .and_then(|value| u64::try_from(value).ok())
     }
 
-    fn word(&self, name: &str) -> Option<&[u8]> {
+    fn text_argument(&self, name: &str) -> Option<&[u8]> {
         self.declared(name).and_then(text)
     }
 
@@ -230,9 +231,9 @@ impl QueueRecord {
         lookup(&self.effective.as_ref()?.definition, key)
     }
 
-    /// The smaller of what was declared as `x-{key}` and what the policies say.
-    fn least(&self, key: &str) -> Option<u64> {
-        let declared = self.number(&format!("x-{key}"));
+    /// Returns the smaller of the argument `x-{key}` and the policy value for `key`.
+    fn min_of_argument_and_policy(&self, key: &str) -> Option<u64> {
+        let declared = self.number_argument(&format!("x-{key}"));
         let policy = self.policy(key).and_then(integer);
         let policy = policy.and_then(|value| u64::try_from(value).ok());
         match (declared, policy) {
@@ -241,69 +242,72 @@ impl QueueRecord {
         }
     }
 
-    /// Takes over what the policies say now.
-    pub(super) fn set_effective(&mut self, effective: Option<Arc<Effective>>) {
+    /// Stores a new effective policy and recomputes the dead-letter target.
+    pub(super) fn set_effective(&mut self, effective: Option<Arc<EffectivePolicy>>) {
         self.effective = effective;
-        let said = |argument: &str, key: &str| {
+        let setting = |argument: &str, key: &str| {
             let value = self.declared(argument).or_else(|| self.policy(key));
             let word = value.and_then(text);
             word.map(|word| String::from_utf8_lossy(word).into_owned())
         };
-        let exchange = said("x-dead-letter-exchange", "dead-letter-exchange");
-        let routing_key = said("x-dead-letter-routing-key", "dead-letter-routing-key");
+        let exchange = setting("x-dead-letter-exchange", "dead-letter-exchange");
+        let routing_key = setting("x-dead-letter-routing-key", "dead-letter-routing-key");
         let declared = exchange.map(|exchange| DeadLetterTarget {
             exchange,
             routing_key,
         });
-        self.dead_letter = self.given.dead_letter().or(declared);
+        self.dead_letter = self.settings.dead_letter().or(declared);
     }
 
-    /// Whether it knows what was published to it.
+    /// Returns whether the queue deduplicates publishes.
     #[must_use]
-    pub fn takes_once(&self) -> bool {
-        self.least("deduplication").is_some()
+    pub fn has_deduplication(&self) -> bool {
+        self.min_of_argument_and_policy("deduplication").is_some()
     }
 
-    /// Whether the messages of a group are handed out one after another.
+    /// Returns whether the queue has message groups, whose messages are delivered one at a time.
     #[must_use]
     pub fn has_groups(&self) -> bool {
-        Self::wants_groups(&self.arguments)
+        Self::requests_groups(&self.arguments)
     }
 
-    /// Whether a queue that is declared with these arguments is to be such a one.
+    /// Returns whether these declaration arguments enable message groups.
     #[must_use]
-    pub fn wants_groups(arguments: &FieldTable) -> bool {
+    pub fn requests_groups(arguments: &FieldTable) -> bool {
         lookup(arguments, "x-message-groups") == Some(&AMQPValue::Boolean(true))
     }
 
-    /// Whether its deliveries carry receipts, if their consumer does not say.
+    /// Returns whether deliveries carry receipts by default. A consumer can override this.
     #[must_use]
-    pub fn gives_receipts(&self) -> bool {
+    pub fn has_receipts(&self) -> bool {
         lookup(&self.arguments, "x-receipt-handle") == Some(&AMQPValue::Boolean(true))
     }
 
-    /// How long it keeps what was consumed.
-    fn keeps(&self, retention: Option<Millis>) -> Option<Keeps> {
-        let rewind = self.least("rewind").filter(|rewind| *rewind > 0);
-        rewind.map(|rewind| Keeps {
+    /// Returns how long consumed messages are retained for rewind, which is at most `retention`.
+    fn rewind_config(&self, retention: Option<Millis>) -> Option<RetainConfig> {
+        let rewind = self
+            .min_of_argument_and_policy("rewind")
+            .filter(|rewind| *rewind > 0);
+        rewind.map(|rewind| RetainConfig {
             rewind: retention.map_or(Millis(rewind), |most| most.min(Millis(rewind))),
             retention,
         })
     }
 
-    /// What the queue machine is told, from arguments, policies and `defaults`, in a cluster of this level.
+    /// Builds the state machine's configuration from the arguments, policies and `defaults`. Features above the feature level `level` are
+    /// left out.
     #[must_use]
     pub fn config(&self, defaults: &QueueDefaults, level: ClusterLevel) -> QueueConfig {
-        let mut config = self.config_of_newest(defaults);
+        let mut config = self.config_at_newest_level(defaults);
         if level < ClusterLevel::SECOND {
-            config.message_ttl = self.least("message-ttl").map(Millis);
-            (config.keeps, config.once) = (None, None);
+            config.message_ttl = self.min_of_argument_and_policy("message-ttl").map(Millis);
+            (config.retain, config.deduplication) = (None, None);
         }
         if level < ClusterLevel::FOURTH {
             config.receive_limit = None;
         }
         config.groups &= level >= ClusterLevel::FIFTH;
-        config.consistent()
+        config.normalized()
     }
 
     /// Whether it was declared with a single active consumer.
@@ -312,25 +316,25 @@ impl QueueRecord {
         lookup(&self.arguments, "x-single-active-consumer") == Some(&AMQPValue::Boolean(true))
     }
 
-    fn config_of_newest(&self, defaults: &QueueDefaults) -> QueueConfig {
-        let retention = self.least("retention").map(Millis);
-        let ttl = self.least("message-ttl").map(Millis);
+    fn config_at_newest_level(&self, defaults: &QueueDefaults) -> QueueConfig {
+        let retention = self.min_of_argument_and_policy("retention").map(Millis);
+        let ttl = self.min_of_argument_and_policy("message-ttl").map(Millis);
         let quorum = self.kind == QueueKind::Quorum;
         let max_priority = if quorum {
             Some(31)
         } else {
-            let levels = self.number("x-max-priority");
+            let levels = self.number_argument("x-max-priority");
             levels.map(|max| u8::try_from(max.max(1)).unwrap_or(u8::MAX))
         };
         QueueConfig {
             message_ttl: ttl
                 .into_iter()
                 .chain(retention)
-                .chain(self.given.dead_letter_after())
+                .chain(self.settings.dead_letter_after())
                 .min(),
-            expires: self.least("expires").map(Millis),
-            max_length: self.least("max-length"),
-            max_length_bytes: self.least("max-length-bytes"),
+            expires: self.min_of_argument_and_policy("expires").map(Millis),
+            max_length: self.min_of_argument_and_policy("max-length"),
+            max_length_bytes: self.min_of_argument_and_policy("max-length-bytes"),
             overflow: self.overflow(),
             dead_letters: self.dead_letter.is_some(),
             at_least_once: self.retains_dead_letters(),
@@ -342,28 +346,28 @@ impl QueueRecord {
             receive_limit: self.receive_limit(),
             count_every_return: quorum && defaults.count_every_return,
             visibility: self.visibility(defaults),
-            overdue: self.overdue(),
+            timeout_action: self.overdue_action(),
             auto_delete: self.auto_delete,
             delayed_retry: self.delayed_retry(),
-            keeps: self.keeps(retention),
-            once: self.least("deduplication").map(Millis),
+            retain: self.rewind_config(retention),
+            deduplication: self.min_of_argument_and_policy("deduplication").map(Millis),
             groups: self.has_groups(),
             stream: self.stream_rules(),
         }
     }
 
-    /// Of a stream, what it keeps: a policy counts more than an argument.
+    /// Returns a stream's retention rules. A policy overrides an argument.
     fn stream_rules(&self) -> Option<StreamRules> {
         if self.kind != QueueKind::Stream {
             return None;
         }
-        let said = |key: &str| {
+        let setting = |key: &str| {
             let declared = || lookup(&self.arguments, &format!("x-{key}"));
             self.policy(key).or_else(declared)
         };
-        let bytes = said("max-length-bytes").and_then(integer);
+        let bytes = setting("max-length-bytes").and_then(integer);
         Some(StreamRules {
-            max_age: said("max-age").and_then(|age| max_age(age).ok()),
+            max_age: setting("max-age").and_then(|age| max_age(age).ok()),
             max_bytes: bytes.and_then(|bytes| u64::try_from(bytes).ok()),
         })
     }
@@ -375,7 +379,7 @@ impl QueueRecord {
         let declared = lookup(&self.arguments, "x-delivery-limit").and_then(integer);
         let policy = self.policy("delivery-limit").and_then(integer);
         let limit = match (declared, policy) {
-            (Some(a), Some(b)) => Some(least_limit(a, b)),
+            (Some(a), Some(b)) => Some(stricter_limit(a, b)),
             (a, b) => a.or(b),
         };
         match limit {
@@ -386,25 +390,32 @@ impl QueueRecord {
     }
 
     fn receive_limit(&self) -> Option<u32> {
-        let limit = self.least("receive-limit")?;
+        let limit = self.min_of_argument_and_policy("receive-limit")?;
         Some(u32::try_from(limit).unwrap_or(u32::MAX))
     }
 
     fn visibility(&self, defaults: &QueueDefaults) -> Millis {
-        // A consumer whose lease is over at once would get the same message for ever.
-        self.number("x-visibility-timeout")
+        // Without a minimum, a lease could expire at once and the consumer would receive the same message forever.
+        self.number_argument("x-visibility-timeout")
             .map(|span| span.max(VISIBILITY_TIMEOUT_MS_MIN))
-            .or_else(|| self.least("consumer-timeout"))
+            .or_else(|| self.min_of_argument_and_policy("consumer-timeout"))
             .map_or(defaults.consumer_timeout, Millis)
     }
 
-    /// What a consumer hears of a lease that ended: RabbitMQ's word where its own timeout was asked for, nothing else.
-    fn overdue(&self) -> Overdue {
-        let own = self.number("x-visibility-timeout").is_some();
+    /// Returns the action taken when a lease expires. A strict lease closes the channel, a `consumer-timeout` on the queue cancels the
+    /// consumer as in RabbitMQ, and otherwise the consumer is not notified.
+    fn overdue_action(&self) -> TimeoutAction {
+        let has_visibility_timeout = self.number_argument("x-visibility-timeout").is_some();
         match self.strict_lease() {
-            Some(true) => Overdue::Close,
-            None if !own && self.least("consumer-timeout").is_some() => Overdue::Cancel,
-            Some(false) | None => Overdue::Nothing,
+            Some(true) => TimeoutAction::Close,
+            None if !has_visibility_timeout
+                && self
+                    .min_of_argument_and_policy("consumer-timeout")
+                    .is_some() =>
+            {
+                TimeoutAction::Cancel
+            }
+            Some(false) | None => TimeoutAction::Nothing,
         }
     }
 
@@ -416,20 +427,21 @@ impl QueueRecord {
         }
     }
 
-    /// Whether dead letters stay until they are safe elsewhere; a queue that drops its head cannot wait for that.
+    /// Returns whether dead letters are retained until the target queue confirms them. This requires `reject-publish`, because a queue that
+    /// drops its head cannot wait.
     #[must_use]
     pub fn retains_dead_letters(&self) -> bool {
         if self.kind != QueueKind::Quorum || self.dead_letter.is_none() {
             return false;
         }
-        let declared = self.word("x-dead-letter-strategy");
+        let declared = self.text_argument("x-dead-letter-strategy");
         let strategy = declared.or_else(|| self.policy("dead-letter-strategy").and_then(text));
         strategy == Some(b"at-least-once") && self.overflow() == Overflow::RejectPublish
     }
 
     fn overflow(&self) -> Overflow {
         let quorum = self.kind == QueueKind::Quorum;
-        let declared = self.word("x-overflow");
+        let declared = self.text_argument("x-overflow");
         let policy = self.policy("overflow").and_then(text);
         match if quorum {
             policy.or(declared)
@@ -447,15 +459,18 @@ impl QueueRecord {
             return None;
         }
         let policy = self.policy("delayed-retry-type").and_then(text);
-        let kind = policy.or_else(|| self.word("x-delayed-retry-type"))?;
+        let kind = policy.or_else(|| self.text_argument("x-delayed-retry-type"))?;
         let (failed, returned) = match kind {
             b"all" => (true, true),
             b"failed" => (true, false),
             b"returned" => (false, true),
             _ => return None,
         };
-        let min = self.least("delayed-retry-min")?;
-        let max = self.least("delayed-retry-max").unwrap_or(min).max(min);
+        let min = self.min_of_argument_and_policy("delayed-retry-min")?;
+        let max = self
+            .min_of_argument_and_policy("delayed-retry-max")
+            .unwrap_or(min)
+            .max(min);
         Some(DelayedRetry {
             failed,
             returned,

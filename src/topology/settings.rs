@@ -1,9 +1,8 @@
-//! What is set apart from what is declared: users in full, vhosts' own settings, limits, topic permissions, policies,
-//! parameters.
+//! Topology commands for settings: users, vhost settings, limits, topic permissions, policies and parameters.
 //!
-//! Need: everything the management API can change is a command of the topology. Shape: one enum beside
-//! [`super::command`], its bytes in [`super::settings_codec`]. Invariant: a failed command changes nothing; a change of
-//! policies reaches every queue and exchange of its vhost in the same step. Not here: who may change what, JSON.
+//! Every change that the management API makes is a topology command. These commands extend [`super::command`], and
+//! [`super::settings_codec`] encodes them. A failed command changes nothing. A policy change reaches every queue and exchange of its vhost
+//! in the same step. Authorisation and JSON are handled by the callers.
 
 use std::sync::Arc;
 
@@ -12,38 +11,38 @@ use super::access::TopicPermissions;
 use super::command::TopologyReply;
 use super::password::Hashing;
 use super::pattern::Pattern;
-use super::policy::{Matcher, Policy, PolicyScope, Subject, validate_policy};
+use super::policy::{Policy, PolicyMatcher, PolicyScope, PolicySubject, validate_policy};
 use super::table::text;
 use super::{no_vhost, precondition};
 use leveret_amqp::{AMQPValue, ProtocolError, ReplyCode};
 
-/// What a vhost is set to.
+/// The settings of a vhost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VhostSettings {
-    /// For people.
+    /// A free-text description.
     pub description: String,
-    /// For people.
+    /// Free-form tags.
     pub tags: Vec<String>,
-    /// Type of queues declared without one; empty: classic.
+    /// The type of queues that are declared without one. Empty means classic.
     pub default_queue_type: String,
-    /// Whether its messages are traced; kept, and shown.
+    /// Whether firehose tracing is enabled.
     pub tracing: bool,
-    /// Whether it is refused to delete it.
+    /// Whether the vhost is protected from deletion.
     pub protected: bool,
-    /// Connections it may have; `None` or negative: any number.
+    /// The connection limit. `None` or a negative value means unlimited.
     pub max_connections: Option<i64>,
-    /// Queues it may have; `None` or negative: any number.
+    /// The queue limit. `None` or a negative value means unlimited.
     pub max_queues: Option<i64>,
-    /// The topology's version when it was made: tells it from an older one of its name.
-    pub born: u64,
-    /// Its account, for the HTTP APIs that have accounts and no vhosts; `None` below the fourth level.
+    /// The topology's version when the vhost was created. It distinguishes the vhost from an earlier one with the same name.
+    pub created_version: u64,
+    /// The account number, for HTTP APIs that have accounts instead of vhosts. `None` below feature level 4.
     pub account: Option<u64>,
 }
 
 /// A runtime parameter's value.
 pub type Parameter = AMQPValue;
 
-/// What is limited.
+/// The resource that a vhost or user limit applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LimitKind {
     /// `max-connections`, of vhosts and users.
@@ -54,17 +53,17 @@ pub enum LimitKind {
     Channels,
 }
 
-/// One such change. Answers are `Done` or `Failed`.
+/// A command that changes a setting. The reply is `Done` or `Failed`.
 #[derive(Clone, Debug, PartialEq)]
 pub enum SettingsCommand {
-    /// Makes or replaces a user, keeping permissions and limits.
+    /// Creates or replaces a user, keeping its permissions and limits.
     PutUser {
         name: String,
         password_hash: String,
         hashing: Hashing,
         tags: Vec<String>,
     },
-    /// 404 without the user, 530 without the vhost.
+    /// Sets a user's topic permissions. Fails with 404 if the user is missing, or 530 if the vhost is.
     SetTopicPermissions {
         user: String,
         vhost: String,
@@ -72,19 +71,19 @@ pub enum SettingsCommand {
         write: String,
         read: String,
     },
-    /// Of one exchange, or of all; `Done` also if there are none.
+    /// Clears a user's topic permissions for one exchange or for all. Succeeds even if there are none.
     ClearTopicPermissions {
         user: String,
         vhost: String,
         exchange: Option<String>,
     },
-    /// `None` lifts it. 404 without the user.
+    /// Sets a user limit, or clears it if the value is `None`. Fails with 404 if the user is missing.
     SetUserLimit {
         user: String,
         limit: LimitKind,
         value: Option<i64>,
     },
-    /// Makes a vhost, or changes what is `Some`.
+    /// Creates a vhost, or updates the fields that are `Some`.
     PutVhost {
         name: String,
         description: Option<String>,
@@ -93,36 +92,36 @@ pub enum SettingsCommand {
         tracing: Option<bool>,
         protected: Option<bool>,
     },
-    /// `None` lifts it. 530 without the vhost.
+    /// Sets a vhost limit, or clears it if the value is `None`. Fails with 530 if the vhost is missing.
     SetVhostLimit {
         vhost: String,
         limit: LimitKind,
         value: Option<i64>,
     },
-    /// 406 in RabbitMQ's words if it is not valid.
+    /// Sets a policy. Fails with 406 and RabbitMQ's error text if it is invalid.
     PutPolicy { scope: PolicyScope, policy: Policy },
-    /// `Done` also if there is none.
+    /// Deletes a policy. Succeeds even if it does not exist.
     DeletePolicy {
         scope: PolicyScope,
         vhost: String,
         name: String,
     },
-    /// 530 without the vhost.
+    /// Sets a runtime parameter. Fails with 530 if the vhost is missing.
     PutParameter {
         component: String,
         vhost: String,
         name: String,
         value: Parameter,
     },
-    /// `Done` also if there is none.
+    /// Deletes a runtime parameter. Succeeds even if it does not exist.
     DeleteParameter {
         component: String,
         vhost: String,
         name: String,
     },
-    /// A parameter of the whole cluster.
+    /// Sets a global parameter.
     PutGlobal { name: String, value: AMQPValue },
-    /// `Done` also if there is none.
+    /// Deletes a global parameter. Succeeds even if it does not exist.
     DeleteGlobal { name: String },
 }
 
@@ -146,12 +145,13 @@ impl Topology {
                 read,
             } => {
                 self.vhosts.get(&vhost).ok_or_else(|| no_vhost(&vhost))?;
-                let rights = TopicPermissions {
+                let permissions = TopicPermissions {
                     write: Pattern::new(write),
                     read: Pattern::new(read),
                 };
                 let user = self.user_mut(&user)?;
-                user.topic_permissions.insert((vhost, exchange), rights);
+                user.topic_permissions
+                    .insert((vhost, exchange), permissions);
             }
             SettingsCommand::ClearTopicPermissions {
                 user,
@@ -159,9 +159,11 @@ impl Topology {
                 exchange,
             } => {
                 if let Some(user) = self.users.get_mut(&user) {
-                    user.topic_permissions.retain(|(in_vhost, of), _| {
-                        *in_vhost != vhost || exchange.as_ref().is_some_and(|name| name != of)
-                    });
+                    user.topic_permissions
+                        .retain(|(in_vhost, exchange_name), _| {
+                            *in_vhost != vhost
+                                || exchange.as_ref().is_some_and(|name| name != exchange_name)
+                        });
                 }
             }
             SettingsCommand::SetUserLimit { user, limit, value } => {
@@ -169,7 +171,7 @@ impl Topology {
                 match limit {
                     LimitKind::Connections => user.max_connections = value,
                     LimitKind::Channels => user.max_channels = value,
-                    LimitKind::Queues => return Err(no_limit()),
+                    LimitKind::Queues => return Err(unknown_limit_error()),
                 }
             }
             SettingsCommand::SetVhostLimit {
@@ -182,14 +184,16 @@ impl Topology {
                 match limit {
                     LimitKind::Connections => settings.max_connections = value,
                     LimitKind::Queues => settings.max_queues = value,
-                    LimitKind::Channels => return Err(no_limit()),
+                    LimitKind::Channels => return Err(unknown_limit_error()),
                 }
             }
             put @ SettingsCommand::PutVhost { .. } => self.put_vhost(put),
             SettingsCommand::PutPolicy { scope, policy } => self.put_policy(scope, policy)?,
             SettingsCommand::DeletePolicy { scope, vhost, name } => {
                 let known = self.vhosts.get_mut(&vhost);
-                if known.is_some_and(|known| known.policies.of_mut(scope).remove(&name).is_some()) {
+                if known
+                    .is_some_and(|known| known.policies.in_scope_mut(scope).remove(&name).is_some())
+                {
                     self.match_policies(&vhost, Some((scope, &name)));
                 }
             }
@@ -216,7 +220,7 @@ impl Topology {
                 self.globals.remove(&name);
             }
         }
-        self.changed();
+        self.bump_version();
         Ok(TopologyReply::Done)
     }
 
@@ -260,7 +264,7 @@ impl Topology {
         let name = policy.vhost.clone();
         let vhost = self.vhosts.get_mut(&name).ok_or_else(|| no_vhost(&name))?;
         validate_policy(scope, &policy, self.level).map_err(precondition)?;
-        let policies = vhost.policies.of_mut(scope);
+        let policies = vhost.policies.in_scope_mut(scope);
         let changed = policy.name.clone();
         policies.insert(changed.clone(), policy.into());
         self.match_policies(&name, Some((scope, &changed)));
@@ -269,12 +273,12 @@ impl Topology {
 
     /// Matches every policy against every queue and exchange of its vhost.
     pub(super) fn match_all_policies(&mut self) {
-        let governed = self
+        let with_policies = self
             .vhosts
             .iter()
             .filter(|(_, vhost)| !vhost.policies.is_empty());
-        let governed: Vec<String> = governed.map(|(name, _)| name.clone()).collect();
-        for vhost in governed {
+        let with_policies: Vec<String> = with_policies.map(|(name, _)| name.clone()).collect();
+        for vhost in with_policies {
             self.match_policies(&vhost, None);
         }
     }
@@ -285,23 +289,27 @@ impl Topology {
             return;
         };
         self.policies_version = self.policies_version.wrapping_add(1);
-        let mut matcher = Matcher::new(self.level, changed);
+        let mut matcher = PolicyMatcher::new(self.level, changed);
         for state in vhost.exchanges.values_mut() {
             let exchange = &mut state.exchange;
             let before = exchange.effective.as_deref();
-            let found =
-                matcher.effective(&vhost.policies, Subject::Exchange, &exchange.name, before);
+            let found = matcher.effective(
+                &vhost.policies,
+                PolicySubject::Exchange,
+                &exchange.name,
+                before,
+            );
             exchange.set_effective(found);
         }
         for queue in self.queues.values_mut().map(Arc::make_mut) {
             if queue.vhost == vhost.name {
-                let subject = Subject::Queue(queue.kind);
+                let subject = PolicySubject::Queue(queue.kind);
                 let before = queue.effective.as_deref();
                 let found = matcher.effective(&vhost.policies, subject, &queue.name, before);
                 queue.set_effective(found);
-                match queue.takes_once() {
-                    true => self.once.insert(queue.id),
-                    false => self.once.remove(&queue.id),
+                match queue.has_deduplication() {
+                    true => self.deduplicating.insert(queue.id),
+                    false => self.deduplicating.remove(&queue.id),
                 };
                 match queue.is_traced() {
                     true => self.traced.insert(queue.id),
@@ -321,7 +329,7 @@ impl Topology {
         Some(String::from_utf8_lossy(name).into_owned())
     }
 
-    /// What a vhost is set to.
+    /// Returns the settings of a vhost.
     #[must_use]
     pub fn vhost_settings(&self, vhost: &str) -> Option<&VhostSettings> {
         self.vhosts.get(vhost).map(|vhost| &vhost.settings)
@@ -330,13 +338,19 @@ impl Topology {
     /// Policies of one scope, by vhost and name.
     pub fn policies(&self, scope: PolicyScope) -> impl Iterator<Item = &Policy> {
         let vhosts = self.vhosts.values();
-        vhosts.flat_map(move |vhost| vhost.policies.of(scope).values().map(|policy| &**policy))
+        vhosts.flat_map(move |vhost| {
+            vhost
+                .policies
+                .in_scope(scope)
+                .values()
+                .map(|policy| &**policy)
+        })
     }
 
     /// A policy.
     #[must_use]
     pub fn policy(&self, scope: PolicyScope, vhost: &str, name: &str) -> Option<&Policy> {
-        let policies = self.vhosts.get(vhost)?.policies.of(scope);
+        let policies = self.vhosts.get(vhost)?.policies.in_scope(scope);
         policies.get(name).map(|policy| &**policy)
     }
 
@@ -345,28 +359,29 @@ impl Topology {
         self.parameters.iter()
     }
 
-    /// Those of one component, by vhost and name.
+    /// Returns the runtime parameters of one component, ordered by vhost and name.
     pub fn parameters_of(
         &self,
         component: &'static str,
     ) -> impl Iterator<Item = (&(String, String, String), &Parameter)> {
         let first = (component.to_owned(), String::new(), String::new());
         let from = self.parameters.range(first..);
-        from.take_while(move |((of, ..), _)| of == component)
+        from.take_while(move |((key_component, ..), _)| key_component == component)
     }
 
-    /// Those of one component in a vhost whose names begin so, by name.
-    pub fn parameters_named<'a>(
+    /// Returns a component's runtime parameters in one vhost whose names start with `prefix`, ordered by name.
+    pub fn parameters_with_prefix<'a>(
         &'a self,
         component: &'a str,
         vhost: &'a str,
-        begin: &'a str,
+        prefix: &'a str,
     ) -> impl Iterator<Item = (&'a str, &'a Parameter)> {
-        let first = (component.to_owned(), vhost.to_owned(), begin.to_owned());
+        let first = (component.to_owned(), vhost.to_owned(), prefix.to_owned());
         let from = self.parameters.range(first..);
-        from.map_while(move |((of, at, name), value)| {
-            let fits = of == component && at == vhost && name.starts_with(begin);
-            fits.then_some((name.as_str(), value))
+        from.map_while(move |((key_component, key_vhost, name), value)| {
+            let is_match =
+                key_component == component && key_vhost == vhost && name.starts_with(prefix);
+            is_match.then_some((name.as_str(), value))
         })
     }
 
@@ -389,6 +404,6 @@ impl Topology {
     }
 }
 
-fn no_limit() -> ProtocolError {
+fn unknown_limit_error() -> ProtocolError {
     precondition("no such limit".to_owned())
 }

@@ -1,7 +1,7 @@
-//! The bytes of [`SettingsCommand`] and of what it sets.
+//! Binary encoding of [`SettingsCommand`] and of the values that it sets.
 //!
-//! Shape: a tag byte, then the fields in order; what may be absent has a flag before it. Invariant: decoding never
-//! panics and never reserves by an announced length.
+//! A tag byte is followed by the fields in order, with a flag before each optional field. Decoding never panics, and never allocates based
+//! on a length from the input.
 
 use bytes::BufMut;
 
@@ -17,14 +17,18 @@ fn put_text(out: &mut impl BufMut, text: &str) {
     out.put_blob(text.as_bytes());
 }
 
-pub(super) fn put_maybe<T>(out: &mut Vec<u8>, value: Option<&T>, put: impl Fn(&mut Vec<u8>, &T)) {
+pub(super) fn put_optional<T>(
+    out: &mut Vec<u8>,
+    value: Option<&T>,
+    put: impl Fn(&mut Vec<u8>, &T),
+) {
     out.put_flag(value.is_some());
     if let Some(value) = value {
         put(out, value);
     }
 }
 
-pub(super) fn get_maybe<'a, T>(
+pub(super) fn get_optional<'a, T>(
     reader: &mut Reader<'a>,
     get: impl Fn(&mut Reader<'a>) -> Result<T, CodecError>,
 ) -> Result<Option<T>, CodecError> {
@@ -150,7 +154,7 @@ impl SettingsCommand {
             } => {
                 put_text(out, user);
                 put_text(out, vhost);
-                put_maybe(out, exchange.as_ref(), |out, text| put_text(out, text));
+                put_optional(out, exchange.as_ref(), |out, text| put_text(out, text));
             }
             Self::SetUserLimit { user, limit, value }
             | Self::SetVhostLimit {
@@ -160,7 +164,7 @@ impl SettingsCommand {
             } => {
                 put_text(out, user);
                 out.put_u8(limit_byte(*limit));
-                put_maybe(out, value.as_ref(), put_int);
+                put_optional(out, value.as_ref(), put_int);
             }
             Self::PutVhost {
                 name,
@@ -171,12 +175,12 @@ impl SettingsCommand {
                 protected,
             } => {
                 put_text(out, name);
-                put_maybe(out, description.as_ref(), |out, text| put_text(out, text));
-                put_maybe(out, tags.as_ref(), |out, tags| put_texts(out, tags));
+                put_optional(out, description.as_ref(), |out, text| put_text(out, text));
+                put_optional(out, tags.as_ref(), |out, tags| put_texts(out, tags));
                 let kind = default_queue_type.as_ref();
-                put_maybe(out, kind, |out, text| put_text(out, text));
-                put_maybe(out, tracing.as_ref(), |out, flag| out.put_flag(*flag));
-                put_maybe(out, protected.as_ref(), |out, flag| out.put_flag(*flag));
+                put_optional(out, kind, |out, text| put_text(out, text));
+                put_optional(out, tracing.as_ref(), |out, flag| out.put_flag(*flag));
+                put_optional(out, protected.as_ref(), |out, flag| out.put_flag(*flag));
             }
             Self::PutPolicy { scope, policy } => {
                 out.put_u8(scope_byte(*scope));
@@ -233,25 +237,25 @@ impl SettingsCommand {
             3 => Self::ClearTopicPermissions {
                 user: reader.text()?,
                 vhost: reader.text()?,
-                exchange: get_maybe(reader, get_text)?,
+                exchange: get_optional(reader, get_text)?,
             },
             4 => Self::SetUserLimit {
                 user: reader.text()?,
                 limit: get_limit(reader)?,
-                value: get_maybe(reader, get_int)?,
+                value: get_optional(reader, get_int)?,
             },
             5 => Self::PutVhost {
                 name: reader.text()?,
-                description: get_maybe(reader, get_text)?,
-                tags: get_maybe(reader, get_texts)?,
-                default_queue_type: get_maybe(reader, get_text)?,
-                tracing: get_maybe(reader, |reader| Ok(reader.flag()?))?,
-                protected: get_maybe(reader, |reader| Ok(reader.flag()?))?,
+                description: get_optional(reader, get_text)?,
+                tags: get_optional(reader, get_texts)?,
+                default_queue_type: get_optional(reader, get_text)?,
+                tracing: get_optional(reader, |reader| Ok(reader.flag()?))?,
+                protected: get_optional(reader, |reader| Ok(reader.flag()?))?,
             },
             6 => Self::SetVhostLimit {
                 vhost: reader.text()?,
                 limit: get_limit(reader)?,
-                value: get_maybe(reader, get_int)?,
+                value: get_optional(reader, get_int)?,
             },
             7 => Self::PutPolicy {
                 scope: get_scope(reader)?,
@@ -292,9 +296,9 @@ impl VhostSettings {
         put_text(out, &self.default_queue_type);
         out.put_flag(self.tracing);
         out.put_flag(self.protected);
-        put_maybe(out, self.max_connections.as_ref(), put_int);
-        put_maybe(out, self.max_queues.as_ref(), put_int);
-        out.put_varint(self.born);
+        put_optional(out, self.max_connections.as_ref(), put_int);
+        put_optional(out, self.max_queues.as_ref(), put_int);
+        out.put_varint(self.created_version);
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
@@ -304,9 +308,9 @@ impl VhostSettings {
             default_queue_type: reader.text()?,
             tracing: reader.flag()?,
             protected: reader.flag()?,
-            max_connections: get_maybe(reader, get_int)?,
-            max_queues: get_maybe(reader, get_int)?,
-            born: reader.varint()?,
+            max_connections: get_optional(reader, get_int)?,
+            max_queues: get_optional(reader, get_int)?,
+            created_version: reader.varint()?,
             account: None,
         })
     }

@@ -39,7 +39,7 @@ fn config(topology: &Topology, name: &str) -> leveret_queue::set::QueueConfig {
     record.config(&QueueDefaults::default(), ClusterLevel::NEWEST)
 }
 
-fn again(topology: &Topology) -> Topology {
+fn restored_copy(topology: &Topology) -> Topology {
     let mut copy = Topology::new();
     copy.restore(&topology.snapshot()).unwrap();
     copy
@@ -116,7 +116,7 @@ fn every_command() -> Vec<SettingsCommand> {
 }
 
 #[test]
-fn every_settings_command_comes_back_from_its_bytes_and_its_work_from_a_snapshot() {
+fn settings_commands_and_their_effects_round_trip() {
     let mut topology = open();
     for command in every_command() {
         let command = TopologyCommand::Settings(command);
@@ -131,7 +131,7 @@ fn every_settings_command_comes_back_from_its_bytes_and_its_work_from_a_snapshot
         let before = topology.version();
         run(&mut topology, command).unwrap();
         assert!(topology.version() > before);
-        assert_eq!(again(&topology).digest(), topology.digest());
+        assert_eq!(restored_copy(&topology).digest(), topology.digest());
     }
     assert_eq!(
         topology.vhost_settings("ü").unwrap().default_queue_type,
@@ -140,7 +140,7 @@ fn every_settings_command_comes_back_from_its_bytes_and_its_work_from_a_snapshot
     assert_eq!(topology.user("guest").unwrap().max_channels, Some(-1));
 }
 
-/// What version 2 wrote: no settings, policies, parameters; a vhost and a user.
+/// Builds a version 2 snapshot with one vhost and one user. That version has no settings, policies or parameters.
 fn old_snapshot() -> Vec<u8> {
     let mut out = vec![2];
     out.put_varint(9);
@@ -167,7 +167,7 @@ fn old_snapshot() -> Vec<u8> {
 }
 
 #[test]
-fn a_snapshot_of_the_version_before_is_still_read() {
+fn version_2_snapshot_is_still_readable() {
     let mut topology = Topology::new();
     topology.restore(&old_snapshot()).unwrap();
     assert_eq!(
@@ -176,12 +176,12 @@ fn a_snapshot_of_the_version_before_is_still_read() {
     );
     let user = topology.authenticate("guest", "secret").unwrap();
     assert_eq!(user.permissions["/"].pattern(Permission::Write), "^w");
-    assert_eq!(again(&topology).digest(), topology.digest());
+    assert_eq!(restored_copy(&topology).digest(), topology.digest());
 }
 
 #[test]
-fn hashes_of_other_brokers_let_their_users_in() {
-    // The password is "test12"; the sha256 one stands in RabbitMQ's documentation.
+fn imported_password_hashes_authenticate() {
+    // The password is "test12". The SHA-256 hash is the example from RabbitMQ's documentation.
     let hashes = [
         (
             Hashing::Sha256,
@@ -215,7 +215,7 @@ fn hashes_of_other_brokers_let_their_users_in() {
 }
 
 #[test]
-fn the_highest_priority_that_matches_applies_to_what_is_there_and_what_comes() {
+fn highest_priority_policy_applies_to_existing_and_new_queues() {
     let mut topology = open();
     declare(&mut topology, queue("q1", none())).unwrap();
     user_policy(
@@ -245,7 +245,7 @@ fn the_highest_priority_that_matches_applies_to_what_is_there_and_what_comes() {
     set(&mut topology, delete).unwrap();
     assert_eq!(config(&topology, "q1").message_ttl, Some(Millis(100)));
     assert_eq!(
-        again(&topology)
+        restored_copy(&topology)
             .queue("/", "q1")
             .unwrap()
             .effective
@@ -258,17 +258,17 @@ fn the_highest_priority_that_matches_applies_to_what_is_there_and_what_comes() {
 }
 
 #[test]
-fn numbers_are_the_least_of_argument_policy_and_operator_policy() {
+fn numeric_limit_is_the_minimum_of_argument_policy_and_operator_policy() {
     let mut topology = open();
     let declared = args(&[("x-max-length", int(50)), ("x-overflow", long("drop-head"))]);
     declare(&mut topology, queue("q", declared)).unwrap();
-    let said = args(&[
+    let definition = args(&[
         ("max-length", int(70)),
         ("message-ttl", int(900)),
         ("overflow", long("reject-publish")),
         ("dead-letter-exchange", long("dlx")),
     ]);
-    user_policy(&mut topology, policy("p", "q", 0, said));
+    user_policy(&mut topology, policy("p", "q", 0, definition));
     let limits = args(&[
         ("max-length", int(60)),
         ("message-ttl", int(1000)),
@@ -308,11 +308,11 @@ fn quorum_queues_take_overflow_from_the_policy_and_the_stricter_delivery_limit()
         ("x-delivery-limit", int(-1)),
     ]);
     declare(&mut topology, queue("q", declared)).unwrap();
-    let said = args(&[
+    let definition = args(&[
         ("overflow", long("reject-publish")),
         ("delivery-limit", int(4)),
     ]);
-    user_policy(&mut topology, policy("p", "q", 0, said));
+    user_policy(&mut topology, policy("p", "q", 0, definition));
     let config = config(&topology, "q");
     assert_eq!(config.overflow, Overflow::RejectPublish);
     assert_eq!(config.delivery_limit, Some(4));
@@ -322,8 +322,8 @@ fn quorum_queues_take_overflow_from_the_policy_and_the_stricter_delivery_limit()
 fn a_policy_with_a_key_of_another_type_does_not_match_a_queue_at_all() {
     let mut topology = open();
     declare(&mut topology, queue("q", none())).unwrap();
-    let said = args(&[("max-length", int(1)), ("delivery-limit", int(1))]);
-    user_policy(&mut topology, policy("p", "q", 0, said));
+    let definition = args(&[("max-length", int(1)), ("delivery-limit", int(1))]);
+    user_policy(&mut topology, policy("p", "q", 0, definition));
     assert_eq!(topology.queue("/", "q").unwrap().effective, None);
 }
 
@@ -337,19 +337,19 @@ fn an_alternate_exchange_comes_from_a_policy_unless_it_was_declared() {
     ] {
         run(&mut topology, TopologyCommand::DeclareExchange(exchange)).unwrap();
     }
-    let said = args(&[("alternate-exchange", long("amq.fanout"))]);
+    let definition = args(&[("alternate-exchange", long("amq.fanout"))]);
     let ae = Policy {
         apply_to: ApplyTo::Exchanges,
-        ..policy("ae", "^x", 0, said)
+        ..policy("ae", "^x", 0, definition)
     };
     user_policy(&mut topology, ae);
-    let of = |name| topology.exchange("/", name).unwrap().alternate.clone();
-    assert_eq!(of("x1").as_deref(), Some("amq.fanout"));
-    assert_eq!(of("x2").as_deref(), Some("mine"));
+    let alternate_of = |name| topology.exchange("/", name).unwrap().alternate.clone();
+    assert_eq!(alternate_of("x1").as_deref(), Some("amq.fanout"));
+    assert_eq!(alternate_of("x2").as_deref(), Some("mine"));
 }
 
 #[test]
-fn what_a_policy_may_not_say_is_refused_in_rabbitmqs_words() {
+fn invalid_policy_is_rejected_with_rabbitmq_error_text() {
     let cases = [
         (PolicyScope::User, none(), "no policy provided"),
         (
@@ -384,9 +384,9 @@ fn what_a_policy_may_not_say_is_refused_in_rabbitmqs_words() {
         ),
     ];
     let mut topology = open();
-    for (scope, definition, words) in cases {
+    for (scope, definition, message) in cases {
         let refused = put(&mut topology, scope, policy("p", ".*", 0, definition)).unwrap_err();
-        assert_eq!(refused, format!("406 {words}"));
+        assert_eq!(refused, format!("406 {message}"));
     }
     let broken = policy("p", "(", 0, args(&[("max-length", int(1))]));
     let refused = put(&mut topology, PolicyScope::User, broken).unwrap_err();
@@ -402,7 +402,7 @@ fn patterns_may_look_ahead_and_a_costly_one_matches_nothing() {
     assert!(!costly.search(&"a".repeat(64)));
 }
 
-fn applied(topology: &Topology, name: &str) -> Option<Effective> {
+fn effective_policy(topology: &Topology, name: &str) -> Option<EffectivePolicy> {
     topology
         .queue("/", name)
         .unwrap()
@@ -419,14 +419,14 @@ fn changing_one_policy_gives_the_same_result_as_matching_all_of_them() {
         declare(&mut topology, queue(name, none())).unwrap();
     }
     let mut seed = 1u64;
-    let mut draw = |bound: u64| {
+    let mut random = |bound: u64| {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         ((seed >> 33) % bound) as usize
     };
     for step in 0..300 {
-        let scope = [PolicyScope::User, PolicyScope::Operator][draw(2)];
-        let name = ["p", "q", "r"][draw(3)];
-        if draw(4) == 0 {
+        let scope = [PolicyScope::User, PolicyScope::Operator][random(2)];
+        let name = ["p", "q", "r"][random(3)];
+        if random(4) == 0 {
             let (vhost, name) = ("/".to_owned(), name.to_owned());
             set(
                 &mut topology,
@@ -434,7 +434,7 @@ fn changing_one_policy_gives_the_same_result_as_matching_all_of_them() {
             )
             .unwrap();
         } else {
-            let (pattern, priority) = (["a", "b", "c", ".*"][draw(4)], [0, 1][draw(2)]);
+            let (pattern, priority) = (["a", "b", "c", ".*"][random(4)], [0, 1][random(2)]);
             let definition = args(&[("max-length", int(step))]);
             put(
                 &mut topology,
@@ -443,11 +443,11 @@ fn changing_one_policy_gives_the_same_result_as_matching_all_of_them() {
             )
             .unwrap();
         }
-        let restored = again(&topology);
+        let restored = restored_copy(&topology);
         for name in names {
             assert_eq!(
-                applied(&topology, name),
-                applied(&restored, name),
+                effective_policy(&topology, name),
+                effective_policy(&restored, name),
                 "step {step}"
             );
         }
@@ -463,19 +463,22 @@ fn a_stored_pattern_that_ran_out_of_steps_matches_once_the_cluster_reaches_level
         &mut topology,
         policy("p", "^((a|a)+(?<!a)b|a+)$", 0, definition),
     );
-    assert_eq!(applied(&topology, &name), None);
+    assert_eq!(effective_policy(&topology, &name), None);
     let level = ClusterLevel::SIXTH;
     run(
         &mut topology,
-        TopologyCommand::Members(MembersCommand::Raise { level }),
+        TopologyCommand::Members(MembersCommand::EnableLevel { level }),
     )
     .unwrap();
-    assert!(applied(&topology, &name).is_some());
-    assert_eq!(applied(&again(&topology), &name), applied(&topology, &name));
+    assert!(effective_policy(&topology, &name).is_some());
+    assert_eq!(
+        effective_policy(&restored_copy(&topology), &name),
+        effective_policy(&topology, &name)
+    );
 }
 
 #[test]
-fn a_vhost_takes_as_many_queues_as_it_may_have() {
+fn vhost_queue_limit_is_enforced() {
     let mut topology = open();
     let limit = |value| SettingsCommand::SetVhostLimit {
         vhost: "/".into(),
@@ -495,19 +498,19 @@ fn a_vhost_takes_as_many_queues_as_it_may_have() {
 }
 
 #[test]
-fn topic_permissions_hold_for_topic_exchanges_that_have_some() {
+fn topic_permissions_apply_only_to_their_exchange() {
     let mut topology = open();
-    let rights = SettingsCommand::SetTopicPermissions {
+    let permissions = SettingsCommand::SetTopicPermissions {
         user: "guest".into(),
         vhost: "/".into(),
         exchange: "amq.topic".into(),
         write: "^{username}\\.".into(),
         read: "^pub".into(),
     };
-    set(&mut topology, rights).unwrap();
-    let check = |exchange, right, key: &str| {
+    set(&mut topology, permissions).unwrap();
+    let check = |exchange, permission, key: &str| {
         let keys = [key.as_bytes()];
-        let checked = topology.check_topic("guest", "/", exchange, right, keys);
+        let checked = topology.check_topic("guest", "/", exchange, permission, keys);
         checked.map_err(|error| error.text.to_string())
     };
     assert_eq!(check("amq.topic", Permission::Write, "guest.a"), Ok(()));
@@ -520,9 +523,9 @@ fn topic_permissions_hold_for_topic_exchanges_that_have_some() {
 }
 
 #[test]
-fn a_user_that_was_deleted_and_made_again_is_another_one() {
+fn recreated_user_has_a_new_identity() {
     let mut topology = open();
-    let born = topology.user("guest").unwrap().born;
+    let created_version = topology.user("guest").unwrap().created_version;
     let access = topology.access_version();
     run(
         &mut topology,
@@ -538,6 +541,9 @@ fn a_user_that_was_deleted_and_made_again_is_another_one() {
         tags: Vec::new(),
     };
     topology.apply(META, TopologyCommand::Settings(put));
-    assert_ne!(topology.user("guest").unwrap().born, born);
+    assert_ne!(
+        topology.user("guest").unwrap().created_version,
+        created_version
+    );
     assert_ne!(topology.access_version(), access);
 }

@@ -1,10 +1,12 @@
-//! The whole topology as bytes, and back.
+//! Snapshots of the topology, from which a node starts when it joins or restarts.
 //!
-//! Need: a node that joins, or restarts, starts from a snapshot. Shape: a version byte, then every map in its order, so
-//! equal topologies have equal bytes. Routing indices, and what policies mean for each thing, are rebuilt. Version 2 is
-//! still read; version 3 is written at the cluster's first level, 4, which has the level at its end, above it, and 5, with
-//! access keys, what queues were given and account numbers behind that, from the fourth on. Invariant: bytes that contradict
-//! themselves are refused and leave the machine as it was.
+//! A version byte is followed by every map in key order, so equal topologies have equal bytes. Routing indices and effective policies are
+//! rebuilt on restore. An inconsistent snapshot is rejected and leaves the state machine unchanged.
+//!
+//! - Version 2 is only read.
+//! - Version 3 is written at feature level 1.
+//! - Version 4 is written at feature levels 2 and 3, and appends the level.
+//! - Version 5 is written from feature level 4 on, and also appends access keys, queue settings and account numbers.
 
 use std::sync::Arc;
 
@@ -13,16 +15,16 @@ use bytes::BufMut;
 use super::access::{Permission, Permissions, TopicPermissions, User};
 use super::command::{CodecError, get_texts, put_texts};
 use super::exchange_record::{Exchange, ExchangeKind};
-use super::given::Given;
 use super::keys::{get_keys, put_keys};
 use super::members::{NodeRecord, SetRecord};
 use super::parts::{get_parts, put_parts};
 use super::password::Hashing;
 use super::pattern::Pattern;
 use super::policy::{Policy, PolicyScope};
+use super::queue_settings::QueueSettings;
 use super::record::{DeadLetterTarget, QueueKind, QueueRecord};
 use super::settings::VhostSettings;
-use super::settings_codec::{get_int, get_maybe, put_int, put_maybe};
+use super::settings_codec::{get_int, get_optional, put_int, put_optional};
 use super::table::{get_table, get_value, put_table, put_value};
 use super::traces::traced;
 use super::{ExchangeState, Target, Topology, Vhost};
@@ -30,22 +32,22 @@ use leveret_base::coding::{Reader, Writer};
 use leveret_base::{ClusterLevel, Digest, NodeId, QueueId, SessionId};
 
 const VERSION: u8 = 5;
-/// Without what the fourth level brought.
-const VERSION_THIRD: u8 = 4;
-/// Without a level.
-const VERSION_FIRST: u8 = 3;
-/// Without settings, policies and parameters.
-const VERSION_BARE: u8 = 2;
+/// The format without the additions of feature level 4.
+const VERSION_WITH_LEVEL: u8 = 4;
+/// The format without a feature level.
+const VERSION_WITHOUT_LEVEL: u8 = 3;
+/// The format without settings, policies and parameters.
+const VERSION_WITHOUT_SETTINGS: u8 = 2;
 
 impl Topology {
-    /// All of it. Equal topologies give equal bytes.
+    /// Serialises the topology. Equal topologies produce equal bytes.
     #[must_use]
     pub fn snapshot(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        let first = self.level == ClusterLevel::FIRST;
+        let is_first_level = self.level == ClusterLevel::FIRST;
         out.put_u8(match self.level {
-            ClusterLevel::FIRST => VERSION_FIRST,
-            level if level < ClusterLevel::FOURTH => VERSION_THIRD,
+            ClusterLevel::FIRST => VERSION_WITHOUT_LEVEL,
+            level if level < ClusterLevel::FOURTH => VERSION_WITH_LEVEL,
             _ => VERSION,
         });
         out.put_varint(self.version);
@@ -97,12 +99,12 @@ impl Topology {
             out.put_blob(name.as_bytes());
             put_value(&mut out, value);
         }
-        if !first {
+        if !is_first_level {
             out.put_u8(self.level.0);
         }
         if self.level >= ClusterLevel::FOURTH {
             put_keys(&mut out, &self.keys);
-            self.put_all_given(&mut out);
+            self.put_all_queue_settings(&mut out);
             out.put_varint(self.accounts.len() as u64);
             for (account, vhost) in &self.accounts {
                 out.put_varint(*account);
@@ -112,7 +114,7 @@ impl Topology {
         out
     }
 
-    /// A number that replicas compare.
+    /// Returns a hash of the state, for comparing replicas.
     #[must_use]
     pub fn digest(&self) -> u64 {
         let mut digest = Digest::default();
@@ -120,10 +122,10 @@ impl Topology {
         digest.value()
     }
 
-    /// Becomes what `bytes` describe.
+    /// Replaces the state with the snapshot in `bytes`.
     ///
     /// # Errors
-    /// [`CodecError`] if they are no snapshot; nothing has changed then.
+    /// Returns [`CodecError`] and changes nothing if the snapshot is invalid.
     pub fn restore(&mut self, bytes: &[u8]) -> Result<(), CodecError> {
         let mut reader = Reader::new(bytes);
         let topology = Self::read(&mut reader)?;
@@ -136,10 +138,10 @@ impl Topology {
 
     fn read(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         let version = reader.u8()?;
-        if !(VERSION_BARE..=VERSION).contains(&version) {
+        if !(VERSION_WITHOUT_SETTINGS..=VERSION).contains(&version) {
             return Err(CodecError::UnknownVersion(version));
         }
-        let full = version != VERSION_BARE;
+        let has_settings = version != VERSION_WITHOUT_SETTINGS;
         let mut topology = Self::new();
         topology.version = reader.varint()?;
         topology.next_queue = reader.varint()?;
@@ -156,7 +158,7 @@ impl Topology {
         for _ in 0..reader.varint()? {
             let name = reader.text()?;
             let mut vhost = Vhost::bare(&name);
-            if full {
+            if has_settings {
                 vhost.settings = VhostSettings::decode(reader)?;
                 get_policies(reader, &mut vhost)?;
             } else {
@@ -170,7 +172,7 @@ impl Topology {
             topology.vhosts.insert(name, vhost);
         }
         for _ in 0..reader.varint()? {
-            let user = get_user(reader, full)?;
+            let user = get_user(reader, has_settings)?;
             topology.users.insert(user.name.clone(), user);
         }
         for _ in 0..reader.varint()? {
@@ -178,21 +180,21 @@ impl Topology {
             topology.insert_queue(queue);
         }
         topology.read_bindings(reader)?;
-        if full {
+        if has_settings {
             topology.read_parameters(reader)?;
         }
-        if version >= VERSION_THIRD {
+        if version >= VERSION_WITH_LEVEL {
             topology.level = ClusterLevel(reader.u8()?);
         }
         if version == VERSION {
             topology.keys = get_keys(reader)?;
-            topology.get_all_given(reader)?;
+            topology.get_all_queue_settings(reader)?;
             for _ in 0..reader.varint()? {
                 let account = reader.varint()?;
-                topology.give_account(&reader.text()?, account);
+                topology.assign_account(&reader.text()?, account);
             }
         }
-        topology.number_vhosts();
+        topology.assign_missing_accounts();
         topology.match_all_policies();
         Ok(topology)
     }
@@ -240,7 +242,7 @@ impl Topology {
 
 fn put_policies(out: &mut Vec<u8>, vhost: &Vhost) {
     for scope in [PolicyScope::User, PolicyScope::Operator] {
-        let policies = vhost.policies.of(scope);
+        let policies = vhost.policies.in_scope(scope);
         out.put_varint(policies.len() as u64);
         for policy in policies.values() {
             policy.encode(out);
@@ -252,7 +254,7 @@ fn get_policies(reader: &mut Reader<'_>, vhost: &mut Vhost) -> Result<(), CodecE
     for scope in [PolicyScope::User, PolicyScope::Operator] {
         for _ in 0..reader.varint()? {
             let policy = Policy::decode(reader)?;
-            let policies = vhost.policies.of_mut(scope);
+            let policies = vhost.policies.in_scope_mut(scope);
             policies.insert(policy.name.clone(), Arc::new(policy));
         }
     }
@@ -330,23 +332,28 @@ fn put_user(out: &mut Vec<u8>, user: &User) {
     out.put_varint(user.permissions.len() as u64);
     for (vhost, permissions) in &user.permissions {
         out.put_blob(vhost.as_bytes());
-        for right in [Permission::Configure, Permission::Write, Permission::Read] {
-            out.put_blob(permissions.pattern(right).as_bytes());
+        for permission in [Permission::Configure, Permission::Write, Permission::Read] {
+            out.put_blob(permissions.pattern(permission).as_bytes());
         }
     }
     out.put_blob(user.hashing.name().as_bytes());
     out.put_varint(user.topic_permissions.len() as u64);
-    for ((vhost, exchange), rights) in &user.topic_permissions {
-        for text in [vhost, exchange, rights.write.source(), rights.read.source()] {
+    for ((vhost, exchange), topic_permissions) in &user.topic_permissions {
+        for text in [
+            vhost,
+            exchange,
+            topic_permissions.write.source(),
+            topic_permissions.read.source(),
+        ] {
             out.put_blob(text.as_bytes());
         }
     }
-    put_maybe(out, user.max_connections.as_ref(), put_int);
-    put_maybe(out, user.max_channels.as_ref(), put_int);
-    out.put_varint(user.born);
+    put_optional(out, user.max_connections.as_ref(), put_int);
+    put_optional(out, user.max_channels.as_ref(), put_int);
+    out.put_varint(user.created_version);
 }
 
-fn get_user(reader: &mut Reader<'_>, full: bool) -> Result<User, CodecError> {
+fn get_user(reader: &mut Reader<'_>, has_settings: bool) -> Result<User, CodecError> {
     let mut user = User {
         name: reader.text()?,
         password_hash: reader.text()?,
@@ -358,19 +365,19 @@ fn get_user(reader: &mut Reader<'_>, full: bool) -> Result<User, CodecError> {
         let permissions = Permissions::new(reader.text()?, reader.text()?, reader.text()?);
         user.permissions.insert(vhost, permissions);
     }
-    if full {
+    if has_settings {
         user.hashing = Hashing::from_name(&reader.text()?).ok_or(CodecError::Inconsistent)?;
         for _ in 0..reader.varint()? {
             let key = (reader.text()?, reader.text()?);
-            let rights = TopicPermissions {
+            let topic_permissions = TopicPermissions {
                 write: Pattern::new(reader.text()?),
                 read: Pattern::new(reader.text()?),
             };
-            user.topic_permissions.insert(key, rights);
+            user.topic_permissions.insert(key, topic_permissions);
         }
-        user.max_connections = get_maybe(reader, get_int)?;
-        user.max_channels = get_maybe(reader, get_int)?;
-        user.born = reader.varint()?;
+        user.max_connections = get_optional(reader, get_int)?;
+        user.max_channels = get_optional(reader, get_int)?;
+        user.created_version = reader.varint()?;
     }
     Ok(user)
 }
@@ -437,6 +444,6 @@ fn get_queue(reader: &mut Reader<'_>, topology: &Topology) -> Result<QueueRecord
         incarnation,
         dead_letter,
         effective: None,
-        given: Given::default(),
+        settings: QueueSettings::default(),
     })
 }

@@ -1,4 +1,4 @@
-//! Streams as they are declared: what they refuse, what they keep by arguments and policies, how a consumer begins.
+//! Tests of stream declarations: invalid arguments, retention from arguments and policies, and consumer start offsets.
 
 use super::test::{args, declare, long, open, queue, run};
 use super::*;
@@ -17,7 +17,7 @@ const fn int(value: i32) -> AMQPValue {
 }
 
 #[test]
-fn a_stream_refuses_what_is_not_for_it_in_rabbitmqs_words() {
+fn stream_rejects_invalid_arguments_with_rabbitmq_error_text() {
     let of_type =
         |key: &str| format!("invalid arg '{key}' for Q of queue type rabbit_stream_queue");
     let mut table = vec![
@@ -62,7 +62,7 @@ fn a_stream_refuses_what_is_not_for_it_in_rabbitmqs_words() {
 }
 
 #[test]
-fn a_stream_is_durable_shared_and_named_by_who_declares_it() {
+fn stream_must_be_durable_non_exclusive_and_client_named() {
     type Change = fn(&mut DeclareQueue);
     let cases: [(Change, &str); 4] = [
         (
@@ -105,7 +105,7 @@ fn a_stream_is_durable_shared_and_named_by_who_declares_it() {
 }
 
 #[test]
-fn a_stream_keeps_what_its_policy_says_and_else_what_its_arguments_say() {
+fn stream_retention_policy_overrides_arguments() {
     let mut topology = open();
     let declared = [("x-max-age", long("1h")), ("x-max-length-bytes", int(1000))];
     declare(&mut topology, queue("q", stream(&declared))).unwrap();
@@ -139,7 +139,7 @@ fn a_stream_keeps_what_its_policy_says_and_else_what_its_arguments_say() {
 }
 
 #[test]
-fn where_a_consumer_begins_and_what_it_wants_is_read_from_its_arguments() {
+fn consumer_offset_and_filter_are_parsed_from_arguments() {
     let mut topology = open();
     declare(&mut topology, queue("q", stream(&[]))).unwrap();
     let record = topology.queue("/", "q").unwrap();
@@ -148,7 +148,7 @@ fn where_a_consumer_begins_and_what_it_wants_is_read_from_its_arguments() {
         parsed.map_err(|error| error.text.to_string())
     };
     for (value, start) in [
-        (long("first"), StreamStart::First),
+        (long("first"), StreamStart::OriginalPublish),
         (long("last"), StreamStart::Last),
         (long("next"), StreamStart::Next),
         (int(0), StreamStart::Offset(0)),

@@ -1,8 +1,9 @@
-//! AMQP field tables inside commands and snapshots, and what their values mean to a broker.
+//! Encoding and comparison of the AMQP field tables in commands and snapshots.
 //!
-//! Need: replicas must read back exactly the table a client sent, and compare values as RabbitMQ does: all integer
-//! widths are one class, text and byte arrays another. Shape: a tagged value codec (varint lengths, sorted names) and
-//! [`Value`], the comparable view. Limits: nesting of `TABLE_DEPTH_MAX`. Not here: the wire format of AMQP.
+//! Replicas must read back exactly the table that a client sent. The encoding has tagged values, varint lengths and sorted names, and is
+//! not the AMQP wire format. Nesting is limited to `TABLE_DEPTH_MAX`.
+//!
+//! [`Value`] compares values as RabbitMQ does: all integer widths are one class, and strings and byte arrays are another.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,7 @@ pub(super) fn put_table(out: &mut impl BufMut, table: &FieldTable) {
 /// Writes one value.
 pub(super) fn put_value(out: &mut impl BufMut, value: &AMQPValue) {
     let tag = match value {
-        // Has no tag on the wire; a long string is what a peer would read.
+        // A short string has no tag on the wire. A peer would read it as a long string.
         AMQPValue::ShortString(_) => b'S',
         other => u8::try_from(other.get_type().get_id()).unwrap_or(b'V'),
     };
@@ -130,7 +131,7 @@ pub(crate) enum Value<'a> {
     Bool(bool),
     Time(u64),
     Other(&'a AMQPValue),
-    /// Nested or decimal, in a message, as it came: its tag, and what follows.
+    /// A nested or decimal value from a message, still in wire format: the tag and the bytes after it.
     Wire(&'a [u8]),
     Void,
 }
@@ -162,21 +163,21 @@ pub(crate) fn text(value: &AMQPValue) -> Option<&[u8]> {
     }
 }
 
-/// A value as error texts print it.
-pub(crate) fn show(value: &AMQPValue) -> String {
+/// Formats a value for an error text.
+pub(crate) fn format_value(value: &AMQPValue) -> String {
     match view(value) {
         Value::Int(v) => v.to_string(),
-        Value::Float(v) => float(v),
+        Value::Float(v) => format_float(v),
         Value::Text(v) => String::from_utf8_lossy(v).into_owned(),
         Value::Bool(v) => v.to_string(),
         Value::Time(v) => v.to_string(),
         Value::Void | Value::Wire(_) => "undefined".to_owned(),
-        Value::Other(v) => term(v),
+        Value::Other(v) => erlang_term(v),
     }
 }
 
-/// Erlang's notation: always with a point.
-fn float(value: f64) -> String {
+/// Formats a float as Erlang does, always with a decimal point.
+fn format_float(value: f64) -> String {
     let shown = format!("{value:?}");
     match shown.split_once('e') {
         Some((digits, exponent)) if !digits.contains('.') => format!("{digits}.0e{exponent}"),
@@ -184,10 +185,10 @@ fn float(value: f64) -> String {
     }
 }
 
-/// A value as RabbitMQ prints it where it does not know its type: an Erlang term.
-pub(crate) fn term(value: &AMQPValue) -> String {
+/// Formats a value as an Erlang term, as RabbitMQ does when it does not know the type.
+pub(crate) fn erlang_term(value: &AMQPValue) -> String {
     let listed = |items: Vec<String>| format!("[{}]", items.join(","));
-    let typed = |value: &AMQPValue| format!("{},{}", type_name(value), term(value));
+    let typed = |value: &AMQPValue| format!("{},{}", type_name(value), erlang_term(value));
     match value {
         AMQPValue::DecimalValue(decimal) => format!("{{{},{}}}", decimal.scale, decimal.value),
         AMQPValue::FieldArray(items) => listed(
@@ -202,19 +203,23 @@ pub(crate) fn term(value: &AMQPValue) -> String {
                 .inner()
                 .iter()
                 .map(|(name, item)| {
-                    format!("{{{},{}}}", binary(name.as_str().as_bytes()), typed(item))
+                    format!(
+                        "{{{},{}}}",
+                        erlang_binary(name.as_str().as_bytes()),
+                        typed(item)
+                    )
                 })
                 .collect(),
         ),
         other => match view(other) {
-            Value::Text(bytes) => binary(bytes),
-            _ => show(other),
+            Value::Text(bytes) => erlang_binary(bytes),
+            _ => format_value(other),
         },
     }
 }
 
-/// Octets as RabbitMQ prints them: an Erlang binary.
-pub(crate) fn binary(bytes: &[u8]) -> String {
+/// Formats bytes as an Erlang binary, as RabbitMQ prints them.
+pub(crate) fn erlang_binary(bytes: &[u8]) -> String {
     let printable = |byte: &u8| (b' '..=b'~').contains(byte) && *byte != b'"' && *byte != b'\\';
     if !bytes.is_empty() && bytes.iter().all(printable) {
         return format!("<<\"{}\">>", String::from_utf8_lossy(bytes));

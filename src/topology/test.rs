@@ -27,7 +27,7 @@ pub(super) fn long(text: &str) -> AMQPValue {
 
 pub(super) fn open() -> Topology {
     let mut topology = Topology::new();
-    let seed = Seed {
+    let seed = InitialDefinitions {
         user: "guest".into(),
         password_hash: hash_password(Hashing::Sha256, [1, 2, 3, 4], "secret"),
         tags: vec!["administrator".into()],
@@ -117,7 +117,7 @@ pub(super) fn run(topology: &mut Topology, command: TopologyCommand) -> Result<R
     }
 }
 
-fn make(topology: &mut Topology, exchanges: &[DeclareExchange], bindings: Vec<Bind>) {
+fn declare_and_bind(topology: &mut Topology, exchanges: &[DeclareExchange], bindings: Vec<Bind>) {
     for exchange in exchanges {
         run(topology, TopologyCommand::DeclareExchange(exchange.clone())).unwrap();
     }
@@ -137,7 +137,7 @@ pub(super) fn routed(
         exchange: exchange.as_bytes(),
         keys: &[key.as_bytes()],
         properties,
-        dice: 0,
+        random: 0,
     };
     let mut out = Vec::new();
     topology.route(&input, &mut out).unwrap();
@@ -149,7 +149,7 @@ pub(super) fn none() -> FieldTable {
 }
 
 #[test]
-fn a_redeclaration_that_differs_is_refused_in_rabbitmqs_words() {
+fn inequivalent_redeclaration_is_rejected_with_rabbitmq_error_text() {
     let mut topology = open();
     let ttl = |ms| args(&[("x-message-ttl", AMQPValue::LongInt(ms))]);
     declare(&mut topology, queue("q", ttl(1000))).unwrap();
@@ -209,7 +209,7 @@ fn a_redeclaration_that_differs_is_refused_in_rabbitmqs_words() {
 }
 
 #[test]
-fn a_new_queues_arguments_are_checked_with_reasons() {
+fn invalid_queue_arguments_are_rejected_with_a_reason() {
     let quorum = ("x-queue-type", long("quorum"));
     let table = [
         (
@@ -292,7 +292,7 @@ fn a_new_queues_arguments_are_checked_with_reasons() {
 }
 
 #[test]
-fn permissions_and_passwords_decide_as_the_matrix_says() {
+fn permission_patterns_and_passwords_are_checked() {
     let mut topology = open();
     for (pattern, name, allowed) in [
         ("", "q", false),
@@ -316,9 +316,9 @@ fn permissions_and_passwords_decide_as_the_matrix_says() {
             topology.check_permission("guest", "/", Resource::Queue(name), Permission::Read);
         assert_eq!(check.is_ok(), allowed, "{pattern:?} on {name:?}");
     }
-    let refusal = topology.check_permission("u", "/", Resource::Exchange(""), Permission::Write);
+    let denied = topology.check_permission("u", "/", Resource::Exchange(""), Permission::Write);
     let text = "write access to exchange 'amq.default' in vhost '/' refused for user 'u'";
-    assert_eq!(refusal.unwrap_err().text, text);
+    assert_eq!(denied.unwrap_err().text, text);
     assert!(topology.authenticate("guest", "secret").is_some());
     assert!(topology.authenticate("guest", "wrong").is_none());
     assert!(topology.authenticate("nobody", "secret").is_none());
@@ -335,7 +335,7 @@ fn permissions_and_passwords_decide_as_the_matrix_says() {
 }
 
 #[test]
-fn what_nobody_may_do_is_refused_as_such_even_without_rights() {
+fn forbidden_exchange_operations_are_reported_before_missing_permissions() {
     let topology = open();
     let default = "operation not permitted on the default exchange";
     let declare = |kind, name| topology.check_declare_exchange("nobody", "/", kind, name);
@@ -370,11 +370,11 @@ fn what_nobody_may_do_is_refused_as_such_even_without_rights() {
 }
 
 #[test]
-fn cycles_end_and_alternate_exchanges_chain() {
+fn routing_terminates_on_cycles_and_follows_alternate_exchanges() {
     let mut topology = open();
     let q = declare(&mut topology, queue("q", none())).unwrap().0;
     let alternate = |name| args(&[("alternate-exchange", long(name))]);
-    make(
+    declare_and_bind(
         &mut topology,
         &[
             exchange("a", "fanout", none()),
@@ -401,7 +401,7 @@ fn headers_match_by_class_and_mode() {
     let mut raw = vec![];
     raw.put_u16(1 << 13);
     raw.put_slice(b"\0\0\0\x13\x01nl\0\0\0\0\0\0\0\x05\x03x-aS\0\0\0\0");
-    // Twice one name: the last one counts.
+    // If a header name occurs twice, the last value is used.
     raw.put_slice(b"\x01dI\0\0\0\x01\x01dI\0\0\0\x02");
     let len = raw.len() - 6;
     raw[5] = u8::try_from(len).unwrap();
@@ -429,7 +429,7 @@ fn headers_match_by_class_and_mode() {
         let mut topology = open();
         declare(&mut topology, queue("q", none())).unwrap();
         let bind = binding("amq.headers", to_queue("q"), "", arguments.clone());
-        make(&mut topology, &[], vec![bind]);
+        declare_and_bind(&mut topology, &[], vec![bind]);
         let hit = !routed(&topology, "amq.headers", "", &raw).is_empty();
         assert_eq!(hit, expected, "{arguments:?}");
     }
@@ -444,14 +444,14 @@ fn headers_match_by_class_and_mode() {
 }
 
 #[test]
-fn auto_delete_exchanges_go_with_their_last_binding_all_the_way_up() {
+fn removing_the_last_binding_cascades_through_auto_delete_exchanges() {
     let mut topology = open();
     let id = declare(&mut topology, queue("q", none())).unwrap();
     let mut up = exchange("up", "fanout", none());
     up.auto_delete = true;
     let mut down = up.clone();
     down.name = "down".into();
-    make(
+    declare_and_bind(
         &mut topology,
         &[up, down],
         vec![
@@ -471,7 +471,7 @@ fn auto_delete_exchanges_go_with_their_last_binding_all_the_way_up() {
 }
 
 #[test]
-fn a_restarted_node_loses_what_was_its_own() {
+fn node_restart_removes_its_exclusive_queues() {
     let mut topology = open();
     declare(&mut topology, queue("kept", none())).unwrap();
     let mut own = queue("own", none());

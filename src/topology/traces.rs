@@ -1,33 +1,33 @@
-//! What of a vhost is traced: queues and exchanges by their argument `x-trace`, or else by the policy key `trace`.
-//! Not here: what becomes of that (`broker::story`), and messages that ask for it themselves.
+//! Selects the queues and exchanges whose messages are traced, by the argument `x-trace` or else the policy key `trace`.
+//! `broker::story` records the events, and handles messages that request tracing themselves.
 
-use super::policy::Effective;
+use super::policy::EffectivePolicy;
 use super::record::QueueRecord;
 use super::table::lookup;
 use super::{QueueTarget, Topology};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::ClusterLevel;
 
-/// Which publishes are traced.
+/// Specifies which publishes are traced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Traces {
-    /// None: a member of the cluster does not know how.
+pub enum TraceMode {
+    /// None, because the cluster's feature level does not support tracing.
     #[default]
     Never,
-    /// Those that ask for it.
-    IfAsked,
+    /// Only messages that request it.
+    OnRequest,
     /// All.
     Always,
 }
 
-/// What the argument says, or else the policy.
-pub(super) fn traced(arguments: &FieldTable, effective: Option<&Effective>) -> bool {
+/// Returns whether tracing is enabled by the argument, or else by the policy.
+pub(super) fn traced(arguments: &FieldTable, effective: Option<&EffectivePolicy>) -> bool {
     let policy = || lookup(&effective?.definition, "trace");
     lookup(arguments, "x-trace").or_else(policy) == Some(&AMQPValue::Boolean(true))
 }
 
 impl QueueRecord {
-    /// Whether what becomes of its messages is noted.
+    /// Returns whether the queue's messages are traced.
     #[must_use]
     pub fn is_traced(&self) -> bool {
         traced(&self.arguments, self.effective.as_deref())
@@ -35,11 +35,11 @@ impl QueueRecord {
 }
 
 impl Topology {
-    /// Which publishes to an exchange that go to these queues are traced.
+    /// Returns the trace mode for publishes to `exchange` that are routed to `targets`.
     #[must_use]
-    pub fn traces(&self, vhost: &str, exchange: &str, targets: &[QueueTarget]) -> Traces {
+    pub fn trace_mode(&self, vhost: &str, exchange: &str, targets: &[QueueTarget]) -> TraceMode {
         if self.level < ClusterLevel::THIRD {
-            return Traces::Never;
+            return TraceMode::Never;
         }
         let queue = !self.traced.is_empty()
             && targets
@@ -47,8 +47,8 @@ impl Topology {
                 .any(|target| self.traced.contains(&target.queue));
         let exchange = || self.exchange(vhost, exchange);
         match queue || exchange().is_some_and(|exchange| exchange.traced) {
-            true => Traces::Always,
-            false => Traces::IfAsked,
+            true => TraceMode::Always,
+            false => TraceMode::OnRequest,
         }
     }
 }

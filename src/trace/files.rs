@@ -1,10 +1,11 @@
-//! The files of the trace: `trace/TIME.trace`, each with a magic of 8 bytes and then records ([`super::record`]) in their order.
+//! Trace files: `trace/TIME.trace`, each with 8 magic bytes followed by records ([`super::record`]) in time order.
 //!
-//! Need: what was noted is found after a restart, and never takes more of the disk than it may. Shape: the name is the time of
-//! the first record in ms, so neither order nor age needs a look inside; the newest file grows until it is a part of the whole,
-//! and the oldest goes when there is no room, or when all in it is too old. Invariants: a file begins only where the time has
-//! moved on, so that a millisecond is in one file. Nothing is synced: a crash may take the last seconds, and what it leaves torn
-//! is where reading ends; the next records go to a new file.
+//! Events survive a restart, and the files never exceed their size limit. A file's name is the time of its first record in ms, so order and
+//! age are known without opening it. The newest file grows to a fixed fraction of the limit. The oldest is deleted when space is needed, or
+//! when all its records have expired.
+//!
+//! A new file starts only when the time has advanced, so all records of one millisecond are in one file. Nothing is synced, so a crash may
+//! lose the last seconds. Reading stops at a torn record, and later records go to a new file.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,42 +19,42 @@ use leveret_log::{Disk, DiskFile, OpenMode};
 
 use super::record;
 
-/// Behind seven letters the version.
+/// Seven letters and the format version.
 const MAGIC: &[u8; 8] = b"LVTRACE\x01";
-const ENDING: &str = ".trace";
-/// Parts that the whole consists of when it is full.
-const PARTS: u64 = 16;
-/// A file is no larger, however much there may be: one is read at once.
+const EXTENSION: &str = ".trace";
+/// Number of files that the size limit is divided into.
+const FILES_WHEN_FULL: u64 = 16;
+/// Maximum file size, regardless of the size limit, because a file is read into memory in one piece.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-struct Open {
+struct OpenFile {
     file: Arc<dyn DiskFile>,
     name: Millis,
     size: u64,
 }
 
-/// See the module's head.
-pub(super) struct Files {
+/// The trace files of this node.
+pub(super) struct TraceFiles {
     dir: PathBuf,
     disk: Arc<dyn Disk>,
     bytes_max: u64,
     age_max: Millis,
-    /// Those that are full, and their sizes.
-    full: BTreeMap<Millis, u64>,
-    open: Option<Open>,
+    /// The files that are no longer written, with their sizes.
+    closed: BTreeMap<Millis, u64>,
+    open: Option<OpenFile>,
     /// Time of the newest record.
     pub last: Millis,
 }
 
 fn path(dir: &Path, name: Millis) -> PathBuf {
-    dir.join(format!("{:016}{ENDING}", name.0))
+    dir.join(format!("{:016}{EXTENSION}", name.0))
 }
 
-/// The records of a file, and where the last whole one ends.
-fn sound(content: &[u8]) -> impl Iterator<Item = (&[u8], usize)> {
+/// Iterates over the valid records of a file, yielding each body and its end offset.
+fn valid_records(content: &[u8]) -> impl Iterator<Item = (&[u8], usize)> {
     let mut rest = content.strip_prefix(MAGIC).unwrap_or_default();
     std::iter::from_fn(move || {
-        let (body, after) = record::next(rest)?;
+        let (body, after) = record::split_record(rest)?;
         rest = after;
         Some((body, content.len() - after.len()))
     })
@@ -74,23 +75,25 @@ fn read(disk: &dyn Disk, path: &Path) -> io::Result<Bytes> {
     Ok(content.into())
 }
 
-impl Files {
-    /// Those in `dir`, if there are any.
+impl TraceFiles {
+    /// Opens the trace files in `dir`, creating the directory if needed.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Any I/O error.
     pub fn open(
         dir: PathBuf,
         disk: Arc<dyn Disk>,
         (bytes_max, age_max): (u64, Millis),
     ) -> io::Result<Self> {
         disk.create_dir(&dir)?;
-        let mut full = BTreeMap::new();
+        let mut closed = BTreeMap::new();
         for name in disk.list(&dir)? {
-            let time = name.strip_suffix(ENDING).and_then(|time| time.parse().ok());
+            let time = name
+                .strip_suffix(EXTENSION)
+                .and_then(|time| time.parse().ok());
             if let Some(time) = time {
                 let size = disk.open(&dir.join(&name), OpenMode::Read)?.size()?;
-                full.insert(Millis(time), size);
+                closed.insert(Millis(time), size);
             }
         }
         let mut files = Self {
@@ -98,18 +101,18 @@ impl Files {
             disk,
             bytes_max,
             age_max,
-            full,
+            closed,
             open: None,
             last: Millis(0),
         };
-        files.go_on()?;
+        files.reopen_newest()?;
         Ok(files)
     }
 
-    /// Writes on in the newest file, if it ends with a whole record.
-    fn go_on(&mut self) -> io::Result<()> {
+    /// Reopens the newest file for appending, if it ends with a complete record.
+    fn reopen_newest(&mut self) -> io::Result<()> {
         let Some((name, size)) = self
-            .full
+            .closed
             .last_key_value()
             .map(|(name, size)| (*name, *size))
         else {
@@ -118,12 +121,12 @@ impl Files {
         self.last = name;
         let path = path(&self.dir, name);
         let content = read(&*self.disk, &path)?;
-        if let Some((body, end)) = sound(&content).last() {
+        if let Some((body, end)) = valid_records(&content).last() {
             self.last = record::time(body).unwrap_or_default().max(name);
             if end as u64 == size {
-                self.full.remove(&name);
+                self.closed.remove(&name);
                 let file = self.disk.open(&path, OpenMode::Write)?;
-                self.open = Some(Open { file, name, size });
+                self.open = Some(OpenFile { file, name, size });
             }
         }
         Ok(())
@@ -132,17 +135,17 @@ impl Files {
     /// Bytes on disk.
     pub fn bytes(&self) -> u64 {
         let open = self.open.as_ref().map_or(0, |open| open.size);
-        self.full.values().sum::<u64>() + open
+        self.closed.values().sum::<u64>() + open
     }
 
     fn file_max(&self) -> u64 {
-        (self.bytes_max / PARTS).min(FILE_BYTES_MAX)
+        (self.bytes_max / FILES_WHEN_FULL).min(FILE_BYTES_MAX)
     }
 
-    /// Appends records, whose crcs are still missing.
+    /// Fills in the CRCs of the records in `batch` and appends them.
     ///
     /// # Errors
-    /// What the disk says; what was not written is lost.
+    /// Any I/O error. The records that were not written are lost.
     pub fn append(&mut self, batch: &mut [u8]) -> io::Result<()> {
         let (mut begin, mut at) = (0, 0);
         while let Some((length, time)) = record::seal(&mut batch[at..]) {
@@ -150,10 +153,10 @@ impl Files {
                 .open
                 .as_ref()
                 .map(|open| open.size + (at - begin) as u64);
-            let room = size.is_some_and(|size| size + length as u64 <= self.file_max());
-            if !room && (size.is_none() || time > self.last) {
+            let fits = size.is_some_and(|size| size + length as u64 <= self.file_max());
+            if !fits && (size.is_none() || time > self.last) {
                 self.write(&batch[begin..at])?;
-                self.begin(time)?;
+                self.start_file(time)?;
                 begin = at;
             }
             self.last = time;
@@ -167,7 +170,7 @@ impl Files {
             return Ok(());
         };
         if let Err(error) = open.file.write_at(bytes, open.size) {
-            // Nobody knows how much of it is there: what comes goes elsewhere.
+            // The write may be partial, so later records go to a new file.
             self.close();
             return Err(error);
         }
@@ -177,17 +180,20 @@ impl Files {
 
     fn close(&mut self) {
         if let Some(open) = self.open.take() {
-            self.full.insert(open.name, open.size);
+            self.closed.insert(open.name, open.size);
         }
     }
 
-    fn begin(&mut self, time: Millis) -> io::Result<()> {
+    fn start_file(&mut self, time: Millis) -> io::Result<()> {
         self.close();
-        let newest = self.full.last_key_value().map_or(0, |(name, _)| name.0 + 1);
+        let newest = self
+            .closed
+            .last_key_value()
+            .map_or(0, |(name, _)| name.0 + 1);
         let name = Millis(time.0.max(newest));
         self.make_room(time, self.file_max())?;
         let file = self.disk.open(&path(&self.dir, name), OpenMode::Write)?;
-        self.open = Some(Open {
+        self.open = Some(OpenFile {
             file,
             name,
             size: 0,
@@ -195,38 +201,38 @@ impl Files {
         self.write(MAGIC)
     }
 
-    /// Removes what is too old, and the oldest until `more` bytes fit.
+    /// Deletes expired files, and then the oldest files until `needed` more bytes fit.
     ///
     /// # Errors
-    /// What the disk says.
-    pub fn make_room(&mut self, now: Millis, more: u64) -> io::Result<()> {
+    /// Any I/O error.
+    pub fn make_room(&mut self, now: Millis, needed: u64) -> io::Result<()> {
         let oldest = now.since(self.age_max);
         if self.last < oldest {
             self.close();
         }
-        while let Some(name) = self.full.keys().next().copied() {
-            // All in a file is older than the next one's name.
+        while let Some(name) = self.closed.keys().next().copied() {
+            // All records in a file are older than the name of the next file.
             let open = self.open.as_ref().map(|open| open.name);
-            let next = self.full.keys().nth(1).copied().or(open);
-            let old = next.unwrap_or(self.last.max(name)) < oldest;
-            if !old && self.bytes() + more <= self.bytes_max {
+            let next = self.closed.keys().nth(1).copied().or(open);
+            let expired = next.unwrap_or(self.last.max(name)) < oldest;
+            if !expired && self.bytes() + needed <= self.bytes_max {
                 break;
             }
             match self.disk.remove(&path(&self.dir, name)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => self.full.remove(&name),
+                _ => self.closed.remove(&name),
             };
         }
         Ok(())
     }
 
-    /// What has records of `since` and later, the oldest first: the time each begins, and a way to read it without this lock.
-    pub fn since(&self, since: Millis) -> Vec<(Millis, Content)> {
+    /// Returns the files with records from `since` on, oldest first: the start time of each, and a reader that works without the lock.
+    pub fn since(&self, since: Millis) -> Vec<(Millis, TraceFileReader)> {
         let open = self.open.as_ref().map(|open| open.name);
-        let names: Vec<Millis> = self.full.keys().copied().chain(open).collect();
+        let names: Vec<Millis> = self.closed.keys().copied().chain(open).collect();
         let first = names.partition_point(|name| *name <= since).max(1) - 1;
         let names = names.into_iter().skip(first);
-        let content = |name| Content {
+        let content = |name| TraceFileReader {
             disk: Arc::clone(&self.disk),
             path: path(&self.dir, name),
         };
@@ -234,18 +240,18 @@ impl Files {
     }
 }
 
-/// A file that is to be read.
-pub(super) struct Content {
+/// A handle for reading one trace file.
+pub(super) struct TraceFileReader {
     disk: Arc<dyn Disk>,
     path: PathBuf,
 }
 
-impl Content {
-    /// The bodies of its whole records, and the bytes it has. Nothing if it is gone by now, or cannot be read.
+impl TraceFileReader {
+    /// Returns the bodies of the valid records, and the file size. The result is empty if the file was deleted or cannot be read.
     pub fn bodies(&self) -> (Vec<Bytes>, usize) {
         match read(&*self.disk, &self.path) {
             Ok(content) => {
-                let bodies = sound(&content).map(|(body, _)| content.slice_ref(body));
+                let bodies = valid_records(&content).map(|(body, _)| content.slice_ref(body));
                 (bodies.collect(), content.len())
             }
             Err(error) => {

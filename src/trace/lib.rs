@@ -1,12 +1,14 @@
-//! The trace: what became of messages, noted on the node where it happens and found again by id, header, queue or time.
+//! The message trace: events are recorded on the node where they happen, and found by ID, header, queue or time.
 //!
-//! Need: whoever asks where an order went gets its whole story, across queues and nodes, and whoever does not trace pays nothing.
-//! Shape: neighbours gather where they happen ([`Run`]); [`Trace::note_run`] writes them into a buffer as one record; one task
-//! appends the buffer to files of their own ([`log`], [`files`]); [`Trace::read`] goes through them by time ([`read`]); [`Spans`]
-//! tells a collector of OpenTelemetry the same in its words.
-//! Invariants: nobody ever waits for the trace: what does not fit is dropped and counted; bodies are never kept; the times of a
-//! node's records only rise. Limits: bytes and age of the files, by configuration.
-//! Not here: what is traced and when something is noted (`broker::story`), JSON for people.
+//! An operator can follow a message across queues and nodes, and untraced messages cost nothing. Consecutive events are collected at their
+//! source ([`EventRun`]), and [`Trace::record_run`] writes them to a buffer as one record. One task appends the buffer to the trace files
+//! ([`log`], [`files`]). [`Trace::read`] scans them in time order ([`read`]). [`SpanExporter`] exports the same information to an
+//! OpenTelemetry collector.
+//!
+//! Recording never blocks: events that do not fit are dropped and counted. Message bodies are never stored. The timestamps of a node's
+//! records never decrease. The size and age of the files are limited by configuration.
+//!
+//! `broker::story` decides which messages are traced and when events are recorded. The HTTP API renders them as JSON.
 
 mod files;
 mod log;
@@ -20,8 +22,8 @@ mod uid;
 mod test;
 
 pub use log::{Trace, TraceOptions, start};
-pub use read::{Page, Wanted};
-pub use record::{Event, Field, Kind, Recorder, Value, fields};
-pub use run::{Gathered, Row, Run};
-pub use spans::{Endpoint, Span, SpanKind, Spans};
+pub use read::{TracePage, TraceQuery};
+pub use record::{Event, Field, FieldWriter, Kind, Value, fields};
+pub use run::{EventBuffer, EventRun, MessageSequence};
+pub use spans::{CollectorEndpoint, Span, SpanExporter, SpanKind};
 pub use uid::Uid;

@@ -1,9 +1,10 @@
-//! Noting events, and the task that writes them down.
+//! Recording of trace events, and the task that writes them to disk.
 //!
-//! Shape: a run of notes is copied to the end of one buffer, under a lock that is held for no longer than that; the task
-//! takes the buffer when [`GATHER`] has passed since its first note. Whoever reads takes it at once, so that nothing noted is
-//! missed. Bounds: [`NOTED_BYTES_MAX`]; what comes while it is full, while the disk is short or after it failed is dropped and
-//! counted, and the log says when that begins and ends.
+//! A run of events is copied to the end of one buffer, under a lock that is held only for the copy. The task takes the buffer
+//! [`FLUSH_DELAY`] after its first event. A query flushes the buffer first, so it sees every recorded event.
+//!
+//! The buffer holds [`PENDING_BYTES_MAX`]. Events are dropped and counted while it is full, during a disk alarm and after a write error.
+//! The start and end of a pause in writing are logged.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,75 +20,75 @@ use leveret_log::Disk;
 use leveret_runtime::Supervisor;
 
 use super::Uid;
-use super::files::{Content, Files};
-use super::record::{self, Kind, Recorder};
-use super::run::{Row, Run};
-use super::spans::{Endpoint, Spans, export};
+use super::files::{TraceFileReader, TraceFiles};
+use super::record::{self, FieldWriter, Kind};
+use super::run::{EventRun, MessageSequence};
+use super::spans::{CollectorEndpoint, SpanExporter, export};
 
-/// Notes that may wait, bytes.
-const NOTED_BYTES_MAX: usize = 8 << 20;
-/// A buffer that grew larger is not kept.
-const KEPT_BYTES_MAX: usize = 1 << 20;
-/// How long notes gather before they are written.
-const GATHER: Duration = Duration::from_millis(50);
-/// After the disk refused a batch the next is tried so much later.
+/// Maximum bytes of events waiting to be written.
+const PENDING_BYTES_MAX: usize = 8 << 20;
+/// A buffer that has grown beyond this size is not reused.
+const SPARE_BYTES_MAX: usize = 1 << 20;
+/// Time for which events accumulate before they are written.
+const FLUSH_DELAY: Duration = Duration::from_millis(50);
+/// Delay before writing is tried again after a write error.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// What is too old goes also when nothing is noted.
-const TIDY_EVERY: Duration = Duration::from_secs(600);
+/// Interval at which expired files are deleted, even if no events are recorded.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 
-/// What the trace is started with.
+/// Settings of the message trace.
 #[derive(Clone, Debug)]
 pub struct TraceOptions {
-    /// Its folder.
+    /// Directory of the trace files.
     pub dir: PathBuf,
-    /// Where that is.
+    /// The disk that holds the directory.
     pub disk: Arc<dyn Disk>,
-    /// Most that it takes of the disk; 0: nothing is traced.
+    /// Maximum total size of the files. 0 disables them.
     pub bytes_max: u64,
-    /// What is older goes.
+    /// Events older than this are deleted.
     pub age_max: Millis,
-    /// A collector of OpenTelemetry that is told too.
-    pub collector: Option<Endpoint>,
+    /// An OpenTelemetry collector to export spans to.
+    pub collector: Option<CollectorEndpoint>,
     /// The node's name, for the collector.
     pub node: String,
 }
 
 #[derive(Default)]
-struct Noted {
+struct PendingEvents {
     bytes: Vec<u8>,
     count: u64,
     last: Millis,
 }
 
-/// Why nothing is written for now.
+/// The reason why writing is paused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Pause {
     #[default]
     None,
     /// The node has a disk alarm.
     Alarm,
-    /// The disk refused a batch.
+    /// A write failed. Writing is retried at this time.
     Until(Instant),
 }
 
-struct Written {
-    files: Files,
+struct Writer {
+    files: TraceFiles,
     spare: Vec<u8>,
     pause: Pause,
 }
 
-/// See the module's head.
+/// The message trace of this node: buffered events, trace files and the span exporter.
 #[derive(Default)]
 pub struct Trace {
-    noted: Mutex<Noted>,
-    /// Taken before `noted`, so that batches keep their order. `None`: nothing is traced.
-    written: Option<Mutex<Written>>,
+    pending: Mutex<PendingEvents>,
+    /// Locked before `pending`, so that batches keep their order. `None` if trace files are disabled.
+    writer: Option<Mutex<Writer>>,
     wake: Notify,
     events: AtomicU64,
     dropped: AtomicU64,
     bytes: AtomicU64,
-    /// Told to a collector, if there is one.
-    pub spans: Option<Arc<Spans>>,
+    /// The span exporter, if a collector is configured.
+    pub spans: Option<Arc<SpanExporter>>,
 }
 
 impl std::fmt::Debug for Trace {
@@ -97,12 +98,12 @@ impl std::fmt::Debug for Trace {
 }
 
 impl Trace {
-    /// Opens what was written before. A folder that cannot be used is told in the log; then nothing is traced.
+    /// Opens the existing trace files. If the directory is unusable, logs an error and disables them.
     #[must_use]
     pub fn open(options: TraceOptions) -> Self {
         let (collector, node) = (options.collector, options.node);
         let mut trace = Self {
-            spans: collector.map(|collector| Arc::new(Spans::new(collector, node))),
+            spans: collector.map(|collector| Arc::new(SpanExporter::new(collector, node))),
             ..Self::default()
         };
         if options.bytes_max == 0 {
@@ -110,11 +111,11 @@ impl Trace {
         }
         let dir = options.dir.display().to_string();
         let bounds = (options.bytes_max, options.age_max);
-        match Files::open(options.dir, options.disk, bounds) {
+        match TraceFiles::open(options.dir, options.disk, bounds) {
             Ok(files) => {
-                trace.noted.get_mut().last = files.last;
+                trace.pending.get_mut().last = files.last;
                 trace.bytes.store(files.bytes(), Relaxed);
-                trace.written = Some(Mutex::new(Written {
+                trace.writer = Some(Mutex::new(Writer {
                     files,
                     spare: Vec::new(),
                     pause: Pause::None,
@@ -127,95 +128,95 @@ impl Trace {
         trace
     }
 
-    /// Whether notes go anywhere.
+    /// Whether events go to files or to a collector.
     #[must_use]
-    pub fn is_on(&self) -> bool {
-        self.written.is_some() || self.spans.is_some()
+    pub fn is_enabled(&self) -> bool {
+        self.writer.is_some() || self.spans.is_some()
     }
 
-    /// Notes an event of a message, or without `uid` one of a queue. Never waits for a disk.
-    pub fn note(&self, kind: Kind, uid: Option<&Uid>, write: impl FnOnce(&mut Recorder<'_>)) {
-        if self.written.is_some() {
-            let mut run = Run::default();
+    /// Records an event of a message, or of a queue if `uid` is `None`. Never waits for the disk.
+    pub fn record(&self, kind: Kind, uid: Option<&Uid>, write: impl FnOnce(&mut FieldWriter<'_>)) {
+        if self.writer.is_some() {
+            let mut run = EventRun::default();
             match uid {
-                Some(uid) => run.add(&Row::new(*uid, None), write),
-                None => run.add_of_queue(write),
+                Some(uid) => run.add(&MessageSequence::new(*uid, None), write),
+                None => run.add_queue_event(write),
             }
-            self.note_run((kind, SystemClock.now()), &[], &mut run);
+            self.record_run((kind, SystemClock.now()), &[], &mut run);
         }
     }
 
-    /// Notes events that have these [`fields`](super::fields) in common; the run is empty then.
-    pub fn note_run(&self, (kind, now): (Kind, Millis), common: &[u8], run: &mut Run) {
-        if self.written.is_none() || run.bytes.is_empty() {
+    /// Records a run of events that share the `common` [`fields`](super::fields), and clears the run.
+    pub fn record_run(&self, (kind, now): (Kind, Millis), common: &[u8], run: &mut EventRun) {
+        if self.writer.is_none() || run.bytes.is_empty() {
             return run.clear();
         }
-        let mut noted = self.noted.lock();
-        let time = now.max(noted.last);
-        noted.last = time;
-        let wake = noted.bytes.is_empty();
-        let room = noted.bytes.len() < NOTED_BYTES_MAX;
-        if room && record::put(&mut noted.bytes, (kind, time), common, &run.bytes) {
-            noted.count += run.count;
+        let mut pending = self.pending.lock();
+        let time = now.max(pending.last);
+        pending.last = time;
+        let wake = pending.bytes.is_empty();
+        let room = pending.bytes.len() < PENDING_BYTES_MAX;
+        if room && record::put(&mut pending.bytes, (kind, time), common, &run.bytes) {
+            pending.count += run.count;
         } else {
             self.dropped.fetch_add(run.count, Relaxed);
         }
-        drop(noted);
+        drop(pending);
         run.clear();
         if wake {
             self.wake.notify_one();
         }
     }
 
-    /// Writes down what was noted until now.
+    /// Writes the pending events to disk.
     pub(super) fn flush(&self) {
-        let Some(written) = &self.written else { return };
-        let mut written = written.lock();
+        let Some(writer) = &self.writer else { return };
+        let mut writer = writer.lock();
         let (mut batch, count) = {
-            let mut noted = self.noted.lock();
-            let spare = std::mem::take(&mut written.spare);
-            let batch = std::mem::replace(&mut noted.bytes, spare);
-            (batch, std::mem::take(&mut noted.count))
+            let mut pending = self.pending.lock();
+            let spare = std::mem::take(&mut writer.spare);
+            let batch = std::mem::replace(&mut pending.bytes, spare);
+            (batch, std::mem::take(&mut pending.count))
         };
-        if written.write(&mut batch) {
+        if writer.write(&mut batch) {
             self.events.fetch_add(count, Relaxed);
         } else {
             self.dropped.fetch_add(count, Relaxed);
         }
-        self.bytes.store(written.files.bytes(), Relaxed);
-        if batch.capacity() <= KEPT_BYTES_MAX {
+        self.bytes.store(writer.files.bytes(), Relaxed);
+        if batch.capacity() <= SPARE_BYTES_MAX {
             batch.clear();
-            written.spare = batch;
+            writer.spare = batch;
         }
     }
 
-    /// The files that have events of `since` and later.
-    pub(super) fn files(&self, since: Millis) -> Vec<(Millis, Content)> {
-        let written = self.written.as_ref();
-        written.map_or_else(Vec::new, |written| written.lock().files.since(since))
+    /// Returns the files that have events from `since` on.
+    pub(super) fn files(&self, since: Millis) -> Vec<(Millis, TraceFileReader)> {
+        let writer = self.writer.as_ref();
+        writer.map_or_else(Vec::new, |writer| writer.lock().files.since(since))
     }
 
     /// Events written, events dropped, bytes on disk.
     #[must_use]
-    pub fn figures(&self) -> [u64; 3] {
-        [&self.events, &self.dropped, &self.bytes].map(|figure| figure.load(Relaxed))
+    pub fn stats(&self) -> [u64; 3] {
+        [&self.events, &self.dropped, &self.bytes].map(|counter| counter.load(Relaxed))
     }
 
-    /// Stops writing while the disk is short, and removes what is too old.
-    fn tidy(&self, short: bool) {
-        let Some(written) = &self.written else { return };
-        let mut written = written.lock();
-        written.alarm(short);
-        if let Err(error) = written.files.make_room(SystemClock.now(), 0) {
+    /// Pauses writing while disk space is low, and deletes expired files.
+    fn clean_up(&self, disk_low: bool) {
+        let Some(writer) = &self.writer else { return };
+        let mut writer = writer.lock();
+        writer.set_disk_alarm(disk_low);
+        if let Err(error) = writer.files.make_room(SystemClock.now(), 0) {
             tracing::warn!(%error, "failed to delete old trace files");
         }
-        self.bytes.store(written.files.bytes(), Relaxed);
+        self.bytes.store(writer.files.bytes(), Relaxed);
     }
 }
 
-impl Written {
-    fn alarm(&mut self, short: bool) {
-        match (short, self.pause) {
+impl Writer {
+    fn set_disk_alarm(&mut self, disk_low: bool) {
+        match (disk_low, self.pause) {
             (true, pause) if pause != Pause::Alarm => {
                 tracing::warn!("message tracing is paused: disk space is low");
                 self.pause = Pause::Alarm;
@@ -228,7 +229,7 @@ impl Written {
         }
     }
 
-    /// Whether the batch was written.
+    /// Writes a batch. Returns false if it was dropped.
     fn write(&mut self, batch: &mut [u8]) -> bool {
         match self.pause {
             _ if batch.is_empty() => return true,
@@ -255,43 +256,47 @@ impl Written {
     }
 }
 
-/// Opens the trace, and starts what writes it down and tells the collector. Nothing is written while `short` says that the disk is.
+/// Opens the trace, and starts the writer task and the span exporter. Nothing is written while `disk_low` returns true.
 #[must_use]
 pub fn start(
     options: TraceOptions,
-    short: impl Fn() -> bool + Send + 'static,
+    disk_low: impl Fn() -> bool + Send + 'static,
     supervisor: &Supervisor,
 ) -> Arc<Trace> {
     let trace = Arc::new(Trace::open(options));
-    let written = run(Arc::clone(&trace), short, supervisor.clone());
-    supervisor.spawn("trace", written);
+    let writer_task = run(Arc::clone(&trace), disk_low, supervisor.clone());
+    supervisor.spawn("trace", writer_task);
     if let Some(spans) = &trace.spans {
-        let told = export(Arc::clone(spans), supervisor.clone());
-        supervisor.spawn("spans", told);
+        let exporter = export(Arc::clone(spans), supervisor.clone());
+        supervisor.spawn("spans", exporter);
     }
     trace
 }
 
-async fn run(trace: Arc<Trace>, short: impl Fn() -> bool + Send + 'static, supervisor: Supervisor) {
-    let mut tidied: Option<Instant> = None;
-    let mut was_short = false;
+async fn run(
+    trace: Arc<Trace>,
+    disk_low: impl Fn() -> bool + Send + 'static,
+    supervisor: Supervisor,
+) {
+    let mut last_cleanup: Option<Instant> = None;
+    let mut was_low = false;
     loop {
-        let now_short = short();
-        let (tidy, stopping) = (
-            was_short != now_short || tidied.is_none_or(|at| at.elapsed() >= TIDY_EVERY),
+        let is_low = disk_low();
+        let (cleanup_due, stopping) = (
+            was_low != is_low || last_cleanup.is_none_or(|at| at.elapsed() >= CLEANUP_INTERVAL),
             supervisor.is_stopping(),
         );
-        if tidy {
-            (tidied, was_short) = (Some(Instant::now()), now_short);
+        if cleanup_due {
+            (last_cleanup, was_low) = (Some(Instant::now()), is_low);
         }
         let writer = Arc::clone(&trace);
-        let written = tokio::task::spawn_blocking(move || {
-            if tidy {
-                writer.tidy(now_short);
+        let flushed = tokio::task::spawn_blocking(move || {
+            if cleanup_due {
+                writer.clean_up(is_low);
             }
             writer.flush();
         });
-        if let Err(error) = written.await {
+        if let Err(error) = flushed.await {
             tracing::error!(%error, "a batch of trace events was dropped");
         }
         if stopping {
@@ -299,11 +304,11 @@ async fn run(trace: Arc<Trace>, short: impl Fn() -> bool + Send + 'static, super
         }
         tokio::select! {
             () = trace.wake.notified() => {}
-            () = tokio::time::sleep(TIDY_EVERY) => {}
+            () = tokio::time::sleep(CLEANUP_INTERVAL) => {}
             () = supervisor.stopping() => continue,
         }
         tokio::select! {
-            () = tokio::time::sleep(GATHER) => {}
+            () = tokio::time::sleep(FLUSH_DELAY) => {}
             () = supervisor.stopping() => {}
         }
     }

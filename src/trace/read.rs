@@ -1,42 +1,42 @@
-//! Finding events again.
+//! Queries of the trace files.
 //!
-//! Shape: one walk through the files by time, from a moment on; a page ends with a whole millisecond, so the next begins at a
-//! moment too, and pages of several nodes can be put together. Bounds: [`BYTES_MAX`] and [`TIME_MAX`] for a page, whatever is
-//! looked for, and the events asked for.
+//! A query scans the files in time order from a start time. A page always ends with a complete millisecond, so the next page starts at a
+//! timestamp and the pages of several nodes can be merged. Every page is limited by [`BYTES_MAX`], [`TIME_MAX`] and the requested number of
+//! events.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use leveret_amqp::RawProperties;
-use leveret_amqp::value::reads;
+use leveret_amqp::value::matches_text;
 use leveret_base::Millis;
 
 use super::record::{Event, Field, Value};
 use super::{Trace, Uid};
 
-/// Bytes of files that a page may go through.
+/// Maximum bytes of files scanned for one page.
 const BYTES_MAX: usize = 256 << 20;
-/// How long it may take, but for the file it is at.
+/// Time limit for one page. The current file is always finished.
 const TIME_MAX: Duration = Duration::from_millis(700);
 
-/// What is looked for; all that is set must fit.
+/// A trace query. An event must match every filter that is set.
 #[derive(Clone, Debug, Default)]
-pub struct Wanted {
+pub struct TraceQuery {
     /// In this vhost.
     pub vhost: String,
-    /// None that was before.
+    /// Earliest event time, inclusive.
     pub since: Millis,
-    /// None that was after.
+    /// Latest event time, inclusive.
     pub until: Option<Millis>,
-    /// So many, and the rest of the last one's millisecond.
+    /// Page size. The remaining events of the last millisecond are added to it.
     pub count: usize,
-    /// Of these messages, and of the queues they were in.
+    /// Events of these messages, and of the queues that they were in.
     pub uids: Option<BTreeSet<Uid>>,
-    /// Queues that those are known to have been in.
+    /// Queues that the messages in `uids` are already known to have been in.
     pub queues: BTreeSet<Vec<u8>>,
-    /// Events in this queue, and publishes that went there.
+    /// Events in this queue, and publishes routed to it.
     pub queue: Option<String>,
-    /// Events of this lease: whose, and which.
+    /// Events of this lease: consumer and delivery number.
     pub lease: Option<(u64, u64)>,
     /// Publishes to this exchange.
     pub exchange: Option<String>,
@@ -50,18 +50,18 @@ pub struct Wanted {
     pub header: Option<(String, String)>,
 }
 
-/// What was found.
+/// One page of query results.
 #[derive(Debug, Default)]
-pub struct Page {
-    /// In order.
+pub struct TracePage {
+    /// The events, oldest first.
     pub events: Vec<Event>,
-    /// From when on there may be more.
+    /// Start time of the next page, if there may be more events.
     pub next: Option<Millis>,
 }
 
-impl Wanted {
-    /// Whether only a publish can say that it is meant.
-    fn by_publish(&self) -> bool {
+impl TraceQuery {
+    /// Whether the query has a filter that only publish events can match.
+    fn has_publish_filter(&self) -> bool {
         let texts = [
             &self.message_id,
             &self.correlation_id,
@@ -71,17 +71,20 @@ impl Wanted {
         self.header.is_some() || texts.iter().any(|text| text.is_some())
     }
 
-    /// Which of the messages for which an event stands may be meant; `places` are those of the uids.
-    fn those(&self, event: &Event, places: &BTreeSet<u128>) -> impl Iterator<Item = u64> {
+    /// Returns the indexes of the messages within an event that may match. `ordinals` are those of the queried UIDs.
+    fn candidates(&self, event: &Event, ordinals: &BTreeSet<u128>) -> impl Iterator<Item = u64> {
         let (times, first) = (
             event.times,
-            Uid::of(event.uid()).and_then(|uid| uid.place()),
+            Uid::parse(event.uid()).and_then(|uid| uid.ordinal()),
         );
         let (mut some, mut all) = (Vec::new(), 0..times);
         if times > 1 {
             if let (Some(_), Some(first)) = (&self.uids, first) {
-                let found = places.range(first..first + u128::from(times));
-                (some, all) = (found.map(|place| (place - first) as u64).collect(), 0..0);
+                let found = ordinals.range(first..first + u128::from(times));
+                (some, all) = (
+                    found.map(|ordinal| (ordinal - first) as u64).collect(),
+                    0..0,
+                );
             } else if let (Some((_, number)), Some(first)) = (self.lease, event.number()) {
                 let nth = number.checked_sub(first).filter(|nth| *nth < times);
                 (some, all) = (nth.into_iter().collect(), 0..0);
@@ -90,18 +93,18 @@ impl Wanted {
         some.into_iter().chain(all)
     }
 
-    fn takes(&self, event: &Event, queues: &mut BTreeSet<Vec<u8>>) -> bool {
+    fn matches_event(&self, event: &Event, queues: &mut BTreeSet<Vec<u8>>) -> bool {
         if event.time < self.since || self.until.is_some_and(|until| event.time > until) {
             return false;
         }
         let Some(kind) = event.kind() else {
             return false;
         };
-        if self.by_publish() && !kind.is_publish() {
+        if self.has_publish_filter() && !kind.is_publish() {
             return false;
         }
         if let Some(uids) = &self.uids {
-            let uid = Uid::of(event.uid());
+            let uid = Uid::parse(event.uid());
             let known = uid.as_ref().is_some_and(|uid| uids.contains(uid));
             let of_queue = uid.is_none()
                 && event
@@ -115,51 +118,54 @@ impl Wanted {
             && self
                 .queue
                 .as_ref()
-                .is_none_or(|queue| is_in(event, queue.as_bytes()))
-            && self.lease.is_none_or(|lease| is_of(event, lease))
-            && (!self.by_publish() || self.fits(event))
-            && (self.uids.is_none() || note_queues(event, queues))
+                .is_none_or(|queue| involves_queue(event, queue.as_bytes()))
+            && self
+                .lease
+                .is_none_or(|lease| belongs_to_lease(event, lease))
+            && (!self.has_publish_filter() || self.matches_publish(event))
+            && (self.uids.is_none() || collect_queues(event, queues))
     }
 
-    fn fits(&self, event: &Event) -> bool {
-        let places = [
+    fn matches_publish(&self, event: &Event) -> bool {
+        let filters = [
             (&self.exchange, Field::Exchange),
             (&self.routing_key, Field::RoutingKey),
         ];
-        for (wanted, field) in places {
+        for (wanted, field) in filters {
             let wanted = wanted.as_ref().map(String::as_bytes);
             if wanted.is_some() && event.text(field) != wanted {
                 return false;
             }
         }
         let properties = event.properties().unwrap_or_default();
-        let is = |wanted: &Option<String>, value: fn(&RawProperties) -> Option<bytes::Bytes>| {
-            let wanted = wanted.as_ref();
-            wanted.is_none_or(|text| value(&properties).is_some_and(|id| id == text.as_bytes()))
-        };
-        is(&self.message_id, RawProperties::message_id)
-            && is(&self.correlation_id, RawProperties::correlation_id)
+        let has_property =
+            |wanted: &Option<String>, value: fn(&RawProperties) -> Option<bytes::Bytes>| {
+                let wanted = wanted.as_ref();
+                wanted.is_none_or(|text| value(&properties).is_some_and(|id| id == text.as_bytes()))
+            };
+        has_property(&self.message_id, RawProperties::message_id)
+            && has_property(&self.correlation_id, RawProperties::correlation_id)
             && self.header.as_ref().is_none_or(|(name, text)| {
                 let value = properties.header(name.as_bytes());
-                value.is_some_and(|value| reads(&value, text))
+                value.is_some_and(|value| matches_text(&value, text))
             })
     }
 }
 
-/// Whether it happened in a queue, or led there.
-fn is_in(event: &Event, queue: &[u8]) -> bool {
-    let in_it =
+/// Whether the event happened in `queue`, or routed a message to it.
+fn involves_queue(event: &Event, queue: &[u8]) -> bool {
+    let names_queue =
         |(field, value)| matches!(field, Field::Queue | Field::To) && value == Value::Text(queue);
-    event.fields().any(in_it)
+    event.fields().any(names_queue)
 }
 
-fn is_of(event: &Event, (consumer, number): (u64, u64)) -> bool {
+fn belongs_to_lease(event: &Event, (consumer, number): (u64, u64)) -> bool {
     let has = |wanted| event.fields().any(|field| field == wanted);
     has((Field::Consumer, Value::Number(consumer))) && has((Field::Number, Value::Number(number)))
 }
 
-/// What happens to a queue concerns the messages that were in it.
-fn note_queues(event: &Event, queues: &mut BTreeSet<Vec<u8>>) -> bool {
+/// Adds the event's queues to `queues`, because events of a queue also concern its messages. Always returns true.
+fn collect_queues(event: &Event, queues: &mut BTreeSet<Vec<u8>>) -> bool {
     for (field, value) in event.fields() {
         if let (Field::Queue | Field::To, Value::Text(queue)) = (field, value)
             && !queues.contains(queue)
@@ -171,33 +177,37 @@ fn note_queues(event: &Event, queues: &mut BTreeSet<Vec<u8>>) -> bool {
 }
 
 impl Trace {
-    /// Looks for events, the oldest first. It reads files: not for a thread that others wait for.
+    /// Runs a query, and returns events oldest first. It reads files, so call it only on a thread that may block.
     #[must_use]
-    pub fn read(&self, wanted: &Wanted) -> Page {
+    pub fn read(&self, query: &TraceQuery) -> TracePage {
         self.flush();
-        let (begun, mut read) = (Instant::now(), 0);
-        let (mut page, mut queues) = (Page::default(), wanted.queues.clone());
-        let uids = wanted.uids.iter().flatten();
-        let places: BTreeSet<u128> = uids.filter_map(Uid::place).collect();
-        for (name, content) in self.files(wanted.since) {
-            if wanted.until.is_some_and(|until| name > until) {
+        let (started, mut read) = (Instant::now(), 0);
+        let (mut page, mut queues) = (TracePage::default(), query.queues.clone());
+        let uids = query.uids.iter().flatten();
+        let ordinals: BTreeSet<u128> = uids.filter_map(Uid::ordinal).collect();
+        for (name, content) in self.files(query.since) {
+            if query.until.is_some_and(|until| name > until) {
                 break;
             }
-            if read >= BYTES_MAX || (read > 0 && begun.elapsed() >= TIME_MAX) {
+            if read >= BYTES_MAX || (read > 0 && started.elapsed() >= TIME_MAX) {
                 page.next = Some(name);
                 break;
             }
             let (bodies, bytes) = content.bodies();
             read += bytes;
-            for all in bodies.into_iter().flat_map(Event::all) {
+            for all in bodies.into_iter().flat_map(Event::parse_record) {
                 let last = page.events.last().map(|last| last.time);
-                let full = page.events.len() >= wanted.count && last < Some(all.time);
-                let mut those = wanted.those(&all, &places).map(|nth| all.one(nth));
+                let full = page.events.len() >= query.count && last < Some(all.time);
+                let mut candidates = query
+                    .candidates(&all, &ordinals)
+                    .map(|nth| all.nth_message(nth));
                 let uniform = all.is_uniform();
                 let first = match uniform {
-                    // What is true of one is true of all.
-                    true => those.next().filter(|one| wanted.takes(one, &mut queues)),
-                    false => those.find(|one| wanted.takes(one, &mut queues)),
+                    // The messages are identical, so if one matches, all do.
+                    true => candidates
+                        .next()
+                        .filter(|one| query.matches_event(one, &mut queues)),
+                    false => candidates.find(|one| query.matches_event(one, &mut queues)),
                 };
                 let Some(first) = first else {
                     continue;
@@ -206,10 +216,11 @@ impl Trace {
                     page.next = Some(all.time);
                     return page;
                 }
-                let copy = first.copied();
+                let copy = first.detached();
                 page.events.push(copy.clone());
-                let others = those.filter(|one| uniform || wanted.takes(one, &mut queues));
-                page.events.extend(others.map(|one| copy.like(&one)));
+                let others =
+                    candidates.filter(|one| uniform || query.matches_event(one, &mut queues));
+                page.events.extend(others.map(|one| copy.sibling(&one)));
             }
         }
         page

@@ -1,19 +1,20 @@
-//! A record as it is written: neighbours of one kind and one millisecond that have most of what is known in common.
+//! The format of a trace record: consecutive events of one kind and one millisecond that share most of their fields.
 //!
-//! | bytes | what |
+//! | Bytes | Content |
 //! | --- | --- |
-//! | u32 | length of what follows the crc |
-//! | u32 | crc32 of it |
-//! | u8 | [`Kind`], and [`RUN`] |
-//! | u64 | time, ms since 1970 |
-//! | blob | fields that all of them have |
-//! | events | of each a blob, the uid of its message, empty if it is an event of a queue; then a u32 and so many bytes of fields |
+//! | u32 | Length of the data after the CRC |
+//! | u32 | CRC-32 of that data |
+//! | u8 | [`Kind`], and the [`RUN`] flag |
+//! | u64 | Time, in Unix milliseconds |
+//! | blob | Fields shared by all events |
+//! | events | For each: a blob with the message UID (empty for a queue event), a u32 length, and its own fields |
 //!
-//! A field is a u8 that says which, then a varint if its high bit is set, otherwise a blob. Without [`RUN`] a record is one event:
-//! behind the time its uid, then its fields to the end. An event may stand for several: [`Field::Times`], [`Field::Tails`].
+//! A field is a u8 code, followed by a varint if the code's high bit is set and by a blob otherwise. Without [`RUN`], a record is one
+//! event: the time is followed by the UID, and then by fields up to the end. One event may represent several messages: see [`Field::Times`]
+//! and [`Field::Tails`].
 //!
-//! Invariants: a field or kind that a release does not know is passed over, so both may be added without a new version.
-//! The length is written with the record, the crc when its batch goes to the file.
+//! Unknown fields and kinds are skipped, so both can be added without a new format version. The length is written with the record, and the
+//! CRC when its batch is written to the file.
 
 use std::ops::Range;
 
@@ -26,14 +27,14 @@ use leveret_base::coding::{Reader, Writer as _};
 use super::Uid;
 
 /// Length and crc.
-const FRAME: usize = 8;
+const FRAME_LEN: usize = 8;
 /// Kind and time.
-const HEAD: usize = 9;
+const HEAD_LEN: usize = 9;
 /// Marks a record of several events.
 const RUN: u8 = 0x80;
-/// An event stands for no more messages.
+/// Maximum number of messages that one event represents.
 pub(super) const TIMES_MAX: u64 = 1 << 20;
-/// No record is longer: what is read behind it is no record.
+/// Maximum length of a record. A larger length in a file is treated as corruption.
 pub(super) const RECORD_BYTES_MAX: usize = 1 << 20;
 
 macro_rules! table {
@@ -44,7 +45,7 @@ macro_rules! table {
         pub enum $name { $($(#[$doc])* $variant = $code,)* }
 
         impl $name {
-            /// As answers name it.
+            /// The name used in API responses.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $text,)* }
@@ -58,35 +59,35 @@ macro_rules! table {
 }
 
 table! {
-    /// What happened.
+    /// The kind of a trace event.
     Kind {
-        /// A client published it, or a dead letter came where it is traced.
+        /// A client published the message, or it was dead-lettered to a traced destination.
         Published = 1 "published",
-        /// No queue took it, and its publisher got it back.
+        /// The message was unroutable, and was returned to its publisher.
         Returned = 2 "returned",
-        /// A queue that is full did not take it.
+        /// A full queue rejected the message.
         Refused = 3 "refused",
-        /// A consumer got it.
+        /// The message was delivered to a consumer.
         Delivered = 4 "delivered",
-        /// Its consumer is done with it.
+        /// The consumer acknowledged the message.
         Acked = 5 "acked",
-        /// Its consumer gave it back.
+        /// The consumer requeued the message.
         Requeued = 6 "requeued",
-        /// Its consumer rejected it for good.
+        /// The consumer rejected the message without requeueing it.
         Rejected = 7 "rejected",
-        /// Its consumer, channel or connection ended before it was settled.
+        /// The consumer, channel or connection ended before the message was settled.
         Released = 8 "released",
-        /// It died in a queue and went on.
+        /// The message was dead-lettered.
         DeadLettered = 9 "dead-lettered",
-        /// A queue was taken back in time.
+        /// A queue was rewound.
         Rewound = 10 "rewound",
-        /// A queue was emptied.
+        /// A queue was purged.
         Purged = 11 "purged",
-        /// Its consumer has it for longer.
+        /// The message's lease was extended.
         Extended = 12 "extended",
-        /// Somebody with its receipt ended its lease.
+        /// A client settled the message by its receipt.
         Settled = 13 "settled",
-        /// A queue moved to another set.
+        /// A queue moved to another broker set.
         Moved = 14 "moved",
         /// A consumer with `x-rewind-to` read the retained copy. The message's state in the queue did not change.
         Read = 15 "read",
@@ -94,7 +95,7 @@ table! {
 }
 
 table! {
-    /// What is known of an event.
+    /// A field of a trace event.
     Field {
         /// Vhost.
         Vhost = 1 "vhost",
@@ -104,42 +105,42 @@ table! {
         RoutingKey = 3 "routing_key",
         /// Queue it happened in.
         Queue = 4 "queue",
-        /// A queue it went to; one field for each.
+        /// A destination queue. The field is repeated for each one.
         To = 5 "queues",
         /// User.
         User = 6 "user",
-        /// The connection's name: both its ends.
+        /// The connection's name, made of its two addresses.
         Connection = 7 "connection",
         /// Tag of the consumer.
         ConsumerTag = 8 "consumer_tag",
-        /// Why.
+        /// The reason for the event.
         Reason = 9 "reason",
-        /// Properties and headers as they came.
+        /// Properties and headers, as received.
         Properties = 10 "properties",
-        /// The name the client gives its connection.
+        /// The client-provided connection name.
         Client = 11 "client",
-        /// What tells the properties of those apart for which it stands: how many bytes all have in common, a varint, then of each
-        /// but the first what follows them, a blob.
+        /// The differences between the properties of the messages that the event represents: the length of their common prefix as a varint,
+        /// then a blob with the remainder for each message except the first.
         Tails = 12 "tails",
         /// Channel number.
         Channel = 0x81 "channel",
-        /// Until when the lease runs, ms since 1970.
+        /// The lease deadline, in Unix milliseconds.
         LeasedUntil = 0x82 "leased_until",
-        /// 1: it was handed out before.
+        /// 1 if the message was delivered before.
         Redelivered = 0x83 "redelivered",
-        /// How long the queue of the field before keeps it, ms.
+        /// Message TTL in the queue named by the preceding field, in ms.
         TimeToLive = 0x84 "message_ttl",
         /// Bytes of the body.
         Size = 0x85 "payload_bytes",
-        /// The lease: whose.
+        /// The consumer that holds the lease.
         Consumer = 0x86 "consumer",
-        /// The lease: which.
+        /// The delivery number of the lease.
         Number = 0x87 "delivery",
-        /// How many messages.
+        /// A message count.
         Messages = 0x88 "messages",
-        /// How long the lease runs from the event on, ms.
+        /// Duration of the lease from the time of the event, in ms.
         LeasedFor = 0x89 "leased_for",
-        /// It stands for so many messages: each further one has the next uid and, of a lease, the next number.
+        /// Number of messages that the event represents. They have consecutive UIDs and, if leased, consecutive delivery numbers.
         Times = 0x8a "times",
         /// Publish time of the oldest message that a rewind affected, in Unix milliseconds.
         FirstPublished = 0x8b "first_published_at",
@@ -147,7 +148,7 @@ table! {
 }
 
 impl Kind {
-    /// Whether it put the message into queues, or should have.
+    /// Whether the event routes a message to queues.
     #[must_use]
     pub const fn is_publish(self) -> bool {
         matches!(self, Self::Published | Self::DeadLettered)
@@ -157,7 +158,7 @@ impl Kind {
 /// A field's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Value<'a> {
-    /// Text, or what a client sent for it.
+    /// Text as sent by a client, which may not be valid UTF-8.
     Text(&'a [u8]),
     /// A number.
     Number(u64),
@@ -165,24 +166,25 @@ pub enum Value<'a> {
 
 /// Writes the fields of an event.
 #[derive(Debug)]
-pub struct Recorder<'a>(pub(super) &'a mut Vec<u8>);
+pub struct FieldWriter<'a>(pub(super) &'a mut Vec<u8>);
 
-impl Recorder<'_> {
-    /// A field that is text.
+impl FieldWriter<'_> {
+    /// Writes a text field.
     pub fn text(&mut self, field: Field, text: impl AsRef<[u8]>) -> &mut Self {
         self.0.push(field as u8);
         self.0.put_blob(text.as_ref());
         self
     }
 
-    /// A field that is a number.
+    /// Writes a numeric field.
     pub fn number(&mut self, field: Field, number: u64) -> &mut Self {
         self.0.push(field as u8);
         self.0.put_varint(number);
         self
     }
 
-    /// Properties of further messages, which begin with `head` bytes of the first one's: of each a blob.
+    /// Writes the properties of further messages, which share their first `head` bytes with the first message. `tails` has one blob per
+    /// message.
     pub fn tails(&mut self, head: usize, tails: &[u8]) -> &mut Self {
         let mut text = Vec::with_capacity(tails.len() + 2);
         text.put_varint(head as u64);
@@ -190,22 +192,22 @@ impl Recorder<'_> {
         self.text(Field::Tails, text)
     }
 
-    /// Fields that [`fields`] has made ready.
-    pub fn ready(&mut self, fields: &[u8]) -> &mut Self {
+    /// Appends fields that were encoded by [`fields`].
+    pub fn append_encoded(&mut self, fields: &[u8]) -> &mut Self {
         self.0.extend_from_slice(fields);
         self
     }
 }
 
-/// Fields that many events have in common, made once.
+/// Encodes fields once, so that many events can share them.
 #[must_use]
-pub fn fields(write: impl FnOnce(&mut Recorder<'_>)) -> Box<[u8]> {
+pub fn fields(write: impl FnOnce(&mut FieldWriter<'_>)) -> Box<[u8]> {
     let mut out = Vec::new();
-    write(&mut Recorder(&mut out));
+    write(&mut FieldWriter(&mut out));
     out.into()
 }
 
-/// Appends a record with these events, whose crc is missing; whether it is short enough to be one.
+/// Appends a record with these events, leaving its CRC blank. Returns false, and appends nothing, if the record is too long.
 pub(super) fn put(
     out: &mut Vec<u8>,
     (kind, time): (Kind, Millis),
@@ -213,12 +215,12 @@ pub(super) fn put(
     events: &[u8],
 ) -> bool {
     let start = out.len();
-    out.extend_from_slice(&[0; FRAME]);
+    out.extend_from_slice(&[0; FRAME_LEN]);
     out.push(kind as u8 | RUN);
     out.extend_from_slice(&time.0.to_le_bytes());
     out.put_blob(common);
     out.extend_from_slice(events);
-    let length = out.len() - start - FRAME;
+    let length = out.len() - start - FRAME_LEN;
     if length > RECORD_BYTES_MAX {
         out.truncate(start);
         return false;
@@ -227,53 +229,54 @@ pub(super) fn put(
     true
 }
 
-/// Fills in the crc of the record at the start of `batch`; its length in all and its time. `None` at the end.
+/// Fills in the CRC of the record at the start of `batch`, and returns its total length and its time. Returns `None` at the end of the
+/// batch.
 pub(super) fn seal(batch: &mut [u8]) -> Option<(usize, Millis)> {
     let length = u32::from_le_bytes(*batch.first_chunk()?) as usize;
-    let body = batch.get(FRAME..FRAME + length)?;
+    let body = batch.get(FRAME_LEN..FRAME_LEN + length)?;
     let (crc, time) = (crc32fast::hash(body), time(body)?);
-    batch[4..FRAME].copy_from_slice(&crc.to_le_bytes());
-    Some((FRAME + length, time))
+    batch[4..FRAME_LEN].copy_from_slice(&crc.to_le_bytes());
+    Some((FRAME_LEN + length, time))
 }
 
-/// The body of the record at the start of `bytes`; `None` where no whole one is.
-pub(super) fn next(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (frame, rest) = bytes.split_at_checked(FRAME)?;
+/// Splits `bytes` into the body of the first record and the rest. Returns `None` if that record is incomplete or corrupt.
+pub(super) fn split_record(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (frame, rest) = bytes.split_at_checked(FRAME_LEN)?;
     let length = u32::from_le_bytes(*frame.first_chunk()?) as usize;
     let crc = u32::from_le_bytes(*frame[4..].first_chunk()?);
     let (body, rest) = rest.split_at_checked(length)?;
-    let whole = length <= RECORD_BYTES_MAX && length > 0 && crc32fast::hash(body) == crc;
-    whole.then_some((body, rest))
+    let valid = length <= RECORD_BYTES_MAX && length > 0 && crc32fast::hash(body) == crc;
+    valid.then_some((body, rest))
 }
 
-/// When the event of a body was.
+/// Returns the timestamp in a record body.
 pub(super) fn time(body: &[u8]) -> Option<Millis> {
     let time = body.get(1..)?.first_chunk()?;
     Some(Millis(u64::from_le_bytes(*time)))
 }
 
-/// An event that was read.
+/// An event read from a trace file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     body: Bytes,
-    /// Its message; `None` if it is an event of a queue.
+    /// The message's UID, or `None` for a queue event.
     uid: Option<Uid>,
-    /// Its fields: what it has in common with its neighbours, and its own.
+    /// Byte ranges of the shared fields and of the event's own fields.
     fields: [Range<usize>; 2],
-    /// When it was.
+    /// Time of the event.
     pub time: Millis,
-    /// For how many messages it stands.
+    /// Number of messages that the event represents.
     pub(super) times: u64,
-    /// Which of them it is.
+    /// Index of this message among those that the stored event represents.
     nth: u64,
 }
 
 impl Event {
-    /// Those of a record's body; slices of what was read.
-    pub(super) fn all(body: Bytes) -> impl Iterator<Item = Self> {
+    /// Iterates over the events in a record body, without copying it.
+    pub(super) fn parse_record(body: Bytes) -> impl Iterator<Item = Self> {
         let run = body.first().is_some_and(|kind| kind & RUN != 0);
         let time = time(&body).unwrap_or_default();
-        let mut at = HEAD;
+        let mut at = HEAD_LEN;
         let common = match run {
             true => blob(&body, &mut at),
             false => Some(0..0),
@@ -292,7 +295,7 @@ impl Event {
             at = own.end.max(at + 1);
             Some(Self {
                 body: body.clone(),
-                uid: Uid::of(&body[uid]),
+                uid: Uid::parse(&body[uid]),
                 fields: [common, own],
                 time,
                 times,
@@ -301,8 +304,8 @@ impl Event {
         })
     }
 
-    /// One of those for which it stands.
-    pub(super) fn one(&self, nth: u64) -> Self {
+    /// Returns the event of the `nth` message that this event represents.
+    pub(super) fn nth_message(&self, nth: u64) -> Self {
         Self {
             uid: self.uid.map(|uid| uid.plus(nth)),
             times: 1,
@@ -311,8 +314,8 @@ impl Event {
         }
     }
 
-    /// Another of those for which one event stands, in the same memory as this one.
-    pub(super) fn like(&self, one: &Self) -> Self {
+    /// Returns `one`, another message of the same stored event, backed by this event's buffer.
+    pub(super) fn sibling(&self, one: &Self) -> Self {
         Self {
             uid: one.uid,
             nth: one.nth,
@@ -320,7 +323,7 @@ impl Event {
         }
     }
 
-    /// The number of its lease, if it has one.
+    /// The delivery number of the lease, if there is one.
     pub(super) fn number(&self) -> Option<u64> {
         self.fields()
             .find_map(|(field, value)| match (field, value) {
@@ -329,8 +332,8 @@ impl Event {
             })
     }
 
-    /// The same, without holding what it was read with.
-    pub(super) fn copied(&self) -> Self {
+    /// Returns a copy that does not keep the file's buffer alive.
+    pub(super) fn detached(&self) -> Self {
         let mut body = self.body[..1].to_vec();
         let fields = self.fields.clone().map(|part| {
             let start = body.len();
@@ -344,26 +347,26 @@ impl Event {
         }
     }
 
-    /// What happened; `None` if a later release wrote it.
+    /// The kind of event, or `None` if a later release wrote an unknown one.
     #[must_use]
     pub fn kind(&self) -> Option<Kind> {
         Kind::of(*self.body.first()? & !RUN)
     }
 
-    /// The message; empty if it is an event of a queue.
+    /// The message's UID, which is empty for a queue event.
     #[must_use]
     pub fn uid(&self) -> &[u8] {
         self.uid.as_ref().map(Uid::as_bytes).unwrap_or_default()
     }
 
-    fn written(&self) -> impl Iterator<Item = (Field, Value<'_>)> {
+    fn raw_fields(&self) -> impl Iterator<Item = (Field, Value<'_>)> {
         let parts = self.fields.iter().cloned();
         parts.flat_map(|part| fields_of(&self.body[part]))
     }
 
-    /// Its fields, in the order they were written; [properties](Self::properties) as the first has them for which it stands.
+    /// Iterates over the fields in written order. The properties field is that of the first message represented; see [`Self::properties`].
     pub fn fields(&self) -> impl Iterator<Item = (Field, Value<'_>)> {
-        self.written()
+        self.raw_fields()
             .filter_map(|(field, value)| match (field, value) {
                 (Field::Times | Field::Tails, _) => None,
                 (Field::Number, Value::Number(first)) => {
@@ -373,7 +376,7 @@ impl Event {
             })
     }
 
-    /// A field that is text.
+    /// Returns the value of a text field.
     #[must_use]
     pub fn text(&self, wanted: Field) -> Option<&[u8]> {
         self.fields().find_map(|(field, value)| match value {
@@ -382,7 +385,7 @@ impl Event {
         })
     }
 
-    /// The message's properties, if they are kept.
+    /// The message's properties, if they were recorded.
     #[must_use]
     pub fn properties(&self) -> Option<RawProperties> {
         let text = self.text(Field::Properties)?;
@@ -395,24 +398,24 @@ impl Event {
         for _ in 0..before {
             reader.blob().ok()?;
         }
-        let whole = [text.get(..head)?, reader.blob().ok()?].concat();
-        Some(RawProperties(whole.into()))
+        let joined = [text.get(..head)?, reader.blob().ok()?].concat();
+        Some(RawProperties(joined.into()))
     }
 
     fn tails(&self) -> Option<&[u8]> {
-        self.written().find_map(|(field, value)| match value {
+        self.raw_fields().find_map(|(field, value)| match value {
             Value::Text(text) if field == Field::Tails => Some(text),
             _ => None,
         })
     }
 
-    /// Whether nothing but uid and number tells apart those for which it stands.
+    /// Whether the messages represented differ only in UID and delivery number.
     pub(super) fn is_uniform(&self) -> bool {
         self.times == 1 || self.tails().is_none()
     }
 }
 
-/// For how many messages an event with these fields of its own stands.
+/// Returns the number of messages that an event represents, from its own fields.
 fn times(own: &[u8]) -> u64 {
     let all = fields_of(own).find_map(|(field, value)| match (field, value) {
         (Field::Times, Value::Number(times)) => Some(times.clamp(1, TIMES_MAX)),
@@ -434,7 +437,7 @@ fn fields_of(bytes: &[u8]) -> impl Iterator<Item = (Field, Value<'_>)> {
     std::iter::from_fn(next).filter_map(|(field, value)| Some((field?, value)))
 }
 
-/// Where the blob at `at` stands, which is behind it then.
+/// Returns the range of the blob at `at`, and advances `at` beyond it.
 fn blob(body: &[u8], at: &mut usize) -> Option<Range<usize>> {
     let mut reader = Reader::new(body.get(*at..)?);
     let length = reader.blob().ok()?.len();

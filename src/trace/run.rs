@@ -1,42 +1,42 @@
-//! Events that gather where they happen before they are noted, and what is alike among them written once.
+//! Collects trace events at their source, and merges similar ones before they are recorded.
 //!
-//! Need: a message that is traced costs little more than one that is not, and most messages differ from the one before by their
-//! place in a row only. Shape: an event whose message has the next uid, whose lease has the next number, and which is otherwise
-//! as the last one is counted there ([`Field::Times`]). Only uids that the broker made are counted, since only of them it is
-//! known how far apart they are. Bound: whoever gathers notes a run that [is full](Run::is_full).
+//! This keeps tracing cheap, because most messages differ from the previous one only by their position in a sequence. An event with the
+//! next UID, the next delivery number and otherwise equal fields only increments the count of the previous event ([`Field::Times`]). Only
+//! UIDs that the broker generated are merged, since only they have a known successor. The caller must record a run once it [is
+//! full](EventRun::is_full).
 
 use std::sync::Arc;
 
 use leveret_base::Millis;
 use leveret_base::coding::Writer as _;
 
-use super::record::{Field, Kind, Recorder, TIMES_MAX};
+use super::record::{Field, FieldWriter, Kind, TIMES_MAX};
 use super::{Trace, Uid};
 
-/// From so many bytes on it is to be noted.
+/// Size at which a run must be recorded.
 const BYTES_MAX: usize = 64 << 10;
-/// [`Field::Times`] with its number.
+/// Encoded size of [`Field::Times`] with its value.
 const TIMES_BYTES: usize = 4;
 
-/// Neighbours of one kind and moment.
+/// Consecutive events of one kind and one timestamp.
 #[derive(Debug, Default)]
-pub struct Run {
-    /// As [`super::record`] has them.
+pub struct EventRun {
+    /// The events, in the format of [`super::record`].
     pub(super) bytes: Vec<u8>,
-    /// For how many messages they stand.
+    /// Number of messages that the events represent.
     pub(super) count: u64,
-    last: Option<Last>,
+    last: Option<LastEvent>,
 }
 
-/// The last event, which may stand for more.
+/// The last event of a run, into which further messages may be merged.
 #[derive(Debug)]
-struct Last {
-    row: Row,
-    /// Where its count stands; what it has besides its number is behind it.
+struct LastEvent {
+    row: MessageSequence,
+    /// Offset of its count. All its own fields except the delivery number follow the count.
     times_at: usize,
 }
 
-/// The field, as wide for one as for the most.
+/// Encodes the count field with a fixed width, so that it can be updated in place.
 fn times(times: u64) -> [u8; TIMES_BYTES] {
     let more = |bits: u64| bits as u8 | 0x80;
     [
@@ -47,65 +47,65 @@ fn times(times: u64) -> [u8; TIMES_BYTES] {
     ]
 }
 
-/// Messages in a row: each has the uid, and of a lease the number, that comes after the one before.
+/// Messages with consecutive UIDs and, if leased, consecutive delivery numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Row {
-    /// Of the first.
+pub struct MessageSequence {
+    /// UID of the first message.
     pub uid: Uid,
-    /// Of the first one's lease.
+    /// Delivery number of the first message.
     pub number: Option<u64>,
-    /// How many they are.
+    /// Number of messages.
     pub times: u64,
-    /// Of the one that would come next, if that is known.
+    /// The UID that would continue the sequence, if known.
     next: Option<Uid>,
 }
 
-impl Row {
-    /// One message.
+impl MessageSequence {
+    /// Creates a sequence of one message.
     #[must_use]
     pub fn new(uid: Uid, number: Option<u64>) -> Self {
         Self {
             uid,
             number,
             times: 1,
-            next: uid.is_made().then(|| uid.next()),
+            next: uid.is_generated().then(|| uid.next()),
         }
     }
 
-    /// Which message would come next, if that is known.
+    /// The UID that would continue the sequence, if known.
     #[must_use]
     pub const fn next(&self) -> Option<Uid> {
         self.next
     }
 
-    /// Takes one more message if it comes next.
+    /// Appends a message if it continues the sequence.
     #[inline]
-    pub fn take(&mut self, uid: &Uid, number: Option<u64>) -> bool {
-        let takes = self.next.as_ref() == Some(uid) && self.takes(number, 1);
-        if takes {
+    pub fn try_push(&mut self, uid: &Uid, number: Option<u64>) -> bool {
+        let accepted = self.next.as_ref() == Some(uid) && self.can_extend(number, 1);
+        if accepted {
             self.times += 1;
             self.next = Some(uid.next());
         }
-        takes
+        accepted
     }
 
-    /// Takes those of another row if they come next.
-    fn join(&mut self, other: &Self) -> bool {
-        let takes = self.next == Some(other.uid) && self.takes(other.number, other.times);
-        if takes {
+    /// Appends another sequence if it continues this one.
+    fn try_join(&mut self, other: &Self) -> bool {
+        let accepted = self.next == Some(other.uid) && self.can_extend(other.number, other.times);
+        if accepted {
             self.times += other.times;
             self.next = other.next;
         }
-        takes
+        accepted
     }
 
-    fn takes(&self, number: Option<u64>, times: u64) -> bool {
+    fn can_extend(&self, number: Option<u64>, times: u64) -> bool {
         number == self.number.map(|first| first + self.times) && self.times + times <= TIMES_MAX
     }
 
-    /// So many of them, behind the first so many.
+    /// Returns `times` messages, after skipping the first `skip`.
     #[must_use]
-    pub fn part(&self, skip: u64, times: u64) -> Self {
+    pub fn slice(&self, skip: u64, times: u64) -> Self {
         Self {
             uid: self.uid.plus(skip),
             number: self.number.map(|first| first + skip),
@@ -118,51 +118,51 @@ impl Row {
     }
 }
 
-impl Run {
-    /// Whether it should be noted before more is added.
+impl EventRun {
+    /// Whether the run should be recorded before more is added.
     #[must_use]
     pub const fn is_full(&self) -> bool {
         self.bytes.len() >= BYTES_MAX
     }
 
-    /// An event of a queue.
-    pub fn add_of_queue(&mut self, own: impl FnOnce(&mut Recorder<'_>)) {
+    /// Adds a queue event.
+    pub fn add_queue_event(&mut self, own: impl FnOnce(&mut FieldWriter<'_>)) {
         self.last = None;
         self.count += 1;
-        self.write(&[], |out| own(&mut Recorder(out)));
+        self.write(&[], |out| own(&mut FieldWriter(out)));
     }
 
-    /// An event of messages, and what is known of each of them.
-    pub fn add(&mut self, row: &Row, own: impl FnOnce(&mut Recorder<'_>)) {
+    /// Adds an event for a sequence of messages. `own` writes the fields that apply to each of them.
+    pub fn add(&mut self, row: &MessageSequence, own: impl FnOnce(&mut FieldWriter<'_>)) {
         self.count += row.times;
         let before = self.bytes.len();
         let mut times_at = 0;
         self.write(row.uid.as_bytes(), |out| {
             if let Some(number) = row.number {
-                Recorder(out).number(Field::Number, number);
+                FieldWriter(out).number(Field::Number, number);
             }
             times_at = out.len();
             out.extend_from_slice(&times(row.times));
-            own(&mut Recorder(out));
+            own(&mut FieldWriter(out));
         });
         if let Some(last) = &mut self.last {
             let own = |at: usize, end| self.bytes.get(at + TIMES_BYTES..end);
             let alike = own(last.times_at, before) == own(times_at, self.bytes.len());
-            if alike && last.row.join(row) {
+            if alike && last.row.try_join(row) {
                 self.bytes.truncate(before);
                 let place = last.times_at..last.times_at + TIMES_BYTES;
                 self.bytes[place].copy_from_slice(&times(last.row.times));
                 return;
             }
         }
-        self.last = Some(Last {
+        self.last = Some(LastEvent {
             row: *row,
             times_at,
         });
     }
 
-    /// What comes next is not counted with the last event, which says more of each message than there are counts for.
-    pub fn part(&mut self) {
+    /// Prevents later events from being merged into the last one, which has per-message data for only its current messages.
+    pub fn end_merging(&mut self) {
         self.last = None;
     }
 
@@ -183,31 +183,37 @@ impl Run {
     }
 }
 
-/// What one who does much, as a connection does, has to note.
+/// Buffers the events of a busy source, such as a connection.
 #[derive(Debug, Default)]
-pub struct Gathered {
-    run: Run,
-    about: Option<(Kind, Millis, Arc<[u8]>)>,
+pub struct EventBuffer {
+    run: EventRun,
+    key: Option<(Kind, Millis, Arc<[u8]>)>,
 }
 
-impl Gathered {
-    /// Where events of this kind and moment gather that have these [`fields`](super::fields) in common. What gathered and is
-    /// of another kind is noted.
-    pub fn run(&mut self, trace: &Trace, kind: Kind, now: Millis, common: &Arc<[u8]>) -> &mut Run {
-        let is_it = |(of, at, fields): &(Kind, Millis, Arc<[u8]>)| {
+impl EventBuffer {
+    /// Returns the run for events with this kind, time and `common` [`fields`](super::fields). First records the buffered run if it differs
+    /// or is full.
+    pub fn run(
+        &mut self,
+        trace: &Trace,
+        kind: Kind,
+        now: Millis,
+        common: &Arc<[u8]>,
+    ) -> &mut EventRun {
+        let same_key = |(of, at, fields): &(Kind, Millis, Arc<[u8]>)| {
             (*of, *at) == (kind, now) && Arc::ptr_eq(fields, common)
         };
-        if self.run.is_full() || !self.about.as_ref().is_some_and(is_it) {
-            self.note(trace);
-            self.about = Some((kind, now, Arc::clone(common)));
+        if self.run.is_full() || !self.key.as_ref().is_some_and(same_key) {
+            self.flush(trace);
+            self.key = Some((kind, now, Arc::clone(common)));
         }
         &mut self.run
     }
 
-    /// Notes what gathered.
-    pub fn note(&mut self, trace: &Trace) {
-        if let Some((kind, now, common)) = self.about.take() {
-            trace.note_run((kind, now), &common, &mut self.run);
+    /// Records the buffered events.
+    pub fn flush(&mut self, trace: &Trace) {
+        if let Some((kind, now, common)) = self.key.take() {
+            trace.record_run((kind, now), &common, &mut self.run);
         }
     }
 }
@@ -216,18 +222,18 @@ impl Gathered {
 mod test {
     use bytes::Bytes;
 
-    use super::super::record::{Event, next, put, seal};
+    use super::super::record::{Event, put, seal, split_record};
     use super::*;
 
-    /// What is read of a run: uid, number and reason of each message.
-    fn read(run: &Run) -> Vec<(String, Option<u64>, Vec<u8>)> {
+    /// Reads a run back: the UID, delivery number and reason of each message.
+    fn read(run: &EventRun) -> Vec<(String, Option<u64>, Vec<u8>)> {
         let mut out = Vec::new();
         assert!(put(&mut out, (Kind::Acked, Millis(1)), &[], &run.bytes));
         seal(&mut out).unwrap();
-        let body = Bytes::copy_from_slice(next(&out).unwrap().0);
-        let all =
-            Event::all(body).flat_map(|event| (0..event.times).map(move |nth| event.one(nth)));
-        let told = |event: Event| {
+        let body = Bytes::copy_from_slice(split_record(&out).unwrap().0);
+        let all = Event::parse_record(body)
+            .flat_map(|event| (0..event.times).map(move |nth| event.nth_message(nth)));
+        let summarize = |event: Event| {
             let number = event.fields().find_map(|(field, value)| match value {
                 super::super::Value::Number(number) if field == Field::Number => Some(number),
                 _ => None,
@@ -236,31 +242,31 @@ mod test {
             let uid = String::from_utf8(event.uid().to_vec()).unwrap();
             (uid, number, reason)
         };
-        all.map(told).collect()
+        all.map(summarize).collect()
     }
 
     #[test]
-    fn neighbours_come_back_one_by_one_however_they_were_counted() {
-        let made = Uid::of(b"AAAAAAAAAAAAAA9_").unwrap();
-        let foreign = Uid::of(b"order-1").unwrap();
-        // How far the uid is from the first, the lease's number, how many, why.
+    fn merged_events_are_read_back_individually() {
+        let generated = Uid::parse(b"AAAAAAAAAAAAAA9_").unwrap();
+        let foreign = Uid::parse(b"order-1").unwrap();
+        // Base UID, offset from it, delivery number, message count, reason.
         let rows = [
-            (made, 0, Some(5), 1, "a"),
-            (made, 1, Some(6), 1, "a"),
-            (made, 2, Some(7), 70, "a"),
-            (made, 72, Some(77), 1, "b"),
-            (made, 73, Some(79), 1, "b"),
-            (made, 75, Some(80), 1, "b"),
-            (made, 76, None, 1, "b"),
+            (generated, 0, Some(5), 1, "a"),
+            (generated, 1, Some(6), 1, "a"),
+            (generated, 2, Some(7), 70, "a"),
+            (generated, 72, Some(77), 1, "b"),
+            (generated, 73, Some(79), 1, "b"),
+            (generated, 75, Some(80), 1, "b"),
+            (generated, 76, None, 1, "b"),
             (foreign, 0, None, 1, "b"),
             (foreign, 0, None, 1, "b"),
         ];
-        let (mut run, mut want) = (Run::default(), Vec::new());
-        for (first, far, number, times, reason) in rows {
-            let uid = first.plus(far);
-            let mut row = Row::new(uid, number);
+        let (mut run, mut want) = (EventRun::default(), Vec::new());
+        for (first, offset, number, times, reason) in rows {
+            let uid = first.plus(offset);
+            let mut row = MessageSequence::new(uid, number);
             for nth in 1..times {
-                assert!(row.take(&uid.plus(nth), number.map(|number| number + nth)));
+                assert!(row.try_push(&uid.plus(nth), number.map(|number| number + nth)));
             }
             run.add(&row, |fields| {
                 fields.text(Field::Reason, reason);
@@ -276,26 +282,26 @@ mod test {
         }
         assert_eq!(read(&run), want);
         assert_eq!(run.count, want.len() as u64);
-        // Seven are written: the second and third are counted with the first.
+        // Seven events are written: the second and third are merged into the first.
         let alone = run.bytes.len();
-        run.add(&Row::new(foreign, None), |_| {});
+        run.add(&MessageSequence::new(foreign, None), |_| {});
         assert!(alone < 7 * (run.bytes.len() - alone + 16));
     }
 
     #[test]
-    fn no_event_stands_for_more_than_it_can_say() {
+    fn event_never_exceeds_the_maximum_message_count() {
         let mut uid = Uid::new();
-        let mut row = Row::new(uid, None);
+        let mut row = MessageSequence::new(uid, None);
         for _ in 1..TIMES_MAX {
             uid = uid.next();
-            assert!(row.take(&uid, None));
+            assert!(row.try_push(&uid, None));
         }
-        assert!(!row.take(&uid.next(), None));
-        let mut run = Run::default();
-        for part in [row.part(0, 10), row.part(10, TIMES_MAX - 10)] {
+        assert!(!row.try_push(&uid.next(), None));
+        let mut run = EventRun::default();
+        for part in [row.slice(0, 10), row.slice(10, TIMES_MAX - 10)] {
             run.add(&part, |_| {});
         }
-        let (one, next) = (run.bytes.len(), Row::new(uid.next(), None));
+        let (one, next) = (run.bytes.len(), MessageSequence::new(uid.next(), None));
         run.add(&next, |_| {});
         assert_eq!(run.bytes.len(), 2 * one);
         assert_eq!(read(&run).len() as u64, TIMES_MAX + 1);

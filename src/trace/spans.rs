@@ -1,9 +1,11 @@
-//! Traced messages as spans of OpenTelemetry, told to a collector by OTLP over HTTP, in JSON.
+//! Exports traced messages as OpenTelemetry spans, using OTLP over HTTP with JSON.
 //!
-//! Shape: a span is made when it ends; one task takes what waits, [`BATCH`] at once or what came within [`GATHER`], and posts it.
-//! A message with a `traceparent` goes on in its publisher's trace; one without has a trace of its own, made of its uid, so that
-//! every node finds the same. Bounds: [`WAITING_MAX`] spans wait; what comes then, and a batch that the collector does not take
-//! within [`POST_LIMIT`], is dropped and counted. Not here: TLS; a collector that is elsewhere has an agent before it.
+//! A span is submitted when it ends. One task posts up to [`BATCH_SIZE`] spans at a time, after waiting up to [`BATCH_DELAY`]. A message
+//! with a `traceparent` continues its publisher's trace. Other messages get a trace ID derived from their UID, so that every node computes
+//! the same one.
+//!
+//! At most [`PENDING_MAX`] spans wait. Further spans, and batches that the collector does not accept within [`POST_TIMEOUT`], are dropped
+//! and counted. TLS is not supported: use a local agent to reach a remote collector.
 
 use std::io;
 use std::sync::Arc;
@@ -23,18 +25,18 @@ use leveret_runtime::Supervisor;
 
 use super::Uid;
 
-/// Spans that may wait for the collector.
-const WAITING_MAX: usize = 8192;
-/// Spans of one request.
-const BATCH: usize = 1024;
-const GATHER: Duration = Duration::from_secs(1);
-const POST_LIMIT: Duration = Duration::from_secs(5);
-/// A collector that did not take a batch is left alone for so long.
-const REST: Duration = Duration::from_secs(5);
-/// The port that collectors listen on.
-const PORT: u16 = 4318;
+/// Maximum number of spans waiting to be exported.
+const PENDING_MAX: usize = 8192;
+/// Maximum number of spans in one request.
+const BATCH_SIZE: usize = 1024;
+const BATCH_DELAY: Duration = Duration::from_secs(1);
+const POST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause after the collector fails to accept a batch.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The standard port of OTLP over HTTP.
+const DEFAULT_PORT: u16 = 4318;
 
-/// What a span is about.
+/// The operation that a span covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SpanKind {
     /// A publish.
@@ -51,8 +53,8 @@ pub struct Span {
     id: [u8; 8],
     parent: Option<[u8; 8]>,
     /// The queue or exchange.
-    place: String,
-    begun: Millis,
+    destination: String,
+    started: Millis,
     ended: Millis,
     attributes: Vec<(&'static str, String)>,
     failed: Option<&'static str>,
@@ -63,8 +65,8 @@ fn id<const N: usize>(text: &str) -> Option<[u8; N]> {
     bytes.try_into().ok().filter(|id| *id != [0; N])
 }
 
-/// Trace, span and whether it is sampled, of a `traceparent`.
-fn parent(text: &str) -> Option<([u8; 16], [u8; 8], bool)> {
+/// Parses a `traceparent` into its trace ID, span ID and sampled flag.
+fn parse_traceparent(text: &str) -> Option<([u8; 16], [u8; 8], bool)> {
     let mut parts = text.split('-');
     let version: [&str; 4] = [parts.next()?, parts.next()?, parts.next()?, parts.next()?];
     let [version, trace, span, flags] = version;
@@ -74,21 +76,21 @@ fn parent(text: &str) -> Option<([u8; 16], [u8; 8], bool)> {
 }
 
 impl Span {
-    /// One that begins now; `None` if whoever published the message does not want it sampled.
+    /// Starts a span at `now`. Returns `None` if the publisher's `traceparent` is not sampled.
     #[must_use]
     pub fn begin(
         kind: SpanKind,
         uid: &Uid,
         traceparent: Option<&str>,
         now: Millis,
-        place: String,
+        destination: String,
         attributes: Vec<(&'static str, String)>,
     ) -> Option<Self> {
         let own: [u8; 32] = Sha256::digest(uid.as_bytes()).into();
         let (mut trace, mut first) = ([0; 16], [0; 8]);
         trace.copy_from_slice(&own[..16]);
         first.copy_from_slice(&own[16..24]);
-        let (trace, parent, id) = match traceparent.and_then(parent) {
+        let (trace, parent, id) = match traceparent.and_then(parse_traceparent) {
             Some((_, _, false)) => return None,
             Some((trace, parent, true)) => (trace, Some(parent), rand::random()),
             None if kind == SpanKind::Producer => (trace, None, first),
@@ -99,18 +101,18 @@ impl Span {
             trace,
             id,
             parent,
-            place,
-            begun: now,
+            destination,
+            started: now,
             ended: now,
             attributes,
             failed: None,
         })
     }
 
-    /// The same, over.
+    /// Ends the span, with an error message if it failed.
     #[must_use]
     pub fn end(mut self, now: Millis, failed: Option<&'static str>) -> Self {
-        (self.ended, self.failed) = (now.max(self.begun), failed);
+        (self.ended, self.failed) = (now.max(self.started), failed);
         self
     }
 
@@ -122,7 +124,7 @@ impl Span {
         let own = [
             ("messaging.system", "rabbitmq"),
             ("messaging.operation.name", operation),
-            ("messaging.destination.name", self.place.as_str()),
+            ("messaging.destination.name", self.destination.as_str()),
         ];
         let more = self
             .attributes
@@ -136,17 +138,17 @@ impl Span {
         let mut span = json!({
             "traceId": HEXLOWER.encode(&self.trace),
             "spanId": HEXLOWER.encode(&self.id),
-            "name": format!("{operation} {}", self.place),
+            "name": format!("{operation} {}", self.destination),
             "kind": self.kind as u8,
-            "startTimeUnixNano": nanos(self.begun),
+            "startTimeUnixNano": nanos(self.started),
             "endTimeUnixNano": nanos(self.ended),
             "attributes": attributes.collect::<Vec<_>>(),
         });
         if let Some(parent) = &self.parent {
             span["parentSpanId"] = HEXLOWER.encode(parent).into();
         }
-        if let Some(why) = self.failed {
-            span["status"] = json!({"code": 2, "message": why});
+        if let Some(reason) = self.failed {
+            span["status"] = json!({"code": 2, "message": reason});
         }
         span
     }
@@ -156,19 +158,19 @@ fn attribute(key: &str, text: &str) -> Value {
     json!({"key": key, "value": {"stringValue": text}})
 }
 
-/// Where a collector listens.
+/// The address of an OpenTelemetry collector.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Endpoint {
+pub struct CollectorEndpoint {
     host: String,
     path: String,
 }
 
-impl Endpoint {
-    /// Of `http://collector:4318`, which may have a path.
+impl CollectorEndpoint {
+    /// Parses a URL such as `http://collector:4318`, which may have a path.
     ///
     /// # Errors
-    /// What it should be.
-    pub fn read(text: &str) -> Result<Self, String> {
+    /// A description of the expected format.
+    pub fn parse(text: &str) -> Result<Self, String> {
         let expected = || "an address such as http://collector:4318".to_owned();
         let rest = text.strip_prefix("http://").ok_or_else(expected)?;
         let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -184,7 +186,7 @@ impl Endpoint {
                 host.to_owned()
             }
             Some(_) => return Err(expected()),
-            None => format!("{host}:{PORT}"),
+            None => format!("{host}:{DEFAULT_PORT}"),
         };
         let path = path.trim_end_matches('/');
         let path = match path {
@@ -195,10 +197,10 @@ impl Endpoint {
     }
 }
 
-/// What waits for the collector.
+/// The spans waiting to be exported to a collector.
 #[derive(Debug)]
-pub struct Spans {
-    endpoint: Endpoint,
+pub struct SpanExporter {
+    endpoint: CollectorEndpoint,
     /// The node's name.
     node: String,
     waiting: Mutex<Vec<Span>>,
@@ -207,10 +209,10 @@ pub struct Spans {
     dropped: AtomicU64,
 }
 
-impl Spans {
-    /// For the collector there.
+impl SpanExporter {
+    /// Creates an exporter for the collector at `endpoint`.
     #[must_use]
-    pub fn new(endpoint: Endpoint, node: String) -> Self {
+    pub fn new(endpoint: CollectorEndpoint, node: String) -> Self {
         Self {
             endpoint,
             node,
@@ -221,10 +223,10 @@ impl Spans {
         }
     }
 
-    /// Tells the collector of a span that is over; never waits for it.
-    pub fn tell(&self, span: Span) {
+    /// Queues a finished span for export. Never waits for the collector.
+    pub fn submit(&self, span: Span) {
         let mut waiting = self.waiting.lock();
-        if waiting.len() >= WAITING_MAX {
+        if waiting.len() >= PENDING_MAX {
             drop(waiting);
             self.dropped.fetch_add(1, Relaxed);
             return;
@@ -232,20 +234,20 @@ impl Spans {
         waiting.push(span);
         let count = waiting.len();
         drop(waiting);
-        if count == 1 || count == BATCH {
+        if count == 1 || count == BATCH_SIZE {
             self.wake.notify_one();
         }
     }
 
-    /// Spans that the collector took, and those that were dropped.
+    /// Returns the number of spans that the collector accepted, and the number dropped.
     #[must_use]
-    pub fn figures(&self) -> [u64; 2] {
-        [&self.sent, &self.dropped].map(|figure| figure.load(Relaxed))
+    pub fn stats(&self) -> [u64; 2] {
+        [&self.sent, &self.dropped].map(|counter| counter.load(Relaxed))
     }
 
-    fn take(&self) -> Vec<Span> {
+    fn take_batch(&self) -> Vec<Span> {
         let mut waiting = self.waiting.lock();
-        let count = waiting.len().min(BATCH);
+        let count = waiting.len().min(BATCH_SIZE);
         waiting.drain(..count).collect()
     }
 
@@ -263,7 +265,7 @@ impl Spans {
 
     async fn post(&self, body: &str) -> io::Result<()> {
         let mut stream = TcpStream::connect(self.endpoint.host.as_str()).await?;
-        let Endpoint { host, path } = &self.endpoint;
+        let CollectorEndpoint { host, path } = &self.endpoint;
         let head = format!(
             "POST {path} HTTP/1.1\r\nHost: {host}\r\nContent-Type: application/json\r\n\
              Content-Length: {}\r\nConnection: close\r\n\r\n",
@@ -271,7 +273,7 @@ impl Spans {
         );
         stream.write_all(head.as_bytes()).await?;
         stream.write_all(body.as_bytes()).await?;
-        // `HTTP/1.1 200`: nothing behind it matters.
+        // Only the start of the status line matters: `HTTP/1.1 200`.
         let mut status = [0; 12];
         stream.read_exact(&mut status).await?;
         match status.starts_with(b"HTTP/1.") && status[9] == b'2' {
@@ -283,45 +285,45 @@ impl Spans {
     }
 }
 
-/// Posts what waits, until the node stops.
-pub async fn export(spans: Arc<Spans>, supervisor: Supervisor) {
-    let mut silent = false;
+/// Posts pending spans until the node stops.
+pub async fn export(spans: Arc<SpanExporter>, supervisor: Supervisor) {
+    let mut failing = false;
     loop {
         tokio::select! {
             () = spans.wake.notified() => {}
             () = supervisor.stopping() => return,
         }
-        // A batch gathers, or is full at once.
+        // Wait until the delay ends or a batch is full.
         tokio::select! {
-            () = tokio::time::sleep(GATHER) => {}
+            () = tokio::time::sleep(BATCH_DELAY) => {}
             () = spans.wake.notified() => {}
             () = supervisor.stopping() => {}
         }
         loop {
-            let batch = spans.take();
+            let batch = spans.take_batch();
             if batch.is_empty() {
                 break;
             }
             let body = spans.body(&batch);
             let count = batch.len() as u64;
             drop(batch);
-            let posted = tokio::time::timeout(POST_LIMIT, spans.post(&body)).await;
+            let posted = tokio::time::timeout(POST_TIMEOUT, spans.post(&body)).await;
             let posted = posted.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
             let endpoint = &spans.endpoint.host;
             match posted {
                 Ok(()) => {
                     spans.sent.fetch_add(count, Relaxed);
-                    if std::mem::take(&mut silent) {
+                    if std::mem::take(&mut failing) {
                         tracing::info!(endpoint, "the OpenTelemetry collector accepts spans again");
                     }
                 }
                 Err(error) => {
                     spans.dropped.fetch_add(count, Relaxed);
-                    if !std::mem::replace(&mut silent, true) {
+                    if !std::mem::replace(&mut failing, true) {
                         tracing::warn!(endpoint, %error, "dropping spans: the OpenTelemetry collector does not accept them");
                     }
                     tokio::select! {
-                        () = tokio::time::sleep(REST) => {}
+                        () = tokio::time::sleep(RETRY_DELAY) => {}
                         () = supervisor.stopping() => return,
                     }
                 }
@@ -335,14 +337,14 @@ mod test {
     use super::*;
 
     #[test]
-    fn an_endpoint_is_where_otlp_listens() {
+    fn endpoint_is_parsed_with_otlp_defaults() {
         for (text, host, path) in [
             ("http://collector:4318", "collector:4318", "/v1/traces"),
             ("http://collector", "collector:4318", "/v1/traces"),
             ("http://[::1]:80/otlp/", "[::1]:80", "/otlp/v1/traces"),
             ("http://[::1]", "[::1]:4318", "/v1/traces"),
         ] {
-            let read = Endpoint::read(text).unwrap();
+            let read = CollectorEndpoint::parse(text).unwrap();
             assert_eq!((&*read.host, &*read.path), (host, path), "{text}");
         }
         for text in [
@@ -354,20 +356,22 @@ mod test {
             "http://a b",
             "http://u@a",
         ] {
-            assert!(Endpoint::read(text).is_err(), "{text}");
+            assert!(CollectorEndpoint::parse(text).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn a_span_goes_on_in_the_publishers_trace_or_in_that_of_its_message() {
-        let uid = Uid::of(b"m1").unwrap();
+    fn span_joins_the_publishers_trace_or_one_derived_from_the_uid() {
+        let uid = Uid::parse(b"m1").unwrap();
         let begin =
             |kind, parent| Span::begin(kind, &uid, parent, Millis(5), "q".into(), Vec::new());
-        let given = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-        let published = begin(SpanKind::Producer, Some(given)).unwrap().to_json();
+        let traceparent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+        let published = begin(SpanKind::Producer, Some(traceparent))
+            .unwrap()
+            .to_json();
         assert_eq!(published["traceId"], "0af7651916cd43dd8448eb211c80319c");
         assert_eq!(published["parentSpanId"], "b7ad6b7169203331");
-        let unsampled = given.replace("-01", "-00");
+        let unsampled = traceparent.replace("-01", "-00");
         assert!(begin(SpanKind::Producer, Some(&unsampled)).is_none());
         let published = begin(SpanKind::Producer, Some("nonsense"))
             .unwrap()

@@ -1,11 +1,11 @@
-//! The files of the trace: what is written comes back, whatever the disk and the power do, and they stay within their bounds.
+//! Tests of the trace files: events are read back despite disk faults and power loss, and the files stay within their limits.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::files::Files;
+use super::files::TraceFiles;
 use super::record::put;
 use super::*;
 use leveret_amqp::{AMQPValue, FieldTable, Properties};
@@ -16,18 +16,18 @@ use leveret_log::{Disk, OsDisk};
 const HOUR: Millis = Millis(3_600_000);
 
 fn uid(name: &str) -> Uid {
-    Uid::of(name.as_bytes()).unwrap()
+    Uid::parse(name.as_bytes()).unwrap()
 }
 
-/// Records as they are noted, one for each name, a millisecond apart.
+/// Encodes one record for each name, a millisecond apart.
 fn batch(from: u64, names: &[&str]) -> Vec<u8> {
     let mut out = Vec::new();
     for (time, name) in (from..).zip(names) {
         let common = fields(|fields| {
             fields.text(Field::Vhost, "/").text(Field::Queue, "q");
         });
-        let mut run = Run::default();
-        run.add(&Row::new(uid(name), None), |_| {});
+        let mut run = EventRun::default();
+        run.add(&MessageSequence::new(uid(name), None), |_| {});
         assert!(put(
             &mut out,
             (Kind::Acked, Millis(time)),
@@ -38,14 +38,14 @@ fn batch(from: u64, names: &[&str]) -> Vec<u8> {
     out
 }
 
-fn open(dir: &Path, bytes_max: u64, age_max: Millis) -> Files {
-    Files::open(dir.to_owned(), Arc::new(OsDisk), (bytes_max, age_max)).unwrap()
+fn open(dir: &Path, bytes_max: u64, age_max: Millis) -> TraceFiles {
+    TraceFiles::open(dir.to_owned(), Arc::new(OsDisk), (bytes_max, age_max)).unwrap()
 }
 
-fn names(files: &Files) -> Vec<String> {
+fn names(files: &TraceFiles) -> Vec<String> {
     let contents = files.since(Millis(0)).into_iter();
     let bodies = contents.flat_map(|(_, content)| content.bodies().0);
-    let events = bodies.flat_map(Event::all);
+    let events = bodies.flat_map(Event::parse_record);
     events
         .map(|event| String::from_utf8(event.uid().to_vec()).unwrap())
         .collect()
@@ -58,56 +58,56 @@ fn only_file(dir: &Path) -> PathBuf {
 }
 
 #[test]
-fn a_file_that_was_cut_anywhere_has_its_whole_records_and_is_gone_on_behind_them() {
-    let folder = tempfile::tempdir().unwrap();
-    open(folder.path(), 1 << 20, HOUR)
+fn truncated_file_keeps_its_complete_records_and_accepts_appends() {
+    let dir = tempfile::tempdir().unwrap();
+    open(dir.path(), 1 << 20, HOUR)
         .append(&mut batch(1_000, &["a", "b", "c"]))
         .unwrap();
-    let path = only_file(folder.path());
-    let whole = std::fs::read(&path).unwrap();
-    let record = (whole.len() - 8) / 3;
-    for cut in 0..=whole.len() {
-        std::fs::write(&path, &whole[..cut]).unwrap();
-        let mut files = open(folder.path(), 1 << 20, HOUR);
+    let path = only_file(dir.path());
+    let original = std::fs::read(&path).unwrap();
+    let record = (original.len() - 8) / 3;
+    for cut in 0..=original.len() {
+        std::fs::write(&path, &original[..cut]).unwrap();
+        let mut files = open(dir.path(), 1 << 20, HOUR);
         let left = cut.saturating_sub(8) / record;
         assert_eq!(names(&files), ["a", "b", "c"][..left], "cut at {cut}");
         files.append(&mut batch(2_000, &["d"])).unwrap();
         let mut want = ["a", "b", "c"][..left].to_vec();
         want.push("d");
         assert_eq!(names(&files), want, "cut at {cut}");
-        for name in OsDisk.list(folder.path()).unwrap() {
-            std::fs::remove_file(folder.path().join(name)).unwrap();
+        for name in OsDisk.list(dir.path()).unwrap() {
+            std::fs::remove_file(dir.path().join(name)).unwrap();
         }
     }
 }
 
 #[test]
-fn reading_ends_where_a_bit_has_changed() {
-    let folder = tempfile::tempdir().unwrap();
-    open(folder.path(), 1 << 20, HOUR)
+fn reading_stops_at_a_flipped_bit() {
+    let dir = tempfile::tempdir().unwrap();
+    open(dir.path(), 1 << 20, HOUR)
         .append(&mut batch(1_000, &["a", "b", "c"]))
         .unwrap();
-    let path = only_file(folder.path());
-    let whole = std::fs::read(&path).unwrap();
-    let record = (whole.len() - 8) / 3;
-    for at in 0..whole.len() {
-        let mut changed = whole.clone();
+    let path = only_file(dir.path());
+    let original = std::fs::read(&path).unwrap();
+    let record = (original.len() - 8) / 3;
+    for at in 0..original.len() {
+        let mut changed = original.clone();
         changed[at] ^= 4;
         std::fs::write(&path, &changed).unwrap();
-        let sound = at.saturating_sub(8) / record;
+        let intact = at.saturating_sub(8) / record;
         assert_eq!(
-            names(&open(folder.path(), 1 << 20, HOUR)),
-            ["a", "b", "c"][..sound],
+            names(&open(dir.path(), 1 << 20, HOUR)),
+            ["a", "b", "c"][..intact],
             "bit of byte {at}"
         );
     }
 }
 
 #[test]
-fn the_oldest_go_when_there_is_no_room() {
-    let folder = tempfile::tempdir().unwrap();
+fn oldest_files_are_deleted_at_the_size_limit() {
+    let dir = tempfile::tempdir().unwrap();
     let bytes_max = 16_000;
-    let mut files = open(folder.path(), bytes_max, HOUR);
+    let mut files = open(dir.path(), bytes_max, HOUR);
     for time in 0..2_000 {
         files
             .append(&mut batch(1_000 + time, &[&format!("m{time}")]))
@@ -119,13 +119,13 @@ fn the_oldest_go_when_there_is_no_room() {
     assert!(left.len() > 200, "only {} are left", left.len());
     let want: Vec<String> = (first..2_000).map(|time| format!("m{time}")).collect();
     assert_eq!(left, want);
-    assert_eq!(names(&open(folder.path(), bytes_max, HOUR)), want);
+    assert_eq!(names(&open(dir.path(), bytes_max, HOUR)), want);
 }
 
 #[test]
-fn what_is_too_old_goes_also_when_nothing_comes() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut files = open(folder.path(), 1 << 20, HOUR);
+fn expired_files_are_deleted_without_new_events() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut files = open(dir.path(), 1 << 20, HOUR);
     files.append(&mut batch(1_000, &["old"])).unwrap();
     files.make_room(Millis(HOUR.0), 0).unwrap();
     assert_eq!(names(&files), ["old"]);
@@ -147,37 +147,37 @@ fn trace(dir: &Path, disk: Arc<dyn Disk>) -> Trace {
 }
 
 #[test]
-fn a_full_disk_costs_events_and_nothing_else() {
+fn full_disk_only_drops_events() {
     let disk = FaultyDisk::new(1);
     disk.fill_after(0);
     let trace = trace(Path::new("/trace"), Arc::new(disk));
     for _ in 0..3 {
-        trace.note(Kind::Acked, Some(&uid("a")), |_| {});
-        assert!(trace.read(&Wanted::default()).events.is_empty());
+        trace.record(Kind::Acked, Some(&uid("a")), |_| {});
+        assert!(trace.read(&TraceQuery::default()).events.is_empty());
     }
-    assert_eq!(trace.figures(), [0, 3, 0]);
+    assert_eq!(trace.stats(), [0, 3, 0]);
 }
 
 #[test]
-fn neighbours_are_one_record_and_come_back_one_by_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let trace = trace(folder.path(), Arc::new(OsDisk));
-    let place = fields(|fields| {
+fn run_is_one_record_and_is_read_back_as_single_events() {
+    let dir = tempfile::tempdir().unwrap();
+    let trace = trace(dir.path(), Arc::new(OsDisk));
+    let common = fields(|fields| {
         fields.text(Field::Vhost, "/").text(Field::Queue, "q");
     });
     let names: Vec<String> = (0..5_000).map(|number| format!("m{number}")).collect();
-    let mut run = Run::default();
+    let mut run = EventRun::default();
     for (number, name) in (0..).zip(&names) {
-        run.add(&Row::new(uid(name), Some(number)), |_| {});
+        run.add(&MessageSequence::new(uid(name), Some(number)), |_| {});
     }
-    trace.note_run((Kind::Acked, Millis(1)), &place, &mut run);
-    let wanted = Wanted {
+    trace.record_run((Kind::Acked, Millis(1)), &common, &mut run);
+    let query = TraceQuery {
         vhost: "/".to_owned(),
         queue: Some("q".to_owned()),
         count: 10_000,
-        ..Wanted::default()
+        ..TraceQuery::default()
     };
-    let events = trace.read(&wanted).events;
+    let events = trace.read(&query).events;
     let found = events.iter().map(|event| {
         let last = event.fields().last();
         (event.uid().to_vec(), last)
@@ -188,23 +188,23 @@ fn neighbours_are_one_record_and_come_back_one_by_one() {
     });
     assert!(found.eq(want));
     assert!(
-        trace.figures()[2] < 5_000 * 20,
-        "the place is written once a run"
+        trace.stats()[2] < 5_000 * 20,
+        "the common fields are written once per run"
     );
 }
 
 #[test]
-fn events_that_stand_alone_are_read_as_they_were_written_before_there_were_runs() {
+fn single_event_records_of_the_old_format_are_readable() {
     let mut body = vec![Kind::Acked as u8];
     body.extend_from_slice(&77_u64.to_le_bytes());
     body.extend_from_slice(b"\x02m1\x01\x01/\x04\x01q\x87\x05");
-    let events: Vec<Event> = Event::all(body.into()).collect();
+    let events: Vec<Event> = Event::parse_record(body.into()).collect();
     let [event] = &events[..] else {
         panic!("{events:?}")
     };
     assert_eq!((event.kind(), event.time), (Some(Kind::Acked), Millis(77)));
     assert_eq!(event.uid(), b"m1");
-    let fields: Vec<_> = event.copied().fields().map(|(field, _)| field).collect();
+    let fields: Vec<_> = event.detached().fields().map(|(field, _)| field).collect();
     assert_eq!(fields, [Field::Vhost, Field::Queue, Field::Number]);
 }
 
@@ -216,7 +216,7 @@ fn publish(trace: &Trace, name: &str, queue: &str) {
         headers: Some(headers),
         ..Properties::default()
     };
-    trace.note(Kind::Published, Some(&uid(name)), |fields| {
+    trace.record(Kind::Published, Some(&uid(name)), |fields| {
         fields
             .text(Field::Vhost, "/")
             .text(Field::Exchange, "x")
@@ -227,65 +227,65 @@ fn publish(trace: &Trace, name: &str, queue: &str) {
 }
 
 #[test]
-fn events_are_found_by_all_that_is_asked_for() {
-    let folder = tempfile::tempdir().unwrap();
-    let trace = trace(folder.path(), Arc::new(OsDisk));
+fn events_are_found_by_every_filter() {
+    let dir = tempfile::tempdir().unwrap();
+    let trace = trace(dir.path(), Arc::new(OsDisk));
     publish(&trace, "m1", "a");
     publish(&trace, "m2", "b");
-    trace.note(Kind::Acked, Some(&uid("m1")), |fields| {
+    trace.record(Kind::Acked, Some(&uid("m1")), |fields| {
         fields.text(Field::Vhost, "/").text(Field::Queue, "a");
     });
     for queue in ["a", "b"] {
-        trace.note(Kind::Purged, None, |fields| {
+        trace.record(Kind::Purged, None, |fields| {
             fields.text(Field::Vhost, "/").text(Field::Queue, queue);
         });
     }
-    let all = || Wanted {
+    let all = || TraceQuery {
         vhost: "/".to_owned(),
         count: 100,
-        ..Wanted::default()
+        ..TraceQuery::default()
     };
     let text = |text: &str| Some(text.to_owned());
     let header = |value: &str| Some(("order".to_owned(), value.to_owned()));
     let cases = [
         (all(), "published published acked purged purged"),
         (
-            Wanted {
+            TraceQuery {
                 message_id: text("m1"),
                 ..all()
             },
             "published",
         ),
         (
-            Wanted {
+            TraceQuery {
                 message_id: text("m3"),
                 ..all()
             },
             "",
         ),
         (
-            Wanted {
+            TraceQuery {
                 header: header("4711"),
                 ..all()
             },
             "published published",
         ),
         (
-            Wanted {
+            TraceQuery {
                 header: header("1"),
                 ..all()
             },
             "",
         ),
         (
-            Wanted {
+            TraceQuery {
                 queue: text("a"),
                 ..all()
             },
             "published acked purged",
         ),
         (
-            Wanted {
+            TraceQuery {
                 exchange: text("x"),
                 queue: text("b"),
                 ..all()
@@ -293,48 +293,48 @@ fn events_are_found_by_all_that_is_asked_for() {
             "published",
         ),
         (
-            Wanted {
+            TraceQuery {
                 routing_key: text("b"),
                 ..all()
             },
             "published",
         ),
         (
-            Wanted {
+            TraceQuery {
                 uids: Some([uid("m1")].into()),
                 ..all()
             },
             "published acked purged",
         ),
         (
-            Wanted {
+            TraceQuery {
                 vhost: "other".to_owned(),
                 ..all()
             },
             "",
         ),
         (
-            Wanted {
+            TraceQuery {
                 until: Some(Millis(1)),
                 ..all()
             },
             "",
         ),
     ];
-    for (wanted, want) in cases {
-        let events = trace.read(&wanted).events;
+    for (query, want) in cases {
+        let events = trace.read(&query).events;
         let kinds: Vec<&str> = events
             .iter()
             .map(|event| event.kind().unwrap().name())
             .collect();
-        assert_eq!(kinds.join(" "), want, "{wanted:?}");
+        assert_eq!(kinds.join(" "), want, "{query:?}");
     }
 }
 
 #[test]
-fn pages_have_every_event_once() {
-    let folder = tempfile::tempdir().unwrap();
-    let trace = trace(folder.path(), Arc::new(OsDisk));
+fn pages_contain_every_event_exactly_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let trace = trace(dir.path(), Arc::new(OsDisk));
     for number in 0..500 {
         publish(&trace, &format!("m{number}"), "a");
         if number % 50 == 0 {
@@ -343,11 +343,11 @@ fn pages_have_every_event_once() {
     }
     let (mut since, mut got) = (Millis(0), Vec::new());
     loop {
-        let page = trace.read(&Wanted {
+        let page = trace.read(&TraceQuery {
             vhost: "/".to_owned(),
             count: 7,
             since,
-            ..Wanted::default()
+            ..TraceQuery::default()
         });
         got.extend(page.events.iter().map(|event| event.uid().to_vec()));
         let Some(next) = page.next else { break };

@@ -1,13 +1,13 @@
-//! What a traced message is known by, wherever it goes: the text in its header `x-message-uid`.
+//! The ID of a traced message across queues and nodes: the text of its `x-message-uid` header.
 //!
-//! Bound: [`Uid::BYTES_MAX`], so that it is copied and not allocated; a client's own that is longer is replaced.
+//! It has at most [`Uid::BYTES_MAX`] bytes, so that it needs no allocation. A longer ID supplied by a client is replaced.
 
 use std::fmt;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
-/// See the module's head.
+/// The ID of a traced message.
 #[derive(Clone, Copy, Eq, PartialOrd, Ord)]
 pub struct Uid {
     length: u8,
@@ -15,13 +15,13 @@ pub struct Uid {
 }
 
 impl Uid {
-    /// A UUID with its dashes fits.
+    /// Maximum length, which fits a UUID with its dashes.
     pub const BYTES_MAX: usize = 39;
-    const MADE_BYTES: u8 = 16;
-    /// The header that has it.
+    const GENERATED_LEN: u8 = 16;
+    /// The header that carries the ID.
     pub const HEADER: &'static str = "x-message-uid";
 
-    /// A new one: 12 random bytes as 16 letters.
+    /// Generates an ID: 12 random bytes as 16 base64 characters.
     #[must_use]
     pub fn new() -> Self {
         let mut text = [0; Self::BYTES_MAX];
@@ -32,7 +32,7 @@ impl Uid {
         }
     }
 
-    /// The one after this, which [`Self::new`] made: as unlikely to be had twice, and made at once.
+    /// Returns the successor of a generated ID. It is as unlikely to collide as a random ID, and cheaper to compute.
     #[must_use]
     #[inline]
     pub fn next(mut self) -> Self {
@@ -53,38 +53,38 @@ impl Uid {
         self
     }
 
-    /// Whether it may be one that [`Self::new`] made: only of those it is known what comes after them, and how far.
+    /// Whether the ID has the format that [`Self::new`] generates. Only such IDs have successors and distances.
     #[must_use]
-    pub fn is_made(&self) -> bool {
+    pub fn is_generated(&self) -> bool {
         let letter = |letter: &u8| letter.is_ascii_alphanumeric() || matches!(letter, b'-' | b'_');
-        self.length == Self::MADE_BYTES && self.text[..16].iter().all(letter)
+        self.length == Self::GENERATED_LEN && self.text[..16].iter().all(letter)
     }
 
-    /// The one so many after this, which [`Self::new`] made.
+    /// Returns the ID that is `offset` steps after this generated ID.
     #[must_use]
-    pub fn plus(self, far: u64) -> Self {
-        match far {
+    pub fn plus(self, offset: u64) -> Self {
+        match offset {
             0 => return self,
             1 => return self.next(),
             _ => {}
         }
-        let Some(place) = self.place() else {
+        let Some(ordinal) = self.ordinal() else {
             return self;
         };
-        let there = place.wrapping_add(far.into()).to_be_bytes();
+        let target = ordinal.wrapping_add(offset.into()).to_be_bytes();
         let mut text = [0; Self::BYTES_MAX];
-        let written = URL_SAFE_NO_PAD.encode_slice(&there[4..], &mut text);
+        let written = URL_SAFE_NO_PAD.encode_slice(&target[4..], &mut text);
         Self {
             length: written.map_or(0, |length| length as u8),
             text,
         }
     }
 
-    /// Where it stands among all that [`Self::new`] may make; `None` if it is none of them.
+    /// Returns the ID as a number, or `None` if [`Self::new`] cannot have generated it.
     #[must_use]
-    pub fn place(&self) -> Option<u128> {
+    pub fn ordinal(&self) -> Option<u128> {
         let mut bytes = [0; 16];
-        if self.length != Self::MADE_BYTES {
+        if self.length != Self::GENERATED_LEN {
             return None;
         }
         URL_SAFE_NO_PAD
@@ -93,11 +93,11 @@ impl Uid {
         Some(u128::from_be_bytes(bytes))
     }
 
-    /// One that a message has; `None` if it can be none.
+    /// Parses the ID of a message. Returns `None` if it is empty, too long or not printable ASCII.
     #[must_use]
-    pub fn of(bytes: &[u8]) -> Option<Self> {
-        let printed = bytes.iter().all(u8::is_ascii_graphic);
-        if bytes.is_empty() || bytes.len() > Self::BYTES_MAX || !printed {
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        let printable = bytes.iter().all(u8::is_ascii_graphic);
+        if bytes.is_empty() || bytes.len() > Self::BYTES_MAX || !printable {
             return None;
         }
         let mut text = [0; Self::BYTES_MAX];
@@ -108,21 +108,21 @@ impl Uid {
         })
     }
 
-    /// Its letters.
+    /// The ID as bytes.
     #[must_use]
     #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         &self.text[..usize::from(self.length)]
     }
 
-    /// Its letters.
+    /// The ID as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         std::str::from_utf8(self.as_bytes()).unwrap_or_default()
     }
 }
 
-/// Those that were made, which nearly all are, differ in their first bytes or not at all.
+/// Nearly all IDs are generated, and for those it is enough to compare the first 16 bytes.
 impl PartialEq for Uid {
     #[inline]
     fn eq(&self, other: &Self) -> bool {
@@ -134,7 +134,7 @@ impl PartialEq for Uid {
         };
         first(self) == first(other)
             && self.length == other.length
-            && (self.length == Self::MADE_BYTES || self.text == other.text)
+            && (self.length == Self::GENERATED_LEN || self.text == other.text)
     }
 }
 
@@ -155,18 +155,18 @@ mod test {
     use super::*;
 
     #[test]
-    fn the_next_is_another_in_the_same_letters() {
-        let mut uid = Uid::of(b"AAAA99999999999z").unwrap();
+    fn successors_are_distinct_and_use_the_same_alphabet() {
+        let mut uid = Uid::parse(b"AAAA99999999999z").unwrap();
         let mut known = std::collections::BTreeSet::new();
         let first = uid;
-        for far in 0..10_000 {
+        for offset in 0..10_000 {
             assert!(known.insert(uid));
-            assert_eq!(first.plus(far), uid);
+            assert_eq!(first.plus(offset), uid);
             assert_eq!(
-                uid.place(),
-                first.place().map(|place| place + u128::from(far))
+                uid.ordinal(),
+                first.ordinal().map(|ordinal| ordinal + u128::from(offset))
             );
-            assert!(uid.is_made());
+            assert!(uid.is_generated());
             uid = uid.next();
             assert_eq!(uid.as_str().len(), 16);
             assert_eq!(
@@ -174,12 +174,12 @@ mod test {
                 Ok(12)
             );
         }
-        let last = Uid::of(b"A___").unwrap();
+        let last = Uid::parse(b"A___").unwrap();
         assert_eq!(last.next().as_str(), "BAAA");
-        let [last, first] =
-            ["________________", "AAAAAAAAAAAAAAAA"].map(|text| Uid::of(text.as_bytes()).unwrap());
+        let [last, first] = ["________________", "AAAAAAAAAAAAAAAA"]
+            .map(|text| Uid::parse(text.as_bytes()).unwrap());
         assert_eq!([last.next(), last.plus(2)], [first, first.next()]);
-        assert_eq!(first.place(), Some(0));
-        assert_eq!(Uid::of(b"order-1").unwrap().place(), None);
+        assert_eq!(first.ordinal(), Some(0));
+        assert_eq!(Uid::parse(b"order-1").unwrap().ordinal(), None);
     }
 }

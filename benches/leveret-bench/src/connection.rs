@@ -5,13 +5,13 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use crate::options::Options;
-use crate::wire::{Args, Frame, HEARTBEAT, METHOD, Out, frame, ids};
+use crate::wire::{ArgReader, Frame, FrameWriter, HEARTBEAT, METHOD, frame, method_id};
 
 pub const CHANNEL: u16 = 1;
 const READ_BYTES: usize = 256 * 1024;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why a run ends early.
+/// An error that ends a run early.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("socket: {0}")]
@@ -22,16 +22,16 @@ pub enum Error {
         code: u16,
         text: String,
     },
-    #[error("the server answered {0}: {1}")]
-    Answer(u16, String),
-    #[error("the broker sent {0:?} where something else was due")]
+    #[error("the server responded with {0}: {1}")]
+    Response(u16, String),
+    #[error("the broker sent {0:?} instead of the expected method")]
     Unexpected((u16, u16)),
 }
 
-/// See the module's head.
+/// A blocking AMQP connection with one channel.
 pub struct Connection {
     pub socket: TcpStream,
-    pub out: Out,
+    pub out: FrameWriter,
     pub frame_max: usize,
     buffer: Vec<u8>,
     start: usize,
@@ -46,7 +46,7 @@ impl Connection {
         socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         let mut this = Self {
             socket,
-            out: Out::default(),
+            out: FrameWriter::default(),
             frame_max: 131_072,
             buffer: vec![0; READ_BYTES],
             start: 0,
@@ -83,13 +83,13 @@ impl Connection {
         Ok(this)
     }
 
-    /// The reading half of a connection that is open.
-    pub fn over(socket: TcpStream, timeout: Duration) -> Result<Self, Error> {
+    /// Wraps the socket of an already open connection, for reading.
+    pub fn from_socket(socket: TcpStream, timeout: Duration) -> Result<Self, Error> {
         socket.set_read_timeout(Some(timeout))?;
         let buffer = vec![0; READ_BYTES];
         Ok(Self {
             socket,
-            out: Out::default(),
+            out: FrameWriter::default(),
             frame_max: 131_072,
             buffer,
             start: 0,
@@ -97,18 +97,18 @@ impl Connection {
         })
     }
 
-    /// Sends what was written.
+    /// Sends the buffered output.
     pub fn flush(&mut self) -> Result<(), Error> {
         self.socket.write_all(&self.out.0)?;
         self.out.0.clear();
         Ok(())
     }
 
-    /// Flushes, and waits for this method, reading its arguments.
+    /// Flushes, waits for the `wanted` method, and parses its arguments with `read`.
     pub fn wait<T>(
         &mut self,
         wanted: (u16, u16),
-        read: impl FnOnce(Args<'_>) -> T,
+        read: impl FnOnce(ArgReader<'_>) -> T,
     ) -> Result<T, Error> {
         self.flush()?;
         loop {
@@ -116,12 +116,12 @@ impl Connection {
             let used = match frame(&self.buffer[self.start..self.end]) {
                 None => 0,
                 Some((frame, used)) => {
-                    if let Some(error) = closed(&frame) {
+                    if let Some(error) = close_error(&frame) {
                         return Err(error);
                     }
                     if frame.kind == METHOD {
-                        if ids(frame.payload) != wanted {
-                            return Err(Error::Unexpected(ids(frame.payload)));
+                        if method_id(frame.payload) != wanted {
+                            return Err(Error::Unexpected(method_id(frame.payload)));
                         }
                         found = Some((self.start, self.start + used));
                     }
@@ -132,7 +132,7 @@ impl Connection {
             if let Some((from, to)) = found
                 && let Some((frame, _)) = frame(&self.buffer[from..to])
             {
-                return Ok(read(Args::of(frame.payload)));
+                return Ok(read(ArgReader::of(frame.payload)));
             }
             if used == 0 && self.fill()? == 0 {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
@@ -153,11 +153,11 @@ impl Connection {
         Ok(read)
     }
 
-    /// Reads once, if no whole frame is there, and hands on every whole one. `Ok(false)`: nothing came within the read timeout.
-    pub fn pump(&mut self, mut take: impl FnMut(Frame<'_>)) -> Result<bool, Error> {
-        // What came in one read with the answer that was waited for lies here already.
-        let held = frame(&self.buffer[self.start..self.end]).is_some();
-        match if held { Ok(1) } else { self.fill() } {
+    /// Passes every complete frame to `on_frame`, after one read if none is buffered. Returns `Ok(false)` if the read timed out.
+    pub fn pump(&mut self, mut on_frame: impl FnMut(Frame<'_>)) -> Result<bool, Error> {
+        // Frames that arrived together with an earlier reply are already in the buffer.
+        let has_frame = frame(&self.buffer[self.start..self.end]).is_some();
+        match if has_frame { Ok(1) } else { self.fill() } {
             Ok(0) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
             Ok(_) => {}
             Err(Error::Io(error))
@@ -171,11 +171,11 @@ impl Connection {
             Err(error) => return Err(error),
         }
         while let Some((frame, used)) = frame(&self.buffer[self.start..self.end]) {
-            if let Some(error) = closed(&frame) {
+            if let Some(error) = close_error(&frame) {
                 return Err(error);
             }
             if frame.kind != HEARTBEAT {
-                take(frame);
+                on_frame(frame);
             }
             self.start += used;
         }
@@ -183,16 +183,16 @@ impl Connection {
     }
 }
 
-fn closed(frame: &Frame<'_>) -> Option<Error> {
+fn close_error(frame: &Frame<'_>) -> Option<Error> {
     if frame.kind != METHOD {
         return None;
     }
-    let what = match ids(frame.payload) {
+    let what = match method_id(frame.payload) {
         (10, 50) => "connection",
         (20, 40) => "channel",
         _ => return None,
     };
-    let mut args = Args::of(frame.payload);
+    let mut args = ArgReader::of(frame.payload);
     let code = args.u16();
     let text = String::from_utf8_lossy(args.short()).into_owned();
     Some(Error::Closed { what, code, text })

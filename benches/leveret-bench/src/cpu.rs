@@ -4,7 +4,7 @@
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// User and system time of these processes, in seconds; a process that is gone counts as 0.
-pub fn of(pids: &[u32]) -> f64 {
+pub fn process_seconds(pids: &[u32]) -> f64 {
     pids.iter()
         .filter_map(|pid| ticks(&format!("/proc/{pid}/stat")))
         .sum::<f64>()
@@ -12,12 +12,12 @@ pub fn of(pids: &[u32]) -> f64 {
 }
 
 /// User and system time of this process, in seconds.
-pub fn own() -> f64 {
+pub fn own_seconds() -> f64 {
     ticks("/proc/self/stat").unwrap_or(0.0) / TICKS_PER_SECOND
 }
 
-/// Seconds for which the host of a virtual machine did not let its cores run, all added up.
-pub fn stolen() -> f64 {
+/// Steal time in seconds, summed over all cores: the time for which the hypervisor did not run them.
+pub fn steal_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     let ticks = stat
         .split_whitespace()
@@ -26,7 +26,7 @@ pub fn stolen() -> f64 {
     ticks.unwrap_or(0.0) / TICKS_PER_SECOND
 }
 
-/// Fields 14 and 15, counted behind the command's closing parenthesis.
+/// Sums fields 14 and 15 (`utime` and `stime`), counting from the parenthesis that ends the command name.
 fn ticks(path: &str) -> Option<f64> {
     let stat = std::fs::read_to_string(path).ok()?;
     let (_, rest) = stat.rsplit_once(')')?;

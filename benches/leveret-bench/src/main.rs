@@ -2,7 +2,7 @@
 #![allow(
     clippy::print_stdout,
     clippy::cast_precision_loss,
-    reason = "a command line tool whose output is figures"
+    reason = "a command line tool that prints its results"
 )]
 
 mod connection;
@@ -34,7 +34,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// The figures of a measured window.
+/// The results of one measurement window.
 struct Report {
     seconds: f64,
     published: u64,
@@ -43,14 +43,14 @@ struct Report {
     consumed: u64,
     broker_us: f64,
     own_us: f64,
-    /// See [`cpu::stolen`]. From about 10 on, a p99 says more of the host than of the broker.
+    /// See [`cpu::stolen`]. Above about 10, the p99 reflects the host more than the broker.
     stolen_ms_per_s: f64,
-    /// What the broker has more at the end than before the first queue was declared.
+    /// Growth of the broker's resident memory since before the first queue was declared.
     broker_grew_mb: f64,
     confirm: Histogram<u64>,
     consume: Histogram<u64>,
-    disorder: u64,
-    repeats: u64,
+    out_of_order: u64,
+    duplicates: u64,
     gaps: u64,
 }
 
@@ -86,7 +86,7 @@ fn bench(options: &Options) -> Result<(), Error> {
         for number in 0..options.consumers {
             let (options, shared) = (options.clone(), shared.clone());
             consumers.push(std::thread::spawn(move || match options.sqs {
-                true => sqs::wait_for(sqs::consume(options, shared, number)),
+                true => sqs::block_on(sqs::consume(options, shared, number)),
                 false => run::consume(&options, &shared, number),
             }));
         }
@@ -95,7 +95,7 @@ fn bench(options: &Options) -> Result<(), Error> {
         for number in 0..options.publishers {
             let (options, shared, quota) = (options.clone(), shared.clone(), quota(number));
             let work = move || match options.sqs {
-                true => sqs::wait_for(sqs::publish(options, shared, number, quota)),
+                true => sqs::block_on(sqs::publish(options, shared, number, quota)),
                 false => run::publish(&options, &shared, number, quota),
             };
             publishers.push(std::thread::spawn(work));
@@ -117,7 +117,11 @@ fn bench(options: &Options) -> Result<(), Error> {
     watch(options, &shared, Duration::from_secs(warmup), true, &done);
     shared.measuring.store(true, Ordering::Relaxed);
     let (start, before) = (Instant::now(), counts(&shared));
-    let (broker, own, stolen) = (cpu::of(&options.pids), cpu::own(), cpu::stolen());
+    let (broker, own, stolen) = (
+        cpu::process_seconds(&options.pids),
+        cpu::own_seconds(),
+        cpu::steal_seconds(),
+    );
     let limit = if by_count {
         Duration::MAX
     } else {
@@ -125,7 +129,10 @@ fn bench(options: &Options) -> Result<(), Error> {
     };
     watch(options, &shared, limit, false, &done);
     let (seconds, after) = (start.elapsed().as_secs_f64(), counts(&shared));
-    let (broker, own) = (cpu::of(&options.pids) - broker, cpu::own() - own);
+    let (broker, own) = (
+        cpu::process_seconds(&options.pids) - broker,
+        cpu::own_seconds() - own,
+    );
     shared.measuring.store(false, Ordering::Relaxed);
     shared.stop.store(true, Ordering::Relaxed);
     let mut report = Report {
@@ -136,12 +143,12 @@ fn bench(options: &Options) -> Result<(), Error> {
         consumed: after.consumed - before.consumed,
         broker_us: 0.0,
         own_us: 0.0,
-        stolen_ms_per_s: (cpu::stolen() - stolen) * 1e3 / seconds,
+        stolen_ms_per_s: (cpu::steal_seconds() - stolen) * 1e3 / seconds,
         broker_grew_mb: cpu::resident_mb(&options.pids) - resident,
         confirm: histogram(),
         consume: histogram(),
-        disorder: 0,
-        repeats: 0,
+        out_of_order: 0,
+        duplicates: 0,
         gaps: 0,
     };
     let messages = report.published.max(report.consumed).max(1) as f64;
@@ -154,17 +161,17 @@ fn bench(options: &Options) -> Result<(), Error> {
     for thread in consumers {
         let Consumed {
             latency,
-            disorder,
-            repeats,
+            out_of_order,
+            duplicates,
             gaps,
         } = thread.join().map_err(|_| Error::Unexpected((60, 60)))??;
         add(&mut report.consume, &latency);
-        report.disorder += disorder;
-        report.repeats += repeats;
+        report.out_of_order += out_of_order;
+        report.duplicates += duplicates;
         report.gaps += gaps;
     }
     if options.delete && options.sqs {
-        sqs::wait_for(sqs::delete(options.clone()))?;
+        sqs::block_on(sqs::delete(options.clone()))?;
     } else if options.delete {
         each_queue(options, |connection, queue| {
             connection.out.method(CHANNEL, 50, 40, |out| {
@@ -198,7 +205,7 @@ fn each_queue(
 
 fn prepare(options: &Options) -> Result<(), Error> {
     if options.sqs {
-        return sqs::wait_for(sqs::prepare(options.clone()));
+        return sqs::block_on(sqs::prepare(options.clone()));
     }
     each_queue(options, |connection, queue| {
         run::declare(connection, options, queue)?;
@@ -271,8 +278,8 @@ fn print(options: &Options, report: &Report) {
             report.broker_grew_mb,
             latency(&report.confirm),
             latency(&report.consume),
-            report.disorder,
-            report.repeats,
+            report.out_of_order,
+            report.duplicates,
             report.gaps,
             report.stolen_ms_per_s,
         );
@@ -303,15 +310,12 @@ fn print(options: &Options, report: &Report) {
     }
     println!("own CPU {:.2} us per message", report.own_us);
     if report.stolen_ms_per_s > 0.0 {
-        println!(
-            "the host held cores back for {:.0} ms a second",
-            report.stolen_ms_per_s
-        );
+        println!("CPU steal time {:.0} ms per second", report.stolen_ms_per_s);
     }
     if options.verify {
         println!(
             "{} out of order, {} repeated, {} missing",
-            report.disorder, report.repeats, report.gaps
+            report.out_of_order, report.duplicates, report.gaps
         );
     }
 }

@@ -117,7 +117,7 @@ pub enum Value {
 }
 
 fn argument(text: &str) -> Result<(String, Value), String> {
-    let (key, value) = text.split_once('=').ok_or("key=value is wanted")?;
+    let (key, value) = text.split_once('=').ok_or("expected key=value")?;
     let value = match value {
         "true" => Value::Bool(true),
         "false" => Value::Bool(false),

@@ -1,4 +1,4 @@
-//! The work of one publisher and of one consumer.
+//! The AMQP publisher and consumer threads.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,16 +10,16 @@ use hdrhistogram::Histogram;
 
 use crate::connection::{CHANNEL, Connection, Error};
 use crate::options::{Options, Value};
-use crate::wire::{Args, BODY, Frame, HEADER, METHOD, ids};
+use crate::wire::{ArgReader, BODY, Frame, HEADER, METHOD, method_id};
 
 /// Bytes a publisher gathers before it writes.
 const WRITE_BYTES: usize = 64 * 1024;
-/// A blocking read looks up this often.
-const LOOK_UP: Duration = Duration::from_millis(100);
-/// A drained queue is one from which nothing came for so long.
-pub const QUIET: Duration = Duration::from_secs(2);
+/// Read timeout, so that a blocked thread notices when the run stops.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A queue counts as drained when it delivers nothing for this long.
+pub const DRAINED_AFTER: Duration = Duration::from_secs(2);
 
-/// What all threads share.
+/// Counters and flags shared by all threads.
 pub struct Shared {
     pub published: AtomicU64,
     pub confirmed: AtomicU64,
@@ -95,13 +95,13 @@ pub fn declare(connection: &mut Connection, options: &Options, queue: &str) -> R
     })
 }
 
-/// A publisher's messages on their way to their confirm, and what was sent in all.
+/// A publisher's link to its confirm reader: the sequence number and time of each write, and the last confirmed number.
 struct Confirms {
     sent: Sender<(u64, u64)>,
     last: Arc<AtomicU64>,
 }
 
-/// Publishes until told to stop; the latency of confirms.
+/// Publishes until the run stops or the quota is reached. Returns the confirm latencies.
 pub fn publish(
     options: &Options,
     shared: &Arc<Shared>,
@@ -163,12 +163,12 @@ fn publish_loop(
     let mut sent = 0u64;
     let begin = Instant::now();
     while !shared.stopped() && quota.is_none_or(|quota| sent < quota) {
-        let mut room = quota.map_or(u64::MAX, |quota| quota - sent);
+        let mut allowed = quota.map_or(u64::MAX, |quota| quota - sent);
         if let Some(confirms) = &confirms {
             let out = sent - confirms.last.load(Ordering::Acquire);
-            room = room.min(options.confirm.saturating_sub(out));
-            if room == 0 {
-                // Half the window at least, so that neither side is woken for every message.
+            allowed = allowed.min(options.confirm.saturating_sub(out));
+            if allowed == 0 {
+                // Wait until half the window is free, so that neither thread is woken for every message.
                 while !shared.stopped()
                     && sent - confirms.last.load(Ordering::Acquire) > options.confirm / 2
                 {
@@ -179,15 +179,15 @@ fn publish_loop(
         }
         if options.rate > 0 {
             let due = (begin.elapsed().as_secs_f64() * options.rate as f64) as u64;
-            room = room.min(due.saturating_sub(sent));
-            if room == 0 {
+            allowed = allowed.min(due.saturating_sub(sent));
+            if allowed == 0 {
                 std::thread::sleep(Duration::from_micros(200));
                 continue;
             }
         }
         let now = shared.now_us();
         let mut batch = 0;
-        while batch < room && connection.out.0.len() < write_bytes {
+        while batch < allowed && connection.out.0.len() < write_bytes {
             stamp(&mut body, now, number, sent + 1);
             connection.out.method(CHANNEL, 60, 40, |out| {
                 out.u16(0);
@@ -218,7 +218,7 @@ fn publish_loop(
     Ok(sent)
 }
 
-/// As long as a UUID, and as unlike the one before.
+/// Generates a message ID that has the length of a UUID and looks as random.
 fn message_id(publisher: u32, number: u64) -> String {
     let mixed = (number ^ u64::from(publisher) << 40).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     let mixed = (mixed ^ mixed >> 31).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -244,7 +244,7 @@ fn confirm_reader(
     last: &Arc<AtomicU64>,
     marks: Receiver<(u64, u64)>,
 ) -> Result<ConfirmReader, Error> {
-    let mut reader = Connection::over(connection.socket.try_clone()?, LOOK_UP)?;
+    let mut reader = Connection::from_socket(connection.socket.try_clone()?, POLL_INTERVAL)?;
     let (shared, last) = (Arc::clone(shared), Arc::clone(last));
     let window = options.confirm;
     let publisher = std::thread::current();
@@ -255,8 +255,8 @@ fn confirm_reader(
         loop {
             let mut seen = 0;
             let read = reader.pump(|frame| {
-                if let Some((tag, multiple, good)) = verdict(&frame) {
-                    if !good {
+                if let Some((tag, multiple, acked)) = parse_confirm(&frame) {
+                    if !acked {
                         shared.refused.fetch_add(1, Ordering::Relaxed);
                     }
                     if multiple {
@@ -273,7 +273,7 @@ fn confirm_reader(
                     confirmed = confirmed.max(tag);
                 }
             }
-            let open = pending_marks(&marks, &mut pending);
+            let open = collect_marks(&marks, &mut pending);
             let now = shared.now_us();
             while pending.front().is_some_and(|(to, _)| *to <= confirmed) {
                 let Some((_, at)) = pending.pop_front() else {
@@ -291,16 +291,17 @@ fn confirm_reader(
                 publisher.unpark();
             }
             let done = !open && pending.is_empty();
-            let gone = read.is_err() || (shared.stopped() && !open && read.is_ok_and(|came| !came));
-            if done || gone {
+            let disconnected = read.is_err()
+                || (shared.stopped() && !open && read.is_ok_and(|received| !received));
+            if done || disconnected {
                 return (histogram, confirmed);
             }
         }
     }))
 }
 
-/// Takes what the publisher has sent since; whether it still publishes.
-fn pending_marks(
+/// Moves the publisher's new marks to `pending`. Returns whether it is still publishing.
+fn collect_marks(
     marks: &Receiver<(u64, u64)>,
     pending: &mut std::collections::VecDeque<(u64, u64)>,
 ) -> bool {
@@ -313,28 +314,28 @@ fn pending_marks(
     }
 }
 
-fn verdict(frame: &Frame<'_>) -> Option<(u64, bool, bool)> {
+fn parse_confirm(frame: &Frame<'_>) -> Option<(u64, bool, bool)> {
     if frame.kind != METHOD {
         return None;
     }
-    let good = match ids(frame.payload) {
+    let acked = match method_id(frame.payload) {
         (60, 80) => true,
         (60, 120) => false,
         _ => return None,
     };
-    let mut args = Args::of(frame.payload);
-    Some((args.u64(), args.u8() & 1 != 0, good))
+    let mut args = ArgReader::of(frame.payload);
+    Some((args.u64(), args.u8() & 1 != 0, acked))
 }
 
-/// What a consumer found.
+/// A consumer's results.
 pub struct Consumed {
     pub latency: Histogram<u64>,
-    pub disorder: u64,
-    pub repeats: u64,
+    pub out_of_order: u64,
+    pub duplicates: u64,
     pub gaps: u64,
 }
 
-/// Consumes until told to stop, or, alone, until the queue is empty.
+/// Consumes until the run stops or, with `--consume-only`, until the queue is empty.
 pub fn consume(options: &Options, shared: &Arc<Shared>, number: u32) -> Result<Consumed, Error> {
     let mut connection = Connection::open(options)?;
     let queue = options.queue(number);
@@ -353,44 +354,47 @@ pub fn consume(options: &Options, shared: &Arc<Shared>, number: u32) -> Result<C
         out.table(|_| ());
     });
     connection.wait((60, 21), |_| ())?;
-    connection.socket.set_read_timeout(Some(LOOK_UP))?;
+    connection.socket.set_read_timeout(Some(POLL_INTERVAL))?;
     let mut state = Consuming {
         found: Consumed {
             latency: histogram(),
-            disorder: 0,
-            repeats: 0,
+            out_of_order: 0,
+            duplicates: 0,
             gaps: 0,
         },
         last: HashMap::new(),
         body: 0,
         got: 0,
         tag: 0,
-        whole: 0,
+        complete_tag: 0,
         acked: 0,
         verify: options.verify && options.size >= 20,
     };
-    let mut quiet = Instant::now();
+    let mut last_received = Instant::now();
     while !shared.stopped() {
         let before = state.tag;
-        // One look at the clock for all that one read brought, after it came.
+        // Read the clock once per socket read, after the data has arrived.
         let (mut now, measuring) = (None, shared.measuring.load(Ordering::Relaxed));
-        let came = connection.pump(|frame| {
+        let received = connection.pump(|frame| {
             let now = *now.get_or_insert_with(|| shared.now_us());
-            state.take(&frame, now, measuring);
+            state.on_frame(&frame, now, measuring);
         })?;
-        if came {
-            quiet = Instant::now();
-        } else if options.consume_only && quiet.elapsed() > QUIET {
+        if received {
+            last_received = Instant::now();
+        } else if options.consume_only && last_received.elapsed() > DRAINED_AFTER {
             break;
         }
-        let whole = state.whole;
-        if !no_ack && (whole - state.acked >= options.ack_every || (!came && whole > state.acked)) {
+        let complete_tag = state.complete_tag;
+        if !no_ack
+            && (complete_tag - state.acked >= options.ack_every
+                || (!received && complete_tag > state.acked))
+        {
             connection.out.method(CHANNEL, 60, 80, |out| {
-                out.u64(whole);
+                out.u64(complete_tag);
                 out.u8(1);
             });
             connection.flush()?;
-            state.acked = whole;
+            state.acked = complete_tag;
         }
         let consumed = shared
             .consumed
@@ -412,44 +416,44 @@ struct Consuming {
     body: u64,
     got: usize,
     tag: u64,
-    /// Tag of the last message that has come to its end.
-    whole: u64,
+    /// The tag of the last completely received message.
+    complete_tag: u64,
     acked: u64,
     verify: bool,
 }
 
 impl Consuming {
-    fn take(&mut self, frame: &Frame<'_>, now: u64, measuring: bool) {
+    fn on_frame(&mut self, frame: &Frame<'_>, now: u64, measuring: bool) {
         match frame.kind {
-            METHOD if ids(frame.payload) == (60, 60) => {
-                let mut args = Args::of(frame.payload);
+            METHOD if method_id(frame.payload) == (60, 60) => {
+                let mut args = ArgReader::of(frame.payload);
                 args.short();
                 self.tag = args.u64();
             }
             HEADER => {
-                let mut args = Args::of(frame.payload);
+                let mut args = ArgReader::of(frame.payload);
                 self.body = args.u64();
                 self.got = 0;
                 if self.body == 0 {
-                    self.whole = self.tag;
+                    self.complete_tag = self.tag;
                 }
             }
             BODY => {
                 if self.got == 0 {
-                    self.first(frame.payload, now, measuring);
+                    self.inspect_body(frame.payload, now, measuring);
                 }
                 self.got += frame.payload.len();
                 self.body -= frame.payload.len() as u64;
                 if self.body == 0 {
-                    self.whole = self.tag;
+                    self.complete_tag = self.tag;
                 }
             }
             _ => {}
         }
     }
 
-    fn first(&mut self, body: &[u8], now: u64, measuring: bool) {
-        let mut args = Args(body);
+    fn inspect_body(&mut self, body: &[u8], now: u64, measuring: bool) {
+        let mut args = ArgReader(body);
         if body.len() >= 8 && measuring {
             let at = args.u64();
             self.found
@@ -457,14 +461,14 @@ impl Consuming {
                 .saturating_record(now.saturating_sub(at).max(1));
         }
         if self.verify {
-            let mut args = Args(body.get(8..).unwrap_or_default());
+            let mut args = ArgReader(body.get(8..).unwrap_or_default());
             let (publisher, number) = (args.u32(), args.u64());
             let last = self.last.entry(publisher).or_insert(0);
             match number.cmp(&(*last + 1)) {
                 std::cmp::Ordering::Equal => {}
                 std::cmp::Ordering::Greater => self.found.gaps += number - *last - 1,
-                std::cmp::Ordering::Less if number == *last => self.found.repeats += 1,
-                std::cmp::Ordering::Less => self.found.disorder += 1,
+                std::cmp::Ordering::Less if number == *last => self.found.duplicates += 1,
+                std::cmp::Ordering::Less => self.found.out_of_order += 1,
             }
             *last = number.max(*last);
         }

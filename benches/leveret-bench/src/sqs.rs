@@ -1,8 +1,10 @@
-//! Amazon SQS in its JSON form, over connections that are kept alive, each request signed by AWS Signature Version 4.
+//! An Amazon SQS client for the JSON protocol, with keep-alive connections and AWS Signature Version 4.
 //!
-//! Publishers send batches of ten and wait for the answer; consumers receive as many and delete them at once. Like `wire` it trusts the
-//! server's answers to be well-formed. It leaves as much of the machine to the server as it can: all connections share few threads, and
-//! a publisher's requests differ only at their end, so that most of their digest is made once.
+//! Publishers send batches of ten and wait for the response. Consumers receive ten messages and delete them immediately. Like `wire`, it
+//! assumes that responses are well-formed.
+//!
+//! It uses little CPU, to leave the host to the server. All connections share a few threads, and a publisher's requests differ only at the
+//! end, so most of their digest is computed once.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -21,18 +23,18 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::connection::Error;
 use crate::options::Options;
-use crate::run::{Consumed, QUIET, Shared, histogram};
+use crate::run::{Consumed, DRAINED_AFTER, Shared, histogram};
 
 const BATCH: u64 = 10;
 const READ_BYTES: usize = 32 * 1024;
 const REGION: &str = "us-east-1";
 const SIGNED_HEADERS: &str = "host;x-amz-date;x-amz-target";
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
-/// A time stamp at the end of the last body of a batch.
+/// Length of the timestamp at the end of the last body in a batch.
 const STAMP: usize = 20;
 
-/// Does the work on the threads that all connections share, and waits for it.
-pub fn wait_for<T: Send + 'static>(
+/// Runs a future on the runtime that all connections share, and blocks until it completes.
+pub fn block_on<T: Send + 'static>(
     work: impl Future<Output = Result<T, Error>> + Send + 'static,
 ) -> Result<T, Error> {
     static RUNTIME: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
@@ -56,7 +58,7 @@ fn hex(bytes: impl AsRef<[u8]>) -> String {
     HEXLOWER.encode(bytes.as_ref())
 }
 
-/// What a secret signs with on a day.
+/// Derives the Signature Version 4 signing key for a date.
 fn signing_key(secret: &str, date: &str) -> Key {
     let key = Key::new(HMAC_SHA256, format!("AWS4{secret}").as_bytes());
     let parts = [date, REGION, "sqs", "aws4_request"].into_iter();
@@ -65,10 +67,11 @@ fn signing_key(secret: &str, date: &str) -> Key {
     })
 }
 
-/// The texts that stand behind a name in an answer of JSON; none of them has an escape.
-fn texts<'a>(answer: &'a str, name: &str) -> Vec<&'a str> {
+/// Returns the string values of all JSON fields called `name`. The values must not contain escapes.
+fn string_fields<'a>(response: &'a str, name: &str) -> Vec<&'a str> {
     let name = format!("\"{name}\"");
-    let values = memmem::find_iter(answer.as_bytes(), &name).map(|at| &answer[at + name.len()..]);
+    let values =
+        memmem::find_iter(response.as_bytes(), &name).map(|at| &response[at + name.len()..]);
     let values = values.filter_map(|rest| rest.trim_start_matches([':', ' ']).strip_prefix('"'));
     values
         .filter_map(|rest| Some(&rest[..memchr::memchr(b'"', rest.as_bytes())?]))
@@ -80,20 +83,20 @@ struct Client {
     address: String,
     id: String,
     secret: String,
-    moment: Moment,
-    /// The request, then its answer.
+    signing: SigningContext,
+    /// Holds the request, and then its response.
     buffer: Vec<u8>,
 }
 
-/// What all requests of one second are signed with.
-struct Moment {
+/// The signing inputs shared by all requests within one second.
+struct SigningContext {
     second: i64,
     time: String,
     scope: String,
     key: Key,
 }
 
-impl Moment {
+impl SigningContext {
     fn new(now: DateTime<Utc>, secret: &str) -> Self {
         let time = now.format("%Y%m%dT%H%M%SZ").to_string();
         let date = &time[..8];
@@ -114,20 +117,20 @@ impl Client {
             address,
             id: options.user.clone(),
             secret: options.pass.clone(),
-            moment: Moment::new(SystemTime::now().into(), &options.pass),
+            signing: SigningContext::new(SystemTime::now().into(), &options.pass),
             buffer: Vec::new(),
         })
     }
 
-    /// Of a request whose body has this digest.
+    /// Signs a request whose body has this digest.
     fn signature(&mut self, action: &str, body: Digest) -> String {
         let now = DateTime::<Utc>::from(SystemTime::now());
-        if self.moment.second != now.timestamp() {
-            self.moment = Moment::new(now, &self.secret);
+        if self.signing.second != now.timestamp() {
+            self.signing = SigningContext::new(now, &self.secret);
         }
-        let Moment {
+        let SigningContext {
             time, scope, key, ..
-        } = &self.moment;
+        } = &self.signing;
         let canonical = [
             "POST\n/\n\nhost:",
             &self.address,
@@ -145,12 +148,12 @@ impl Client {
         hex(sign(key, text.as_bytes()))
     }
 
-    /// What the server answers to an action.
-    async fn ask(&mut self, action: &str, body: &str) -> Result<&str, Error> {
-        self.ask_digested(action, body, sha256(body)).await
+    /// Calls an action and returns the response body.
+    async fn call(&mut self, action: &str, body: &str) -> Result<&str, Error> {
+        self.call_with_digest(action, body, sha256(body)).await
     }
 
-    async fn ask_digested(
+    async fn call_with_digest(
         &mut self,
         action: &str,
         body: &str,
@@ -164,11 +167,11 @@ impl Client {
             "\r\nX-Amz-Target: AmazonSQS.",
             action,
             "\r\nX-Amz-Date: ",
-            &self.moment.time,
+            &self.signing.time,
             "\r\nAuthorization: AWS4-HMAC-SHA256 Credential=",
             &self.id,
             "/",
-            &self.moment.scope,
+            &self.signing.scope,
             ", SignedHeaders=",
             SIGNED_HEADERS,
             ", Signature=",
@@ -183,19 +186,19 @@ impl Client {
         let head = tokio::time::timeout(REPLY_TIMEOUT, self.exchange())
             .await
             .map_err(io::Error::from)??;
-        let (head, answer) = std::str::from_utf8(&self.buffer)
+        let (head, response) = std::str::from_utf8(&self.buffer)
             .map_err(io::Error::other)?
             .split_at(head);
         if head.contains("connection: close") {
             self.socket = connect(&self.address).await?;
         }
         match head.split(' ').nth(1).and_then(|word| word.parse().ok()) {
-            Some(200) => Ok(answer),
-            status => Err(Error::Answer(status.unwrap_or(0), answer.to_owned())),
+            Some(200) => Ok(response),
+            status => Err(Error::Response(status.unwrap_or(0), response.to_owned())),
         }
     }
 
-    /// Sends the buffer and reads the answer into it; the length of its head, which is in small letters then.
+    /// Sends the buffer and reads the response into it. Converts the response head to lower case, and returns its length.
     async fn exchange(&mut self) -> io::Result<usize> {
         self.socket.write_all(&self.buffer).await?;
         self.buffer.clear();
@@ -209,7 +212,7 @@ impl Client {
                 && let Some(at) = memmem::find(&self.buffer, b"\r\n\r\n")
             {
                 self.buffer[..at].make_ascii_lowercase();
-                end = Some((at + 4, length(&self.buffer[..at])));
+                end = Some((at + 4, content_length(&self.buffer[..at])));
             }
             if let Some((head, length)) = end
                 && self.buffer.len() >= head + length
@@ -219,15 +222,15 @@ impl Client {
         }
     }
 
-    /// The URL of a queue, which is made if it is not there.
-    async fn queue(&mut self, name: &str) -> Result<String, Error> {
-        let answer = self
-            .ask("CreateQueue", &format!("{{\"QueueName\":\"{name}\"}}"))
+    /// Creates a queue if it does not exist, and returns its URL.
+    async fn create_queue(&mut self, name: &str) -> Result<String, Error> {
+        let response = self
+            .call("CreateQueue", &format!("{{\"QueueName\":\"{name}\"}}"))
             .await?;
-        let url = texts(answer, "QueueUrl")
+        let url = string_fields(response, "QueueUrl")
             .first()
             .map(|url| (*url).to_owned());
-        url.ok_or(Error::Answer(200, answer.to_owned()))
+        url.ok_or(Error::Response(200, response.to_owned()))
     }
 }
 
@@ -237,29 +240,29 @@ async fn connect(address: &str) -> Result<TcpStream, Error> {
     Ok(socket)
 }
 
-fn length(head: &[u8]) -> usize {
+fn content_length(head: &[u8]) -> usize {
     let head = String::from_utf8_lossy(head);
     let mut lines = head.lines();
-    let length = lines.find_map(|line| line.strip_prefix("content-length:"));
-    length
-        .and_then(|length| length.trim().parse().ok())
+    let content_length = lines.find_map(|line| line.strip_prefix("content-length:"));
+    content_length
+        .and_then(|content_length| content_length.trim().parse().ok())
         .unwrap_or(0)
 }
 
 async fn each_queue(options: &Options, action: Option<&str>) -> Result<(), Error> {
     let mut client = Client::open(options).await?;
     for number in 0..options.queues {
-        let url = client.queue(&options.queue(number)).await?;
+        let url = client.create_queue(&options.queue(number)).await?;
         if let Some(action) = action {
             client
-                .ask(action, &format!("{{\"QueueUrl\":\"{url}\"}}"))
+                .call(action, &format!("{{\"QueueUrl\":\"{url}\"}}"))
                 .await?;
         }
     }
     Ok(())
 }
 
-/// Makes the queues, empty if that is wanted.
+/// Creates the queues, and purges them if requested.
 pub async fn prepare(options: Options) -> Result<(), Error> {
     each_queue(&options, options.purge.then_some("PurgeQueue")).await
 }
@@ -269,7 +272,7 @@ pub async fn delete(options: Options) -> Result<(), Error> {
     each_queue(&options, Some("DeleteQueue")).await
 }
 
-/// A batch of at most ten entries, each with one text of this name.
+/// Builds a batch request of at most ten entries, each with one string field called `name`.
 fn batch(url: &str, name: &str, texts: &[&str]) -> String {
     let mut parts = Vec::with_capacity(4 + 8 * texts.len());
     parts.extend([r#"{"QueueUrl":""#, url, r#"","Entries":["#]);
@@ -290,16 +293,16 @@ fn batch(url: &str, name: &str, texts: &[&str]) -> String {
     parts.concat()
 }
 
-/// The request for a batch of messages, which is used again and again.
-struct Stamped {
+/// A reusable `SendMessageBatch` request in which only the timestamp changes.
+struct BatchTemplate {
     count: u64,
     text: String,
-    /// Where the stamp stands, and the digest of all before it.
+    /// The offset of the timestamp. `before` is the digest state of the preceding bytes.
     at: usize,
     before: Context,
 }
 
-impl Stamped {
+impl BatchTemplate {
     fn new(url: &str, count: u64, size: usize) -> Self {
         let body = "x".repeat(size.max(STAMP));
         let text = batch(url, "MessageBody", &vec![body.as_str(); count as usize]);
@@ -314,22 +317,22 @@ impl Stamped {
         }
     }
 
-    /// Puts the time in; the digest of the whole.
+    /// Writes the timestamp, and returns the digest of the whole request.
     fn stamp(&mut self, now: u64) -> Digest {
-        let place = self.at..self.at + STAMP;
-        self.text.replace_range(place, &format!("{now:0STAMP$}"));
-        let mut whole = self.before.clone();
-        whole.update(&self.text.as_bytes()[self.at..]);
-        whole.finish()
+        let range = self.at..self.at + STAMP;
+        self.text.replace_range(range, &format!("{now:0STAMP$}"));
+        let mut context = self.before.clone();
+        context.update(&self.text.as_bytes()[self.at..]);
+        context.finish()
     }
 }
 
-/// When a body was sent, if it says so.
-fn stamp_of(body: &str) -> Option<u64> {
+/// Returns the send time in a body, if it has one.
+fn parse_stamp(body: &str) -> Option<u64> {
     body.get(body.len().checked_sub(STAMP)?..)?.parse().ok()
 }
 
-/// Sends until told to stop; how long answers took.
+/// Sends until the run stops or the quota is reached. Returns the response latencies.
 pub async fn publish(
     options: Options,
     shared: Arc<Shared>,
@@ -337,9 +340,9 @@ pub async fn publish(
     quota: Option<u64>,
 ) -> Result<Histogram<u64>, Error> {
     let mut client = Client::open(&options).await?;
-    let url = client.queue(&options.queue(number)).await?;
+    let url = client.create_queue(&options.queue(number)).await?;
     let (mut histogram, begin, mut sent) = (histogram(), Instant::now(), 0);
-    let mut request = Stamped::new(&url, BATCH, options.size);
+    let mut request = BatchTemplate::new(&url, BATCH, options.size);
     while !shared.stopped() && quota.is_none_or(|quota| sent < quota) {
         let due = (begin.elapsed().as_secs_f64() * options.rate as f64) as u64;
         if options.rate > 0 && due < sent + BATCH {
@@ -349,55 +352,58 @@ pub async fn publish(
         let now = shared.now_us();
         let count = quota.map_or(BATCH, |quota| BATCH.min(quota - sent));
         if count != request.count {
-            request = Stamped::new(&url, count, options.size);
+            request = BatchTemplate::new(&url, count, options.size);
         }
         let digest = request.stamp(now);
-        let answer = client
-            .ask_digested("SendMessageBatch", &request.text, digest)
+        let response = client
+            .call_with_digest("SendMessageBatch", &request.text, digest)
             .await?;
-        let good = texts(answer, "MD5OfMessageBody").len() as u64;
+        let accepted = string_fields(response, "MD5OfMessageBody").len() as u64;
         sent += count;
         shared.published.fetch_add(count, Ordering::Relaxed);
-        shared.confirmed.fetch_add(good, Ordering::Relaxed);
+        shared.confirmed.fetch_add(accepted, Ordering::Relaxed);
         shared
             .refused
-            .fetch_add(count - good.min(count), Ordering::Relaxed);
+            .fetch_add(count - accepted.min(count), Ordering::Relaxed);
         if shared.measuring.load(Ordering::Relaxed) {
-            histogram.saturating_record_n((shared.now_us() - now).max(1), good);
+            histogram.saturating_record_n((shared.now_us() - now).max(1), accepted);
         }
     }
     Ok(histogram)
 }
 
-/// Receives and deletes until told to stop, or, alone, until the queue is empty.
+/// Receives and deletes until the run stops or, with `--consume-only`, until the queue is empty.
 pub async fn consume(
     options: Options,
     shared: Arc<Shared>,
     number: u32,
 ) -> Result<Consumed, Error> {
     let mut client = Client::open(&options).await?;
-    let url = client.queue(&options.queue(number)).await?;
-    let wish =
+    let url = client.create_queue(&options.queue(number)).await?;
+    let receive_request =
         format!("{{\"QueueUrl\":\"{url}\",\"MaxNumberOfMessages\":{BATCH},\"WaitTimeSeconds\":1}}");
-    let (mut latency, mut quiet) = (histogram(), Instant::now());
+    let (mut latency, mut last_received) = (histogram(), Instant::now());
     while !shared.stopped() {
-        let answer = client.ask("ReceiveMessage", &wish).await?;
+        let response = client.call("ReceiveMessage", &receive_request).await?;
         let now = shared.now_us();
-        let handles = texts(answer, "ReceiptHandle");
+        let handles = string_fields(response, "ReceiptHandle");
         if handles.is_empty() {
-            if options.consume_only && quiet.elapsed() > QUIET {
+            if options.consume_only && last_received.elapsed() > DRAINED_AFTER {
                 break;
             }
             continue;
         }
-        quiet = Instant::now();
+        last_received = Instant::now();
         if shared.measuring.load(Ordering::Relaxed) {
-            for sent in texts(answer, "Body").into_iter().filter_map(stamp_of) {
+            for sent in string_fields(response, "Body")
+                .into_iter()
+                .filter_map(parse_stamp)
+            {
                 latency.saturating_record(now.saturating_sub(sent).max(1));
             }
         }
         let (count, deletion) = (handles.len() as u64, batch(&url, "ReceiptHandle", &handles));
-        client.ask("DeleteMessageBatch", &deletion).await?;
+        client.call("DeleteMessageBatch", &deletion).await?;
         let consumed = shared.consumed.fetch_add(count, Ordering::Relaxed) + count;
         if options.consume_only && options.count > 0 && consumed >= options.count {
             break;
@@ -405,8 +411,8 @@ pub async fn consume(
     }
     Ok(Consumed {
         latency,
-        disorder: 0,
-        repeats: 0,
+        out_of_order: 0,
+        duplicates: 0,
         gaps: 0,
     })
 }
@@ -416,22 +422,22 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_request_that_is_used_again_has_its_own_digest_and_time() {
-        let mut request = Stamped::new("url", 3, 100);
+    fn reused_request_has_a_fresh_digest_and_timestamp() {
+        let mut request = BatchTemplate::new("url", 3, 100);
         for now in [123_456_789, 7] {
             let digest = request.stamp(now);
             assert_eq!(digest.as_ref(), sha256(&request.text).as_ref());
-            let bodies = texts(&request.text, "MessageBody").into_iter();
-            let bodies: Vec<_> = bodies.map(|body| (body.len(), stamp_of(body))).collect();
+            let bodies = string_fields(&request.text, "MessageBody").into_iter();
+            let bodies: Vec<_> = bodies.map(|body| (body.len(), parse_stamp(body))).collect();
             assert_eq!(bodies, [(100, None), (100, None), (100, Some(now))]);
         }
     }
 
     #[test]
-    fn texts_are_found_with_and_without_spaces() {
-        let answer =
+    fn string_fields_are_found_with_and_without_spaces() {
+        let response =
             r#"{"Messages": [{"Body": "a", "ReceiptHandle":"h1"}, {"ReceiptHandle": "h2"}]}"#;
-        assert_eq!(texts(answer, "ReceiptHandle"), ["h1", "h2"]);
-        assert_eq!(texts(answer, "MessageId"), [""; 0]);
+        assert_eq!(string_fields(response, "ReceiptHandle"), ["h1", "h2"]);
+        assert_eq!(string_fields(response, "MessageId"), [""; 0]);
     }
 }

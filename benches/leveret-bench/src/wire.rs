@@ -15,7 +15,7 @@ pub const BODY: u8 = 3;
 pub const HEARTBEAT: u8 = 8;
 const END: u8 = 0xCE;
 
-/// The first whole frame of `input` and its length, if it is there.
+/// Returns the first frame in `input` and its length, or `None` if it is incomplete.
 pub fn frame(input: &[u8]) -> Option<(Frame<'_>, usize)> {
     let head: &[u8; 7] = input.first_chunk()?;
     let size = u32::from_be_bytes([head[3], head[4], head[5], head[6]]) as usize;
@@ -32,20 +32,20 @@ pub fn frame(input: &[u8]) -> Option<(Frame<'_>, usize)> {
 }
 
 /// Class and method of a method frame's payload.
-pub fn ids(payload: &[u8]) -> (u16, u16) {
+pub fn method_id(payload: &[u8]) -> (u16, u16) {
     match payload.first_chunk::<4>() {
-        Some(ids) => (
-            u16::from_be_bytes([ids[0], ids[1]]),
-            u16::from_be_bytes([ids[2], ids[3]]),
+        Some(method_id) => (
+            u16::from_be_bytes([method_id[0], method_id[1]]),
+            u16::from_be_bytes([method_id[2], method_id[3]]),
         ),
         None => (0, 0),
     }
 }
 
 /// Reads arguments of a method.
-pub struct Args<'a>(pub &'a [u8]);
+pub struct ArgReader<'a>(pub &'a [u8]);
 
-impl<'a> Args<'a> {
+impl<'a> ArgReader<'a> {
     pub fn of(payload: &'a [u8]) -> Self {
         Self(payload.get(4..).unwrap_or_default())
     }
@@ -86,11 +86,17 @@ impl<'a> Args<'a> {
 
 /// Writes frames.
 #[derive(Default)]
-pub struct Out(pub Vec<u8>);
+pub struct FrameWriter(pub Vec<u8>);
 
-impl Out {
+impl FrameWriter {
     /// A method frame; `write` adds the arguments.
-    pub fn method(&mut self, channel: u16, class: u16, method: u16, write: impl FnOnce(&mut Out)) {
+    pub fn method(
+        &mut self,
+        channel: u16,
+        class: u16,
+        method: u16,
+        write: impl FnOnce(&mut FrameWriter),
+    ) {
         let start = self.open(METHOD, channel);
         self.u16(class);
         self.u16(method);
@@ -138,7 +144,7 @@ impl Out {
     }
 
     /// A table: `write` adds its entries.
-    pub fn table(&mut self, write: impl FnOnce(&mut Out)) {
+    pub fn table(&mut self, write: impl FnOnce(&mut FrameWriter)) {
         let start = self.0.len();
         self.u32(0);
         write(self);

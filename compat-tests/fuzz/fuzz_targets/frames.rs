@@ -1,5 +1,5 @@
-//! Any bytes, whole and octet by octet, decode alike and never panic.
-//! How it is run: `docs/testing.md`.
+//! Checks that the frame decoder never panics, and decodes any input the same whether it arrives at once or byte by byte. `docs/testing.md`
+//! explains how to run it.
 #![no_main]
 
 use bytes::BytesMut;

@@ -1,6 +1,6 @@
-//! A connection that has been opened takes any frames, and answers or closes; it never panics, and its channels' requests
-//! come one at a time. The input is a list of frames: kind of frame, channel, length, content.
-//! How it is run: `docs/testing.md`.
+//! Checks that an open session responds to any frames or closes, never panics, and makes one request at a time per channel.
+//!
+//! The input is a list of frames: kind, channel, length and content. `docs/testing.md` explains how to run it.
 #![no_main]
 
 use std::sync::Arc;
@@ -60,7 +60,7 @@ fn method(input: &mut BytesMut, channel: u16, (class, number): (u16, u16), argum
     frame(input, 1, channel, &payload);
 }
 
-fn opened() -> Session {
+fn open_session() -> Session {
     let config = SessionConfig::default();
     let mut tune = config.channel_max.to_be_bytes().to_vec();
     tune.put_u32(config.frame_max);
@@ -90,7 +90,7 @@ fn opened() -> Session {
     session
 }
 
-/// What a willing broker answers.
+/// Responds like a broker that accepts every request.
 fn answer(session: &mut Session, id: ChannelId, request: ChannelRequest, consumers: &mut u64) {
     let answer = match request {
         ChannelRequest::Publish(publish) => {
@@ -100,7 +100,7 @@ fn answer(session: &mut Session, id: ChannelId, request: ChannelRequest, consume
             return;
         }
         ChannelRequest::Publishes(run) => {
-            for publish in run.each() {
+            for publish in run.requests() {
                 answer(session, id, ChannelRequest::Publish(publish), consumers);
             }
             return;
@@ -142,7 +142,7 @@ fn answer(session: &mut Session, id: ChannelId, request: ChannelRequest, consume
         ChannelRequest::PurgeQueue { .. } | ChannelRequest::DeleteQueue { .. } => {
             ChannelAnswer::Count(1)
         }
-        ChannelRequest::Get { .. } => ChannelAnswer::GotNothing,
+        ChannelRequest::Get { .. } => ChannelAnswer::GetEmpty,
         ChannelRequest::ConsumeReplies { tag } => {
             *consumers += 1;
             let (consumer, token) = (ConsumerId(*consumers), Some("token".into()));
@@ -175,7 +175,7 @@ fn serve(session: &mut Session, input: &mut BytesMut, consumers: &mut u64) {
 }
 
 fuzz_target!(|data: &[u8]| {
-    let (mut session, mut input, mut consumers) = (opened(), BytesMut::new(), 0);
+    let (mut session, mut input, mut consumers) = (open_session(), BytesMut::new(), 0);
     serve(&mut session, &mut input, &mut consumers);
     let mut rest = data;
     while let [kind, channel, size, tail @ ..] = rest {

@@ -1,9 +1,10 @@
-//! What a disk can send never panics: entries, snapshots of a set and of the topology. The checksums that would refuse
-//! most inputs first are put right, so that what lies behind them is reached.
-//! How it is run: `docs/testing.md`.
+//! Checks that decoding stored data never panics: log entries, broker set snapshots and topology snapshots.
+//!
+//! Checksums that would reject most inputs are corrected first, so that the fuzzer reaches the decoders. `docs/testing.md` explains how to
+//! run it.
 #![no_main]
 
-use leveret::model::batch::{Batch, BatchError, Item, message, survivors};
+use leveret::model::batch::{Batch, BatchError, BatchItem, message, compact_entry};
 use leveret::model::set::{MemoryPages, SetMachine};
 use leveret::model::topology::Topology;
 use libfuzzer_sys::fuzz_target;
@@ -15,7 +16,7 @@ fn entry(payload: &[u8]) -> Result<(), BatchError> {
     let mut batch = Batch::new(payload)?;
     while let Some((_, mut items)) = batch.next_chunk()? {
         while let Some(item) = items.next_item()? {
-            if let Item::Publish(publish) = item {
+            if let BatchItem::Publish(publish) = item {
                 std::hint::black_box(publish.queues().count());
             }
         }
@@ -42,7 +43,7 @@ fuzz_target!(|data: &[u8]| {
             std::hint::black_box(entry(content).is_ok());
             let payload = bytes::Bytes::copy_from_slice(content);
             std::hint::black_box(message(&payload, 0).is_ok());
-            std::hint::black_box(survivors(&payload, [0, 3, 4].into_iter()).is_some());
+            std::hint::black_box(compact_entry(&payload, [0, 3, 4].into_iter()).is_some());
         }
         1 => set(content),
         _ => {

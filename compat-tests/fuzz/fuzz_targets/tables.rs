@@ -1,5 +1,4 @@
-//! A table that is read is written and read again the same.
-//! How it is run: `docs/testing.md`.
+//! Checks that any field table that decodes also round-trips. `docs/testing.md` explains how to run it.
 #![no_main]
 
 use leveret::amqp::value::{table_from_body, table_from_bytes, table_to_bytes};
@@ -9,7 +8,7 @@ fuzz_target!(|data: &[u8]| {
     if let Ok(table) = table_from_body(data) {
         let bytes = table_to_bytes(&table).expect("what was read is within the depth limit");
         let again = table_from_bytes(&bytes).expect("what was written is well-formed");
-        // NaN differs from itself, its bytes do not.
+        // Compare the bytes, because NaN is not equal to itself.
         assert_eq!(bytes, table_to_bytes(&again).expect("as before"));
     }
 });

@@ -1,4 +1,4 @@
-//! The client's side of AMQP, as far as the clients here need it: one channel, one consumer, methods as bytes.
+//! A minimal AMQP client for the simulation, with one channel and one consumer.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use leveret::amqp::{PERSISTENT, encode};
@@ -11,7 +11,7 @@ const FRAME_MAX: u32 = 131_072;
 /// The property flags of a message with headers, a delivery mode and a message id.
 const PROPERTY_FLAGS: u16 = 0x3080;
 
-type Ids = (u16, u16);
+type MethodId = (u16, u16);
 
 /// A value in a field table.
 pub enum Field {
@@ -20,31 +20,31 @@ pub enum Field {
     True,
 }
 
-/// What the broker says.
+/// A method or delivery from the broker.
 #[derive(Debug)]
-pub enum Heard {
+pub enum Incoming {
     Delivered {
         tag: u64,
-        again: bool,
+        redelivered: bool,
         body: Bytes,
     },
-    /// Of publishes: confirmed, or refused.
-    Verdict {
+    /// A publisher confirm: `basic.ack` or `basic.nack`.
+    Confirm {
         tag: u64,
         multiple: bool,
-        taken: bool,
+        acked: bool,
     },
-    /// It has ended the consumer.
+    /// The broker cancelled the consumer.
     Cancelled,
-    /// It has closed the channel or the connection, and why.
+    /// The broker closed the channel or the connection, for this reason.
     Closed(String),
-    Answer(Ids),
+    Reply(MethodId),
 }
 
-/// A message of which not all has come.
-struct Coming {
+/// A delivery whose body has not completely arrived.
+struct PartialDelivery {
     tag: u64,
-    again: bool,
+    redelivered: bool,
     size: usize,
     body: BytesMut,
 }
@@ -53,7 +53,7 @@ struct Coming {
 pub struct Client {
     end: PipeEnd,
     input: BytesMut,
-    coming: Option<Coming>,
+    partial: Option<PartialDelivery>,
 }
 
 fn short(out: &mut BytesMut, text: &str) {
@@ -90,7 +90,7 @@ fn take_short(from: &mut Bytes) -> Bytes {
     from.split_to(length)
 }
 
-/// A table of a table of flags that are on.
+/// Builds the client properties, which contain only the `capabilities` table.
 fn capabilities() -> BytesMut {
     let mut flags = BytesMut::new();
     for name in ["consumer_cancel_notify", "publisher_confirms", "basic.nack"] {
@@ -105,40 +105,40 @@ fn capabilities() -> BytesMut {
 }
 
 impl Client {
-    /// Logs in and opens a channel; nothing if the node ends meanwhile.
+    /// Logs in and opens a channel. Returns `None` if the connection ends first.
     pub async fn open(end: PipeEnd) -> Option<Self> {
         let mut client = Self {
             end,
             input: BytesMut::new(),
-            coming: None,
+            partial: None,
         };
         client.write(b"AMQP\0\0\x09\x01");
-        client.answered((10, 10)).await?;
+        client.await_reply((10, 10)).await?;
         let mut start = BytesMut::new();
         long(&mut start, &capabilities());
         short(&mut start, "PLAIN");
         long(&mut start, b"\0sim\0sim");
         short(&mut start, "en_US");
         client.send(ChannelId(0), (10, 11), &start);
-        client.answered((10, 30)).await?;
+        client.await_reply((10, 30)).await?;
         let mut tune = BytesMut::new();
         tune.put_u16(10);
         tune.put_u32(FRAME_MAX);
         tune.put_u16(0);
         client.send(ChannelId(0), (10, 31), &tune);
         client.send(ChannelId(0), (10, 40), b"\x01/\0\0");
-        client.answered((10, 41)).await?;
+        client.await_reply((10, 41)).await?;
         client.send(CHANNEL, (20, 10), &[0]);
-        client.answered((20, 11)).await?;
+        client.await_reply((20, 11)).await?;
         Some(client)
     }
 
-    /// There is always room; what a dead node does not take is lost with it.
+    /// Writes without blocking, because the pipe is unbounded in this direction. Bytes for a dead node are lost.
     fn write(&self, bytes: &[u8]) {
         drop(self.end.try_write(bytes));
     }
 
-    fn send(&self, channel: ChannelId, (class, method): Ids, arguments: &[u8]) {
+    fn send(&self, channel: ChannelId, (class, method): MethodId, arguments: &[u8]) {
         let mut frame = BytesMut::new();
         frame.put_u8(1);
         frame.put_u16(channel.0);
@@ -150,25 +150,25 @@ impl Client {
         self.write(&frame);
     }
 
-    /// Asks, and waits for the answer, which has the number after the question's.
-    async fn ask(&mut self, ids: Ids, arguments: &[u8]) -> Option<()> {
+    /// Sends a method and waits for its reply, which has the next method ID.
+    async fn call(&mut self, ids: MethodId, arguments: &[u8]) -> Option<()> {
         self.send(CHANNEL, ids, arguments);
-        self.answered((ids.0, ids.1 + 1)).await
+        self.await_reply((ids.0, ids.1 + 1)).await
     }
 
-    async fn answered(&mut self, ids: Ids) -> Option<()> {
+    async fn await_reply(&mut self, ids: MethodId) -> Option<()> {
         loop {
-            match self.hear().await? {
-                Heard::Answer(answer) if answer == ids => return Some(()),
-                Heard::Closed(_) => return None,
+            match self.receive().await? {
+                Incoming::Reply(reply) if reply == ids => return Some(()),
+                Incoming::Closed(_) => return None,
                 _ => {}
             }
         }
     }
 
     /// confirm.select.
-    pub async fn confirms(&mut self) -> Option<()> {
-        self.ask((85, 10), &[0]).await
+    pub async fn enable_confirms(&mut self) -> Option<()> {
+        self.call((85, 10), &[0]).await
     }
 
     /// queue.declare of a durable queue.
@@ -178,7 +178,7 @@ impl Client {
         short(&mut declare, queue);
         declare.put_u8(0b10);
         table(&mut declare, arguments);
-        self.ask((50, 10), &declare).await
+        self.call((50, 10), &declare).await
     }
 
     /// queue.purge.
@@ -187,7 +187,7 @@ impl Client {
         purge.put_u16(0);
         short(&mut purge, queue);
         purge.put_u8(0);
-        self.ask((50, 30), &purge).await
+        self.call((50, 30), &purge).await
     }
 
     /// basic.consume, with at most `prefetch` unsettled; without acks if that is `None`.
@@ -196,14 +196,14 @@ impl Client {
         qos.put_u32(0);
         qos.put_u16(prefetch.unwrap_or(0));
         qos.put_u8(0);
-        self.ask((60, 10), &qos).await?;
+        self.call((60, 10), &qos).await?;
         let mut consume = BytesMut::new();
         consume.put_u16(0);
         short(&mut consume, queue);
         short(&mut consume, "");
         consume.put_u8(u8::from(prefetch.is_none()) << 1);
         consume.put_u32(0);
-        self.ask((60, 20), &consume).await
+        self.call((60, 20), &consume).await
     }
 
     /// Publishes to a queue by its name.
@@ -242,12 +242,12 @@ impl Client {
         self.write(&nack);
     }
 
-    /// Waits for the broker's next word; nothing if the connection has ended. May be left and called again.
-    pub async fn hear(&mut self) -> Option<Heard> {
+    /// Waits for the next method or delivery. Returns `None` if the connection has ended. Cancellation safe.
+    pub async fn receive(&mut self) -> Option<Incoming> {
         loop {
             while let Some((kind, payload)) = self.frame() {
-                if let Some(heard) = self.take(kind, payload) {
-                    return Some(heard);
+                if let Some(incoming) = self.handle_frame(kind, payload) {
+                    return Some(incoming);
                 }
             }
             self.end.ready(Interest::READABLE).await.ok()?;
@@ -257,7 +257,7 @@ impl Client {
         }
     }
 
-    /// Kind and payload of the next frame, if it is whole.
+    /// Returns the type and payload of the next frame, if it is complete.
     fn frame(&mut self) -> Option<(u8, Bytes)> {
         let size = self.input.get(3..7)?.get_u32() as usize;
         if self.input.len() < size + 8 {
@@ -267,55 +267,55 @@ impl Client {
         Some((frame[0], frame.slice(7..7 + size)))
     }
 
-    fn take(&mut self, kind: u8, mut payload: Bytes) -> Option<Heard> {
+    fn handle_frame(&mut self, kind: u8, mut payload: Bytes) -> Option<Incoming> {
         match kind {
-            1 => return self.method((payload.get_u16(), payload.get_u16()), payload),
+            1 => return self.handle_method((payload.get_u16(), payload.get_u16()), payload),
             2 => {
                 payload.advance(4);
-                if let Some(coming) = &mut self.coming {
-                    coming.size = payload.get_u64() as usize;
+                if let Some(partial) = &mut self.partial {
+                    partial.size = payload.get_u64() as usize;
                 }
             }
             3 => {
-                if let Some(coming) = &mut self.coming {
-                    coming.body.extend_from_slice(&payload);
+                if let Some(partial) = &mut self.partial {
+                    partial.body.extend_from_slice(&payload);
                 }
             }
             _ => return None,
         }
-        let whole = |coming: &mut Coming| coming.body.len() == coming.size;
-        let Coming {
-            tag, again, body, ..
-        } = self.coming.take_if(whole)?;
+        let is_complete = |partial: &mut PartialDelivery| partial.body.len() == partial.size;
+        let PartialDelivery {
+            tag, redelivered, body, ..
+        } = self.partial.take_if(is_complete)?;
         let body = body.freeze();
-        Some(Heard::Delivered { tag, again, body })
+        Some(Incoming::Delivered { tag, redelivered, body })
     }
 
-    fn method(&mut self, ids: Ids, mut arguments: Bytes) -> Option<Heard> {
+    fn handle_method(&mut self, ids: MethodId, mut arguments: Bytes) -> Option<Incoming> {
         match ids {
             (60, 60) => {
                 take_short(&mut arguments);
-                self.coming = Some(Coming {
+                self.partial = Some(PartialDelivery {
                     tag: arguments.get_u64(),
-                    again: arguments.get_u8() == 1,
+                    redelivered: arguments.get_u8() == 1,
                     size: usize::MAX,
                     body: BytesMut::new(),
                 });
                 None
             }
-            (60, 80 | 120) => Some(Heard::Verdict {
+            (60, 80 | 120) => Some(Incoming::Confirm {
                 tag: arguments.get_u64(),
                 multiple: arguments.get_u8() & 1 == 1,
-                taken: ids.1 == 80,
+                acked: ids.1 == 80,
             }),
-            (60, 30) => Some(Heard::Cancelled),
+            (60, 30) => Some(Incoming::Cancelled),
             (10, 50) | (20, 40) => {
                 let code = arguments.get_u16();
                 let text = take_short(&mut arguments);
                 let text = String::from_utf8_lossy(&text);
-                Some(Heard::Closed(format!("{code} {text}")))
+                Some(Incoming::Closed(format!("{code} {text}")))
             }
-            _ => Some(Heard::Answer(ids)),
+            _ => Some(Incoming::Reply(ids)),
         }
     }
 }

@@ -16,9 +16,9 @@ use crate::clients::{pause, request};
 use crate::node::{self, Services};
 use crate::world::{Phase, World};
 
-/// Most backups of a run.
-const BACKUPS: usize = 2;
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Maximum number of backups per run.
+const BACKUPS_MAX: usize = 2;
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// The id of a restored cluster.
 const CLUSTER: u64 = 77;
 
@@ -32,7 +32,7 @@ pub async fn take(world: World) {
     let half = world.plan.load.as_millis() as u64 / 2;
     loop {
         pause(&world, 500..half.max(1000)).await;
-        if world.phase() > Phase::Load || world.with(|state| state.backups.len()) == BACKUPS {
+        if world.phase() > Phase::Load || world.with(|state| state.backups.len()) == BACKUPS_MAX {
             return;
         }
         let (at, began) = (world.any_node(), world.now());
@@ -47,7 +47,7 @@ pub async fn take(world: World) {
             }
             bytes.ends_with(&BACKUP_END).then_some(bytes)
         };
-        let bytes = request(&world, at, PATIENCE, read).await.flatten();
+        let bytes = request(&world, at, TIMEOUT, read).await.flatten();
         world.note(&format!("the backup is complete: {}", bytes.is_some()));
         let ended = world.now();
         let backup = bytes.map(|bytes| Backup {
@@ -63,7 +63,7 @@ impl Backup {
     /// Restores the backup onto a new disk of the extra node, which must be down.
     pub fn restore(&self, world: &World) -> Result<(), String> {
         let at = world.plan.restore_node();
-        world.renew(at);
+        world.replace_disk(at);
         let (disk, token) = world.with(|state| {
             state.restored.clear();
             (state.nodes[at].disk.clone(), state.nodes[at].token)
@@ -90,15 +90,15 @@ impl Backup {
     /// Checks what the restored node has delivered.
     pub fn check(&self, world: &World) -> Result<(), String> {
         world.with(|state| {
-            let mut owed = state.history.owed(self.began, self.ended);
-            state.counts.restored += owed.len() as u64;
-            owed.retain(|id| !state.restored.contains(id));
-            owed.first().map_or(Ok(()), |first| {
+            let mut expected = state.history.outstanding(self.began, self.ended);
+            state.counts.restored += expected.len() as u64;
+            expected.retain(|id| !state.restored.contains(id));
+            expected.first().map_or(Ok(()), |first| {
                 Err(format!(
                     "the backup from {:?} to {:?} lacks {} confirmed messages, the first is {first}",
                     self.began,
                     self.ended,
-                    owed.len()
+                    expected.len()
                 ))
             })
         })

@@ -11,18 +11,18 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::amqp::Client;
-use crate::node::{Order, Services};
+use crate::node::{NodeRequest, Services};
 use crate::world::{Phase, World};
 use crate::{backup, consumer, publisher, removals, sqs};
 
-/// The pause before a client looks again whether it can go on.
+/// The pause before a client retries.
 pub const RETRY_EVERY: Duration = Duration::from_millis(100);
 const CONSUMERS_PER_QUEUE: usize = 3;
-const DECLARE_PATIENCE: Duration = Duration::from_secs(2);
+const DECLARE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs for as long as the simulation.
-pub async fn live(world: World) -> turmoil::Result {
-    reach(&world, Phase::Declaring).await;
+pub async fn run_all(world: World) -> turmoil::Result {
+    wait_for_phase(&world, Phase::Declaring).await;
     tokio::spawn(declare(world.clone()));
     if !world.plan.upgrades() {
         sqs::create_key(&world).await;
@@ -33,7 +33,7 @@ pub async fn live(world: World) -> turmoil::Result {
         world.enter(Phase::Load);
         tokio::spawn(backup::take(world.clone()));
     }
-    for at in 0..world.plan.most {
+    for at in 0..world.plan.max_nodes {
         tokio::spawn(publisher::run(world.clone(), at));
     }
     for (index, queue) in world.plan.queues.iter().enumerate() {
@@ -54,7 +54,7 @@ pub async fn live(world: World) -> turmoil::Result {
 }
 
 /// Waits until the run has reached a phase.
-pub async fn reach(world: &World, phase: Phase) {
+pub async fn wait_for_phase(world: &World, phase: Phase) {
     while world.phase() < phase {
         sleep(RETRY_EVERY).await;
     }
@@ -62,26 +62,26 @@ pub async fn reach(world: &World, phase: Phase) {
 
 /// Sleeps for a number of milliseconds that the seed chooses.
 pub async fn pause(world: &World, ms: std::ops::Range<u64>) {
-    sleep(Duration::from_millis(world.roll(ms))).await;
+    sleep(Duration::from_millis(world.random_in(ms))).await;
 }
 
-/// Opens an AMQP connection, on which the node may write `room` bytes ahead. Returns `None` if the node does not serve.
-pub async fn connect(world: &World, at: usize, room: usize) -> Option<Client> {
+/// Opens an AMQP connection on which the node may write up to `buffer_bytes` unread bytes. Returns `None` if the node is not serving.
+pub async fn connect(world: &World, at: usize, buffer_bytes: usize) -> Option<Client> {
     let (orders, dead) = world.with(|state| {
         let node = &state.nodes[at];
         (node.orders.clone(), Arc::clone(&node.dead))
     });
-    let (client, server) = pipe::pair(room, dead);
-    orders?.send(Order::Serve(server)).ok()?;
+    let (client, server) = pipe::pair(buffer_bytes, dead);
+    orders?.send(NodeRequest::Serve(server)).ok()?;
     Client::open(client).await
 }
 
-/// Runs a request on a node, as its HTTP server would. Returns `None` if the node is down or does not answer within `patience`.
-/// When the client gives up, the request's future is dropped.
+/// Runs a request on a node, as its HTTP server would. Returns `None` if the node is down or does not respond within `limit`. When the
+/// client gives up, the request's future is dropped.
 pub async fn request<T, F>(
     world: &World,
     at: usize,
-    patience: Duration,
+    limit: Duration,
     handle: impl FnOnce(Services) -> F + Send + 'static,
 ) -> Option<T>
 where
@@ -92,8 +92,8 @@ where
         let node = &state.nodes[at];
         (node.orders.clone(), Arc::clone(&node.dead))
     });
-    let (mut reply, answer) = oneshot::channel();
-    let run = Order::run(move |services| async move {
+    let (mut reply, response) = oneshot::channel();
+    let run = NodeRequest::run(move |services| async move {
         tokio::select! {
             biased;
             () = reply.closed() => {}
@@ -103,7 +103,7 @@ where
         }
     });
     orders?.send(run).ok()?;
-    timeout(patience, answer).await.ok()?.ok()
+    timeout(limit, response).await.ok()?.ok()
 }
 
 /// Declares every queue, and declares it again after it was deleted.
@@ -115,7 +115,7 @@ async fn declare(world: World) {
             if known.is_some_and(|id| world.with(|state| state.history.declared.contains(&id))) {
                 continue;
             }
-            let declared = timeout(DECLARE_PATIENCE, async {
+            let declared = timeout(DECLARE_TIMEOUT, async {
                 let mut client = connect(&world, at, usize::MAX).await?;
                 client.declare(&queue.name, &queue.arguments()).await?;
                 world.queue_id(at, index)

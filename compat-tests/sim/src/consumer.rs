@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::amqp::{Client, Heard};
-use crate::clients::{RETRY_EVERY, connect, pause, reach};
+use crate::amqp::{Client, Incoming};
+use crate::clients::{RETRY_EVERY, connect, pause, wait_for_phase};
 use crate::history::{Delivery, MessageId};
 use crate::queues::Pace;
 use crate::world::{Phase, World};
 
 /// Bytes that may wait unread for a consumer with acks.
-const ROOM: usize = 16 << 10;
+const BUFFER_BYTES: usize = 16 << 10;
 
 struct Consumer {
     world: World,
@@ -30,7 +30,7 @@ pub async fn run(world: World, queue: usize) {
         world.plan.queues[queue].pace,
     );
     if pace == Pace::Idle || world.plan.queues[queue].sqs_only {
-        reach(&world, Phase::Draining).await;
+        wait_for_phase(&world, Phase::Draining).await;
     }
     loop {
         let prefetch = match pace == Pace::Slow && world.phase() == Phase::Load {
@@ -47,9 +47,9 @@ pub async fn run(world: World, queue: usize) {
             ]),
         };
         // A message that is written to a consumer without acks is consumed, so it must not wait in the node.
-        let room = prefetch.map_or(usize::MAX, |_| ROOM);
+        let buffer_bytes = prefetch.map_or(usize::MAX, |_| BUFFER_BYTES);
         let at = world.any_node();
-        if let Some(mut client) = connect(&world, at, room).await
+        if let Some(mut client) = connect(&world, at, buffer_bytes).await
             && client.consume(name, prefetch).await.is_some()
         {
             let number = world.client();
@@ -81,18 +81,18 @@ impl Consumer {
             let done = self.working.front().map(|work| work.0);
             tokio::select! {
                 biased;
-                heard = self.client.hear() => match heard {
-                    Some(Heard::Delivered { tag, again, body }) => self.take(tag, again, &body),
-                    Some(Heard::Cancelled) => return "cancelled".to_owned(),
-                    Some(Heard::Closed(why)) => return why,
+                heard = self.client.receive() => match heard {
+                    Some(Incoming::Delivered { tag, redelivered, body }) => self.on_delivery(tag, again, &body),
+                    Some(Incoming::Cancelled) => return "cancelled".to_owned(),
+                    Some(Incoming::Closed(why)) => return why,
                     Some(_) => {}
                     None => return "its connection is lost".to_owned(),
                 },
                 () = sleep_until(done.unwrap_or_else(Instant::now)), if done.is_some() => {
                     self.settle();
-                    // The check for overlapping deliveries needs consumers that read at once.
+                    // The check for overlapping deliveries requires consumers that read without delay.
                     let may_stall = !self.world.plan.queues[self.queue].exclusive();
-                    match self.world.roll(0..400) {
+                    match self.world.random_in(0..400) {
                         _ if self.world.phase() != Phase::Load => {}
                         0 if may_stall => pause(&self.world, 1..1500).await,
                         1 => return "it left".to_owned(),
@@ -103,7 +103,7 @@ impl Consumer {
         }
     }
 
-    fn take(&mut self, tag: u64, redelivered: bool, body: &[u8]) {
+    fn on_delivery(&mut self, tag: u64, redelivered: bool, body: &[u8]) {
         let world = &self.world;
         let Some(id) = world.identify(body) else {
             return;
@@ -120,8 +120,8 @@ impl Consumer {
         }
         let queue = &world.plan.queues[self.queue];
         let work_ms = match queue.pace {
-            Pace::Slow if world.phase() == Phase::Load => world.roll(20..120),
-            _ if queue.exclusive() => world.roll(0..4),
+            Pace::Slow if world.phase() == Phase::Load => world.random_in(20..120),
+            _ if queue.exclusive() => world.random_in(0..4),
             _ => 0,
         };
         let start = self.working.back().map_or_else(Instant::now, |work| work.0);
@@ -136,7 +136,7 @@ impl Consumer {
         };
         let world = &self.world;
         world.with(|state| state.history.released(self.number, id));
-        match world.roll(0..20) {
+        match world.random_in(0..20) {
             0 => self.client.nack(tag, true),
             1..4 if world.plan.queues[self.queue].rejects => self.client.nack(tag, false),
             _ => {

@@ -1,4 +1,4 @@
-//! Gives the writers of one node's logs their turns: after the time its disk takes, and not while it is stalled.
+//! Schedules the log writers of one node: each write runs after a simulated disk latency, and not while the disk is stalled.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,33 +11,33 @@ use tokio::time::{sleep, timeout};
 
 use crate::world::World;
 
-/// How long nothing is asked before a log's last write is vouched for.
+/// Idle time after which a log's writer records that its last write was complete.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// See the module's head.
+/// Runs one node's log writers in simulated time.
 #[derive(Clone)]
-pub struct Spindle {
+pub struct DiskScheduler {
     pub world: World,
     pub at: usize,
     pub dead: Arc<AtomicBool>,
 }
 
-impl fmt::Debug for Spindle {
+impl fmt::Debug for DiskScheduler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "disk of n{}", self.at + 1)
     }
 }
 
-impl Spindle {
-    /// One write's time: mostly short.
+impl DiskScheduler {
+    /// Returns the latency of one write, which is usually zero.
     fn delay(&self) -> Duration {
-        let roll = self.world.roll(0..100);
+        let roll = self.world.random_in(0..100);
         Duration::from_millis(if roll < 60 { 0 } else { roll % 5 + 1 })
     }
 
-    async fn run(self, turns: Arc<Turns>, kick: Arc<Notify>) {
+    async fn run(self, turns: Arc<Turns>, wake: Arc<Notify>) {
         loop {
-            if timeout(IDLE, kick.notified()).await.is_err() {
+            if timeout(IDLE, wake.notified()).await.is_err() {
                 if !self.stalled() && !self.dead.load(Ordering::Acquire) {
                     turns.idle();
                 }
@@ -51,7 +51,7 @@ impl Spindle {
                 return;
             }
             if turns.turn() {
-                kick.notify_one();
+                wake.notify_one();
             }
         }
     }
@@ -63,10 +63,10 @@ impl Spindle {
     }
 }
 
-impl WriterHost for Spindle {
+impl WriterHost for DiskScheduler {
     fn host(&self, turns: Arc<Turns>) -> Wake {
-        let kick = Arc::new(Notify::new());
-        tokio::spawn(self.clone().run(turns, Arc::clone(&kick)));
-        Arc::new(move || kick.notify_one())
+        let wake = Arc::new(Notify::new());
+        tokio::spawn(self.clone().run(turns, Arc::clone(&wake)));
+        Arc::new(move || wake.notify_one())
     }
 }

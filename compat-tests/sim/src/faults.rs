@@ -1,4 +1,4 @@
-//! What goes wrong, by the seed: when, to whom, for how long.
+//! Fault injection. The seed chooses the kind, time, target and duration of each fault.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -10,25 +10,25 @@ use turmoil::Sim;
 use crate::plan::{Outage, Scenario};
 use crate::world::World;
 
-/// What ends a fault.
+/// An action that ends a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Mend {
+pub enum Recovery {
     Start(usize),
-    /// It gets an empty disk, and is another node from then on.
-    Renew(usize),
+    /// The node gets an empty disk, and so becomes a new node.
+    ReplaceDisk(usize),
     Repair(usize, usize),
     Release(usize, usize),
     Latency,
     Disk(usize),
 }
 
-/// Faults under way.
+/// The active faults and their scheduled recoveries.
 pub struct Faults {
     world: World,
-    mends: BTreeMap<(Duration, u64), Mend>,
+    recoveries: BTreeMap<(Duration, u64), Recovery>,
     count: u64,
     down: Vec<bool>,
-    /// Of 1000 tenths of a second, those with a fault.
+    /// The probability of a new fault per 100 ms, in thousandths.
     rate: u64,
 }
 
@@ -46,20 +46,20 @@ impl Faults {
         };
         Self {
             world: world.clone(),
-            mends: BTreeMap::new(),
+            recoveries: BTreeMap::new(),
             count: 0,
             down: vec![false; world.plan.restore_node() + 1],
             rate,
         }
     }
 
-    pub fn later(&mut self, after_ms: u64, mend: Mend) {
+    pub fn schedule(&mut self, after_ms: u64, recovery: Recovery) {
         self.count += 1;
         let at = self.world.with(|state| state.now) + Duration::from_millis(after_ms);
-        self.mends.insert((at, self.count), mend);
+        self.recoveries.insert((at, self.count), recovery);
     }
 
-    /// Ends nodes that must stop, or whose power went; ends faults whose time has come.
+    /// Crashes nodes that have exited or lost power, and ends the faults that are due to end.
     pub fn step(&mut self, sim: &mut Sim<'_>) {
         for at in self.world.present() {
             let ended = self.world.with(|state| {
@@ -68,27 +68,27 @@ impl Faults {
             });
             if ended && !self.down[at] {
                 let after = match self.world.plan.scenario {
-                    Scenario::Single => self.world.roll(1..50),
-                    _ => self.world.roll(200..3000),
+                    Scenario::Single => self.world.random_in(1..50),
+                    _ => self.world.random_in(200..3000),
                 };
                 self.crash(sim, at, after);
             }
         }
         let now = self.world.with(|state| state.now);
-        while let Some((key, mend)) = self
-            .mends
+        while let Some((key, recovery)) = self
+            .recoveries
             .first_key_value()
-            .map(|(key, mend)| (*key, *mend))
+            .map(|(key, recovery)| (*key, *recovery))
         {
             if key.0 > now {
                 break;
             }
-            self.mends.remove(&key);
-            self.mend(sim, mend);
+            self.recoveries.remove(&key);
+            self.recover(sim, recovery);
         }
     }
 
-    /// Ends a node, if it runs, and starts it later.
+    /// Crashes a node if it is running, and restarts it after `down_ms`.
     pub fn restart(&mut self, sim: &mut Sim<'_>, at: usize, down_ms: u64) {
         if !self.down[at] {
             self.crash(sim, at, down_ms);
@@ -97,7 +97,7 @@ impl Faults {
 
     fn crash(&mut self, sim: &mut Sim<'_>, at: usize, down_ms: u64) {
         self.stop(sim, at);
-        self.later(down_ms, Mend::Start(at));
+        self.schedule(down_ms, Recovery::Start(at));
     }
 
     /// Cuts a node's power.
@@ -120,29 +120,29 @@ impl Faults {
         self.down[at] = true;
     }
 
-    pub fn mend(&mut self, sim: &mut Sim<'_>, mend: Mend) {
-        self.world.note(&format!("{mend:?}"));
-        match mend {
-            Mend::Start(at) => {
+    pub fn recover(&mut self, sim: &mut Sim<'_>, recover: Recovery) {
+        self.world.note(&format!("{recover:?}"));
+        match recover {
+            Recovery::Start(at) => {
                 self.down[at] = false;
                 sim.bounce(host(at));
             }
-            Mend::Renew(at) => {
+            Recovery::ReplaceDisk(at) => {
                 self.restart(sim, at, 200);
-                self.world.renew(at);
+                self.world.replace_disk(at);
             }
-            Mend::Repair(a, b) => {
+            Recovery::Repair(a, b) => {
                 sim.repair_oneway(host(a), host(b));
             }
-            Mend::Release(a, b) => sim.release(host(a), host(b)),
-            Mend::Latency => sim.set_max_message_latency(Duration::from_millis(5)),
-            Mend::Disk(at) => self.world.with(|state| state.nodes[at].disk.mend()),
+            Recovery::Release(a, b) => sim.release(host(a), host(b)),
+            Recovery::Latency => sim.set_max_message_latency(Duration::from_millis(5)),
+            Recovery::Disk(at) => self.world.with(|state| state.nodes[at].disk.clear_faults()),
         }
     }
 
-    /// Perhaps begins a fault; called every tenth of a second.
-    pub fn perhaps(&mut self, sim: &mut Sim<'_>) {
-        if self.world.roll(0..1000) >= self.rate {
+    /// Injects a fault with probability `rate`. Called every 100 ms.
+    pub fn maybe_inject(&mut self, sim: &mut Sim<'_>) {
+        if self.world.random_in(0..1000) >= self.rate {
             return;
         }
         if self.world.plan.scenario == Scenario::Single {
@@ -150,66 +150,66 @@ impl Faults {
         }
         let present = self.world.present();
         let count = present.len() as u64;
-        let first = self.world.roll(0..count);
-        let second = (first + 1 + self.world.roll(0..count - 1)) % count;
+        let first = self.world.random_in(0..count);
+        let second = (first + 1 + self.world.random_in(0..count - 1)) % count;
         let (at, other) = (present[first as usize], present[second as usize]);
-        let span = self.world.roll(300..8000);
-        let kind = self.world.roll(0..16);
+        let duration_ms = self.world.random_in(300..8000);
+        let kind = self.world.random_in(0..16);
         self.world.note(&format!(
-            "fault {kind} n{} n{} {span} ms",
+            "fault {kind} n{} n{} {duration_ms} ms",
             at + 1,
             other + 1
         ));
         self.world.with(|state| state.counts.faults += 1);
         let up = !self.down[at];
         match kind {
-            0 | 1 if up => self.crash(sim, at, span),
+            0 | 1 if up => self.crash(sim, at, duration_ms),
             2 => {
                 for at in present {
-                    self.restart(sim, at, span + at as u64 * 100);
+                    self.restart(sim, at, duration_ms + at as u64 * 100);
                 }
             }
             3 | 4 => self.cut_power(at, 0..60),
             5 => {
                 for other in present.into_iter().filter(|other| *other != at) {
-                    self.cut(sim, at, other, span);
-                    self.cut(sim, other, at, span);
+                    self.cut(sim, at, other, duration_ms);
+                    self.cut(sim, other, at, duration_ms);
                 }
             }
             6 => {
-                self.cut(sim, at, other, span);
-                self.cut(sim, other, at, span);
+                self.cut(sim, at, other, duration_ms);
+                self.cut(sim, other, at, duration_ms);
             }
-            7 | 8 => self.cut(sim, at, other, span),
+            7 | 8 => self.cut(sim, at, other, duration_ms),
             9 => {
                 sim.hold(host(at), host(other));
-                self.later(span, Mend::Release(at, other));
+                self.schedule(duration_ms, Recovery::Release(at, other));
             }
             10 => {
-                let most = self.world.roll(20..400);
-                sim.set_max_message_latency(Duration::from_millis(most));
-                self.later(span, Mend::Latency);
+                let max_latency = self.world.random_in(20..400);
+                sim.set_max_message_latency(Duration::from_millis(max_latency));
+                self.schedule(duration_ms, Recovery::Latency);
             }
             11 => self.world.with(|state| {
-                let until = state.now + Duration::from_millis(span);
+                let until = state.now + Duration::from_millis(duration_ms);
                 state.nodes[at].stalled_until = until;
             }),
             12 if up => {
-                let after = self.world.roll(0..20);
+                let after = self.world.random_in(0..20);
                 self.faulty_disk(at).fill_after(after);
-                self.later(span, Mend::Disk(at));
+                self.schedule(duration_ms, Recovery::Disk(at));
             }
             13 if up => {
-                let after = self.world.roll(0..20);
+                let after = self.world.random_in(0..20);
                 self.faulty_disk(at).fail_syncs_after(after);
-                self.later(span, Mend::Disk(at));
+                self.schedule(duration_ms, Recovery::Disk(at));
             }
             14 if up && self.world.with(|state| state.nodes[at].started) => {
-                let after = self.world.roll(0..5);
+                let after = self.world.random_in(0..5);
                 self.faulty_disk(at).flip_read_after(after);
             }
             15 => {
-                let skew = self.world.roll(0..1_200_000) as i64 - 600_000;
+                let skew = self.world.random_in(0..1_200_000) as i64 - 600_000;
                 self.world.with(|state| {
                     state.nodes[at].skew = skew;
                     state.history.clocks_jumped = true;
@@ -230,11 +230,11 @@ impl Faults {
     /// Lets the power fail in the middle of one of the next disk operations.
     fn cut_power(&self, at: usize, operations: std::ops::Range<u64>) {
         if !self.down[at] {
-            let after = self.world.roll(operations);
+            let after = self.world.random_in(operations);
             let disk = self.world.with(|state| state.nodes[at].disk.clone());
-            match self.world.roll(0..3) {
+            match self.world.random_in(0..3) {
                 // Renames that precede the sync may be lost.
-                0 => disk.power_off_after_dir_syncs(self.world.roll(0..4)),
+                0 => disk.power_off_after_dir_syncs(self.world.random_in(0..4)),
                 _ => disk.power_off_after(after),
             }
         }
@@ -245,38 +245,38 @@ impl Faults {
         let mut others = self.world.present();
         let mut victims = Vec::new();
         for _ in 0..outage.nodes {
-            victims.push(others.remove(self.world.roll(0..others.len() as u64) as usize));
+            victims.push(others.remove(self.world.random_in(0..others.len() as u64) as usize));
         }
         let names: Vec<String> = victims.iter().copied().map(host).collect();
         self.world.note(&format!("{outage:?} of {names:?}"));
-        let span = outage.lasts.as_millis() as u64;
+        let duration_ms = outage.duration.as_millis() as u64;
         for &at in &victims {
             if !outage.partition {
-                self.restart(sim, at, span);
+                self.restart(sim, at, duration_ms);
                 continue;
             }
             self.world.with(|state| state.cut_off = Some(at));
             for &other in &others {
-                self.cut(sim, at, other, span);
-                self.cut(sim, other, at, span);
+                self.cut(sim, at, other, duration_ms);
+                self.cut(sim, other, at, duration_ms);
             }
         }
     }
 
-    fn cut(&mut self, sim: &mut Sim<'_>, from: usize, to: usize, span: u64) {
+    fn cut(&mut self, sim: &mut Sim<'_>, from: usize, to: usize, duration_ms: u64) {
         sim.partition_oneway(host(from), host(to));
-        self.later(span, Mend::Repair(from, to));
+        self.schedule(duration_ms, Recovery::Repair(from, to));
     }
 
-    /// Ends every fault; the clocks stay wrong.
+    /// Ends every fault, except clock skew.
     pub fn heal(&mut self, sim: &mut Sim<'_>) {
-        let mends: Vec<Mend> = std::mem::take(&mut self.mends).into_values().collect();
-        for mend in mends {
-            self.mend(sim, mend);
+        let recoveries: Vec<Recovery> = std::mem::take(&mut self.recoveries).into_values().collect();
+        for recovery in recoveries {
+            self.recover(sim, recovery);
         }
         for at in self.world.present() {
             self.world.with(|state| {
-                state.nodes[at].disk.mend();
+                state.nodes[at].disk.clear_faults();
                 state.nodes[at].stalled_until = Duration::ZERO;
             });
         }

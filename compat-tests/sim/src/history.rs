@@ -15,7 +15,7 @@ use crate::queues::DEAD;
 /// The broker's clock counts whole milliseconds, and simulated hosts differ by a tick.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(5);
 
-/// Most confirms that a node may send for a queue while its own consumer of that queue receives nothing.
+/// Maximum number of confirms that a node may send for a queue while its own consumer of that queue receives nothing.
 const CONFIRMS_WITHOUT_DELIVERY: u32 = 50;
 
 /// Identifies a message. Its text form is the message id and the start of the body.
@@ -65,12 +65,12 @@ impl Message {
     }
 }
 
-/// A node's view of where an unspread queue lives. Equal values mean that the queue did not move in between.
+/// A node's view of where a single-partition queue is placed. Equal values mean that the queue did not move in between.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct Placement {
     pub node: usize,
     /// The node's disk and incarnation.
-    pub life: (u64, u64),
+    pub instance: (u64, u64),
     pub version: u64,
 }
 
@@ -78,19 +78,19 @@ pub struct Place {
 pub struct Attempt {
     /// The queue that the publisher's node knew by that name. A queue that is declared again gets a higher id.
     pub queue: Option<QueueId>,
-    pub place: Option<Place>,
-    /// False at the first feature level, where a consumer without acks loses what was on its way to it.
+    pub placement: Option<Placement>,
+    /// False at the first feature level, where messages in flight to a consumer without acks can be lost.
     pub protected: bool,
 }
 
-struct Fate {
+struct MessageRecord {
     message: Message,
     /// Time of the first attempt.
     published: Duration,
     attempts: u32,
     /// The lowest queue id of any attempt. `None` if an attempt preceded the `declare-ok`.
     queue: Option<QueueId>,
-    place: Option<Place>,
+    placement: Option<Placement>,
     protected: bool,
     confirmed: Option<Duration>,
     /// Time at which an SQS sender got an error or stopped waiting.
@@ -121,14 +121,14 @@ pub struct Delivery {
 #[derive(Default)]
 struct Sequence {
     /// The last message number of each publisher.
-    numbers: BTreeMap<(u64, Option<Place>), u64>,
+    numbers: BTreeMap<(u64, Option<Placement>), u64>,
     /// The latest time of publishing.
     newest: Duration,
 }
 
 pub struct History {
     plan: Arc<Plan>,
-    fates: BTreeMap<MessageId, Fate>,
+    records: BTreeMap<MessageId, MessageRecord>,
     sequences: BTreeMap<(u64, usize, u32), Sequence>,
     /// Unacknowledged deliveries of exclusive queues: consumer, message and group.
     held: Vec<(u64, MessageId, u32)>,
@@ -152,7 +152,7 @@ impl History {
     pub fn new(plan: Arc<Plan>) -> Self {
         Self {
             plan,
-            fates: BTreeMap::new(),
+            records: BTreeMap::new(),
             sequences: BTreeMap::new(),
             held: Vec::new(),
             overlaps: BTreeMap::new(),
@@ -167,12 +167,12 @@ impl History {
 
     pub fn published(&mut self, message: Message, attempt: &Attempt, now: Duration) {
         let queue = attempt.queue.filter(|id| self.declared.contains(id));
-        let fate = self.fates.entry(message.id).or_insert(Fate {
+        let record = self.records.entry(message.id).or_insert(MessageRecord {
             message,
             published: now,
             attempts: 0,
             queue,
-            place: attempt.place,
+            placement: attempt.placement,
             protected: attempt.protected,
             confirmed: None,
             abandoned: None,
@@ -180,14 +180,14 @@ impl History {
             fresh: 0,
             deliveries: 0,
         });
-        fate.attempts += 1;
-        fate.queue = fate.queue.min(queue);
+        record.attempts += 1;
+        record.queue = record.queue.min(queue);
     }
 
     /// Records a confirm, and checks that the node which sent it also delivers.
     pub fn confirmed(&mut self, at: usize, id: MessageId, now: Duration) -> Result<(), String> {
-        if let Some(fate) = self.fates.get_mut(&id) {
-            fate.confirmed.get_or_insert(now);
+        if let Some(record) = self.records.get_mut(&id) {
+            record.confirmed.get_or_insert(now);
         }
         let watched = self.watched.iter_mut();
         for (consumer, (_, confirms)) in watched.filter(|(_, one)| one.0 == (at, id.queue)) {
@@ -214,14 +214,14 @@ impl History {
     }
 
     pub fn abandoned(&mut self, id: MessageId, now: Duration) {
-        if let Some(fate) = self.fates.get_mut(&id) {
-            fate.abandoned = Some(now);
+        if let Some(record) = self.records.get_mut(&id) {
+            record.abandoned = Some(now);
         }
     }
 
     pub fn consumed(&mut self, id: MessageId, at: Duration) {
-        if let Some(fate) = self.fates.get_mut(&id) {
-            fate.consumed = Some(fate.consumed.map_or(at, |before| before.min(at)));
+        if let Some(record) = self.records.get_mut(&id) {
+            record.consumed = Some(record.consumed.map_or(at, |before| before.min(at)));
         }
     }
 
@@ -241,55 +241,55 @@ impl History {
         self.removals[removal].until = until;
     }
 
-    /// The place of a message's queue when it was first published.
-    pub fn place(&self, id: MessageId) -> Option<Place> {
-        self.fates.get(&id)?.place
+    /// Returns the placement of a message's queue when the message was first published.
+    pub fn placement(&self, id: MessageId) -> Option<Placement> {
+        self.records.get(&id)?.placement
     }
 
     /// Records and checks a delivery. `moved` says whether the queue may have moved since the message was published.
-    pub fn delivered(&mut self, got: &Delivery, moved: bool, now: Duration) -> Result<(), String> {
-        let (id, plan) = (got.id, Arc::clone(&self.plan));
-        let Some(fate) = self.fates.get_mut(&id) else {
+    pub fn delivered(&mut self, delivery: &Delivery, moved: bool, now: Duration) -> Result<(), String> {
+        let (id, plan) = (delivery.id, Arc::clone(&self.plan));
+        let Some(record) = self.records.get_mut(&id) else {
             return Err(format!("{id} was delivered but never published"));
         };
-        fate.deliveries += 1;
-        if let Some((_, confirms)) = self.watched.get_mut(&got.consumer) {
+        record.deliveries += 1;
+        if let Some((_, confirms)) = self.watched.get_mut(&delivery.consumer) {
             *confirms = 0;
         }
         let queue = &plan.queues[id.queue];
-        if got.queue != id.queue {
+        if delivery.queue != id.queue {
             // A dead letter may arrive more than once and in any order.
-            return match got.queue == DEAD && queue.dead_letters() {
+            return match delivery.queue == DEAD && queue.dead_letters() {
                 true => Ok(()),
-                false => Err(format!("{id} came from {}", plan.queues[got.queue].name)),
+                false => Err(format!("{id} came from {}", plan.queues[delivery.queue].name)),
             };
         }
         // A replica that starts from a snapshot of the first level does not know what was delivered before.
-        let fresh = !got.redelivered && (fate.protected || fate.deliveries == 1);
-        fate.fresh += u32::from(fresh);
+        let fresh = !delivery.redelivered && (record.protected || record.deliveries == 1);
+        record.fresh += u32::from(fresh);
         if fresh {
             self.check_copies(id)?;
             self.check_delay(id, now)?;
-            self.check_order(got, moved)?;
+            self.check_order(delivery, moved)?;
         }
-        self.check_exclusive(got)
+        self.check_exclusive(delivery)
     }
 
     fn check_copies(&self, id: MessageId) -> Result<(), String> {
-        let fate = &self.fates[&id];
-        let once = self.plan.queues[id.queue].deduplication && !self.queue_was_missing(fate);
-        match fate.fresh > if once { 1 } else { fate.attempts } {
+        let record = &self.records[&id];
+        let deduplicated = self.plan.queues[id.queue].deduplication && !self.queue_was_missing(record);
+        match record.fresh > if deduplicated { 1 } else { record.attempts } {
             true => Err(format!(
                 "duplicate: {id} was published {} times and delivered {} times as a new message",
-                fate.attempts, fate.fresh
+                record.attempts, record.fresh
             )),
             false => Ok(()),
         }
     }
 
     fn check_delay(&self, id: MessageId, now: Duration) -> Result<(), String> {
-        let fate = &self.fates[&id];
-        let due = fate.published + fate.message.delay;
+        let record = &self.records[&id];
+        let due = record.published + record.message.delay;
         match !self.clocks_jumped && now + CLOCK_TOLERANCE < due {
             true => Err(format!("delay: {id} arrived {:?} early", due - now)),
             false => Ok(()),
@@ -297,19 +297,19 @@ impl History {
     }
 
     /// Checks that a consumer sees each publisher's messages in order, and no abandoned message behind much later ones.
-    fn check_order(&mut self, got: &Delivery, moved: bool) -> Result<(), String> {
-        let (id, fate) = (got.id, &self.fates[&got.id]);
+    fn check_order(&mut self, delivery: &Delivery, moved: bool) -> Result<(), String> {
+        let (id, record) = (delivery.id, &self.records[&delivery.id]);
         let queue = &self.plan.queues[id.queue];
         // A queue that may be spread keeps its order only while it stays in one set.
         let unordered = queue.spread && moved;
-        if unordered || fate.attempts > 1 || !fate.message.delay.is_zero() {
+        if unordered || record.attempts > 1 || !record.message.delay.is_zero() {
             return Ok(());
         }
         self.ordered += 1;
-        let key = (got.consumer, id.queue, fate.message.group);
+        let key = (delivery.consumer, id.queue, record.message.group);
         let sequence = self.sequences.entry(key).or_default();
-        sequence.newest = sequence.newest.max(fate.published);
-        if let Some(abandoned) = fate.abandoned {
+        sequence.newest = sequence.newest.max(record.published);
+        if let Some(abandoned) = record.abandoned {
             let later = sequence.newest.saturating_sub(abandoned);
             return match !queue.spread && later > DISCONNECTED_TIMEOUT {
                 true => Err(format!(
@@ -318,25 +318,25 @@ impl History {
                 false => Ok(()),
             };
         }
-        let publisher = (id.publisher, fate.place.filter(|_| queue.spread));
+        let publisher = (id.publisher, record.placement.filter(|_| queue.spread));
         match sequence.numbers.insert(publisher, id.number) {
             Some(before) if before >= id.number => Err(format!(
                 "order: consumer {} received {id} after number {before}",
-                got.consumer
+                delivery.consumer
             )),
             _ => Ok(()),
         }
     }
 
-    /// Checks that only one consumer is active, and that only one message of a group is out.
-    fn check_exclusive(&mut self, got: &Delivery) -> Result<(), String> {
-        let (id, consumer) = (got.id, got.consumer);
+    /// Checks that only one consumer is active, and that only one message of a group is unacknowledged.
+    fn check_exclusive(&mut self, delivery: &Delivery) -> Result<(), String> {
+        let (id, consumer) = (delivery.id, delivery.consumer);
         let queue = &self.plan.queues[id.queue];
         // Consumers of a deleted queue and of its successor may overlap.
-        if !queue.exclusive() || queue.deletes || !got.held {
+        if !queue.exclusive() || queue.deletes || !delivery.held {
             return Ok(());
         }
-        let group = self.fates[&id].message.group;
+        let group = self.records[&id].message.group;
         for (holder, held, held_group) in self.held.iter().filter(|held| held.1.queue == id.queue) {
             let rule = if queue.single_active && *holder != consumer {
                 "single active consumer"
@@ -356,23 +356,23 @@ impl History {
     }
 
     /// Whether the message may have gone to a queue that was not declared yet, or that a client then deleted.
-    fn queue_was_missing(&self, fate: &Fate) -> bool {
-        fate.queue <= self.deleted.get(&fate.message.id.queue).copied()
+    fn queue_was_missing(&self, record: &MessageRecord) -> bool {
+        record.queue <= self.deleted.get(&record.message.id.queue).copied()
     }
 
     /// Messages that were confirmed before `confirmed_by`, not consumed until `consumed_by`, and not subject to a purge or a delete.
-    pub fn owed(&self, confirmed_by: Duration, consumed_by: Duration) -> Vec<MessageId> {
-        let removable = |fate: &Fate| {
+    pub fn outstanding(&self, confirmed_by: Duration, consumed_by: Duration) -> Vec<MessageId> {
+        let removable = |record: &MessageRecord| {
             let mut removals = self.removals.iter();
-            removals.any(|one| one.queue == fate.message.id.queue && fate.published <= one.until)
+            removals.any(|one| one.queue == record.message.id.queue && record.published <= one.until)
         };
-        let owed = self.fates.values().filter(|fate| {
-            fate.protected
-                && fate.confirmed.is_some_and(|at| at < confirmed_by)
-                && fate.consumed.is_none_or(|at| at > consumed_by)
-                && !self.queue_was_missing(fate)
-                && !removable(fate)
+        let outstanding = self.records.values().filter(|record| {
+            record.protected
+                && record.confirmed.is_some_and(|at| at < confirmed_by)
+                && record.consumed.is_none_or(|at| at > consumed_by)
+                && !self.queue_was_missing(record)
+                && !removable(record)
         });
-        owed.map(|fate| fate.message.id).collect()
+        outstanding.map(|record| record.message.id).collect()
     }
 }

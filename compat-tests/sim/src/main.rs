@@ -1,15 +1,17 @@
 //! A deterministic simulation of a cluster: one to ten nodes in one thread, with one seed and virtual time.
 //!
-//! Each node runs the real broker without its listeners, with real Raft groups and real logs, over tonic on turmoil's network
-//! and over a disk in memory. The seed chooses the cluster and its queues ([`plan`]). AMQP and SQS [`clients`] then work while
-//! [`faults`] occur and an [`operator`] changes the cluster. After all faults have ended, the cluster must recover and deliver
-//! every confirmed message. Finally the backups of the run are restored and checked.
+//! Each node runs the real broker without its listeners, with real Raft groups and real logs, over tonic on turmoil's network and over a
+//! disk in memory. The seed chooses the cluster and its queues ([`plan`]). AMQP and SQS [`clients`] then work while [`faults`] occur and an
+//! [`operator`] changes the cluster. After all faults have ended, the cluster must recover and deliver every confirmed message. Finally the
+//! backups of the run are restored and checked. A panic in any task fails the run.
 //!
-//! `SIM_SEED=n` runs one seed; otherwise `SIM_SEEDS` seeds (20) from `SIM_FIRST` (1) on, each in a process of its own, as
-//! the dice of the whole process belong to the seed. `SIM_SECONDS` of faults (20); `SIM_TRACE=1` tells every event, and
-//! `SIM_LOG=leveret=debug` what the nodes log; `SIM_KEEP` bytes of log are kept behind a snapshot instead of what the
-//! seed says. A panic, in whichever task, ends the run and fails it.
-//! Not here: sockets, TLS, how the first nodes find each other, older binaries.
+//! - `SIM_SEED=n` runs one seed. Otherwise `SIM_SEEDS` seeds (20) run, starting at `SIM_FIRST` (1). Each gets its own process, because the
+//!   seed controls the process-wide RNG.
+//! - `SIM_SECONDS` is the duration of the load and the faults (20).
+//! - `SIM_TRACE=1` prints every event, and `SIM_LOG=leveret=debug` prints the nodes' logs.
+//! - `SIM_KEEP` overrides the number of log bytes that are kept behind a snapshot.
+//!
+//! The simulation does not cover real sockets, TLS, initial peer discovery or older binaries.
 
 mod amqp;
 mod backup;
@@ -18,7 +20,7 @@ mod consumer;
 mod disk;
 mod faults;
 mod history;
-mod judge;
+mod invariants;
 mod net;
 mod node;
 mod operator;
@@ -42,7 +44,7 @@ use crate::world::World;
 
 static WORLD: OnceLock<World> = OnceLock::new();
 
-fn number(name: &str, default: u64) -> u64 {
+fn env_number(name: &str, default: u64) -> u64 {
     let set = std::env::var(name).ok().and_then(|text| text.parse().ok());
     set.unwrap_or(default)
 }
@@ -56,13 +58,13 @@ fn main() -> ExitCode {
         .ok()
         .and_then(|text| text.parse().ok())
     {
-        Some(seed) => one(seed),
-        None => many(number("SIM_FIRST", 1), number("SIM_SEEDS", 20)),
+        Some(seed) => run_seed(seed),
+        None => run_seeds(env_number("SIM_FIRST", 1), env_number("SIM_SEEDS", 20)),
     }
 }
 
 /// Runs seeds one after the other, each in its own process.
-fn many(first: u64, count: u64) -> ExitCode {
+fn run_seeds(first: u64, count: u64) -> ExitCode {
     let Ok(own) = std::env::current_exe() else {
         return ExitCode::FAILURE;
     };
@@ -83,37 +85,37 @@ fn many(first: u64, count: u64) -> ExitCode {
     }
 }
 
-/// The time of the simulation, for the nodes' log.
-struct Simulated;
+/// Timestamps the nodes' log lines with the simulated time.
+struct SimulatedTimer;
 
-impl FormatTime for Simulated {
+impl FormatTime for SimulatedTimer {
     fn format_time(&self, out: &mut Writer<'_>) -> std::fmt::Result {
         let now = turmoil::sim_elapsed().unwrap_or_default();
         write!(out, "{:>10.3}", now.as_secs_f64())
     }
 }
 
-fn one(seed: u64) -> ExitCode {
-    // A runtime would go on without the task that panicked.
+fn run_seed(seed: u64) -> ExitCode {
+    // Exit on any panic, because tokio would continue without the panicked task.
     std::panic::set_hook(Box::new(move |panic| {
         eprintln!("seed {seed}: {panic}");
         std::process::exit(101);
     }));
     if let Ok(filter) = std::env::var("SIM_LOG") {
-        // On a thread of its own and before the dice are set, so that a run with a log is the same run.
+        // Initialise logging on another thread and before the RNG is seeded, so that logging does not change the run.
         let begin = std::thread::spawn(move || {
             tracing_subscriber::fmt()
                 .with_env_filter(filter)
-                .with_timer(Simulated)
+                .with_timer(SimulatedTimer)
                 .with_ansi(false)
                 .with_writer(std::io::stderr)
                 .init();
         });
-        begin.join().expect("a filter that can be read");
+        begin.join().expect("a valid log filter");
     }
     mad_turmoil::rand::set_rng(rand_of_process::SeedableRng::seed_from_u64(seed));
     let _clocks = mad_turmoil::time::SimClocksGuard::init();
-    let load = Duration::from_secs(number("SIM_SECONDS", 20));
+    let load = Duration::from_secs(env_number("SIM_SECONDS", 20));
     let world = WORLD.get_or_init(|| World::new(seed, load)).clone();
     if leveret::base::SIMULATED.set(wall).is_err()
         || leveret::cluster::peer::wire::DIAL.set(net::dial).is_err()
@@ -144,7 +146,7 @@ fn one(seed: u64) -> ExitCode {
     }
 }
 
-/// The process's clocks are simulated; this one is not.
+/// Returns real elapsed seconds from `/proc/uptime`, because the process's clocks are simulated.
 fn uptime() -> f64 {
     let text = std::fs::read_to_string("/proc/uptime").unwrap_or_default();
     let first = text.split(' ').next().and_then(|word| word.parse().ok());

@@ -1,5 +1,4 @@
-//! Peers' connections over the simulated network. A node whose life has ended sends and hears nothing more, even within
-//! the step in which it ends.
+//! Inter-node connections over the simulated network. A dead node sends and receives nothing more, even during the step in which it dies.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -9,20 +8,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use futures_util::{Stream, stream};
-use leveret::cluster::peer::wire::{Dialled, PeerWire};
+use leveret::cluster::peer::wire::{DialFuture, PeerWire};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use turmoil::net::{TcpListener, TcpStream};
 
-/// Where every node hears its peers.
+/// The inter-node port of every node.
 pub const PORT: u16 = 25672;
 
-struct Gate {
+struct KillableStream {
     stream: TcpStream,
     dead: Arc<AtomicBool>,
 }
 
-impl Gate {
-    fn open(&self) -> io::Result<()> {
+impl KillableStream {
+    fn check_alive(&self) -> io::Result<()> {
         match self.dead.load(Ordering::Acquire) {
             true => Err(io::ErrorKind::ConnectionReset.into()),
             false => Ok(()),
@@ -30,56 +29,56 @@ impl Gate {
     }
 }
 
-impl AsyncRead for Gate {
+impl AsyncRead for KillableStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.open()?;
+        self.check_alive()?;
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
-impl AsyncWrite for Gate {
+impl AsyncWrite for KillableStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.open()?;
+        self.check_alive()?;
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.open()?;
+        self.check_alive()?;
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.open()?;
+        self.check_alive()?;
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 
 thread_local! {
-    /// Lives by the runtime they run in.
+    /// The `dead` flag of each node incarnation, by the ID of its runtime.
     static LIVES: std::cell::RefCell<std::collections::BTreeMap<String, Arc<AtomicBool>>> =
         const { std::cell::RefCell::new(std::collections::BTreeMap::new()) };
 }
 
-fn life() -> String {
+fn runtime_id() -> String {
     tokio::runtime::Handle::current().id().to_string()
 }
 
-/// The life that begins in this runtime.
-pub fn begin(dead: &Arc<AtomicBool>) {
-    LIVES.with_borrow_mut(|lives| lives.insert(life(), Arc::clone(dead)));
+/// Registers the `dead` flag of the node that is starting in the current runtime.
+pub fn register_node(dead: &Arc<AtomicBool>) {
+    LIVES.with_borrow_mut(|flags| flags.insert(runtime_id(), Arc::clone(dead)));
 }
 
-/// Dials a peer from whichever node runs now.
-pub fn dial(address: String) -> Dialled {
-    let dead = LIVES.with_borrow(|lives| lives.get(&life()).cloned());
+/// Connects to a peer from the currently running node.
+pub fn dial(address: String) -> DialFuture {
+    let dead = LIVES.with_borrow(|flags| flags.get(&runtime_id()).cloned());
     Box::pin(async move {
         let (host, port) = address.split_once(':').ok_or(io::ErrorKind::InvalidInput)?;
         let port: u16 = port.parse().map_err(io::Error::other)?;
@@ -89,22 +88,22 @@ pub fn dial(address: String) -> Dialled {
         }
         let stream = TcpStream::connect((host.to_owned(), port)).await;
         if stream.is_err() {
-            // A refusal takes its time, as the ports of a simulated host are few.
+            // Delay the failure, so that fast retries do not exhaust the simulated host's ports.
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
         let stream = stream?;
-        Ok(PeerWire(Box::new(Gate { stream, dead })))
+        Ok(PeerWire(Box::new(KillableStream { stream, dead })))
     })
 }
 
-/// Connections from peers.
+/// Accepts connections from peers.
 pub async fn listen(dead: Arc<AtomicBool>) -> io::Result<impl Stream<Item = io::Result<PeerWire>>> {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
     Ok(stream::unfold(listener, move |listener| {
         let dead = Arc::clone(&dead);
         async move {
             let accepted = listener.accept().await;
-            let wire = accepted.map(|(stream, _)| PeerWire(Box::new(Gate { stream, dead })));
+            let wire = accepted.map(|(stream, _)| PeerWire(Box::new(KillableStream { stream, dead })));
             Some((wire, listener))
         }
     }))

@@ -1,4 +1,4 @@
-//! One life of one node: the real broker over the simulated disk and network, without its listeners.
+//! One incarnation of one node: the real broker over the simulated disk and network, without its listeners.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use futures_util::future::BoxFuture;
 use leveret::base::{Clock, Millis, NodeId, PipeId, SetId, WallClock};
 use leveret::broker::alarm::Alarms;
 use leveret::broker::tls::NameFrom;
-use leveret::broker::{self, Access, Direct, Node, NodeOptions, ObjectLimits, Stats, pipe};
-use leveret::cluster::peer::{self, Hub, Links, Own, PeerSecurity};
-use leveret::cluster::{self, Candidate, Cluster, ClusterOptions, Membership, Patience, Upgrades};
-use leveret::http::Queues;
+use leveret::broker::{self, AccessConfig, DirectClient, Broker, NodeOptions, ObjectLimits, Stats, pipe};
+use leveret::cluster::peer::{self, PeerHub, PeerLinks, OwnIdentity, PeerSecurity};
+use leveret::cluster::{self, Candidate, Cluster, ClusterOptions, Membership, FailureTimeouts, UpgradeOptions};
+use leveret::http::QueueApi;
 use leveret::log::LogOptions;
 use leveret::log::faulty_disk::FaultyDisk;
-use leveret::model::topology::{Formation, NodeRecord, NodeState, QueueDefaults, Seed};
+use leveret::model::topology::{Formation, NodeRecord, NodeState, QueueDefaults, InitialDefinitions};
 use leveret::raft::GroupOptions;
 use leveret::rt::Supervisor;
 use leveret::session::SessionConfig;
@@ -33,26 +33,26 @@ const EPOCH_DAY: &str = "20231115";
 /// The parts of a node that answer requests without an AMQP connection.
 #[derive(Clone)]
 pub struct Services {
-    pub node: Arc<Node>,
+    pub node: Arc<Broker>,
     /// The SQS handlers.
-    pub queues: Option<Arc<Queues>>,
+    pub queues: Option<Arc<QueueApi>>,
 }
 
 impl Services {
-    pub fn direct(&self) -> Direct {
-        Direct::operator(&self.node, "/")
+    pub fn direct(&self) -> DirectClient {
+        DirectClient::operator(&self.node, "/")
     }
 }
 
-/// Work for a node from outside.
-pub enum Order {
+/// A request to a node from a simulated client or operator.
+pub enum NodeRequest {
     /// An AMQP client connects.
     Serve(pipe::PipeEnd),
     /// A request runs as a task of the node.
     Run(Box<dyn FnOnce(Services) -> BoxFuture<'static, ()> + Send>),
 }
 
-impl Order {
+impl NodeRequest {
     pub fn run<F>(handle: impl FnOnce(Services) -> F + Send + 'static) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
@@ -61,7 +61,7 @@ impl Order {
     }
 }
 
-/// What a node is called.
+/// Returns the name of the node at this index.
 pub fn name(at: usize) -> String {
     format!("n{}", at + 1)
 }
@@ -70,7 +70,7 @@ pub fn address(at: usize) -> String {
     format!("{}:{}", name(at), net::PORT)
 }
 
-/// The membership of one of the first nodes.
+/// Returns the membership of one of the founding nodes.
 pub fn founder(at: usize, founders: usize) -> Membership {
     let nodes = (0..founders).map(|at| NodeRecord {
         id: NodeId(at as u64 + 1),
@@ -80,22 +80,22 @@ pub fn founder(at: usize, founders: usize) -> Membership {
         incarnation: 0,
         state: NodeState::Active,
     });
-    let formation: Formation = cluster::first(nodes.collect());
+    let formation: Formation = cluster::initial_formation(nodes.collect());
     let node = NodeId(at as u64 + 1);
     Membership { node, formation }
 }
 
-/// What of the seed a whole run shares.
+/// Log settings that the seed chooses for all nodes of a run.
 #[derive(Clone, Copy)]
-pub struct Shape {
+pub struct LogSettings {
     pub direct: bool,
     pub segment_bytes: u64,
     pub snapshot_every_bytes: u64,
     pub keep_log_bytes: u64,
 }
 
-/// Lives until the node is crashed, or must stop.
-pub async fn live(world: World, at: usize, shape: Shape) -> turmoil::Result {
+/// Runs a node until it is crashed or must exit.
+pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> turmoil::Result {
     if !world.present().contains(&at) {
         return std::future::pending().await;
     }
@@ -108,10 +108,10 @@ pub async fn live(world: World, at: usize, shape: Shape) -> turmoil::Result {
         node.started = false;
         (node.incarnation, Arc::clone(&node.dead))
     });
-    net::begin(&dead);
-    world.note(&format!("n{} starts, life {incarnation}", at + 1));
+    net::register_node(&dead);
+    world.note(&format!("n{} starts, incarnation {incarnation}", at + 1));
     let supervisor = Supervisor::default();
-    let options = enter(&world, at, shape, incarnation, &dead, &supervisor).await?;
+    let options = enter_cluster(&world, at, log_settings, incarnation, &dead, &supervisor).await?;
     let started = match options {
         Some(options) => Cluster::start(options, &supervisor).await,
         None => return Ok(()),
@@ -128,13 +128,13 @@ pub async fn live(world: World, at: usize, shape: Shape) -> turmoil::Result {
         }
     };
     let node = broker(at, &cluster, &supervisor);
-    let letters = broker::run_set_effects(Arc::clone(&node), effects);
-    supervisor.spawn_chore("dead letters", letters);
+    let dead_letters = broker::run_set_effects(Arc::clone(&node), effects);
+    supervisor.spawn_cancellable("dead letters", dead_letters);
     let services = Services {
-        queues: Queues::simulated(&node),
+        queues: QueueApi::simulated(&node),
         node: Arc::clone(&node),
     };
-    let (orders, mut ordered) = mpsc::unbounded_channel();
+    let (orders, mut receiver) = mpsc::unbounded_channel();
     world.with(|state| {
         let node = &mut state.nodes[at];
         node.cluster = Arc::downgrade(&cluster);
@@ -144,20 +144,20 @@ pub async fn live(world: World, at: usize, shape: Shape) -> turmoil::Result {
     world.note(&format!("n{} serves", at + 1));
     let mut clients = 0;
     loop {
-        let order = tokio::select! {
+        let request = tokio::select! {
             biased;
-            why = cluster.leaving() => {
-                world.exited(at, Exit::Removed, &format!("{why:?}"));
+            reason = cluster.leaving() => {
+                world.exited(at, Exit::Removed, &format!("{reason:?}"));
                 return Ok(());
             }
-            order = ordered.recv() => order,
+            request = receiver.recv() => request,
         };
-        match order {
-            Some(Order::Serve(end)) => {
+        match request {
+            Some(NodeRequest::Serve(end)) => {
                 clients += 1;
                 pipe::serve(&node, end, clients);
             }
-            Some(Order::Run(handle)) => {
+            Some(NodeRequest::Run(handle)) => {
                 supervisor.spawn("simulated request", handle(services.clone()));
             }
             None => std::future::pending().await,
@@ -165,7 +165,7 @@ pub async fn live(world: World, at: usize, shape: Shape) -> turmoil::Result {
     }
 }
 
-fn broker(at: usize, cluster: &Arc<Cluster>, supervisor: &Supervisor) -> Arc<Node> {
+fn broker(at: usize, cluster: &Arc<Cluster>, supervisor: &Supervisor) -> Arc<Broker> {
     let options = NodeOptions {
         name: name(at),
         cluster_name: None,
@@ -173,7 +173,7 @@ fn broker(at: usize, cluster: &Arc<Cluster>, supervisor: &Supervisor) -> Arc<Nod
         queue_defaults: QueueDefaults::default(),
     };
     let session = Arc::new(SessionConfig::default());
-    let access = Access {
+    let access = AccessConfig {
         session_tls: Arc::clone(&session),
         session,
         loopback_users: Vec::new(),
@@ -182,7 +182,7 @@ fn broker(at: usize, cluster: &Arc<Cluster>, supervisor: &Supervisor) -> Arc<Nod
         name_from: NameFrom::default(),
     };
     let (stats, alarms) = (Arc::new(Stats::default()), Arc::new(Alarms::default()));
-    Node::new(
+    Broker::new(
         Arc::clone(cluster),
         options,
         access,
@@ -193,11 +193,11 @@ fn broker(at: usize, cluster: &Arc<Cluster>, supervisor: &Supervisor) -> Arc<Nod
     )
 }
 
-/// Listens for peers and becomes a member, as a real node does; nothing if it is not taken in.
-async fn enter(
+/// Listens for peers and joins the cluster, as a real node does. Returns `None` if the node is not admitted.
+async fn enter_cluster(
     world: &World,
     at: usize,
-    shape: Shape,
+    log_settings: LogSettings,
     incarnation: u64,
     dead: &Arc<AtomicBool>,
     supervisor: &Supervisor,
@@ -206,9 +206,9 @@ async fn enter(
         let node = &state.nodes[at];
         (node.token, node.membership.clone())
     });
-    let (own, security) = (Arc::new(Own::default()), PeerSecurity::new("sim", None));
-    let hub = Arc::new(Hub::default());
-    let links = Links::new(Arc::clone(&own), security.clone());
+    let (own, security) = (Arc::new(OwnIdentity::default()), PeerSecurity::new("sim", None));
+    let hub = Arc::new(PeerHub::default());
+    let links = PeerLinks::new(Arc::clone(&own), security.clone());
     if let Some(membership) = &member {
         own.set(membership, incarnation);
     }
@@ -233,7 +233,7 @@ async fn enter(
                     .collect(),
                 dns: None,
             };
-            match cluster::find(candidate, &links, &hub, supervisor).await {
+            match cluster::form_or_join(candidate, &links, &hub, supervisor).await {
                 Ok(membership) => membership,
                 Err(error) => {
                     world.exited(at, Exit::NotAdmitted, &error.to_string());
@@ -249,7 +249,7 @@ async fn enter(
             state.counts.joins += 1;
         }
         node.membership = Some(membership.clone());
-        node.knows
+        node.max_level
     });
     let node = membership.node;
     Ok(Some(ClusterOptions {
@@ -261,8 +261,8 @@ async fn enter(
         membership,
         links,
         hub,
-        group: group(world, at, node, shape, dead),
-        seed: Some(Seed {
+        group: group_options(world, at, node, log_settings, dead),
+        seed: Some(InitialDefinitions {
             user: "guest".into(),
             password_hash: String::new(),
             tags: Vec::new(),
@@ -271,29 +271,29 @@ async fn enter(
             default_queue_type: String::new(),
         }),
         queue_defaults: QueueDefaults::default(),
-        patience: Patience {
+        timeouts: FailureTimeouts {
             leases: DISCONNECTED_TIMEOUT,
             replicas: world.plan.replace_after,
         },
         sets_per_node: 1,
-        upgrades: Upgrades {
-            knows,
-            settled: Duration::from_secs(3),
+        upgrades: UpgradeOptions {
+            supported: knows,
+            delay: Duration::from_secs(3),
         },
     }))
 }
 
 type SetOptions = Box<dyn Fn(SetId, PathBuf) -> GroupOptions + Send + Sync>;
 
-fn group(
+fn group_options(
     world: &World,
     at: usize,
     node: NodeId,
-    shape: Shape,
+    log_settings: LogSettings,
     dead: &Arc<AtomicBool>,
 ) -> SetOptions {
     let disk: FaultyDisk = world.with(|state| state.nodes[at].disk.clone());
-    let spindle = disk::Spindle {
+    let scheduler = disk::DiskScheduler {
         world: world.clone(),
         at,
         dead: Arc::clone(dead),
@@ -302,18 +302,18 @@ fn group(
     Box::new(move |set: SetId, dir: PathBuf| {
         let mut options = GroupOptions::new(set, node, dir, Arc::new(disk.clone()));
         options.log = LogOptions {
-            segment_size_bytes: shape.segment_bytes,
+            segment_size_bytes: log_settings.segment_bytes,
             cache_bytes: 32 << 10,
             read_cache_bytes: 16 << 10,
-            direct: shape.direct,
+            direct: log_settings.direct,
             // Deleted segments are recycled.
             spare_segments: 1,
             whole: false,
-            host: Some(Arc::new(spindle.clone())),
+            host: Some(Arc::new(scheduler.clone())),
         };
-        options.snapshot_every_bytes = shape.snapshot_every_bytes;
+        options.snapshot_every_bytes = log_settings.snapshot_every_bytes;
         options.snapshot_every = Duration::from_secs(10);
-        options.keep_log_bytes = shape.keep_log_bytes;
+        options.keep_log_bytes = log_settings.keep_log_bytes;
         let (world, dead) = (world.clone(), Arc::clone(&dead));
         options.on_fatal = Arc::new(move |set, reason| {
             if !dead.swap(true, Ordering::AcqRel) {
@@ -324,14 +324,14 @@ fn group(
     })
 }
 
-/// The wall clock of the node that runs now, as the header `X-Amz-Date` has it.
+/// Formats the current node's wall clock for the `X-Amz-Date` header.
 pub fn amz_date() -> String {
     let seconds = WallClock.now().0 / 1000;
     let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
     format!("{EPOCH_DAY}T{hour:02}{minute:02}{second:02}Z")
 }
 
-/// The wall clock of whichever node runs now.
+/// Returns the wall clock of the currently running node, including its skew.
 pub fn wall(world: &World) -> Millis {
     let now = turmoil::sim_elapsed().unwrap_or_default().as_millis() as i64;
     let runtime = tokio::runtime::Handle::try_current()

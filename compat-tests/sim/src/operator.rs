@@ -1,37 +1,37 @@
-//! What operators do while all this goes on, by the seed: queues are moved from set to set, spread, gathered and taken back in
-//! time; nodes join, lose their disks, are forgotten, are upgraded.
+//! Operator actions during a run, chosen by the seed. Queues are moved, spread, gathered and rewound. Nodes join, lose their disks, are
+//! forgotten and are upgraded.
 //!
-//! Members change one at a time, and only while all are there and every set has as many replicas as it should: more than one
-//! lost disk is more than a cluster of threes promises to survive. Not here: faults that mend themselves ([`crate::faults`]).
+//! Membership changes happen one at a time, and only while all nodes are up and every broker set is fully replicated, because three
+//! replicas tolerate only one lost disk. Transient faults are in [`crate::faults`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use leveret::amqp::{AMQPValue, FieldTable, ProtocolError};
 use leveret::base::{Clock, ClusterLevel, Millis, SetId, SystemClock};
-use leveret::broker::Direct;
+use leveret::broker::DirectClient;
 use leveret::cluster::Cluster;
-use leveret::cluster::peer::control::{Ask, Told};
+use leveret::cluster::peer::control::{PeerRequest, PeerResponse};
 use leveret::model::set::Rewind;
 use leveret::model::topology::{
     ApplyTo, NodeState, Pattern, Policy, PolicyScope, SettingsCommand, Topology, TopologyCommand,
 };
 use turmoil::Sim;
 
-use crate::faults::{Faults, Mend};
-use crate::node::{self, Order};
+use crate::faults::{Faults, Recovery};
+use crate::node::{self, NodeRequest};
 use crate::plan::Scenario;
 use crate::queues::{Queue, REWIND_MS};
 use crate::world::World;
 
-/// See the module's head.
+/// The simulated operator.
 pub struct Operator {
     world: World,
-    /// Of 1000 tenths of a second, those in which a queue is moved.
+    /// The probability of a queue move per 100 ms, in thousandths.
     moves: u64,
-    /// The same, in which one is taken back in time.
+    /// The probability of a rewind per 100 ms, in thousandths.
     rewinds: u64,
-    /// Changes of members still to come, and when the next one may.
+    /// The number of remaining membership changes. `next` is the earliest time for the next one.
     changes: u64,
     next: Duration,
 }
@@ -47,60 +47,60 @@ impl Operator {
                 Scenario::Large if world.plan.outage.is_none() => world.pick(&[2, 5]),
                 _ => world.pick(&[0, 0, 0, 0, 1, 1, 2, 5]),
             },
-            next: Duration::from_millis(world.roll(1000..6000)),
+            next: Duration::from_millis(world.random_in(1000..6000)),
         }
     }
 
-    /// Perhaps does something; called every tenth of a second.
-    pub fn perhaps(&mut self, sim: &mut Sim<'_>, faults: &mut Faults) {
-        if self.world.roll(0..1000) < self.moves {
-            self.place();
+    /// Performs random actions. Called every 100 ms.
+    pub fn maybe_act(&mut self, sim: &mut Sim<'_>, faults: &mut Faults) {
+        if self.world.random_in(0..1000) < self.moves {
+            self.move_queue();
         }
-        if self.world.roll(0..1000) < self.rewinds {
+        if self.world.random_in(0..1000) < self.rewinds {
             self.rewind();
         }
-        if self.world.roll(0..1000) < 20 {
+        if self.world.random_in(0..1000) < 20 {
             self.upgrade(sim, faults);
         }
         let now = self.world.with(|state| state.now);
-        if self.changes > 0 && now >= self.next && whole(&self.world) {
+        if self.changes > 0 && now >= self.next && is_stable(&self.world) {
             self.changes -= 1;
-            self.next = now + Duration::from_millis(self.world.roll(500..6000));
-            self.change(sim, faults);
+            self.next = now + Duration::from_millis(self.world.random_in(500..6000));
+            self.change_membership(sim, faults);
         }
     }
 
-    /// Gives an order to one of the nodes that serve.
-    fn order(&self, order: Order) {
+    /// Sends a request to a random serving node.
+    fn submit(&self, submit: NodeRequest) {
         let serving: Vec<usize> = self.world.serving().iter().map(|node| node.0).collect();
         if !serving.is_empty() {
-            self.order_at(self.world.pick(&serving), order);
+            self.submit_to(self.world.pick(&serving), submit);
         }
     }
 
-    fn order_at(&self, at: usize, order: Order) {
+    fn submit_to(&self, at: usize, request: NodeRequest) {
         if let Some(orders) = self.world.with(|state| state.nodes[at].orders.clone()) {
-            // A node that has just exited takes no orders.
-            drop(orders.send(order));
+            // A node that has just exited drops the request.
+            drop(orders.send(request));
         }
     }
 
     /// Runs a cluster command. The broker may refuse it.
-    fn ask(&self, ask: Ask) {
-        self.world.note(&format!("an operator asks: {ask:?}"));
+    fn command(&self, command: PeerRequest) {
+        self.world.note(&format!("operator command: {command:?}"));
         let world = self.world.clone();
-        self.order(Order::run(|services| async move {
-            let moves = matches!(ask, Ask::Place { .. });
-            let told = services.node.cluster.told(ask).await;
-            let done = matches!(told, Told::Text(_));
-            world.note(&format!("an operator is told {told:?}"));
+        self.submit(NodeRequest::run(|services| async move {
+            let moves = matches!(command, PeerRequest::Place { .. });
+            let response = services.node.cluster.handle_request(command).await;
+            let done = matches!(response, PeerResponse::Text(_));
+            world.note(&format!("operator response: {response:?}"));
             world.with(|state| state.counts.moves += u64::from(moves && done));
         }));
     }
 
     fn any_queue(&self) -> &Queue {
         let queues = &self.world.plan.queues;
-        &queues[self.world.roll(0..queues.len() as u64) as usize]
+        &queues[self.world.random_in(0..queues.len() as u64) as usize]
     }
 
     /// Rewinds a queue, or undoes its last rewind. During an upgrade a policy turns the feature on first.
@@ -110,41 +110,41 @@ impl Operator {
             return;
         }
         let (world, name) = (self.world.clone(), queue.name.clone());
-        let back = world.roll(0..4000);
-        self.order(Order::run(move |services| async move {
+        let back_ms = world.random_in(0..4000);
+        self.submit(NodeRequest::run(move |services| async move {
             let direct = services.direct();
             if by_policy && put_rewind_policy(&direct).await.is_err() {
                 return;
             }
-            let to = match back > 500 {
-                true => Rewind::Time(SystemClock.now().since(Millis(back))),
+            let to = match back_ms > 500 {
+                true => Rewind::Time(SystemClock.now().since(Millis(back_ms))),
                 false => Rewind::Undo,
             };
-            let brought = direct.rewind(&name, to, false).await;
-            world.note(&format!("{name} {to:?}: {brought:?}"));
-            let brought = brought.map_or(0, |brought| brought.messages);
-            world.with(|state| state.counts.rewound += brought);
+            let rewound = direct.rewind(&name, to, false).await;
+            world.note(&format!("{name} {to:?}: {rewound:?}"));
+            let rewound = rewound.map_or(0, |rewound| rewound.messages);
+            world.with(|state| state.counts.rewound += rewound);
         }));
     }
 
-    fn place(&self) {
+    fn move_queue(&self) {
         let queue = self.any_queue();
         let sets = serving(&self.world).first().map_or(1, |cluster| {
             cluster.topology.read(|topology| topology.sets().count())
         });
         let sets = sets.max(1) as u64;
-        let first = self.world.roll(0..sets);
-        // Mostly it moves to one, now and then it is spread, or the cluster chooses.
+        let first = self.world.random_in(0..sets);
+        // Usually move the queue to one broker set. Sometimes spread it, or let the cluster choose.
         let count = match queue.spread || queue.refuses_spread() {
             true => self.world.pick(&[1, 1, 1, 2, 3]).min(sets),
             false => 1,
         };
         let named = (0..count).map(|nth| SetId(((first + nth) % sets) as u32 + 1));
-        let sets = match self.world.roll(0..4) {
+        let sets = match self.world.random_in(0..4) {
             0 => Vec::new(),
             _ => named.collect(),
         };
-        self.ask(Ask::Place {
+        self.command(PeerRequest::Place {
             vhost: "/".to_owned(),
             queue: queue.name.clone(),
             sets,
@@ -152,29 +152,29 @@ impl Operator {
         });
     }
 
-    /// Starts a node again that knows less than it could.
+    /// Upgrades and restarts one node that does not support the newest feature level yet.
     fn upgrade(&self, sim: &mut Sim<'_>, faults: &mut Faults) {
         let old = self.world.with(|state| {
             let mut nodes = state.nodes.iter_mut().enumerate();
-            let found = nodes.find(|(_, node)| node.knows < ClusterLevel::NEWEST);
+            let found = nodes.find(|(_, node)| node.max_level < ClusterLevel::NEWEST);
             found.map(|(at, node)| {
-                node.knows = ClusterLevel::NEWEST;
+                node.max_level = ClusterLevel::NEWEST;
                 at
             })
         });
         if let Some(at) = old {
             self.world.note(&format!("n{} is upgraded", at + 1));
-            let span = self.world.roll(100..1500);
-            faults.restart(sim, at, span);
+            let down_ms = self.world.random_in(100..1500);
+            faults.restart(sim, at, down_ms);
         }
     }
 
-    fn change(&mut self, sim: &mut Sim<'_>, faults: &mut Faults) {
+    fn change_membership(&mut self, sim: &mut Sim<'_>, faults: &mut Faults) {
         let present = self.world.present();
-        let at = present[self.world.roll(0..present.len() as u64) as usize];
-        let span = self.world.roll(100..6000);
-        let absent = (0..self.world.plan.most).find(|at| !present.contains(at));
-        match (self.world.roll(0..10), absent) {
+        let at = present[self.world.random_in(0..present.len() as u64) as usize];
+        let down_ms = self.world.random_in(100..6000);
+        let absent = (0..self.world.plan.max_nodes).find(|at| !present.contains(at));
+        match (self.world.random_in(0..10), absent) {
             (0..3, Some(new)) => {
                 self.world.note(&format!("n{} joins", new + 1));
                 self.world.with(|state| state.nodes[new].present = true);
@@ -182,13 +182,13 @@ impl Operator {
             }
             (3 | 4, _) => {
                 self.world.note(&format!("n{} loses its disk", at + 1));
-                faults.restart(sim, at, span);
-                self.world.renew(at);
+                faults.restart(sim, at, down_ms);
+                self.world.replace_disk(at);
             }
             (5, _) => {
                 self.world
                     .note(&format!("n{} is forgotten while it is down", at + 1));
-                faults.restart(sim, at, span);
+                faults.restart(sim, at, down_ms);
                 self.forget(at);
             }
             (6..9, _) => {
@@ -197,15 +197,15 @@ impl Operator {
                 let at = self.world.pick(&[at, leader.map_or(at, |leader| leader.0)]);
                 self.world
                     .note(&format!("n{} is forgotten while it runs", at + 1));
-                self.order_at(
+                self.submit_to(
                     at,
-                    Order::run(|services| read_topology(Arc::clone(&services.node.cluster))),
+                    NodeRequest::run(|services| read_topology(Arc::clone(&services.node.cluster))),
                 );
                 self.forget(at);
             }
             _ => {
                 for at in present {
-                    faults.restart(sim, at, span);
+                    faults.restart(sim, at, down_ms);
                 }
             }
         }
@@ -213,18 +213,18 @@ impl Operator {
 
     fn forget(&self, at: usize) {
         self.world.with(|state| state.nodes[at].forgotten = true);
-        self.ask(Ask::Forget {
+        self.command(PeerRequest::Forget {
             node: node::name(at),
         });
     }
 
-    /// A node that is no member any more is given an empty disk, sooner or later.
-    pub fn see_to_strangers(&mut self, faults: &mut Faults) {
+    /// Schedules an empty disk for each node that has been removed from the cluster.
+    pub fn replace_removed_nodes(&mut self, faults: &mut Faults) {
         let clusters = serving(&self.world);
         for at in self.world.present() {
             let (id, renews) = self.world.with(|state| {
                 let node = &state.nodes[at];
-                (node.membership.as_ref().map(|one| one.node), node.renews)
+                (node.membership.as_ref().map(|one| one.node), node.awaits_empty_disk)
             });
             let Some(id) = id.filter(|_| !renews) else {
                 continue;
@@ -232,9 +232,9 @@ impl Operator {
             let left =
                 |cluster: &Arc<Cluster>| cluster.topology.read(|topology| topology.has_left(id));
             if clusters.iter().any(left) {
-                self.world.with(|state| state.nodes[at].renews = true);
-                let span = self.world.roll(100..4000);
-                faults.later(span, Mend::Renew(at));
+                self.world.with(|state| state.nodes[at].awaits_empty_disk = true);
+                let down_ms = self.world.random_in(100..4000);
+                faults.schedule(down_ms, Recovery::ReplaceDisk(at));
             }
         }
     }
@@ -256,7 +256,7 @@ async fn read_topology(cluster: Arc<Cluster>) {
 }
 
 /// Turns on rewind and deduplication for every queue. The cluster refuses the policy at the first feature level.
-async fn put_rewind_policy(direct: &Direct) -> Result<(), ProtocolError> {
+async fn put_rewind_policy(direct: &DirectClient) -> Result<(), ProtocolError> {
     let mut definition = FieldTable::default();
     for key in ["rewind", "deduplication"] {
         definition.insert(key.into(), AMQPValue::LongUInt(REWIND_MS));
@@ -273,12 +273,12 @@ async fn put_rewind_policy(direct: &Direct) -> Result<(), ProtocolError> {
         scope: PolicyScope::User,
         policy,
     };
-    direct.change(TopologyCommand::Settings(put)).await?;
+    direct.change_topology(TopologyCommand::Settings(put)).await?;
     Ok(())
 }
 
 /// Whether every node serves, and every set has the members it should have and no others.
-fn whole(world: &World) -> bool {
+fn is_stable(world: &World) -> bool {
     let clusters = serving(world);
     let present = world.present().len();
     let Some(cluster) = clusters.iter().find(|one| one.topology_group().is_leader()) else {

@@ -30,7 +30,7 @@ pub enum Scenario {
 pub struct Outage {
     /// Time from the start of the load.
     pub after: Duration,
-    pub lasts: Duration,
+    pub duration: Duration,
     pub nodes: usize,
     /// Whether the nodes keep running behind a network partition. Otherwise they are down.
     pub partition: bool,
@@ -42,7 +42,7 @@ pub struct Plan {
     /// Number of nodes that form the cluster.
     pub founders: usize,
     /// Number of nodes that the cluster can grow to.
-    pub most: usize,
+    pub max_nodes: usize,
     pub replace_after: Duration,
     pub outage: Option<Outage>,
     /// The outage is the only fault, and operators leave the cluster alone. A set that confirms must then also deliver.
@@ -56,39 +56,39 @@ pub struct Plan {
 impl Plan {
     /// The load lasts for `load`, or until shortly after the outage if that is later.
     pub fn new(seed: u64, load: Duration) -> Self {
-        let mut dice = StdRng::seed_from_u64(seed ^ 0xdead);
-        let (scenario, founders, most) = match seed % 6 {
+        let mut rng = StdRng::seed_from_u64(seed ^ 0xdead);
+        let (scenario, founders, max_nodes) = match seed % 6 {
             0 => (Scenario::Single, 1, 1),
             1 => (Scenario::Upgrade, 3, 5),
             2 | 3 => (Scenario::Three, 3, 5),
             _ => {
-                let founders: usize = dice.random_range(5..=9);
+                let founders: usize = rng.random_range(5..=9);
                 (Scenario::Large, founders, founders + 1)
             }
         };
         let outage = Outage {
-            after: Duration::from_millis(dice.random_range(500..4000)),
-            lasts: REPLACE_AFTER + Duration::from_millis(dice.random_range(3000..7000)),
+            after: Duration::from_millis(rng.random_range(500..4000)),
+            duration: REPLACE_AFTER + Duration::from_millis(rng.random_range(3000..7000)),
             nodes: match scenario {
-                Scenario::Large => dice.random_range(2..=founders.div_ceil(2)),
+                Scenario::Large => rng.random_range(2..=founders.div_ceil(2)),
                 _ => 1,
             },
-            partition: scenario == Scenario::Three || dice.random(),
+            partition: scenario == Scenario::Three || rng.random(),
         };
         let outage = matches!(seed % 6, 3 | 4).then_some(outage);
-        let outage_end = outage.map(|one| one.after + one.lasts + Duration::from_secs(1));
+        let outage_end = outage.map(|one| one.after + one.duration + Duration::from_secs(1));
         Self {
             scenario,
             founders,
-            most,
+            max_nodes,
             replace_after: match scenario {
                 Scenario::Upgrade => Duration::from_secs(600),
                 _ => REPLACE_AFTER,
             },
             outage,
-            only_outage: outage.is_some() && dice.random_bool(0.4),
+            only_outage: outage.is_some() && rng.random_bool(0.4),
             load: load.max(outage_end.unwrap_or_default()),
-            queues: queues::choose(&mut dice, scenario == Scenario::Upgrade),
+            queues: queues::choose(&mut rng, scenario == Scenario::Upgrade),
         }
     }
 
@@ -98,6 +98,6 @@ impl Plan {
 
     /// Index of the extra node on which backups are restored after the run.
     pub fn restore_node(&self) -> usize {
-        self.most
+        self.max_nodes
     }
 }

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::amqp::{Client, Field, Heard};
+use crate::amqp::{Client, Field, Incoming};
 use crate::clients::{RETRY_EVERY, connect};
 use crate::history::{Message, MessageId};
 use crate::queues::LIVE;
 use crate::world::{Phase, World};
 
-/// Most unconfirmed messages of a publisher.
+/// Maximum number of unconfirmed messages per publisher.
 const WINDOW: usize = 100;
-/// Most attempts to publish one message.
-const ATTEMPTS: u32 = 5;
+/// Maximum number of attempts to publish one message.
+const ATTEMPTS_MAX: u32 = 5;
 const RETRY_AFTER: Duration = Duration::from_millis(300);
 /// A queue gets no new messages while this many wait for a retry.
 const RETRIES_PER_QUEUE: usize = 5;
@@ -26,15 +26,15 @@ const GROUPS: u64 = 4;
 /// Makes a message with the features of its queue.
 pub fn compose(world: &World, id: MessageId) -> Message {
     let queue = &world.plan.queues[id.queue];
-    let delayed = queue.delays && world.roll(0..4) == 0;
+    let delayed = queue.delays && world.random_in(0..4) == 0;
     Message {
         id,
         group: match queue.groups {
-            true => world.roll(1..GROUPS + 1) as u32,
+            true => world.random_in(1..GROUPS + 1) as u32,
             false => 0,
         },
-        delay: Duration::from_millis(if delayed { world.roll(1..1500) } else { 0 }),
-        size: world.roll(32..2000) as usize,
+        delay: Duration::from_millis(if delayed { world.random_in(1..1500) } else { 0 }),
+        size: world.random_in(32..2000) as usize,
     }
 }
 
@@ -62,7 +62,7 @@ pub async fn run(world: World, at: usize) {
     };
     while world.phase() < Phase::Restoring {
         if let Some(mut client) = connect(&world, at, usize::MAX).await
-            && client.confirms().await.is_some()
+            && client.enable_confirms().await.is_some()
         {
             publisher.publish_on(&mut client).await;
         }
@@ -84,9 +84,9 @@ impl Publisher {
         loop {
             tokio::select! {
                 biased;
-                heard = client.hear() => match heard {
-                    Some(Heard::Verdict { tag, multiple, taken }) => self.settle(tag, multiple, taken),
-                    Some(Heard::Closed(why)) => {
+                heard = client.receive() => match heard {
+                    Some(Incoming::Confirm { tag, multiple, acked }) => self.settle(tag, multiple, taken),
+                    Some(Incoming::Closed(why)) => {
                         return world.note(&format!("n{} closes a publisher: {why}", self.at + 1));
                     }
                     Some(_) => {}
@@ -94,7 +94,7 @@ impl Publisher {
                 },
                 () = sleep_until(next) => {
                     // The load of the whole cluster does not depend on its size.
-                    let wait = world.roll(1..25 * world.plan.founders as u64);
+                    let wait = world.random_in(1..25 * world.plan.founders as u64);
                     next = Instant::now() + Duration::from_millis(wait);
                     self.retry(client);
                     if world.phase() == Phase::Load && self.pending.len() < WINDOW {
@@ -112,13 +112,13 @@ impl Publisher {
 
     /// Publishes a few new messages to one queue, and sometimes repeats a confirmed one.
     fn burst(&mut self, client: &Client, publisher: u64, number: &mut u64) {
-        let queue = self.world.roll(0..LIVE as u64) as usize;
+        let queue = self.world.random_in(0..LIVE as u64) as usize;
         let waiting = self
             .retries
             .iter()
             .filter(|retry| retry.0.id.queue == queue);
         if waiting.count() < RETRIES_PER_QUEUE {
-            for _ in 0..self.world.roll(1..6) {
+            for _ in 0..self.world.random_in(1..6) {
                 *number += 1;
                 let id = MessageId {
                     publisher,
@@ -128,8 +128,8 @@ impl Publisher {
                 self.send(client, compose(&self.world, id), 0);
             }
         }
-        if !self.confirmed.is_empty() && self.world.roll(0..8) == 0 {
-            self.send(client, self.world.pick(&self.confirmed), ATTEMPTS);
+        if !self.confirmed.is_empty() && self.world.random_in(0..8) == 0 {
+            self.send(client, self.world.pick(&self.confirmed), ATTEMPTS_MAX);
         }
     }
 
@@ -144,7 +144,7 @@ impl Publisher {
 
     fn retry_later(&mut self, message: Message, attempts: u32) {
         // Below level 6 a queue may remember a refused message as a duplicate.
-        if attempts < ATTEMPTS && !self.world.plan.upgrades() {
+        if attempts < ATTEMPTS_MAX && !self.world.plan.upgrades() {
             let due = Instant::now() + RETRY_AFTER;
             self.retries.push_back((message, attempts, due));
         }
@@ -167,14 +167,14 @@ impl Publisher {
         self.pending.insert(self.tag, (message, attempts + 1));
     }
 
-    fn settle(&mut self, last: u64, multiple: bool, taken: bool) {
+    fn settle(&mut self, last: u64, multiple: bool, acked: bool) {
         let first = if multiple { 0 } else { last };
         let tags: Vec<u64> = self.pending.range(first..=last).map(|one| *one.0).collect();
         for tag in tags {
             let Some((message, attempts)) = self.pending.remove(&tag) else {
                 continue;
             };
-            if !taken {
+            if !acked {
                 self.world.note(&format!("nack {}", message.id));
                 self.world.with(|state| state.counts.refused += 1);
                 self.retry_later(message, attempts);

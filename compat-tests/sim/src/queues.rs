@@ -121,55 +121,55 @@ impl Queue {
 }
 
 /// Chooses the queues of a run. The first has no arguments. With `first_level`, none has a feature of a later level.
-pub fn choose(dice: &mut StdRng, first_level: bool) -> Vec<Queue> {
+pub fn choose(rng: &mut StdRng, first_level: bool) -> Vec<Queue> {
     let mut queues = vec![Queue {
         name: "q1".to_owned(),
         sqs: !first_level,
-        spread: first_level || dice.random(),
+        spread: first_level || rng.random(),
         ..Queue::default()
     }];
-    queues.extend((2..=LIVE).map(|number| combine(dice, number, first_level)));
+    queues.extend((2..=LIVE).map(|number| combine(rng, number, first_level)));
     queues.push(Queue {
         name: DEAD_NAME.to_owned(),
         spread: true,
-        pace: [Pace::Fast, Pace::Idle][dice.random_range(0..2_usize)],
+        pace: [Pace::Fast, Pace::Idle][rng.random_range(0..2_usize)],
         ..Queue::default()
     });
     queues
 }
 
-fn combine(dice: &mut StdRng, number: usize, first_level: bool) -> Queue {
-    let limit = match dice.random_range(0..6) {
-        0 => Some(Limit::DropHead(dice.random_range(0..50))),
-        1 | 2 => Some(Limit::RejectPublish(dice.random_range(1..30))),
+fn combine(rng: &mut StdRng, number: usize, first_level: bool) -> Queue {
+    let limit = match rng.random_range(0..6) {
+        0 => Some(Limit::DropHead(rng.random_range(0..50))),
+        1 | 2 => Some(Limit::RejectPublish(rng.random_range(1..30))),
         _ => None,
     };
-    let ttl_ms = dice.random_range(0..100) * 10;
+    let ttl_ms = rng.random_range(0..100) * 10;
     let mut queue = Queue {
         limit,
-        ttl_ms: dice.random_bool(0.25).then_some(ttl_ms),
-        rejects: dice.random_bool(0.25),
+        ttl_ms: rng.random_bool(0.25).then_some(ttl_ms),
+        rejects: rng.random_bool(0.25),
         spread: true,
         pace: [Pace::Fast, Pace::Fast, Pace::Slow, Pace::Slow, Pace::Idle]
-            [dice.random_range(0..5_usize)],
+            [rng.random_range(0..5_usize)],
         ..Queue::default()
     };
     queue.at_least_once =
-        queue.dead_letters() && !matches!(limit, Some(Limit::DropHead(_))) && dice.random();
+        queue.dead_letters() && !matches!(limit, Some(Limit::DropHead(_))) && rng.random();
     if !first_level {
-        queue.deduplication = dice.random_bool(0.5);
-        queue.groups = dice.random_bool(0.25);
+        queue.deduplication = rng.random_bool(0.5);
+        queue.groups = rng.random_bool(0.25);
         // The broker does not allow these two together.
-        queue.rewind = !queue.groups && dice.random_bool(0.3);
-        queue.single_active = dice.random_bool(0.3);
-        queue.delays = dice.random_bool(0.3);
-        queue.sqs = dice.random_bool(0.5);
+        queue.rewind = !queue.groups && rng.random_bool(0.3);
+        queue.single_active = rng.random_bool(0.3);
+        queue.delays = rng.random_bool(0.3);
+        queue.sqs = rng.random_bool(0.5);
         queue.sqs_only =
-            queue.sqs && !queue.single_active && !queue.rewind && dice.random_bool(0.4);
-        queue.spread = !queue.refuses_spread() && dice.random();
+            queue.sqs && !queue.single_active && !queue.rewind && rng.random_bool(0.4);
+        queue.spread = !queue.refuses_spread() && rng.random();
         // A purge excuses the loss of earlier messages, so only one queue is purged.
-        queue.purges = number == LIVE && dice.random_bool(0.7);
-        queue.deletes = queue.purges && dice.random_bool(0.3);
+        queue.purges = number == LIVE && rng.random_bool(0.7);
+        queue.deletes = queue.purges && rng.random_bool(0.3);
     }
     if queue.purges && queue.pace == Pace::Fast {
         queue.pace = Pace::Idle;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use leveret::broker::Settled;
+use leveret::broker::GetSettlement;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -16,7 +16,7 @@ use crate::plan::DISCONNECTED_TIMEOUT;
 use crate::sqs;
 use crate::world::{Phase, World};
 
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Makes requests at random nodes in the first half of the load, and a last one at a node that the long outage has cut off.
 pub async fn run(world: World, queue: usize) {
@@ -25,7 +25,7 @@ pub async fn run(world: World, queue: usize) {
         if let Some(at) = world.with(|state| state.cut_off) {
             return remove(&world, at, queue).await;
         }
-        if world.now() < half && world.roll(0..15) == 0 {
+        if world.now() < half && world.random_in(0..15) == 0 {
             remove(&world, world.any_node(), queue).await;
         }
         sleep(RETRY_EVERY).await;
@@ -33,7 +33,7 @@ pub async fn run(world: World, queue: usize) {
 }
 
 async fn remove(world: &World, at: usize, queue: usize) {
-    let done = match world.roll(0..3) {
+    let done = match world.random_in(0..3) {
         0 if world.plan.queues[queue].deletes => delete(world, at, queue).await,
         1 => get(world, at, queue).await,
         _ => purge(world, at, queue).await,
@@ -47,13 +47,13 @@ async fn remove(world: &World, at: usize, queue: usize) {
 
 async fn purge(world: &World, at: usize, queue: usize) -> bool {
     let name = world.plan.queues[queue].name.clone();
-    let way = world.pick(&["AMQP", "SQS", "the management API"]);
-    world.note(&format!("purge {name} at n{} through {way}", at + 1));
+    let protocol = world.pick(&["AMQP", "SQS", "the management API"]);
+    world.note(&format!("purge {name} at n{} through {protocol}", at + 1));
     let removal = world.with(|state| state.history.removal_begins(queue));
-    let done = match way {
+    let done = match protocol {
         "AMQP" => {
             let purge = async { connect(world, at, usize::MAX).await?.purge(&name).await };
-            timeout(PATIENCE, purge).await.ok().flatten()
+            timeout(TIMEOUT, purge).await.ok().flatten()
         }
         "SQS" => {
             let purged = sqs::call(world, (at, queue), "PurgeQueue", json!({})).await;
@@ -62,7 +62,7 @@ async fn purge(world: &World, at: usize, queue: usize) -> bool {
         _ => {
             let purge =
                 |services: Services| async move { services.direct().purge(&name).await.ok() };
-            request(world, at, PATIENCE, purge).await.flatten()
+            request(world, at, TIMEOUT, purge).await.flatten()
         }
     };
     let until = world.now() + done.map_or(DISCONNECTED_TIMEOUT, |()| Duration::ZERO);
@@ -77,11 +77,11 @@ async fn get(world: &World, at: usize, queue: usize) -> bool {
     let get = |services: Services| async move {
         let direct = services.direct();
         direct
-            .get(&name, 5, Settled::Consumed, usize::MAX)
+            .get(&name, 5, GetSettlement::Consumed, usize::MAX)
             .await
             .ok()
     };
-    let got = request(world, at, PATIENCE, get).await.flatten();
+    let got = request(world, at, TIMEOUT, get).await.flatten();
     // A successful get removes only the messages that it returns.
     let until = match got {
         Some(_) => Duration::ZERO,
@@ -121,7 +121,7 @@ async fn delete(world: &World, at: usize, queue: usize) -> bool {
         })
     };
     matches!(
-        request(world, at, PATIENCE, delete).await,
+        request(world, at, TIMEOUT, delete).await,
         Some(Ok(Some(())))
     )
 }

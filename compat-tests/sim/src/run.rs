@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use turmoil::Sim;
 
-use crate::faults::{Faults, Mend};
-use crate::judge::{self, Judge};
-use crate::node::{self, Shape};
+use crate::faults::{Faults, Recovery};
+use crate::invariants::{self, InvariantChecker};
+use crate::node::{self, LogSettings};
 use crate::operator::Operator;
 use crate::plan::Scenario;
 use crate::world::{Phase, World};
-use crate::{clients, number};
+use crate::{clients, env_number};
 
 const TICK: Duration = Duration::from_millis(1);
 /// Ticks between two decisions of the faults and the operator.
@@ -25,7 +25,7 @@ struct Run<'a> {
     sim: Sim<'a>,
     faults: Faults,
     operator: Operator,
-    judge: Judge,
+    checker: InvariantChecker,
 }
 
 /// Returns the violation that ended the run. Other violations are recorded in the world.
@@ -36,7 +36,7 @@ pub fn run(world: &World) -> Result<(), String> {
         sim: hosts(world),
         faults: Faults::new(world),
         operator: Operator::new(world),
-        judge: Judge::default(),
+        checker: InvariantChecker::default(),
     };
     run.form()?;
     run.load()?;
@@ -47,7 +47,7 @@ pub fn run(world: &World) -> Result<(), String> {
 fn hosts<'a>(world: &World) -> Sim<'a> {
     // A single node fills and recycles many segments between its power cuts.
     let single = world.plan.scenario == Scenario::Single;
-    let shape = Shape {
+    let log_settings = LogSettings {
         direct: world.pick(&[false, true]),
         segment_bytes: match single {
             true => 16 << 10,
@@ -57,7 +57,7 @@ fn hosts<'a>(world: &World) -> Sim<'a> {
             true => 32 << 10,
             false => world.pick(&[64 << 10, 256 << 10]),
         },
-        keep_log_bytes: number("SIM_KEEP", world.pick(&[0, 0, 64 << 10, 1 << 20])),
+        keep_log_bytes: env_number("SIM_KEEP", world.pick(&[0, 0, 64 << 10, 1 << 20])),
     };
     let mut sim = turmoil::Builder::new()
         .rng_seed(world.seed)
@@ -71,14 +71,14 @@ fn hosts<'a>(world: &World) -> Sim<'a> {
         .build();
     for at in 0..=world.plan.restore_node() {
         let host = world.clone();
-        sim.host(node::name(at), move || node::live(host.clone(), at, shape));
+        sim.host(node::name(at), move || node::run_node(host.clone(), at, log_settings));
         if at >= world.plan.founders {
             // A crashed host costs no time until it is started.
             sim.crash(node::name(at));
         }
     }
     let world = world.clone();
-    sim.host("clients", move || clients::live(world.clone()));
+    sim.host("clients", move || clients::run_all(world.clone()));
     sim
 }
 
@@ -86,28 +86,28 @@ impl Run<'_> {
     fn round(&mut self) -> Result<(), String> {
         let world = &self.world;
         // The restored node is another cluster, with terms and indexes of its own.
-        let judged = world.phase() < Phase::Restoring;
+        let check_invariants = world.phase() < Phase::Restoring;
         for tick in 0..ROUND {
             let stepped = self.sim.step();
             stepped.map_err(|error| format!("a node ended with {error}"))?;
             world.with(|state| state.now = self.sim.elapsed());
             self.faults.step(&mut self.sim);
-            if judged && tick.is_multiple_of(5) {
-                self.judge.leaders(world);
+            if check_invariants && tick.is_multiple_of(5) {
+                self.checker.check_leaders(world);
             }
         }
-        if judged {
+        if check_invariants {
             if (world.now().as_millis() as u64).is_multiple_of(2 * ROUND) {
-                self.judge.states(world);
+                self.checker.check_states(world);
             }
-            self.judge.members(world);
-            self.operator.see_to_strangers(&mut self.faults);
+            self.checker.check_members(world);
+            self.operator.replace_removed_nodes(&mut self.faults);
         }
         Ok(())
     }
 
-    /// Runs until a check passes. After `limit` it returns the check's complaint.
-    fn until(
+    /// Runs until a check passes. After `limit`, returns the check's error.
+    fn run_until(
         &mut self,
         limit: Duration,
         check: impl Fn(&World) -> Result<(), String>,
@@ -128,10 +128,10 @@ impl Run<'_> {
             self.world.enter(Phase::Load);
             return Ok(());
         }
-        let formed = self.until(DEADLINE, judge::formed);
-        formed.map_err(|why| format!("the cluster does not form: {why}"))?;
+        let formed = self.run_until(DEADLINE, invariants::formed);
+        formed.map_err(|reason| format!("the cluster does not form: {reason}"))?;
         self.world.enter(Phase::Declaring);
-        self.until(DEADLINE, |world| match world.phase() {
+        self.run_until(DEADLINE, |world| match world.phase() {
             Phase::Load => Ok(()),
             _ => Err("the queues were not declared".to_owned()),
         })
@@ -145,8 +145,8 @@ impl Run<'_> {
                 self.faults.begin_outage(&mut self.sim, outage);
             }
             if !self.world.plan.only_outage {
-                self.faults.perhaps(&mut self.sim);
-                self.operator.perhaps(&mut self.sim, &mut self.faults);
+                self.faults.maybe_inject(&mut self.sim);
+                self.operator.maybe_act(&mut self.sim, &mut self.faults);
             }
         }
         Ok(())
@@ -155,12 +155,12 @@ impl Run<'_> {
     fn drain(&mut self) -> Result<(), String> {
         self.world.enter(Phase::Draining);
         self.faults.heal(&mut self.sim);
-        let recovered = self.until(DEADLINE, judge::drained);
-        recovered.map_err(|left| format!("not recovered: {left}"))?;
-        self.until(LOSS_DEADLINE, |world| {
-            judge::drained(world).and_then(|()| judge::consumed(world))
+        let recovered = self.run_until(DEADLINE, invariants::drained);
+        recovered.map_err(|reason| format!("not recovered: {reason}"))?;
+        self.run_until(LOSS_DEADLINE, |world| {
+            invariants::drained(world).and_then(|()| invariants::consumed(world))
         })?;
-        self.judge.states(&self.world);
+        self.checker.check_states(&self.world);
         Ok(())
     }
 
@@ -179,10 +179,10 @@ impl Run<'_> {
             // Consumers read what the stopped nodes had written.
             self.round()?;
             let restored = backup.restore(&world);
-            restored.map_err(|why| format!("a backup cannot be restored: {why}"))?;
-            self.faults.mend(&mut self.sim, Mend::Start(at));
-            let drained = self.until(DEADLINE, judge::drained);
-            drained.map_err(|left| format!("the restored node does not drain: {left}"))?;
+            restored.map_err(|reason| format!("a backup cannot be restored: {reason}"))?;
+            self.faults.recover(&mut self.sim, Recovery::Start(at));
+            let drained = self.run_until(DEADLINE, invariants::drained);
+            drained.map_err(|reason| format!("the restored node does not drain: {reason}"))?;
             backup.check(&world)?;
         }
         Ok(())

@@ -6,7 +6,7 @@ use leveret::model::topology::{KeyCommand, TopologyCommand};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::clients::{RETRY_EVERY, pause, reach, request};
+use crate::clients::{RETRY_EVERY, pause, wait_for_phase, request};
 use crate::history::{Delivery, Message, MessageId};
 use crate::node::{self, Services};
 use crate::publisher::compose;
@@ -15,9 +15,9 @@ use crate::world::{Phase, World};
 
 /// The id and the secret of the clients' access key.
 const KEY: (&str, &str) = ("SIMULATEDACCESSKEY00", "simulated-secret-of-the-access-key");
-const PATIENCE: Duration = Duration::from_millis(1500);
-/// Most attempts to send one message.
-const ATTEMPTS: u32 = 3;
+const TIMEOUT: Duration = Duration::from_millis(1500);
+/// Maximum number of attempts to send one message.
+const ATTEMPTS_MAX: u32 = 3;
 
 pub async fn create_key(world: &World) {
     let put = |services: Services| async move {
@@ -29,9 +29,9 @@ pub async fn create_key(world: &World) {
             note: String::new(),
         };
         let direct = services.direct();
-        direct.change(TopologyCommand::Keys(put)).await.ok()
+        direct.change_topology(TopologyCommand::Keys(put)).await.ok()
     };
-    while request(world, 0, PATIENCE, put).await.flatten().is_none() {
+    while request(world, 0, TIMEOUT, put).await.flatten().is_none() {
         sleep(RETRY_EVERY).await;
     }
 }
@@ -51,7 +51,7 @@ pub async fn call(
             .simulated_sqs(KEY, &date, action, body)
             .await
     };
-    let (status, body) = request(world, at, PATIENCE, handle).await??;
+    let (status, body) = request(world, at, TIMEOUT, handle).await??;
     world.note(&format!("{action} at n{}: {status}", at + 1));
     world.with(|state| state.counts.sqs += u64::from(status == 200));
     serde_json::from_slice(&body).ok().filter(|_| status == 200)
@@ -70,13 +70,13 @@ pub async fn send(world: World, queue: usize) {
         let mut message = compose(&world, id);
         // SQS counts delays in seconds, and has none for single messages of a FIFO queue.
         message.delay = Duration::from_secs(if fifo { 0 } else { message.delay.as_secs() });
-        for attempt in 0..ATTEMPTS {
+        for attempt in 0..ATTEMPTS_MAX {
             pause(&world, 10..150).await;
             if world.phase() > Phase::Load {
                 return;
             }
             world.with(|state| state.counts.retries += u64::from(attempt > 0));
-            if send_once(&world, message).await || world.roll(0..2) == 0 {
+            if send_once(&world, message).await || world.random_in(0..2) == 0 {
                 break;
             }
         }
@@ -110,14 +110,14 @@ async fn send_once(world: &World, message: Message) -> bool {
 /// Receives and deletes messages.
 pub async fn receive(world: World, queue: usize) {
     if world.plan.queues[queue].pace == Pace::Idle {
-        reach(&world, Phase::Draining).await;
+        wait_for_phase(&world, Phase::Draining).await;
     }
     let consumer = world.client();
     while world.phase() < Phase::Restoring {
         let members = json!({
-            "MaxNumberOfMessages": world.roll(1..6),
+            "MaxNumberOfMessages": world.random_in(1..6),
             "VisibilityTimeout": 3,
-            "WaitTimeSeconds": world.roll(0..2),
+            "WaitTimeSeconds": world.random_in(0..2),
             "AttributeNames": ["ApproximateReceiveCount"],
         });
         let received = call(&world, (world.any_node(), queue), "ReceiveMessage", members).await;

@@ -18,31 +18,31 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::mpsc;
 
 use crate::backup::Backup;
-use crate::history::{Attempt, Delivery, History, Message, MessageId, Place};
-use crate::node::{self, Order};
+use crate::history::{Attempt, Delivery, History, Message, MessageId, Placement};
+use crate::node::{self, NodeRequest};
 use crate::plan::Plan;
 
 /// One node, whether it runs or not.
 pub struct Node {
     pub disk: FaultyDisk,
-    /// Whether there is such a node.
+    /// Whether this node exists in the run.
     pub present: bool,
-    /// It is no member any more and waits for an empty disk.
-    pub renews: bool,
+    /// The node is no longer a member and waits for an empty disk.
+    pub awaits_empty_disk: bool,
     /// An operator has asked the cluster to forget it, so it may exit.
     pub forgotten: bool,
     /// Its disk was made to return errors since it started, so it may exit.
     pub disk_fault: bool,
     /// The highest feature level that it supports.
-    pub knows: ClusterLevel,
+    pub max_level: ClusterLevel,
     pub incarnation: u64,
     /// Identifies its disk.
     pub token: u64,
     /// Its identity in the cluster, once it is a member.
     pub membership: Option<Membership>,
     /// Takes clients and requests while the node serves.
-    pub orders: Option<mpsc::UnboundedSender<Order>>,
-    /// Set at the moment at which the node's present life ends: nothing it does later counts.
+    pub orders: Option<mpsc::UnboundedSender<NodeRequest>>,
+    /// Set when the node's current incarnation ends. Anything that it does afterwards is ignored.
     pub dead: Arc<AtomicBool>,
     pub exited: bool,
     pub cluster: Weak<Cluster>,
@@ -50,7 +50,7 @@ pub struct Node {
     pub skew: i64,
     pub stalled_until: Duration,
     pub runtime: Option<tokio::runtime::Id>,
-    /// Whether its present life got as far as serving.
+    /// Whether the current incarnation has started serving.
     pub started: bool,
 }
 
@@ -79,7 +79,7 @@ pub enum Phase {
     Restoring,
 }
 
-/// Counts of a run, for its last line.
+/// Statistics of a run, printed in its last line.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
     pub confirmed: u64,
@@ -99,7 +99,7 @@ pub struct Counts {
     /// Messages that a backup had to contain.
     pub restored: u64,
     pub moves: u64,
-    /// Messages that rewinds brought again.
+    /// Messages that were delivered again after a rewind.
     pub rewound: u64,
     pub joins: u64,
     pub faults: u64,
@@ -113,22 +113,22 @@ pub struct State {
     pub nodes: Vec<Node>,
     pub phase: Phase,
     pub history: History,
-    /// Sets that keep what was not sent to consumers without acks.
-    pub keeping: BTreeSet<SetId>,
+    /// Broker sets that keep the unsent messages of no-ack consumers.
+    pub keeping_sets: BTreeSet<SetId>,
     /// A node that the long outage has just cut off from the majority.
     pub cut_off: Option<usize>,
     pub backups: Vec<Backup>,
     /// Messages that the restored node has delivered.
     pub restored: BTreeSet<MessageId>,
-    /// Disks so far.
+    /// Number of disks created so far.
     disks: u64,
-    /// Publishers and consumers so far.
+    /// Number of publishers and consumers created so far.
     clients: u64,
     pub violations: Vec<String>,
     pub counts: Counts,
     /// Nodes whose AMQP publisher still waits for confirms.
     pub busy: BTreeSet<usize>,
-    dice: StdRng,
+    rng: StdRng,
     digest: u64,
     pub now: Duration,
 }
@@ -137,23 +137,23 @@ pub struct State {
 pub struct World {
     pub seed: u64,
     pub plan: Arc<Plan>,
-    tell: bool,
+    print_trace: bool,
     state: Arc<Mutex<State>>,
 }
 
 impl World {
     pub fn new(seed: u64, load: Duration) -> Self {
         let plan = Arc::new(Plan::new(seed, load));
-        let mut dice = StdRng::seed_from_u64(seed ^ 0x5eed);
-        // The levels of the two releases.
-        let old = [ClusterLevel::FIRST, ClusterLevel::FIFTH][dice.random_range(0..2_usize)];
+        let mut rng = StdRng::seed_from_u64(seed ^ 0x5eed);
+        // The feature levels of the two older releases.
+        let old = [ClusterLevel::FIRST, ClusterLevel::FIFTH][rng.random_range(0..2_usize)];
         let slot = |at: usize| Node {
             disk: FaultyDisk::new(seed ^ ((at as u64 + 1) << 56)),
             present: at < plan.founders,
-            renews: false,
+            awaits_empty_disk: false,
             forgotten: false,
             disk_fault: false,
-            knows: match plan.upgrades() && at < plan.founders && dice.random_range(0..3) > 0 {
+            max_level: match plan.upgrades() && at < plan.founders && rng.random_range(0..3) > 0 {
                 true => old,
                 false => ClusterLevel::NEWEST,
             },
@@ -175,7 +175,7 @@ impl World {
             nodes,
             phase: Phase::Forming,
             history: History::new(Arc::clone(&plan)),
-            keeping: BTreeSet::new(),
+            keeping_sets: BTreeSet::new(),
             cut_off: None,
             backups: Vec::new(),
             restored: BTreeSet::new(),
@@ -183,20 +183,20 @@ impl World {
             violations: Vec::new(),
             counts: Counts::default(),
             busy: BTreeSet::new(),
-            dice,
+            rng,
             digest: 0,
             now: Duration::ZERO,
         };
         Self {
             seed,
             plan,
-            tell: std::env::var_os("SIM_TRACE").is_some(),
+            print_trace: std::env::var_os("SIM_TRACE").is_some(),
             state: Arc::new(Mutex::new(state)),
         }
     }
 
-    pub fn with<T>(&self, look: impl FnOnce(&mut State) -> T) -> T {
-        look(&mut self.state.lock())
+    pub fn with<T>(&self, access: impl FnOnce(&mut State) -> T) -> T {
+        access(&mut self.state.lock())
     }
 
     pub fn now(&self) -> Duration {
@@ -213,7 +213,7 @@ impl World {
     }
 
     /// Adds an event to the trace.
-    pub fn note(&self, what: &str) {
+    pub fn note(&self, text: &str) {
         let now = turmoil::sim_elapsed();
         let mut state = self.state.lock();
         let now = now.unwrap_or(state.now);
@@ -222,11 +222,11 @@ impl World {
             let mut digest = Digest::default();
             digest.word(state.digest);
             digest.word(now.as_micros() as u64);
-            digest.bytes(what.as_bytes());
+            digest.bytes(text.as_bytes());
             state.digest = digest.value();
         }
-        if self.tell {
-            eprintln!("{:>10.3} {what}", now.as_secs_f64());
+        if self.print_trace {
+            eprintln!("{:>10.3} {text}", now.as_secs_f64());
         }
     }
 
@@ -234,20 +234,20 @@ impl World {
         self.state.lock().digest
     }
 
-    pub fn violation(&self, what: String) {
-        self.note(&format!("VIOLATION {what}"));
-        self.state.lock().violations.push(what);
+    pub fn violation(&self, text: String) {
+        self.note(&format!("VIOLATION {text}"));
+        self.state.lock().violations.push(text);
     }
 
     /// Records that a node exits by itself. That is a violation unless a fault or an operator gave it a reason.
     pub fn exited(&self, at: usize, exit: Exit, reason: &str) {
-        let what = format!("n{} exited ({exit:?}): {reason}", at + 1);
+        let text = format!("n{} exited ({exit:?}): {reason}", at + 1);
         let expected = self.with(|state| {
             state.counts.exits += 1;
             let node = &mut state.nodes[at];
             node.dead.store(true, Ordering::Release);
-            let again = std::mem::replace(&mut node.exited, true);
-            again
+            let already_exited = std::mem::replace(&mut node.exited, true);
+            already_exited
                 || match exit {
                     Exit::NotAdmitted => true,
                     Exit::Removed => node.forgotten,
@@ -255,22 +255,22 @@ impl World {
                 }
         });
         match expected {
-            true => self.note(&what),
-            false => self.violation(what),
+            true => self.note(&text),
+            false => self.violation(text),
         }
     }
 
-    /// The next number of the seed.
-    pub fn roll(&self, range: std::ops::Range<u64>) -> u64 {
-        self.state.lock().dice.random_range(range)
+    /// Returns the next random number from the seeded generator.
+    pub fn random_in(&self, range: std::ops::Range<u64>) -> u64 {
+        self.state.lock().rng.random_range(range)
     }
 
-    /// One of the items, by the seed.
+    /// Picks one item with the seeded generator.
     pub fn pick<T: Copy>(&self, items: &[T]) -> T {
-        items[self.roll(0..items.len() as u64) as usize]
+        items[self.random_in(0..items.len() as u64) as usize]
     }
 
-    /// The nodes there are.
+    /// Returns the indexes of the nodes that exist.
     pub fn present(&self) -> Vec<usize> {
         let state = self.state.lock();
         let present = (0..state.nodes.len()).filter(|at| state.nodes[*at].present);
@@ -295,7 +295,7 @@ impl World {
     }
 
     /// Gives a node that is down an empty disk. The cluster sees a new node.
-    pub fn renew(&self, at: usize) {
+    pub fn replace_disk(&self, at: usize) {
         self.note(&format!("n{} has an empty disk", at + 1));
         let mut state = self.state.lock();
         state.disks += 1;
@@ -303,7 +303,7 @@ impl World {
         let node = &mut state.nodes[at];
         node.disk = FaultyDisk::new(self.seed ^ (token << 56));
         node.token = token;
-        (node.membership, node.incarnation, node.renews) = (None, 0, false);
+        (node.membership, node.incarnation, node.awaits_empty_disk) = (None, 0, false);
     }
 
     /// The id of a queue, as a node knows it.
@@ -313,13 +313,13 @@ impl World {
         self.cluster(at)?.topology.read(id)
     }
 
-    fn place(&self, node: usize, queue: usize) -> Option<Place> {
-        let life = self.with(|state| (state.nodes[node].token, state.nodes[node].incarnation));
+    fn place(&self, node: usize, queue: usize) -> Option<Placement> {
+        let incarnation = self.with(|state| (state.nodes[node].token, state.nodes[node].incarnation));
         self.cluster(node)?.topology.read(|topology| {
             let record = topology.queue("/", &self.plan.queues[queue].name)?;
-            (record.active_sets().count() == 1).then(|| Place {
+            (record.active_sets().count() == 1).then(|| Placement {
                 node,
-                life,
+                instance: incarnation,
                 version: topology.parts_version(),
             })
         })
@@ -336,15 +336,15 @@ impl World {
     pub fn published(&self, at: usize, message: Message) {
         let id = message.id;
         self.note(&format!("publish {id} at n{}", at + 1));
-        let keeping = |cluster: Arc<Cluster>| {
+        let all_sets_keep = |cluster: Arc<Cluster>| {
             let all = |topology: &Topology| topology.sets().map(|set| set.id).collect::<Vec<_>>();
             let sets = cluster.topology.read(all);
-            self.with(|state| sets.iter().all(|set| state.keeping.contains(set)))
+            self.with(|state| sets.iter().all(|set| state.keeping_sets.contains(set)))
         };
         let attempt = Attempt {
             queue: self.queue_id(at, id.queue),
-            place: self.place(at, id.queue),
-            protected: !self.plan.upgrades() || self.cluster(at).is_some_and(keeping),
+            placement: self.place(at, id.queue),
+            protected: !self.plan.upgrades() || self.cluster(at).is_some_and(all_sets_keep),
         };
         self.with(|state| state.history.published(message, &attempt, state.now));
     }
@@ -364,24 +364,24 @@ impl World {
     pub fn identify(&self, body: &[u8]) -> Option<MessageId> {
         let id = MessageId::from_body(body);
         if id.is_none() {
-            self.violation("a client received a body that nobody published".to_owned());
+            self.violation("a client received a body that was never published".to_owned());
         }
         id
     }
 
-    pub fn delivered(&self, got: &Delivery) {
-        let (id, consumer, again) = (got.id, got.consumer, got.redelivered);
-        self.note(&format!("deliver {id} to {consumer} redelivered={again}"));
+    pub fn delivered(&self, delivery: &Delivery) {
+        let (id, consumer, redelivered) = (delivery.id, delivery.consumer, delivery.redelivered);
+        self.note(&format!("deliver {id} to {consumer} redelivered={redelivered}"));
         if self.phase() == Phase::Restoring {
             self.with(|state| state.restored.insert(id));
             return;
         }
-        let before = self.with(|state| state.history.place(id));
+        let before = self.with(|state| state.history.placement(id));
         let moved = before.is_none_or(|before| self.place(before.node, id.queue) != Some(before));
         let checked = self.with(|state| {
             state.counts.deliveries += 1;
-            state.counts.dead_letters += u64::from(got.queue != id.queue);
-            let checked = state.history.delivered(got, moved, state.now);
+            state.counts.dead_letters += u64::from(delivery.queue != id.queue);
+            let checked = state.history.delivered(delivery, moved, state.now);
             state.counts.ordered = state.history.ordered;
             checked
         });

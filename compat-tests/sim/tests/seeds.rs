@@ -1,4 +1,4 @@
-//! The short form: a fixed set of seeds, and one seed twice.
+//! The short simulation run: a fixed set of seeds, and a determinism check.
 
 use std::io::Read;
 use std::process::{Command, Stdio};
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 /// Any six consecutive seeds cover all kinds of run.
 const SEEDS: u64 = 9;
-/// The least that all seeds together must have done. A lower count means that a client or a check has stopped working.
-const LEAST: [(&str, u64); 10] = [
+/// Minimum totals over all seeds. A lower count means that a client or a check has stopped working.
+const MINIMUM_COUNTS: [(&str, u64); 10] = [
     ("confirmed", 5_000),
     ("ordered", 2_000),
     ("retries", 500),
@@ -23,31 +23,31 @@ const LEAST: [(&str, u64); 10] = [
     ("crashes", 20),
 ];
 /// A seed takes seconds; one that takes this long is stuck.
-const SEED_LIMIT: Duration = Duration::from_secs(300);
+const SEED_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The last line of a run of one seed. What it complains of goes to standard error.
+/// Runs one seed. Returns whether it passed, and its summary line. Violations go to standard error.
 fn run(seed: u64) -> (bool, String) {
-    let mut ran = Command::new(env!("CARGO_BIN_EXE_leveret-sim"))
+    let mut child = Command::new(env!("CARGO_BIN_EXE_leveret-sim"))
         .env("SIM_SEED", seed.to_string())
         .env("SIM_SECONDS", "8")
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut told = ran.stdout.take().unwrap();
+    let mut stdout = child.stdout.take().unwrap();
     let (tx, ended) = mpsc::channel();
     let reader = thread::spawn(move || {
         let mut line = String::new();
-        told.read_to_string(&mut line).unwrap();
-        // Nobody listens once the limit has passed.
+        stdout.read_to_string(&mut line).unwrap();
+        // The receiver may have timed out already.
         tx.send(()).ok();
         line
     });
-    if ended.recv_timeout(SEED_LIMIT).is_err() {
-        ran.kill().unwrap();
+    if ended.recv_timeout(SEED_TIMEOUT).is_err() {
+        child.kill().unwrap();
         eprintln!("seed {seed} is stuck");
     }
-    let sound = ran.wait().unwrap().success();
-    (sound, reader.join().unwrap())
+    let passed = child.wait().unwrap().success();
+    (passed, reader.join().unwrap())
 }
 
 /// The word that follows `key` in the last line of a run.
@@ -57,7 +57,7 @@ fn word_after<'a>(line: &'a str, key: &str) -> &'a str {
 }
 
 #[test]
-fn nothing_confirmed_is_lost_whatever_the_seed_breaks() {
+fn no_confirmed_message_is_lost_with_any_seed() {
     let (next, lines) = (AtomicU64::new(1), Mutex::new(Vec::new()));
     let work = || {
         loop {
@@ -65,32 +65,32 @@ fn nothing_confirmed_is_lost_whatever_the_seed_breaks() {
             if seed > SEEDS {
                 return;
             }
-            let (sound, line) = run(seed);
-            assert!(sound, "seed {seed}: {line}");
+            let (passed, line) = run(seed);
+            assert!(passed, "seed {seed}: {line}");
             print!("{line}");
             lines.lock().unwrap().push(line);
         }
     };
     let cores = thread::available_parallelism().map_or(1, usize::from);
-    // A panic of any of them is one of the scope.
+    // The scope propagates a panic of any thread.
     thread::scope(|scope| {
         for _ in 0..cores {
             scope.spawn(work);
         }
     });
     let lines = lines.into_inner().unwrap();
-    for (name, least) in LEAST {
+    for (name, minimum) in MINIMUM_COUNTS {
         let count = |line: &String| word_after(line, &format!(" {name}: ")).parse::<u64>();
         let total: u64 = lines.iter().map(|line| count(line).unwrap()).sum();
         assert!(
-            total >= least,
+            total >= minimum,
             "the seeds did too little: {name} is {total}"
         );
     }
 }
 
 #[test]
-fn one_seed_run_twice_gives_the_same_trace_and_another_seed_another() {
+fn trace_is_determined_by_the_seed() {
     // Seed 8 has three nodes, SQS clients and backups.
     let trace = |seed| word_after(&run(seed).1, "trace ").to_owned();
     let (one, again, other) = (trace(8), trace(8), trace(7));

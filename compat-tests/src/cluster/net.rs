@@ -1,27 +1,27 @@
-//! Where nodes are, and the links between them.
+//! The addresses of the nodes and the links between them.
 //!
 //! | flavour | a node's address | links can be cut | needs |
 //! | --- | --- | --- | --- |
 //! | loopback | 127.a.b.n | no | nothing |
 //! | namespaces | 10.a.b.n in its own network namespace, a bridge between them and the host | yes | root, iproute2 |
 //!
-//! A link is cut in one direction by a neighbour entry in the sender's namespace that names a hardware address nobody
-//! has: packets vanish without a word to the sender, as in a broken network. The host's way to each node is its own link and stays.
+//! A link is cut in one direction by a neighbour entry in the sender's namespace that names an unused MAC address. Packets are then dropped
+//! silently, as in a broken network. The host's route to each node is not affected.
 
 use std::net::TcpListener;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Nobody has it (locally administered).
-const NOWHERE: &str = "02:00:00:00:00:01";
-/// Held by a cluster while it uses a block of loopback addresses.
+/// A locally administered MAC address that no interface has.
+const UNUSED_MAC: &str = "02:00:00:00:00:01";
+/// A cluster binds this port to reserve a block of loopback addresses.
 const CLAIM_PORT: u16 = 25_999;
 const DEVICE: &str = "eth0";
 const BRIDGE: &str = "bridge";
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// See the module's head.
+/// The network of a test cluster: a block of loopback addresses, or namespaces on a bridge.
 pub struct Net {
     block: (u8, u8),
     namespaces: Vec<String>,
@@ -32,8 +32,8 @@ pub struct Net {
     _claim: Option<TcpListener>,
 }
 
-/// Differs between processes, and between calls in one.
-fn draw() -> (u8, u8) {
+/// Picks an address block that differs between processes and between calls.
+fn next_block() -> (u8, u8) {
     let number = std::process::id().wrapping_mul(31) + NEXT.fetch_add(1, Ordering::Relaxed);
     let byte = |value: u32| u8::try_from(value % 250).expect("below 250");
     (1 + byte(number / 250), byte(number))
@@ -48,7 +48,7 @@ impl Net {
     pub fn loopback(nodes: usize) -> Self {
         assert!(nodes < 200, "one byte of address per node");
         for _ in 0..1000 {
-            let (a, b) = draw();
+            let (a, b) = next_block();
             let claim = TcpListener::bind((std::net::Ipv4Addr::new(127, a, b, 254), CLAIM_PORT));
             if let Ok(claim) = claim {
                 return Self {
@@ -63,10 +63,10 @@ impl Net {
         panic!("no block of loopback addresses is free");
     }
 
-    /// A namespace per node; `None`, with the reason printed, where they cannot be made.
+    /// Creates one namespace per node. Prints the reason and returns `None` if that is not possible.
     #[must_use]
     pub fn namespaces(nodes: usize) -> Option<Self> {
-        let (a, b) = draw();
+        let (a, b) = next_block();
         let tag = format!("{}x{b}", std::process::id() % 1_000_000);
         let host_end = format!("lb{tag}");
         let mut net = Self {
@@ -79,8 +79,8 @@ impl Net {
         let made = net.make(nodes, &tag, &host_end);
         match made {
             Ok(()) => Some(net),
-            Err(why) => {
-                println!("skipped: network namespaces cannot be made here: {why}");
+            Err(reason) => {
+                println!("skipped: network namespaces cannot be made here: {reason}");
                 None
             }
         }
@@ -100,17 +100,17 @@ impl Net {
         ip(&["link", "set", host_end, "up"])?;
         ip(&["-n", &hub, "link", "set", "host", "master", BRIDGE, "up"])?;
         for node in 0..nodes {
-            let space = format!("lv{tag}n{node}");
+            let namespace = format!("lv{tag}n{node}");
             let port = format!("port{node}");
-            ip(&["netns", "add", &space])?;
-            self.namespaces.push(space.clone());
-            let to_node = ["type", "veth", "peer", "name", DEVICE, "netns", &space];
+            ip(&["netns", "add", &namespace])?;
+            self.namespaces.push(namespace.clone());
+            let to_node = ["type", "veth", "peer", "name", DEVICE, "netns", &namespace];
             ip(&[&["-n", &hub, "link", "add", &port], &to_node[..]].concat())?;
             ip(&["-n", &hub, "link", "set", &port, "master", BRIDGE, "up"])?;
             let address = format!("{}/24", self.host(node));
-            ip(&["-n", &space, "addr", "add", &address, "dev", DEVICE])?;
-            ip(&["-n", &space, "link", "set", DEVICE, "up"])?;
-            ip(&["-n", &space, "link", "set", "lo", "up"])?;
+            ip(&["-n", &namespace, "addr", "add", &address, "dev", DEVICE])?;
+            ip(&["-n", &namespace, "link", "set", DEVICE, "up"])?;
+            ip(&["-n", &namespace, "link", "set", "lo", "up"])?;
         }
         Ok(())
     }
@@ -123,26 +123,30 @@ impl Net {
         format!("{first}.{a}.{b}.{}", node + 1)
     }
 
-    /// From their next start on, the nodes find each other's addresses under `name`; only with namespaces.
+    /// Makes `name` resolve to all nodes' addresses on each node, from its next start. Requires namespaces.
     ///
     /// # Errors
-    /// What the file system says.
-    pub fn name_all(&self, name: &str) -> std::io::Result<()> {
+    /// If the hosts files cannot be written.
+    pub fn add_dns_name(&self, name: &str) -> std::io::Result<()> {
         let lines = (0..self.namespaces.len()).map(|node| format!("{} {name}\n", self.host(node)));
         let hosts = lines.collect::<String>();
-        for space in &self.namespaces {
-            let folder = etc(space);
-            std::fs::create_dir_all(&folder)?;
-            std::fs::write(folder.join("hosts"), &hosts)?;
+        for namespace in &self.namespaces {
+            let dir = etc_dir(namespace);
+            std::fs::create_dir_all(&dir)?;
+            std::fs::write(dir.join("hosts"), &hosts)?;
         }
         Ok(())
     }
 
-    /// What a node's command line begins with.
+    /// The command prefix that runs a program in a node's namespace.
     pub(super) fn command(&self, node: usize) -> Vec<String> {
-        let space = self.namespaces.get(node);
-        let words = |space: &String| ["ip", "netns", "exec", space].map(str::to_owned).to_vec();
-        space.map(words).unwrap_or_default()
+        let namespace = self.namespaces.get(node);
+        let args = |namespace: &String| {
+            ["ip", "netns", "exec", namespace]
+                .map(str::to_owned)
+                .to_vec()
+        };
+        namespace.map(args).unwrap_or_default()
     }
 
     /// From now on nothing that `from` sends reaches `to`.
@@ -150,21 +154,21 @@ impl Net {
     /// # Panics
     /// Without namespaces.
     pub fn cut_one_way(&mut self, from: usize, to: usize) {
-        let (space, to_host) = (self.namespaces[from].clone(), self.host(to));
-        let entry = ["lladdr", NOWHERE, "dev", DEVICE, "nud", "permanent"];
-        let mut words = vec!["-n", &space, "neigh", "replace", &to_host];
-        words.extend(entry);
-        ip(&words).expect("a link is cut");
+        let (namespace, to_host) = (self.namespaces[from].clone(), self.host(to));
+        let entry = ["lladdr", UNUSED_MAC, "dev", DEVICE, "nud", "permanent"];
+        let mut args = vec!["-n", &namespace, "neigh", "replace", &to_host];
+        args.extend(entry);
+        ip(&args).expect("a link is cut");
         self.cuts.push((from, to));
     }
 
-    /// Nothing passes between the two.
+    /// Cuts the link between two nodes in both directions.
     pub fn cut(&mut self, one: usize, other: usize) {
         self.cut_one_way(one, other);
         self.cut_one_way(other, one);
     }
 
-    /// Nothing passes between a node and all others.
+    /// Cuts the links between a node and all others.
     pub fn isolate(&mut self, node: usize) {
         for other in (0..self.namespaces.len()).filter(|other| *other != node) {
             self.cut(node, other);
@@ -174,8 +178,8 @@ impl Net {
     /// All links work again.
     pub fn heal(&mut self) {
         for (from, to) in std::mem::take(&mut self.cuts) {
-            let (space, to) = (&self.namespaces[from], self.host(to));
-            let gone = ip(&["-n", space, "neigh", "del", &to, "dev", DEVICE]);
+            let (namespace, to) = (&self.namespaces[from], self.host(to));
+            let gone = ip(&["-n", namespace, "neigh", "del", &to, "dev", DEVICE]);
             // The same link may have been cut twice: the second removal finds nothing.
             drop(gone);
         }
@@ -184,11 +188,11 @@ impl Net {
 
 impl Drop for Net {
     fn drop(&mut self) {
-        for space in &self.namespaces {
-            // Mostly there is none.
-            drop(std::fs::remove_dir_all(etc(space)));
-            // Its end of the link goes with it, and with that the other end.
-            drop(ip(&["netns", "del", space]));
+        for namespace in &self.namespaces {
+            // The directory usually does not exist.
+            drop(std::fs::remove_dir_all(etc_dir(namespace)));
+            // Deleting the namespace also deletes both ends of its veth pair.
+            drop(ip(&["netns", "del", namespace]));
         }
         if let Some(hub) = &self.hub {
             drop(ip(&["netns", "del", hub]));
@@ -196,19 +200,19 @@ impl Drop for Net {
     }
 }
 
-/// Files here stand for those of `/etc` in the namespace.
-fn etc(space: &str) -> std::path::PathBuf {
-    std::path::Path::new("/etc/netns").join(space)
+/// The directory whose files override those of `/etc` in the namespace.
+fn etc_dir(namespace: &str) -> std::path::PathBuf {
+    std::path::Path::new("/etc/netns").join(namespace)
 }
 
-fn ip(words: &[&str]) -> Result<(), String> {
+fn ip(args: &[&str]) -> Result<(), String> {
     let out = Command::new("ip")
-        .args(words)
+        .args(args)
         .output()
         .map_err(|error| format!("ip: {error}"))?;
     if out.status.success() {
         return Ok(());
     }
-    let why = String::from_utf8_lossy(&out.stderr);
-    Err(format!("ip {}: {}", words.join(" "), why.trim()))
+    let reason = String::from_utf8_lossy(&out.stderr);
+    Err(format!("ip {}: {}", args.join(" "), reason.trim()))
 }

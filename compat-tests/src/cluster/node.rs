@@ -1,4 +1,4 @@
-//! One process of a cluster: its folder, its configuration, its log, and what can be done to it.
+//! One process of a test cluster: its directory, configuration and log, and process control.
 
 use std::fmt::Write as _;
 use std::fs::{File, OpenOptions};
@@ -7,35 +7,35 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use super::Shape;
+use super::ClusterSpec;
 use crate::{build, eventually};
 
 const READY_LINE: &str = "Server startup complete";
-const READY_WITHIN: Duration = Duration::from_secs(120);
-const STOP_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The wall clock of a process, moved by what a file says: eight bytes, nanoseconds, in the machine's byte order.
+/// Source of a library that shifts a process's wall clock by the offset in a file: eight bytes, nanoseconds, native byte order.
 const SKEW_SOURCE: &str = include_str!("skew.c");
 
 pub(super) struct Node {
-    folder: PathBuf,
+    dir: PathBuf,
     data: PathBuf,
     name: String,
     host: String,
     child: Option<Child>,
-    /// Where in the log the present life begins.
-    life: u64,
+    /// The log offset of the latest start.
+    log_start: u64,
     preload: Option<PathBuf>,
     binary: PathBuf,
 }
 
 impl Node {
     pub(super) fn new(
-        folder: PathBuf,
+        dir: PathBuf,
         data: Option<PathBuf>,
         hosts: &[String],
         number: usize,
-        shape: &Shape<'_>,
+        spec: &ClusterSpec<'_>,
     ) -> Self {
         let host = hosts[number].clone();
         let mut text = format!(
@@ -43,29 +43,29 @@ impl Node {
              management.tcp.ip = {host}\nmanagement.tcp.port = 15672\n\
              leveret.cluster.listener = {host}:25672\nleveret.cluster.secret = {}\nloopback_users = none\n\
              cluster_formation.peer_discovery_backend = classic_config\n",
-            shape.secret
+            spec.secret
         );
-        for (place, host) in (1..).zip(hosts) {
+        for (index, host) in (1..).zip(hosts) {
             writeln!(
                 text,
-                "cluster_formation.classic_config.nodes.{place} = rabbit@{host}"
+                "cluster_formation.classic_config.nodes.{index} = rabbit@{host}"
             )
-            .expect("a string grows");
+            .expect("writing to a string");
         }
-        let own = shape.own.get(number).into_iter().flatten();
-        for (key, value) in shape.settings.iter().chain(own) {
-            writeln!(text, "{key} = {value}").expect("a string grows");
+        let node_settings = spec.node_settings.get(number).into_iter().flatten();
+        for (key, value) in spec.settings.iter().chain(node_settings) {
+            writeln!(text, "{key} = {value}").expect("writing to a string");
         }
-        std::fs::write(folder.join("conf"), text).expect("the configuration is written");
-        File::create(folder.join("log")).expect("a log");
-        std::fs::write(folder.join("skew"), 0_i64.to_ne_bytes()).expect("a skew");
+        std::fs::write(dir.join("conf"), text).expect("the configuration is written");
+        File::create(dir.join("log")).expect("a log");
+        std::fs::write(dir.join("skew"), 0_i64.to_ne_bytes()).expect("a skew");
         Self {
-            data: data.unwrap_or_else(|| folder.join("data")),
-            folder,
+            data: data.unwrap_or_else(|| dir.join("data")),
+            dir,
             name: format!("rabbit@{host}"),
             host,
             child: None,
-            life: 0,
+            log_start: 0,
             preload: None,
             binary: build::binary().to_owned(),
         }
@@ -77,22 +77,22 @@ impl Node {
 
     pub(super) fn spawn(&mut self, prefix: &[String]) {
         assert!(self.child.is_none(), "{} runs already", self.host);
-        let mut words = prefix.to_vec();
-        words.push(self.binary.display().to_string());
-        self.life = std::fs::metadata(self.folder.join("log"))
+        let mut args = prefix.to_vec();
+        args.push(self.binary.display().to_string());
+        self.log_start = std::fs::metadata(self.dir.join("log"))
             .expect("a log")
             .len();
         let log = OpenOptions::new()
             .append(true)
-            .open(self.folder.join("log"))
+            .open(self.dir.join("log"))
             .expect("the log opens");
-        let mut command = Command::new(&words[0]);
+        let mut command = Command::new(&args[0]);
         command
-            .args(&words[1..])
+            .args(&args[1..])
             .arg("--data-dir")
             .arg(&self.data)
             .arg("--config")
-            .arg(self.folder.join("conf"))
+            .arg(self.dir.join("conf"))
             .env("RABBITMQ_NODENAME", &self.name)
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("a second handle"))
@@ -108,25 +108,25 @@ impl Node {
         if let Some(library) = &self.preload {
             command
                 .env("LD_PRELOAD", library)
-                .env("SKEW_FILE", self.folder.join("skew"));
+                .env("SKEW_FILE", self.dir.join("skew"));
         }
         self.child = Some(command.spawn().expect("the broker's binary starts"));
     }
 
-    pub(super) fn operate(
+    pub(super) fn run_cluster_command(
         &self,
         prefix: &[String],
         address: &str,
-        words: &[&str],
+        args: &[&str],
     ) -> Result<String, String> {
         let mut line = prefix.to_vec();
         line.push(build::binary().display().to_string());
         let out = Command::new(&line[0])
             .args(&line[1..])
             .arg("--config")
-            .arg(self.folder.join("conf"))
+            .arg(self.dir.join("conf"))
             .args(["cluster", "--node", address])
-            .args(words)
+            .args(args)
             .env("RABBITMQ_NODENAME", &self.name)
             .output()
             .expect("the binary starts");
@@ -137,14 +137,14 @@ impl Node {
         }
     }
 
-    pub(super) fn tool(&self, line: &str) -> Result<String, String> {
-        let (tool, words) = line.split_once(' ').unwrap_or((line, ""));
+    pub(super) fn run_tool(&self, line: &str) -> Result<String, String> {
+        let (run_tool, args) = line.split_once(' ').unwrap_or((line, ""));
         let out = Command::new(build::binary())
-            .arg0(tool)
-            .args(words.split_whitespace())
+            .arg0(run_tool)
+            .args(args.split_whitespace())
             .env("RABBITMQ_NODENAME", &self.name)
             .env("RABBITMQ_MNESIA_DIR", &self.data)
-            .env("RABBITMQ_CONFIG_FILE", self.folder.join("conf"))
+            .env("RABBITMQ_CONFIG_FILE", self.dir.join("conf"))
             .stdin(Stdio::null())
             .output()
             .expect("the binary starts");
@@ -159,34 +159,34 @@ impl Node {
         &self.name
     }
 
-    pub(super) fn ready(&mut self) {
-        let end = eventually(READY_WITHIN, || {
+    pub(super) fn wait_ready(&mut self) {
+        let exit = eventually(READY_TIMEOUT, || {
             if self.is_ready() {
                 return Some(None);
             }
             let child = self.child.as_mut().expect("a spawned node");
             child.try_wait().expect("wait").map(Some)
         });
-        if let Some(status) = end {
+        if let Some(status) = exit {
             panic!("{} ended with {status} before it was ready", self.host);
         }
     }
 
     pub(super) fn is_ready(&self) -> bool {
         let log = self.log();
-        let from = usize::try_from(self.life).expect("a log of moderate size");
+        let from = usize::try_from(self.log_start).expect("a log of moderate size");
         log.get(from..)
-            .is_some_and(|life| life.contains(READY_LINE))
+            .is_some_and(|current_log| current_log.contains(READY_LINE))
     }
 
-    pub(super) const fn runs(&self) -> bool {
+    pub(super) const fn is_running(&self) -> bool {
         self.child.is_some()
     }
 
     pub(super) fn kill(&mut self) {
         let mut child = self.child.take().expect("a running node");
         child.kill().expect("SIGKILL");
-        child.wait().expect("the dead process is collected");
+        child.wait().expect("the process is reaped");
     }
 
     pub(super) fn signal(&self, name: &str) {
@@ -198,17 +198,17 @@ impl Node {
         assert!(status.success(), "SIG{name} was not sent");
     }
 
-    /// Stands still when this returns: the signal is taken by one thread, which tells the others once it runs, and on a busy
-    /// machine that may be after several requests.
-    pub(super) fn stand_still(&self) {
+    /// Sends SIGSTOP and waits until all threads have stopped. One thread takes the signal and stops the others when it next runs, which on
+    /// a busy host may be several requests later.
+    pub(super) fn pause(&self) {
         self.signal("STOP");
         let child = self.child.as_ref().expect("a running node");
         let tasks = format!("/proc/{}/task", child.id());
-        eventually(STOP_WITHIN, || {
+        eventually(STOP_TIMEOUT, || {
             let mut threads = std::fs::read_dir(&tasks).ok()?.flatten();
             let stopped = threads.all(|thread| {
                 let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-                // The name, which may hold anything, is in parentheses; a thread that has just ended has no line.
+                // The thread name is in parentheses and may contain anything. A thread that has just exited has no line.
                 let state = stat.rsplit_once(") ").map(|(_, rest)| rest.chars().next());
                 matches!(state, None | Some(Some('T')))
             });
@@ -216,19 +216,19 @@ impl Node {
         });
     }
 
-    pub(super) fn wait_end(&mut self) -> ExitStatus {
+    pub(super) fn wait_for_exit(&mut self) -> ExitStatus {
         let mut child = self.child.take().expect("a running node");
-        eventually(STOP_WITHIN, || child.try_wait().expect("wait"))
+        eventually(STOP_TIMEOUT, || child.try_wait().expect("wait"))
     }
 
-    pub(super) fn has_ended(&mut self) -> bool {
+    pub(super) fn has_exited(&mut self) -> bool {
         let child = self.child.as_mut().expect("a started node");
         child.try_wait().expect("wait").is_some()
     }
 
-    pub(super) fn end(&mut self) {
+    pub(super) fn reap(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // It may have ended by itself; either way it must be collected.
+            // The process may have exited already; it must be reaped either way.
             drop(child.kill());
             drop(child.wait());
         }
@@ -243,7 +243,7 @@ impl Node {
         // The file is mapped by the process: it must be written in place.
         let mut file = OpenOptions::new()
             .write(true)
-            .open(self.folder.join("skew"))
+            .open(self.dir.join("skew"))
             .expect("the skew opens");
         std::io::Write::write_all(&mut file, &nanos.to_ne_bytes()).expect("the clock is moved");
     }
@@ -252,20 +252,20 @@ impl Node {
         &self.data
     }
 
-    pub(super) fn set_data_dir(&mut self, folder: PathBuf) {
+    pub(super) fn set_data_dir(&mut self, dir: PathBuf) {
         assert!(self.child.is_none(), "{} runs", self.host);
-        self.data = folder;
+        self.data = dir;
     }
 
     pub(super) fn log(&self) -> String {
-        let bytes = std::fs::read(self.folder.join("log")).unwrap_or_default();
+        let bytes = std::fs::read(self.dir.join("log")).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 }
 
 /// A library that moves the wall clock of the process that preloads it.
-pub(super) fn build_skew(folder: &Path) -> Result<PathBuf, String> {
-    let (source, library) = (folder.join("skew.c"), folder.join("skew.so"));
+pub(super) fn build_skew(dir: &Path) -> Result<PathBuf, String> {
+    let (source, library) = (dir.join("skew.c"), dir.join("skew.so"));
     std::fs::write(&source, SKEW_SOURCE).map_err(|error| error.to_string())?;
     let out = Command::new("cc")
         .args(["-shared", "-fPIC", "-O1", "-o"])

@@ -1,10 +1,10 @@
-//! What programs are made of: names, keys, arguments, properties.
+//! The building blocks of generated programs: names, keys, arguments and properties.
 //!
-//! Shape: small pools, so that steps meet: the same few queues, exchanges, keys and values come again and again. Each pool
-//! holds the legal, the illegal and the odd.
+//! The pools are small, so that steps often use the same queues, exchanges, keys and values. Each pool has valid, invalid and unusual
+//! values.
 
-use super::dice::Dice;
 use super::method::Properties;
+use super::rng::Rng;
 use super::value::{Arg, Table, Value};
 
 /// Names of exchanges that programs declare.
@@ -23,9 +23,9 @@ const PATTERNS: &[&str] = &[
 ];
 
 /// A queue's name.
-pub fn queue(dice: &mut Dice) -> String {
-    let name = match dice.below(100) {
-        0..88 => QUEUES[dice.below(QUEUES.len())],
+pub fn queue(rng: &mut Rng) -> String {
+    let name = match rng.below(100) {
+        0..88 => QUEUES[rng.below(QUEUES.len())],
         88..92 => "",
         92..95 => "<g0>",
         95..97 => "~none",
@@ -36,10 +36,10 @@ pub fn queue(dice: &mut Dice) -> String {
 }
 
 /// The name of an exchange.
-pub fn exchange(dice: &mut Dice) -> String {
-    let name = match dice.below(100) {
-        0..75 => EXCHANGES[dice.below(EXCHANGES.len())],
-        75..92 => dice.pick(&[
+pub fn exchange(rng: &mut Rng) -> String {
+    let name = match rng.below(100) {
+        0..75 => EXCHANGES[rng.below(EXCHANGES.len())],
+        75..92 => rng.pick(&[
             "amq.direct",
             "amq.fanout",
             "amq.topic",
@@ -55,40 +55,40 @@ pub fn exchange(dice: &mut Dice) -> String {
 }
 
 /// A routing key.
-pub fn key(dice: &mut Dice) -> String {
-    dice.pick(KEYS).into()
+pub fn key(rng: &mut Rng) -> String {
+    rng.pick(KEYS).into()
 }
 
 /// The key of a binding.
-pub fn pattern(dice: &mut Dice) -> String {
-    let pool = if dice.chance(60) { PATTERNS } else { KEYS };
-    dice.pick(pool).into()
+pub fn pattern(rng: &mut Rng) -> String {
+    let pool = if rng.chance(60) { PATTERNS } else { KEYS };
+    rng.pick(pool).into()
 }
 
 /// The tag of a consumer.
-pub fn tag(dice: &mut Dice) -> String {
-    (dice.pick(&["~c0", "~c1", "~c2", "~c0", ""])).into()
+pub fn tag(rng: &mut Rng) -> String {
+    (rng.pick(&["~c0", "~c1", "~c2", "~c0", ""])).into()
 }
 
 fn text(text: &str) -> Value {
     Value::Text(text.into())
 }
 
-/// A value of any kind, out of a few of each.
-pub fn value(dice: &mut Dice) -> Value {
-    match dice.below(24) {
-        0 => Value::Bool(dice.chance(50)),
+/// A field value of any type, from a few samples of each.
+pub fn value(rng: &mut Rng) -> Value {
+    match rng.below(24) {
+        0 => Value::Bool(rng.chance(50)),
         1 => Value::I8(1),
         2 => Value::U8(1),
         3 => Value::I16(-1),
         4 => Value::U16(1),
         5..7 => Value::I32(1),
         7 => Value::U32(1),
-        8 => Value::I64(dice.pick(&[1, -1, i64::MAX])),
+        8 => Value::I64(rng.pick(&[1, -1, i64::MAX])),
         9 => Value::F32(1.0),
         10 => Value::F64(1.0),
         11 => Value::Decimal(0, 1),
-        12..17 => text(dice.pick(&["1", "a", "", "ü"])),
+        12..17 => text(rng.pick(&["1", "a", "", "ü"])),
         17 => Value::Bytes(b"a".to_vec()),
         18 => Value::Table(vec![("in".into(), text("a"))]),
         19 => Value::Array(vec![text("a"), Value::I32(1)]),
@@ -98,31 +98,31 @@ pub fn value(dice: &mut Dice) -> Value {
 
 const HEADERS: &[&str] = &["h0", "h1", "x-h", "h2"];
 
-fn headers(dice: &mut Dice) -> Table {
+fn headers(rng: &mut Rng) -> Table {
     let mut table = Table::new();
-    for _ in 0..dice.below(4) {
-        table.push(((dice.pick(HEADERS)).into(), value(dice)));
+    for _ in 0..rng.below(4) {
+        table.push(((rng.pick(HEADERS)).into(), value(rng)));
     }
-    if dice.chance(12) {
-        let keys = (0..dice.below(3)).map(|_| text(&key(dice))).collect();
-        let name = dice.pick(&["CC", "BCC"]);
+    if rng.chance(12) {
+        let keys = (0..rng.below(3)).map(|_| text(&key(rng))).collect();
+        let name = rng.pick(&["CC", "BCC"]);
         table.push((name.into(), Value::Array(keys)));
     }
-    if dice.chance(3) {
-        let name = dice.pick(&["CC", "BCC"]);
-        table.push((name.into(), value(dice)));
+    if rng.chance(3) {
+        let name = rng.pick(&["CC", "BCC"]);
+        table.push((name.into(), value(rng)));
     }
-    if dice.chance(2) {
-        table.push(("x-death".into(), value(dice)));
+    if rng.chance(2) {
+        table.push(("x-death".into(), value(rng)));
     }
     table
 }
 
-/// What a binding to a headers exchange asks for.
-pub fn binding_arguments(dice: &mut Dice) -> Table {
+/// The arguments of a binding to a headers exchange.
+pub fn binding_arguments(rng: &mut Rng) -> Table {
     let mut table = Table::new();
-    if dice.chance(70) {
-        let how = dice.pick(&[
+    if rng.chance(70) {
+        let match_mode = rng.pick(&[
             "all",
             "any",
             "all-with-x",
@@ -131,30 +131,30 @@ pub fn binding_arguments(dice: &mut Dice) -> Table {
             "any",
             "some",
         ]);
-        table.push(("x-match".into(), text(how)));
-    } else if dice.chance(5) {
-        table.push(("x-match".into(), value(dice)));
+        table.push(("x-match".into(), text(match_mode)));
+    } else if rng.chance(5) {
+        table.push(("x-match".into(), value(rng)));
     }
     for name in HEADERS {
-        if dice.chance(35) {
-            table.push(((*name).into(), value(dice)));
+        if rng.chance(35) {
+            table.push(((*name).into(), value(rng)));
         }
     }
     table
 }
 
 /// The properties of a message.
-pub fn properties(dice: &mut Dice, headers_likely: bool) -> Properties {
+pub fn properties(rng: &mut Rng, headers_likely: bool) -> Properties {
     let mut properties = Properties::default();
-    if dice.chance(if headers_likely { 90 } else { 30 }) {
-        properties.set("headers", Arg::Table(headers(dice)));
+    if rng.chance(if headers_likely { 90 } else { 30 }) {
+        properties.set("headers", Arg::Table(headers(rng)));
     }
-    if dice.chance(40) {
-        let mode = dice.pick(&[1, 2, 2, 2, 0, 3]);
+    if rng.chance(40) {
+        let mode = rng.pick(&[1, 2, 2, 2, 0, 3]);
         properties.set("delivery-mode", Arg::Num(mode));
     }
-    if dice.chance(25) {
-        let priority = dice.pick(&[0, 1, 2, 5, 9, 255]);
+    if rng.chance(25) {
+        let priority = rng.pick(&[0, 1, 2, 5, 9, 255]);
         properties.set("priority", Arg::Num(priority));
     }
     for (name, texts) in [
@@ -170,20 +170,20 @@ pub fn properties(dice: &mut Dice, headers_likely: bool) -> Properties {
         ("app-id", &["app"]),
         ("cluster-id", &["c"]),
     ] {
-        if dice.chance(4) {
-            properties.set(name, Arg::Text((dice.pick(texts)).into()));
+        if rng.chance(4) {
+            properties.set(name, Arg::Text((rng.pick(texts)).into()));
         }
     }
-    if dice.chance(4) {
+    if rng.chance(4) {
         properties.set("timestamp", Arg::Num(1_700_000_000));
     }
-    if dice.chance(3) {
+    if rng.chance(3) {
         properties.set(
             "user-id",
-            Arg::Text((dice.pick(&["guest", "guest", "other", ""])).into()),
+            Arg::Text((rng.pick(&["guest", "guest", "other", ""])).into()),
         );
     }
-    if dice.chance(10) {
+    if rng.chance(10) {
         let expirations = [
             "0",
             "3600000",
@@ -197,24 +197,24 @@ pub fn properties(dice: &mut Dice, headers_likely: bool) -> Properties {
             "315360000001",
             " 1",
         ];
-        properties.set("expiration", Arg::Text((dice.pick(&expirations)).into()));
+        properties.set("expiration", Arg::Text((rng.pick(&expirations)).into()));
     }
     properties
 }
 
-/// Arguments of a queue, by what the program is about.
-pub fn queue_arguments(dice: &mut Dice, quorum: bool, odd: bool) -> Table {
+/// The arguments of a queue. `quorum` selects the queue type, and `unusual` mixes in invalid arguments.
+pub fn queue_arguments(rng: &mut Rng, quorum: bool, unusual: bool) -> Table {
     let mut table = Table::new();
     if quorum {
         table.push(("x-queue-type".into(), text("quorum")));
-    } else if dice.chance(8) {
+    } else if rng.chance(8) {
         table.push(("x-queue-type".into(), text("classic")));
     }
-    let count = dice.pick(&[0, 0, 1, 1, 2, 2, 3]);
+    let count = rng.pick(&[0, 0, 1, 1, 2, 2, 3]);
     for _ in 0..count {
-        let (name, value) = argument(dice, quorum, odd);
+        let (name, value) = argument(rng, quorum, unusual);
         if table.iter().all(|(other, _)| *other != name) {
-            let needs_exchange = name == "x-dead-letter-routing-key" && !dice.chance(10);
+            let needs_exchange = name == "x-dead-letter-routing-key" && !rng.chance(10);
             table.push((name, value));
             if needs_exchange
                 && table
@@ -223,7 +223,7 @@ pub fn queue_arguments(dice: &mut Dice, quorum: bool, odd: bool) -> Table {
             {
                 table.push((
                     "x-dead-letter-exchange".into(),
-                    text(dice.pick(&["", "~e0"])),
+                    text(rng.pick(&["", "~e0"])),
                 ));
             }
         }
@@ -231,34 +231,34 @@ pub fn queue_arguments(dice: &mut Dice, quorum: bool, odd: bool) -> Table {
     table
 }
 
-/// Makes a queue's dead letters go on to another queue.
-pub fn add_dead_letters(dice: &mut Dice, table: &mut Table) {
+/// Adds arguments that dead-letter to another queue.
+pub fn add_dead_letters(rng: &mut Rng, table: &mut Table) {
     table.retain(|(name, _)| !name.starts_with("x-dead-letter"));
-    let exchange = dice.pick(&["", "", "amq.fanout", "~e0"]);
+    let exchange = rng.pick(&["", "", "amq.fanout", "~e0"]);
     table.push(("x-dead-letter-exchange".into(), text(exchange)));
-    if dice.chance(80) {
-        let key = dice.pick(&["~q0", "~q1", "~q2"]);
+    if rng.chance(80) {
+        let key = rng.pick(&["~q0", "~q1", "~q2"]);
         table.push(("x-dead-letter-routing-key".into(), text(key)));
     }
 }
 
-fn argument(dice: &mut Dice, quorum: bool, odd: bool) -> (String, Value) {
-    if odd && dice.chance(50) {
-        return odd_argument(dice);
+fn argument(rng: &mut Rng, quorum: bool, unusual: bool) -> (String, Value) {
+    if unusual && rng.chance(50) {
+        return unusual_argument(rng);
     }
-    let small = |dice: &mut Dice, from: &[i32]| {
-        let number = dice.pick(from);
-        match dice.below(8) {
+    let small = |rng: &mut Rng, from: &[i32]| {
+        let number = rng.pick(from);
+        match rng.below(8) {
             0 => Value::I64(number.into()),
             1 => Value::I16(i16::try_from(number).unwrap_or(7)),
             _ => Value::I32(number),
         }
     };
-    let (name, value) = match dice.below(if quorum { 9 } else { 10 }) {
-        0 => ("x-message-ttl", small(dice, &[3_600_000, 0, 10])),
+    let (name, value) = match rng.below(if quorum { 9 } else { 10 }) {
+        0 => ("x-message-ttl", small(rng, &[3_600_000, 0, 10])),
         1 => ("x-expires", Value::I32(3_600_000)),
-        2 | 3 => ("x-max-length", small(dice, &[0, 1, 2, 3])),
-        4 => ("x-max-length-bytes", small(dice, &[0, 4, 9])),
+        2 | 3 => ("x-max-length", small(rng, &[0, 1, 2, 3])),
+        4 => ("x-max-length-bytes", small(rng, &[0, 4, 9])),
         5 => {
             let kinds = [
                 "drop-head",
@@ -267,24 +267,24 @@ fn argument(dice: &mut Dice, quorum: bool, odd: bool) -> (String, Value) {
                 "reject-publish-dlx",
             ];
             let kinds = if quorum { &kinds[..1] } else { &kinds[..] };
-            ("x-overflow", text(dice.pick(kinds)))
+            ("x-overflow", text(rng.pick(kinds)))
         }
         6 => (
             "x-dead-letter-exchange",
-            text(dice.pick(&["", "~e0", "~e1", "amq.fanout", "~none"])),
+            text(rng.pick(&["", "~e0", "~e1", "amq.fanout", "~none"])),
         ),
         7 => (
             "x-dead-letter-routing-key",
-            text(dice.pick(&["~q0", "~q1", "~q2", "a.b"])),
+            text(rng.pick(&["~q0", "~q1", "~q2", "a.b"])),
         ),
-        8 => ("x-single-active-consumer", Value::Bool(dice.chance(80))),
-        _ => ("x-max-priority", small(dice, &[1, 5, 10, 0, 255])),
+        8 => ("x-single-active-consumer", Value::Bool(rng.chance(80))),
+        _ => ("x-max-priority", small(rng, &[1, 5, 10, 0, 255])),
     };
     (name.into(), value)
 }
 
-/// Arguments that are refused, or that look as if they should be.
-fn odd_argument(dice: &mut Dice) -> (String, Value) {
+/// An argument that is invalid, or that looks invalid.
+fn unusual_argument(rng: &mut Rng) -> (String, Value) {
     const NAMES: &[&str] = &[
         "x-message-ttl",
         "x-expires",
@@ -307,8 +307,8 @@ fn odd_argument(dice: &mut Dice) -> (String, Value) {
         "x-unknown",
         "alternate-exchange",
     ];
-    let name = dice.pick(NAMES);
-    let value = match dice.below(12) {
+    let name = rng.pick(NAMES);
+    let value = match rng.below(12) {
         0 => Value::I32(-1),
         1 => Value::I32(0),
         2 => Value::I64(315_360_000_001),
@@ -318,7 +318,7 @@ fn odd_argument(dice: &mut Dice) -> (String, Value) {
         6 => text("balanced"),
         7 => text("at-least-once"),
         8 => Value::LARGEST,
-        _ => value(dice),
+        _ => value(rng),
     };
     if name == "x-queue-type" && value == text("") {
         return (name.into(), text("none"));
@@ -332,17 +332,17 @@ impl Value {
 }
 
 /// Arguments of a consumer.
-pub fn consumer_arguments(dice: &mut Dice) -> Table {
-    if !dice.chance(20) {
+pub fn consumer_arguments(rng: &mut Rng) -> Table {
+    if !rng.chance(20) {
         return Table::new();
     }
-    let value = match dice.below(8) {
-        0 => value(dice),
+    let value = match rng.below(8) {
+        0 => value(rng),
         1 => Value::I32(-1),
         2 => Value::I64(10),
-        _ => Value::I32(dice.pick(&[0, 1, 5])),
+        _ => Value::I32(rng.pick(&[0, 1, 5])),
     };
-    let name = dice.pick(&[
+    let name = rng.pick(&[
         "x-priority",
         "x-priority",
         "x-priority",
@@ -353,14 +353,14 @@ pub fn consumer_arguments(dice: &mut Dice) -> Table {
 }
 
 /// Arguments of an exchange.
-pub fn exchange_arguments(dice: &mut Dice) -> Table {
-    match dice.below(100) {
+pub fn exchange_arguments(rng: &mut Rng) -> Table {
+    match rng.below(100) {
         0..20 => vec![(
             "alternate-exchange".into(),
-            text(dice.pick(&["~e0", "~e1", "~e2", "~none", "amq.fanout"])),
+            text(rng.pick(&["~e0", "~e1", "~e2", "~none", "amq.fanout"])),
         )],
-        20..23 => vec![("alternate-exchange".into(), value(dice))],
-        23..26 => vec![("x-unknown".into(), value(dice))],
+        20..23 => vec![("alternate-exchange".into(), value(rng))],
+        23..26 => vec![("x-unknown".into(), value(rng))],
         _ => Table::new(),
     }
 }

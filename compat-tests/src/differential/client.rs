@@ -1,8 +1,7 @@
-//! One AMQP connection that says exactly what it is told to say.
+//! A raw AMQP connection that sends exactly what the test specifies.
 //!
-//! Need: a client that refuses nothing, keeps no order of its own and hides no answer.
-//! Shape: [`Client`] writes; a thread reads, puts contents together and hands over what came, in order.
-//! Limits: no heartbeats (the tuning turns them off), no TLS.
+//! It validates nothing, enforces no order and hides no response. [`Client`] writes, while a thread reads frames, assembles content and
+//! passes the results on in order. It supports neither heartbeats (tuning disables them) nor TLS.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -13,20 +12,20 @@ use std::time::Duration;
 use super::method::{Method, Properties};
 use super::value::{Arg, Value};
 
-/// What came from the broker.
+/// An event received from the broker.
 pub enum Incoming {
     /// A method and, when it carries one, its content.
     Method(u16, Method, Option<(Properties, Vec<u8>)>),
-    /// The socket ended, or what came is no AMQP: why.
+    /// The socket closed or the data is not AMQP, with the reason.
     End(String),
 }
 
-/// Where a broker listens, who may come in, and to which virtual host.
+/// A broker's address, credentials and virtual host.
 #[derive(Clone, Debug)]
 pub struct Address {
     /// `host:port`
     pub socket: String,
-    /// User, who is an administrator.
+    /// The name of an administrator.
     pub user: String,
     /// The user's password.
     pub password: String,
@@ -41,13 +40,13 @@ pub struct Client {
     frame_max: usize,
 }
 
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(20);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Client {
     /// Connects and opens the virtual host.
     ///
     /// # Errors
-    /// When the broker does not let the client in; with its words when it gave any.
+    /// If the connection fails. The error includes the broker's reply, if any.
     pub fn open(address: &Address) -> Result<Self, String> {
         let mut stream = TcpStream::connect(&address.socket).map_err(|error| error.to_string())?;
         stream
@@ -57,15 +56,15 @@ impl Client {
             .write_all(b"AMQP\x00\x00\x09\x01")
             .map_err(|error| error.to_string())?;
         let reading = stream.try_clone().map_err(|error| error.to_string())?;
-        let (give, incoming) = channel();
+        let (sender, incoming) = channel();
         std::thread::spawn(move || {
             let mut reading = std::io::BufReader::new(reading);
             let mut open: BTreeMap<u16, Content> = BTreeMap::new();
             loop {
-                let next =
-                    next(&mut reading, &mut open).unwrap_or_else(|why| Some(Incoming::End(why)));
+                let next = next(&mut reading, &mut open)
+                    .unwrap_or_else(|reason| Some(Incoming::End(reason)));
                 let ended = matches!(next, Some(Incoming::End(_)));
-                if next.is_some_and(|next| give.send(next).is_err()) || ended {
+                if next.is_some_and(|next| sender.send(next).is_err()) || ended {
                     break;
                 }
             }
@@ -75,17 +74,17 @@ impl Client {
             incoming,
             frame_max: 0,
         };
-        client.shake_hands(address)?;
+        client.handshake(address)?;
         Ok(client)
     }
 
-    fn shake_hands(&mut self, address: &Address) -> Result<(), String> {
+    fn handshake(&mut self, address: &Address) -> Result<(), String> {
         self.expect("connection.start")?;
-        let yes = |name: &str| (name.to_owned(), Value::Bool(true));
+        let enabled = |name: &str| (name.to_owned(), Value::Bool(true));
         let capabilities = vec![
-            yes("consumer_cancel_notify"),
-            yes("connection.blocked"),
-            yes("authentication_failure_close"),
+            enabled("consumer_cancel_notify"),
+            enabled("connection.blocked"),
+            enabled("authentication_failure_close"),
         ];
         let start = Method::new("connection.start-ok")
             .table(
@@ -114,18 +113,18 @@ impl Client {
     }
 
     fn expect(&self, name: &str) -> Result<Method, String> {
-        match self.receive(HANDSHAKE_WITHIN) {
+        match self.receive(HANDSHAKE_TIMEOUT) {
             Some(Incoming::Method(0, method, _)) if method.name() == name => Ok(method),
             Some(Incoming::Method(_, method, _)) => Err(format!("{name} awaited, got {method}")),
-            Some(Incoming::End(why)) => Err(format!("{name} awaited: {why}")),
+            Some(Incoming::End(reason)) => Err(format!("{name} awaited: {reason}")),
             None => Err(format!("{name} did not come")),
         }
     }
 
-    /// The next thing that came, or `None` when nothing comes for so long.
+    /// Returns the next event, or `None` after `timeout`.
     #[must_use]
-    pub fn receive(&self, patience: Duration) -> Option<Incoming> {
-        match self.incoming.recv_timeout(patience) {
+    pub fn receive(&self, timeout: Duration) -> Option<Incoming> {
+        match self.incoming.recv_timeout(timeout) {
             Ok(incoming) => Some(incoming),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => Some(Incoming::End("ended before".into())),
@@ -135,17 +134,17 @@ impl Client {
     /// Sends a method.
     ///
     /// # Errors
-    /// When the socket takes no more.
+    /// If writing to the socket fails.
     pub fn send(&mut self, channel: u16, method: &Method) -> Result<(), String> {
         let mut out = Vec::new();
         frame(1, channel, &method.payload(), &mut out);
         self.raw(&out)
     }
 
-    /// Sends a method with a content, its body cut to the frames that were agreed on.
+    /// Sends a method with content, splitting the body by the negotiated frame size.
     ///
     /// # Errors
-    /// When the socket takes no more.
+    /// If writing to the socket fails.
     pub fn publish(
         &mut self,
         channel: u16,
@@ -162,10 +161,10 @@ impl Client {
         self.raw(&out)
     }
 
-    /// Sends bytes as they are.
+    /// Sends raw bytes.
     ///
     /// # Errors
-    /// When the socket takes no more.
+    /// If writing to the socket fails.
     pub fn raw(&mut self, bytes: &[u8]) -> Result<(), String> {
         self.stream
             .write_all(bytes)
@@ -175,7 +174,7 @@ impl Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        // It may have ended by itself; then there is nothing to shut.
+        // The socket may be closed already.
         drop(self.stream.shutdown(Shutdown::Both));
     }
 }
@@ -183,7 +182,7 @@ impl Drop for Client {
 /// Appends a frame.
 ///
 /// # Panics
-/// When the payload is longer than a frame can say.
+/// If the payload length does not fit in 32 bits.
 pub fn frame(kind: u8, channel: u16, payload: &[u8], out: &mut Vec<u8>) {
     out.push(kind);
     out.extend(channel.to_be_bytes());
@@ -270,11 +269,11 @@ fn complete(content: &Content) -> Result<bool, String> {
     match (content.body.len() as u64).cmp(&size) {
         std::cmp::Ordering::Less => Ok(false),
         std::cmp::Ordering::Equal => Ok(true),
-        std::cmp::Ordering::Greater => Err("a body longer than it said".into()),
+        std::cmp::Ordering::Greater => Err("a body longer than its declared size".into()),
     }
 }
 
-/// Headers by name, the first of each.
+/// Sorts the headers by name, keeps the first of each name, and removes an empty table.
 pub fn sort_headers(properties: &mut Properties) {
     if let Some(headers) = properties.headers_mut() {
         headers.sort_by(|(left, _), (right, _)| left.cmp(right));

@@ -1,8 +1,7 @@
-//! Fixed programs: bytes that are no AMQP, and contents out of order.
+//! Fixed test cases: malformed frames and content frames out of order.
 //!
-//! Need: random programs are well-formed; what a broker says to broken frames is looked up here, row by row.
-//! Shape: [`CASES`] has a name, bytes by a function, and whether a channel is opened first. The broker's words are what is
-//! compared: methods, or the end of the socket.
+//! Random programs are always well-formed, so [`CASES`] covers invalid framing. The test compares each broker's response: the methods that
+//! it sends, or the closing of the socket.
 
 use std::time::Duration;
 
@@ -12,10 +11,10 @@ use super::method::{Method, Properties};
 
 /// A fixed program.
 pub struct Case {
-    /// What is wrong.
+    /// Describes the invalid input.
     pub name: &'static str,
     bytes: fn() -> Vec<u8>,
-    /// Why only this broker's own answer is right, when the oracle's is not to be followed.
+    /// If set, the reason why Leveret's response may differ from the oracle's.
     pub differs: Option<&'static str>,
 }
 
@@ -27,11 +26,11 @@ const fn case(name: &'static str, bytes: fn() -> Vec<u8>) -> Case {
     }
 }
 
-const fn differs(name: &'static str, bytes: fn() -> Vec<u8>, why: &'static str) -> Case {
+const fn differs(name: &'static str, bytes: fn() -> Vec<u8>, reason: &'static str) -> Case {
     Case {
         name,
         bytes,
-        differs: Some(why),
+        differs: Some(reason),
     }
 }
 
@@ -74,11 +73,11 @@ fn declare_with_name(name: &[u8]) -> Vec<u8> {
     framed(1, 1, &payload)
 }
 
-/// Why the answer to the sync behind a case may come before its error.
+/// In these cases, RabbitMQ may respond to the following `channel.flow` before it reports the error.
 const CHANNEL_IS_LATE: &str =
-    "RabbitMQ's channel finds the fault while its reader goes on with what is behind";
+    "RabbitMQ's channel detects the error while its reader continues with later frames";
 
-/// Every fixed program. A channel 1 is open before each.
+/// All cases. Channel 1 is opened before each.
 pub const CASES: &[Case] = &[
     case("a frame one byte over the limit with its tolerance", || {
         framed(3, 1, &vec![0; FRAME_MAX + 1])
@@ -93,7 +92,7 @@ pub const CASES: &[Case] = &[
             ])
         },
     ),
-    case("a frame with another end", || {
+    case("a frame with a wrong frame-end octet", || {
         let mut bytes = method(1, &Method::new("channel.flow").bit("active", true));
         if let Some(end) = bytes.last_mut() {
             *end = 0;
@@ -139,7 +138,7 @@ pub const CASES: &[Case] = &[
         joined(&[publish(), header(4), header(4)])
     }),
     differs(
-        "a body longer than it said",
+        "a body longer than its declared size",
         || joined(&[publish(), header(4), framed(3, 1, b"longer")]),
         "501 since 4.3",
     ),
@@ -155,12 +154,12 @@ pub const CASES: &[Case] = &[
     differs(
         "a body size above 512 MiB",
         || joined(&[publish(), header(536_870_913)]),
-        "501 at the header since 4.3; later and other words before",
+        "501 at the header since 4.3; earlier versions fail later and with another text",
     ),
     differs(
         "a body size of 2^63",
         || joined(&[publish(), header(1 << 63)]),
-        "501 at the header since 4.3; later and other words before",
+        "501 at the header since 4.3; earlier versions fail later and with another text",
     ),
     case("a message above the configured size", || {
         let size = 16_777_217_usize;
@@ -173,7 +172,7 @@ pub const CASES: &[Case] = &[
     case("arguments that end too early", || {
         framed(1, 1, &[0, 50, 0, 10, 0, 0])
     }),
-    case("bytes behind the arguments", || {
+    case("trailing bytes after the arguments", || {
         let mut payload = Method::new("basic.qos").payload();
         payload.push(0);
         framed(1, 1, &payload)
@@ -224,10 +223,10 @@ pub const CASES: &[Case] = &[
     case("a content on a channel that is not open", || {
         framed(3, 7, b"body")
     }),
-    case("a close-ok that nobody waits for", || {
+    case("an unexpected close-ok", || {
         method(1, &Method::new("channel.close-ok"))
     }),
-    case("frames behind the connection's close", || {
+    case("frames after connection.close", || {
         joined(&[
             method(0, &Method::new("connection.close").num("code", 200)),
             method(1, &Method::new("basic.qos")),
@@ -239,28 +238,28 @@ pub const CASES: &[Case] = &[
     }),
 ];
 
-/// What a broker says to a case, as text.
+/// Runs a case and returns the broker's responses as text.
 ///
 /// # Errors
-/// When the broker lets nobody in.
-pub fn words(address: &Address, case: &Case) -> Result<Vec<String>, String> {
-    let mut patience = Duration::from_secs(5);
+/// If the connection cannot be opened.
+pub fn responses(address: &Address, case: &Case) -> Result<Vec<String>, String> {
+    let mut timeout = Duration::from_secs(5);
     let mut client = Client::open(address)?;
     client.send(1, &Method::new("channel.open"))?;
-    let mut words = Vec::new();
-    drop(client.receive(patience));
+    let mut responses = Vec::new();
+    drop(client.receive(timeout));
     let flow = Method::new("channel.flow").bit("active", true);
-    // A broker that has ended the connection already takes no more; what it said is read below.
+    // Writes fail if the broker has already closed the connection. Its response is read below.
     drop(client.raw(&(case.bytes)()));
     drop(client.send(1, &flow));
     loop {
-        match client.receive(patience) {
+        match client.receive(timeout) {
             Some(Incoming::Method(channel, mut method, _)) => {
-                known::level(&mut method, &mut Properties::default());
-                words.push(format!("{channel} {method}"));
+                known::normalize(&mut method, &mut Properties::default());
+                responses.push(format!("{channel} {method}"));
                 match method.name() {
-                    // What another channel says may come a little later.
-                    "channel.flow-ok" => patience = Duration::from_millis(400),
+                    // A response on another channel may arrive slightly later.
+                    "channel.flow-ok" => timeout = Duration::from_millis(400),
                     "connection.close-ok" => break,
                     "channel.close" => drop(client.send(channel, &Method::new("channel.close-ok"))),
                     "connection.close" => break,
@@ -271,14 +270,14 @@ pub fn words(address: &Address, case: &Case) -> Result<Vec<String>, String> {
                 }
             }
             Some(Incoming::End(_)) => {
-                words.push("the socket ends".into());
+                responses.push("the socket ends".into());
                 break;
             }
             None => {
-                words.push("silence".into());
+                responses.push("silence".into());
                 break;
             }
         }
     }
-    Ok(words)
+    Ok(responses)
 }

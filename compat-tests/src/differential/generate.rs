@@ -1,50 +1,49 @@
-//! Random programs.
+//! Generates random programs.
 //!
-//! Shape: a seed throws a theme (how likely each kind of step is, which arguments queues have), a beginning (a few
-//! declarations and bindings) and some twenty steps. Nothing keeps a program legal; the pools of [`super::alphabet`] keep it
-//! from being hopeless.
-//! Invariants: the same seed gives the same program, whatever runs beside it.
+//! A seed determines a theme (the probability of each kind of step, and the queues' arguments), a few initial declarations and bindings,
+//! and about twenty steps. Programs need not be valid, but the small pools in [`super::alphabet`] make many steps succeed. The same seed
+//! always gives the same program.
 
 use super::alphabet::{self, EXCHANGES, QUEUES, TYPES};
-use super::dice::Dice;
 use super::method::Method;
-use super::program::{Act, Pick, Place, Program, Step, Verdict};
+use super::program::{Action, ChannelRef, Program, Settlement, Step, TagChoice};
+use super::rng::Rng;
 use super::value::Value;
 
 struct Theme {
     quorum: bool,
-    odd_arguments: bool,
+    unusual_arguments: bool,
     headers: bool,
     confirms: bool,
     transactions: bool,
     exclusive: bool,
     /// Queues that pass their dead letters on to the next one.
     dead_letters: bool,
-    /// Parts of a hundred: topology, publishing, consuming, settling, modes, illegal.
+    /// Percentages of step kinds: topology, publishing, consuming, settling, modes, illegal.
     weights: [usize; 6],
 }
 
-const LEAST_STEPS: usize = 8;
-const MORE_STEPS: usize = 24;
+const MIN_STEPS: usize = 8;
+const MAX_EXTRA_STEPS: usize = 24;
 const BIG_BODY_BYTES: usize = 300_000;
 
 /// The program of a seed.
 #[must_use]
 pub fn program(seed: u64) -> Program {
-    let mut dice = Dice::new(seed);
-    let theme = theme(&mut dice);
-    let mut program = beginning(&mut dice, &theme);
-    for _ in 0..LEAST_STEPS + dice.below(MORE_STEPS) {
-        let place = place(&mut dice);
+    let mut rng = Rng::new(seed);
+    let theme = theme(&mut rng);
+    let mut program = setup_steps(&mut rng, &theme);
+    for _ in 0..MIN_STEPS + rng.below(MAX_EXTRA_STEPS) {
+        let place = place(&mut rng);
         let number = program.len();
-        step(&mut dice, &theme, place, number, &mut program);
+        step(&mut rng, &theme, place, number, &mut program);
     }
-    avoid(&mut program);
+    remove_avoided(&mut program);
     program
 }
 
-/// Takes out what [`super::known::AVOIDED`] names and only the whole program shows.
-fn avoid(program: &mut Program) {
+/// Removes the cases in [`super::known::AVOIDED`] that can only be detected in the complete program.
+fn remove_avoided(program: &mut Program) {
     let type_of = |method: &Method| {
         if method.name() != "queue.declare" {
             return None;
@@ -53,15 +52,15 @@ fn avoid(program: &mut Program) {
         let found = arguments.find(|(name, _)| name == "x-queue-type");
         found.map(|(_, value)| value.clone())
     };
-    let is_quorum = |step: &Step| match &step.act {
-        Act::Call(method) => type_of(method) == Some(Value::Text("quorum".into())),
+    let is_quorum = |step: &Step| match &step.action {
+        Action::Call(method) => type_of(method) == Some(Value::Text("quorum".into())),
         _ => false,
     };
     let any_quorum = program.iter().any(is_quorum);
     for step in program {
-        match &mut step.act {
-            Act::Publish(_, properties, _) if any_quorum => properties.unset("priority"),
-            Act::Call(method)
+        match &mut step.action {
+            Action::Publish(_, properties, _) if any_quorum => properties.unset("priority"),
+            Action::Call(method)
                 if type_of(method).is_some() && method.text_of("queue").is_empty() =>
             {
                 *method = method.clone().text("queue", QUEUES[0]);
@@ -71,8 +70,8 @@ fn avoid(program: &mut Program) {
     }
 }
 
-fn theme(dice: &mut Dice) -> Theme {
-    let weights = dice.pick(&[
+fn theme(rng: &mut Rng) -> Theme {
+    let weights = rng.pick(&[
         [20, 35, 22, 20, 2, 1],
         [50, 25, 12, 10, 2, 1],
         [10, 40, 20, 27, 3, 0],
@@ -81,132 +80,132 @@ fn theme(dice: &mut Dice) -> Theme {
         [8, 30, 36, 24, 2, 0],
     ]);
     Theme {
-        quorum: dice.chance(12),
-        odd_arguments: dice.chance(25),
-        headers: dice.chance(30),
-        confirms: dice.chance(40),
-        transactions: dice.chance(15),
-        exclusive: dice.chance(15),
-        dead_letters: dice.chance(30),
+        quorum: rng.chance(12),
+        unusual_arguments: rng.chance(25),
+        headers: rng.chance(30),
+        confirms: rng.chance(40),
+        transactions: rng.chance(15),
+        exclusive: rng.chance(15),
+        dead_letters: rng.chance(30),
         weights,
     }
 }
 
-fn place(dice: &mut Dice) -> Place {
-    Place {
-        link: usize::from(dice.chance(25)),
-        channel: if dice.chance(25) { 2 } else { 1 },
+fn place(rng: &mut Rng) -> ChannelRef {
+    ChannelRef {
+        connection: usize::from(rng.chance(25)),
+        channel: if rng.chance(25) { 2 } else { 1 },
     }
 }
 
-fn beginning(dice: &mut Dice, theme: &Theme) -> Program {
+fn setup_steps(rng: &mut Rng, theme: &Theme) -> Program {
     let mut program = Program::new();
-    let at = Place {
-        link: 0,
+    let at = ChannelRef {
+        connection: 0,
         channel: 1,
     };
-    for name in &EXCHANGES[..dice.below(3)] {
-        let declare = exchange_declare(dice)
+    for name in &EXCHANGES[..rng.below(3)] {
+        let declare = exchange_declare(rng)
             .text("exchange", name)
             .bit("passive", false);
         program.push(call(at, declare.bit("no-wait", false)));
     }
-    for name in &QUEUES[..1 + dice.below(2)] {
-        let declare = queue_declare(dice, theme)
+    for name in &QUEUES[..1 + rng.below(2)] {
+        let declare = queue_declare(rng, theme)
             .text("queue", name)
             .bit("passive", false);
         program.push(call(at, declare));
     }
-    for _ in 0..dice.below(3) {
-        program.push(call(at, bind(dice)));
+    for _ in 0..rng.below(3) {
+        program.push(call(at, bind(rng)));
     }
     if theme.confirms {
         program.push(call(at, Method::new("confirm.select")));
     }
     if theme.transactions {
-        program.push(call(place(dice), Method::new("tx.select")));
+        program.push(call(place(rng), Method::new("tx.select")));
     }
     program
 }
 
-const fn call(place: Place, method: Method) -> Step {
+const fn call(place: ChannelRef, method: Method) -> Step {
     Step {
         place,
-        act: Act::Call(method),
+        action: Action::Call(method),
     }
 }
 
-fn step(dice: &mut Dice, theme: &Theme, place: Place, number: usize, out: &mut Program) {
-    let mut throw = dice.below(theme.weights.iter().sum());
+fn step(rng: &mut Rng, theme: &Theme, place: ChannelRef, number: usize, out: &mut Program) {
+    let mut draw = rng.below(theme.weights.iter().sum());
     let kind = theme
         .weights
         .iter()
         .position(|weight| {
-            let here = throw < *weight;
-            throw = throw.wrapping_sub(*weight);
+            let here = draw < *weight;
+            draw = draw.wrapping_sub(*weight);
             here
         })
-        .expect("a throw below the sum");
+        .expect("the draw is below the sum");
     match kind {
-        0 => out.push(call(place, topology(dice, theme))),
-        1 => publish(dice, theme, place, number, out),
-        2 => out.push(call(place, consuming(dice))),
+        0 => out.push(call(place, topology(rng, theme))),
+        1 => publish(rng, theme, place, number, out),
+        2 => out.push(call(place, consuming(rng))),
         3 => out.push(Step {
             place,
-            act: settle(dice),
+            action: settle(rng),
         }),
         4 => out.push(Step {
             place,
-            act: modes(dice, theme),
+            action: modes(rng, theme),
         }),
-        _ => out.push(illegal(dice, place)),
+        _ => out.push(illegal(rng, place)),
     }
 }
 
-fn topology(dice: &mut Dice, theme: &Theme) -> Method {
-    match dice.below(100) {
-        0..28 => queue_declare(dice, theme),
-        28..45 => exchange_declare(dice),
-        45..62 => bind(dice),
+fn topology(rng: &mut Rng, theme: &Theme) -> Method {
+    match rng.below(100) {
+        0..28 => queue_declare(rng, theme),
+        28..45 => exchange_declare(rng),
+        45..62 => bind(rng),
         62..70 => Method::new("queue.unbind")
-            .text("queue", &alphabet::queue(dice))
-            .text("exchange", &alphabet::exchange(dice))
-            .text("key", &alphabet::pattern(dice)),
-        70..77 => exchange_binding(dice, "exchange.bind"),
-        77..80 => exchange_binding(dice, "exchange.unbind"),
+            .text("queue", &alphabet::queue(rng))
+            .text("exchange", &alphabet::exchange(rng))
+            .text("key", &alphabet::pattern(rng)),
+        70..77 => exchange_binding(rng, "exchange.bind"),
+        77..80 => exchange_binding(rng, "exchange.unbind"),
         80..86 => Method::new("queue.purge")
-            .text("queue", &alphabet::queue(dice))
-            .bit("no-wait", dice.chance(10)),
+            .text("queue", &alphabet::queue(rng))
+            .bit("no-wait", rng.chance(10)),
         86..94 => Method::new("queue.delete")
-            .text("queue", &alphabet::queue(dice))
-            .bit("if-unused", !theme.quorum && dice.chance(30))
-            .bit("if-empty", !theme.quorum && dice.chance(30))
-            .bit("no-wait", dice.chance(10)),
+            .text("queue", &alphabet::queue(rng))
+            .bit("if-unused", !theme.quorum && rng.chance(30))
+            .bit("if-empty", !theme.quorum && rng.chance(30))
+            .bit("no-wait", rng.chance(10)),
         _ => Method::new("exchange.delete")
-            .text("exchange", &alphabet::exchange(dice))
-            .bit("if-unused", dice.chance(50))
-            .bit("no-wait", dice.chance(10)),
+            .text("exchange", &alphabet::exchange(rng))
+            .bit("if-unused", rng.chance(50))
+            .bit("no-wait", rng.chance(10)),
     }
 }
 
-fn queue_declare(dice: &mut Dice, theme: &Theme) -> Method {
-    let name = if dice.chance(4) {
+fn queue_declare(rng: &mut Rng, theme: &Theme) -> Method {
+    let name = if rng.chance(4) {
         String::new()
     } else {
-        alphabet::queue(dice)
+        alphabet::queue(rng)
     };
-    let quorum = theme.quorum && dice.chance(80);
-    let mut arguments = alphabet::queue_arguments(dice, quorum, theme.odd_arguments);
-    if theme.dead_letters && dice.chance(70) {
-        alphabet::add_dead_letters(dice, &mut arguments);
+    let quorum = theme.quorum && rng.chance(80);
+    let mut arguments = alphabet::queue_arguments(rng, quorum, theme.unusual_arguments);
+    if theme.dead_letters && rng.chance(70) {
+        alphabet::add_dead_letters(rng, &mut arguments);
     }
     Method::new("queue.declare")
         .text("queue", &name)
-        .bit("passive", dice.chance(12))
-        .bit("durable", quorum || dice.chance(50))
+        .bit("passive", rng.chance(12))
+        .bit("durable", quorum || rng.chance(50))
         .bit(
             "exclusive",
-            dice.chance(if quorum {
+            rng.chance(if quorum {
                 2
             } else if theme.exclusive {
                 50
@@ -214,76 +213,76 @@ fn queue_declare(dice: &mut Dice, theme: &Theme) -> Method {
                 5
             }),
         )
-        .bit("auto-delete", dice.chance(if quorum { 2 } else { 15 }))
-        .bit("no-wait", dice.chance(5))
+        .bit("auto-delete", rng.chance(if quorum { 2 } else { 15 }))
+        .bit("no-wait", rng.chance(5))
         .table("arguments", arguments)
 }
 
-fn exchange_declare(dice: &mut Dice) -> Method {
-    let kind = match dice.below(100) {
-        0..96 => dice.pick(TYPES),
+fn exchange_declare(rng: &mut Rng) -> Method {
+    let kind = match rng.below(100) {
+        0..96 => rng.pick(TYPES),
         96 | 97 => "x-none",
         98 => "",
         _ => "Direct",
     };
     Method::new("exchange.declare")
-        .text("exchange", &alphabet::exchange(dice))
+        .text("exchange", &alphabet::exchange(rng))
         .text("type", kind)
-        .bit("passive", dice.chance(10))
-        .bit("durable", dice.chance(40))
-        .bit("auto-delete", dice.chance(15))
-        .bit("internal", dice.chance(8))
-        .bit("no-wait", dice.chance(5))
-        .table("arguments", alphabet::exchange_arguments(dice))
+        .bit("passive", rng.chance(10))
+        .bit("durable", rng.chance(40))
+        .bit("auto-delete", rng.chance(15))
+        .bit("internal", rng.chance(8))
+        .bit("no-wait", rng.chance(5))
+        .table("arguments", alphabet::exchange_arguments(rng))
 }
 
-fn bind(dice: &mut Dice) -> Method {
-    let arguments = if dice.chance(45) {
-        alphabet::binding_arguments(dice)
+fn bind(rng: &mut Rng) -> Method {
+    let arguments = if rng.chance(45) {
+        alphabet::binding_arguments(rng)
     } else {
         Vec::new()
     };
     Method::new("queue.bind")
-        .text("queue", &alphabet::queue(dice))
-        .text("exchange", &alphabet::exchange(dice))
-        .text("key", &alphabet::pattern(dice))
-        .bit("no-wait", dice.chance(4))
+        .text("queue", &alphabet::queue(rng))
+        .text("exchange", &alphabet::exchange(rng))
+        .text("key", &alphabet::pattern(rng))
+        .bit("no-wait", rng.chance(4))
         .table("arguments", arguments)
 }
 
-fn exchange_binding(dice: &mut Dice, name: &str) -> Method {
-    let (mut destination, source) = (alphabet::exchange(dice), alphabet::exchange(dice));
-    // Exchanges that are always there are shared by all programs; a binding between two of them would stay.
+fn exchange_binding(rng: &mut Rng, name: &str) -> Method {
+    let (mut destination, source) = (alphabet::exchange(rng), alphabet::exchange(rng));
+    // The `amq.` exchanges are shared by all programs, so a binding between two of them would outlive the program.
     if destination.starts_with("amq.") && source.starts_with("amq.") {
         destination = "~e0".into();
     }
-    let arguments = if dice.chance(30) {
-        alphabet::binding_arguments(dice)
+    let arguments = if rng.chance(30) {
+        alphabet::binding_arguments(rng)
     } else {
         Vec::new()
     };
     Method::new(name)
         .text("destination", &destination)
         .text("source", &source)
-        .text("key", &alphabet::pattern(dice))
+        .text("key", &alphabet::pattern(rng))
         .table("arguments", arguments)
 }
 
-fn publish(dice: &mut Dice, theme: &Theme, place: Place, number: usize, out: &mut Program) {
-    let (exchange, key) = if dice.chance(3) {
+fn publish(rng: &mut Rng, theme: &Theme, place: ChannelRef, number: usize, out: &mut Program) {
+    let (exchange, key) = if rng.chance(3) {
         (String::new(), "<r0>".to_owned())
-    } else if dice.chance(55) {
-        (String::new(), alphabet::queue(dice))
+    } else if rng.chance(55) {
+        (String::new(), alphabet::queue(rng))
     } else {
-        (alphabet::exchange(dice), alphabet::key(dice))
+        (alphabet::exchange(rng), alphabet::key(rng))
     };
-    let properties = alphabet::properties(dice, theme.headers);
+    let properties = alphabet::properties(rng, theme.headers);
     let method = Method::new("basic.publish")
         .text("exchange", &exchange)
         .text("key", &key)
-        .bit("mandatory", dice.chance(25));
+        .bit("mandatory", rng.chance(25));
     let mut body = format!("m{number}").into_bytes();
-    match dice.below(100) {
+    match rng.below(100) {
         0 => body.resize(BIG_BODY_BYTES, b'.'),
         1..4 => body.clear(),
         4..8 => body.extend(b"-longer"),
@@ -291,97 +290,97 @@ fn publish(dice: &mut Dice, theme: &Theme, place: Place, number: usize, out: &mu
     }
     out.push(Step {
         place,
-        act: Act::Publish(method, properties, body),
+        action: Action::Publish(method, properties, body),
     });
-    if dice.chance(5) {
+    if rng.chance(5) {
         out.push(Step {
             place,
-            act: Act::Wait(40),
+            action: Action::Wait(40),
         });
     }
 }
 
-fn consuming(dice: &mut Dice) -> Method {
-    match dice.below(100) {
+fn consuming(rng: &mut Rng) -> Method {
+    match rng.below(100) {
         0..45 => Method::new("basic.get")
-            .text("queue", &alphabet::queue(dice))
-            .bit("no-ack", dice.chance(35)),
+            .text("queue", &alphabet::queue(rng))
+            .bit("no-ack", rng.chance(35)),
         45..82 => Method::new("basic.consume")
-            .text("queue", &alphabet::queue(dice))
-            .text("consumer", &alphabet::tag(dice))
-            .bit("no-local", dice.chance(5))
-            .bit("no-ack", dice.chance(30))
-            .bit("exclusive", dice.chance(12))
-            .table("arguments", alphabet::consumer_arguments(dice)),
+            .text("queue", &alphabet::queue(rng))
+            .text("consumer", &alphabet::tag(rng))
+            .bit("no-local", rng.chance(5))
+            .bit("no-ack", rng.chance(30))
+            .bit("exclusive", rng.chance(12))
+            .table("arguments", alphabet::consumer_arguments(rng)),
         82..85 => Method::new("basic.consume")
             .text("queue", "amq.rabbitmq.reply-to")
-            .bit("no-ack", dice.chance(85)),
+            .bit("no-ack", rng.chance(85)),
         85..94 => {
-            let tag = if dice.chance(10) {
+            let tag = if rng.chance(10) {
                 "<t0>".into()
             } else {
-                alphabet::tag(dice)
+                alphabet::tag(rng)
             };
             Method::new("basic.cancel")
                 .text("consumer", &tag)
-                .bit("no-wait", dice.chance(10))
+                .bit("no-wait", rng.chance(10))
         }
         _ => Method::new("basic.qos")
-            .num("count", dice.pick(&[0, 1, 1, 2, 3]))
-            .bit("global", dice.chance(25)),
+            .num("count", rng.pick(&[0, 1, 1, 2, 3]))
+            .bit("global", rng.chance(25)),
     }
 }
 
-fn settle(dice: &mut Dice) -> Act {
-    if dice.chance(8) {
-        let name = if dice.chance(70) {
+fn settle(rng: &mut Rng) -> Action {
+    if rng.chance(8) {
+        let name = if rng.chance(70) {
             "basic.recover"
         } else {
             "basic.recover-async"
         };
-        return Act::Call(Method::new(name).bit("requeue", dice.chance(97)));
+        return Action::Call(Method::new(name).bit("requeue", rng.chance(97)));
     }
-    let verdict = match dice.below(10) {
-        0..4 => Verdict::Ack,
-        4..7 => Verdict::Nack(dice.chance(50)),
-        _ => Verdict::Reject(dice.chance(50)),
+    let verdict = match rng.below(10) {
+        0..4 => Settlement::Ack,
+        4..7 => Settlement::Nack(rng.chance(50)),
+        _ => Settlement::Reject(rng.chance(50)),
     };
-    let pick = match dice.below(100) {
-        0..90 => Pick::Held(dice.below(6)),
-        90..93 => Pick::Settled,
-        93..95 => Pick::Unknown,
-        _ => Pick::Zero,
+    let pick = match rng.below(100) {
+        0..90 => TagChoice::Held(rng.below(6)),
+        90..93 => TagChoice::Settled,
+        93..95 => TagChoice::Unknown,
+        _ => TagChoice::Zero,
     };
-    Act::Settle(verdict, pick, dice.chance(30))
+    Action::Settle(verdict, pick, rng.chance(30))
 }
 
-fn modes(dice: &mut Dice, theme: &Theme) -> Act {
-    if theme.transactions && dice.chance(70) {
-        let name = dice.pick(&["tx.commit", "tx.commit", "tx.rollback", "tx.select"]);
-        return Act::Call(Method::new(name));
+fn modes(rng: &mut Rng, theme: &Theme) -> Action {
+    if theme.transactions && rng.chance(70) {
+        let name = rng.pick(&["tx.commit", "tx.commit", "tx.rollback", "tx.select"]);
+        return Action::Call(Method::new(name));
     }
-    match dice.below(12) {
-        0..3 => Act::Call(Method::new("confirm.select").bit("no-wait", dice.chance(20))),
-        3 => Act::Call(Method::new("tx.select")),
-        4 => Act::Call(Method::new("tx.commit")),
-        5..8 => Act::Call(Method::new("channel.close").num("code", 200)),
-        8 => Act::CloseLink,
-        9 => Act::DropLink,
-        10 => Act::Call(Method::new("channel.flow").bit("active", true)),
-        _ => Act::Call(Method::new("access.request").text("realm", "/data")),
+    match rng.below(12) {
+        0..3 => Action::Call(Method::new("confirm.select").bit("no-wait", rng.chance(20))),
+        3 => Action::Call(Method::new("tx.select")),
+        4 => Action::Call(Method::new("tx.commit")),
+        5..8 => Action::Call(Method::new("channel.close").num("code", 200)),
+        8 => Action::CloseConnection,
+        9 => Action::DropConnection,
+        10 => Action::Call(Method::new("channel.flow").bit("active", true)),
+        _ => Action::Call(Method::new("access.request").text("realm", "/data")),
     }
 }
 
-/// What a client should not do.
-fn illegal(dice: &mut Dice, place: Place) -> Step {
-    let method = match dice.below(14) {
+/// A step that violates the protocol.
+fn illegal(rng: &mut Rng, place: ChannelRef) -> Step {
+    let method = match rng.below(14) {
         0 => Method::new("channel.open"),
         1 => Method::new("channel.flow"),
         2 => Method::new("basic.qos").num("size", 1),
         3 => {
             let method = Method::new("basic.publish").bit("immediate", true);
-            let act = Act::Publish(method, alphabet::properties(dice, false), b"now".to_vec());
-            return Step { place, act };
+            let act = Action::Publish(method, alphabet::properties(rng, false), b"now".to_vec());
+            return Step { place, action: act };
         }
         4 => Method::new("connection.open").text("vhost", "/"),
         5 => Method::new("channel.open-ok"),
@@ -394,9 +393,9 @@ fn illegal(dice: &mut Dice, place: Place) -> Step {
         12 => Method::new("connection.close-ok"),
         _ => Method::new("basic.ack").num("tag", 1),
     };
-    let on_zero = method.name().starts_with("connection.") == dice.chance(80);
+    let on_zero = method.name().starts_with("connection.") == rng.chance(80);
     let place = if on_zero {
-        Place {
+        ChannelRef {
             channel: 0,
             ..place
         }

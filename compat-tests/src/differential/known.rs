@@ -1,9 +1,8 @@
-//! What may differ, and why.
+//! The accepted differences between Leveret and RabbitMQ, and their reasons.
 //!
-//! Need: a difference that is meant must not hide one that is not.
-//! Shape: [`LEVELLED`] are rewritten to one form before anything is compared; [`AVOIDED`] are what programs do not do;
-//! [`EXPLAINED`] are told by a program that was shrunk and by the first lines that differ.
-//! Invariants: every row has its reason, and each is a row in docs/compatibility.md when a client can see it.
+//! An intended difference must not hide an unintended one. [`NORMALIZATIONS`] are applied before comparison. [`AVOIDED`] lists behaviour
+//! that programs do not exercise. [`EXPLAINED`] differences are recognised by the shrunk program and the first lines that differ. Every
+//! entry has a reason, and those visible to clients are listed in docs/compatibility.md.
 
 use super::client::sort_headers;
 use super::lockstep::Difference;
@@ -11,26 +10,26 @@ use super::method::{Method, Properties};
 use super::program::{self, Step};
 use super::value::{Arg, Table, Value};
 
-/// Something that is rewritten before it is compared.
-pub struct Levelled {
-    /// What differs.
-    pub what: &'static str,
-    /// Why that is right.
+/// A rewrite that is applied to both brokers' output before comparison.
+pub struct Normalization {
+    /// The difference that it hides.
+    pub description: &'static str,
+    /// The reason why the difference is acceptable.
     pub reason: &'static str,
-    level: fn(&mut Method, &mut Properties),
+    normalize: fn(&mut Method, &mut Properties),
 }
 
-/// Everything that is rewritten.
-pub const LEVELLED: &[Levelled] = &[
-    Levelled {
-        what: "order of headers, and headers with one name",
+/// All normalisations.
+pub const NORMALIZATIONS: &[Normalization] = &[
+    Normalization {
+        description: "order of headers, and headers with one name",
         reason: "RabbitMQ sorts them and keeps the first of a name since 3.13; here they pass as they came",
-        level: |_, properties| sort_headers(properties),
+        normalize: |_, properties| sort_headers(properties),
     },
-    Levelled {
-        what: "time in x-death, and the order of what stands in it",
-        reason: "two brokers, two moments; a table has no order",
-        level: |_, properties| {
+    Normalization {
+        description: "time in x-death, and the order of what stands in it",
+        reason: "the brokers' timestamps differ, and tables are unordered",
+        normalize: |_, properties| {
             for death in deaths(properties) {
                 death.sort_by(|(left, _), (right, _)| left.cmp(right));
                 for (name, value) in death {
@@ -41,34 +40,34 @@ pub const LEVELLED: &[Levelled] = &[
             }
         },
     },
-    Levelled {
-        what: "x-acquired-count, x-delivery-count",
+    Normalization {
+        description: "x-acquired-count, x-delivery-count",
         reason: "since 4.3 there are two counts, and a nack is not a failed delivery; an older oracle has one count for both",
-        level: |_, properties| {
+        normalize: |_, properties| {
             if let Some(headers) = properties.headers_mut() {
                 headers
                     .retain(|(name, _)| name != "x-acquired-count" && name != "x-delivery-count");
             }
         },
     },
-    Levelled {
-        what: "unknown and invalid exchange types",
-        reason: "which word RabbitMQ says depends on which atoms its virtual machine knows",
-        level: |method, _| {
+    Normalization {
+        description: "unknown and invalid exchange types",
+        reason: "RabbitMQ's wording depends on which atoms its virtual machine knows",
+        normalize: |method, _| {
             if method.name() == "channel.close"
                 && method.text_of("text").contains("invalid exchange type")
             {
                 let text = method
                     .text_of("text")
                     .replace("invalid exchange type", "unknown exchange type");
-                method_text(method, text);
+                set_reply_text(method, text);
             }
         },
     },
-    Levelled {
-        what: "bytes of a frame quoted in a 501 or 505",
-        reason: "Erlang's notation of bytes; nobody parses it",
-        level: |method, _| {
+    Normalization {
+        description: "bytes of a frame quoted in a 501 or 505",
+        reason: "Erlang's notation of bytes; clients do not parse it",
+        normalize: |method, _| {
             let closes = method.name() == "connection.close";
             if closes && [501, 505].contains(&method.num_of("code")) {
                 let text = method.text_of("text").split(", all octets").next();
@@ -80,17 +79,17 @@ pub const LEVELLED: &[Levelled] = &[
                     text
                 };
                 let text = text.unwrap_or_default().to_owned();
-                method_text(method, text);
+                set_reply_text(method, text);
             }
         },
     },
 ];
 
-/// What is not compared at all: what, and why. Where it is left out is in [`super::side`] and [`super::observer`].
+/// Output that is not compared, with the reason. [`super::side`] and [`super::observer`] leave it out.
 pub const IGNORED: &[(&str, &str)] = &[
     (
         "consumers of quorum queues",
-        "RabbitMQ counts whoever has got a message and not settled it",
+        "RabbitMQ counts every client that holds an unsettled message",
     ),
     (
         "order of basic.cancel from the broker and of answers",
@@ -98,12 +97,12 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
 ];
 
-/// What programs do not do: what, and why.
+/// Behaviour that programs do not exercise, with the reason.
 pub const AVOIDED: &[(&str, &str)] = &[
     ("hash and random exchanges", "placement is the broker's own"),
     (
         "a client's basic.cancel-ok",
-        "taken in silence since 4.3, 503 before",
+        "ignored since 4.3, 503 before",
     ),
     (
         "expirations with a sign or leading zeros",
@@ -111,7 +110,7 @@ pub const AVOIDED: &[(&str, &str)] = &[
     ),
     (
         "an empty x-queue-type",
-        "not given since 4.1, refused before",
+        "treated as absent since 4.1, refused before",
     ),
     (
         "the tag of a direct reply-to consumer taken again",
@@ -136,106 +135,108 @@ pub const AVOIDED: &[(&str, &str)] = &[
     ),
 ];
 
-/// A difference that is meant, or that nobody promises not to be there.
-pub struct Explained {
-    /// What differs.
-    pub what: &'static str,
-    /// Why that is right.
+/// A difference that is intended, or that concerns unspecified behaviour.
+pub struct KnownDifference {
+    /// Describes the difference.
+    pub description: &'static str,
+    /// The reason why the difference is acceptable.
     pub reason: &'static str,
-    /// Whether this is it: the shrunk program as text, the oracle's first line that differs and ours.
-    is: fn(&str, &str, &str) -> bool,
+    /// Recognises the difference from the shrunk program's text and the first differing line of the oracle and of Leveret.
+    applies: fn(&str, &str, &str) -> bool,
 }
 
 /// Differences that are counted and do not fail the comparison.
-pub const EXPLAINED: &[Explained] = &[
-    Explained {
-        what: "order of what came back to a quorum queue",
+pub const EXPLAINED: &[KnownDifference] = &[
+    KnownDifference {
+        description: "order of messages requeued to a quorum queue",
         reason: "in order of return there; here each message is at its old place, so that a consumer that comes after a \
                  failure finds the publisher's order",
-        is: |program, theirs, own| {
-            has_quorum(program) && is_redelivered(theirs) && is_redelivered(own)
+        applies: |program, theirs, ours| {
+            has_quorum(program) && is_redelivered(theirs) && is_redelivered(ours)
         },
     },
-    Explained {
-        what: "messages left, in get-ok of a quorum queue",
+    KnownDifference {
+        description: "messages left, in get-ok of a quorum queue",
         reason: "there an expired message behind the head may still count",
-        is: |program, theirs, own| {
-            let alike = without(theirs, " messages=") == without(own, " messages=");
+        applies: |program, theirs, ours| {
+            let alike = without_field(theirs, " messages=") == without_field(ours, " messages=");
             has_quorum(program) && theirs.starts_with("basic.get-ok") && alike
         },
     },
-    Explained {
-        what: "which of several wrong arguments is named",
+    KnownDifference {
+        description: "which of several wrong arguments is named",
         reason: "in the order of names here; there it depends on the version",
-        is: |_, theirs, own| match (wrong_argument(theirs), wrong_argument(own)) {
+        applies: |_, theirs, ours| match (wrong_argument(theirs), wrong_argument(ours)) {
             (Some(left), Some(right)) => left != right,
             _ => false,
         },
     },
-    Explained {
-        what: "what comes back to a classic queue at its length limit",
-        reason: "dropped there even while somebody waits for it; here it is delivered first",
-        is: |program, theirs, own| {
+    KnownDifference {
+        description: "a message requeued to a classic queue at its length limit",
+        reason: "RabbitMQ drops it even if a consumer is waiting; Leveret delivers it first",
+        applies: |program, theirs, ours| {
             let nothing = theirs.is_empty() || theirs.starts_with("basic.get-empty");
             !has_quorum(program)
                 && program.contains("x-max-length")
                 && nothing
-                && is_redelivered(own)
+                && is_redelivered(ours)
         },
     },
-    Explained {
-        what: "BCC twice in one message",
+    KnownDifference {
+        description: "BCC twice in one message",
         reason: "the second one stays visible there",
-        is: |program, _, _| program.lines().any(|line| line.matches("BCC=").count() > 1),
+        applies: |program, _, _| program.lines().any(|line| line.matches("BCC=").count() > 1),
     },
-    Explained {
-        what: "a message that no queue limit and no time to live leaves room for",
-        reason: "it dies of both at once; which one is named is the order of two checks",
-        is: |program, theirs, own| {
+    KnownDifference {
+        description: "a message that no queue limit and no time to live leaves room for",
+        reason: "both apply at once; the reported reason depends on the order of two checks",
+        applies: |program, theirs, ours| {
             program.contains("x-message-ttl=0:")
                 && program.contains("x-max-length")
                 && theirs.replace("\"maxlen\"", "\"expired\"")
-                    == own.replace("\"maxlen\"", "\"expired\"")
+                    == ours.replace("\"maxlen\"", "\"expired\"")
         },
     },
-    Explained {
-        what: "a message of a higher priority that expires in a classic queue",
+    KnownDifference {
+        description: "a message of a higher priority that expires in a classic queue",
         reason: "there it waits, and counts, until something else happens to the queue: the timer is set by the message that \
                  came to an empty one",
-        is: |program, theirs, own| {
+        applies: |program, theirs, ours| {
             !has_quorum(program)
                 && program.contains("x-max-priority")
                 && program.contains("expiration=")
-                && matches!((ready(theirs), ready(own)), (Some(left), Some(right)) if left > right)
+                && matches!((message_count(theirs), message_count(ours)), (Some(left), Some(right)) if left > right)
         },
     },
-    Explained {
-        what: "a dead letter that comes to a quorum queue",
-        reason: "its counts go on there, so that it is redelivered when it is new; here they begin anew",
-        is: |program, theirs, own| {
+    KnownDifference {
+        description: "a dead letter that comes to a quorum queue",
+        reason: "RabbitMQ keeps its counts, so its first delivery is marked redelivered; Leveret resets them",
+        applies: |program, theirs, ours| {
             has_quorum(program)
-                && own.contains("x-death=")
+                && ours.contains("x-death=")
                 && is_redelivered(theirs)
-                && theirs.replacen(" redelivered", "", 1) == own
+                && theirs.replacen(" redelivered", "", 1) == ours
         },
     },
-    Explained {
-        what: "order of deliveries of two queues on one channel",
+    KnownDifference {
+        description: "order of deliveries of two queues on one channel",
         reason: "two queues are two processes there, and may be two broker sets here",
-        is: |program, theirs, own| {
+        applies: |program, theirs, ours| {
             program.matches("basic.consume").count() > 1
                 && theirs.starts_with("basic.deliver")
-                && without(theirs, " tag=") == without(own, " tag=")
+                && without_field(theirs, " tag=") == without_field(ours, " tag=")
         },
     },
 ];
 
 /// The row that explains a difference, if there is one.
 #[must_use]
-pub fn explained(program: &[Step], found: &Difference) -> Option<&'static Explained> {
+pub fn explained(program: &[Step], difference: &Difference) -> Option<&'static KnownDifference> {
     let text = program::text(program);
-    let (theirs, own) = &found.lines;
-    EXPLAINED.iter().find(|row| (row.is)(&text, theirs, own))
+    let (theirs, ours) = &difference.lines;
+    EXPLAINED
+        .iter()
+        .find(|row| (row.applies)(&text, theirs, ours))
 }
 
 fn has_quorum(program: &str) -> bool {
@@ -247,13 +248,13 @@ fn is_redelivered(line: &str) -> bool {
     delivery && line.contains(" redelivered")
 }
 
-/// How many messages a queue shows: `2 messages, 0 consumers`.
-fn ready(line: &str) -> Option<u64> {
+/// Parses the message count from a line such as `2 messages, 0 consumers`.
+fn message_count(line: &str) -> Option<u64> {
     line.split_once(" messages,")?.0.parse().ok()
 }
 
-/// A line without the word that begins like this.
-fn without(line: &str, start: &str) -> String {
+/// Removes the word that begins with `start` from a line.
+fn without_field(line: &str, start: &str) -> String {
     let Some((before, rest)) = line.split_once(start) else {
         return line.to_owned();
     };
@@ -261,22 +262,22 @@ fn without(line: &str, start: &str) -> String {
     format!("{before} {after}")
 }
 
-/// The argument a refusal names.
+/// The argument named in an `invalid arg` error.
 fn wrong_argument(line: &str) -> Option<&str> {
     let (_, rest) = line.split_once("PRECONDITION_FAILED - invalid arg '")?;
     Some(rest.split_once('\'')?.0)
 }
 
-/// Rewrites what may differ.
-pub fn level(method: &mut Method, properties: &mut Properties) {
-    for row in LEVELLED {
-        (row.level)(method, properties);
+/// Applies all normalisations.
+pub fn normalize(method: &mut Method, properties: &mut Properties) {
+    for row in NORMALIZATIONS {
+        (row.normalize)(method, properties);
     }
-    // A table that has become empty is no table.
+    // This also removes a header table that has become empty.
     sort_headers(properties);
 }
 
-fn method_text(method: &mut Method, text: String) {
+fn set_reply_text(method: &mut Method, text: String) {
     *method = method.clone().with("text", Arg::Text(text));
 }
 

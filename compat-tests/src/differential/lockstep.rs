@@ -1,9 +1,10 @@
-//! One program on two brokers, step by step.
+//! Runs one program on two brokers, step by step.
 //!
-//! Need: what a broker does is asynchronous, so two traces taken alone differ by luck.
-//! Shape: a step is sent to both and both are asked until they have shown the same; only if they do not within
-//! [`PATIENCE`] is that a difference. Agreement costs no waiting, and the next step meets two brokers in the same state.
-//! Limits: a race inside a broker can still differ; [`differs_always`] runs a program again before anyone believes it.
+//! Brokers are asynchronous, so two independently recorded traces would differ by chance. Instead, each step is sent to both, and both are
+//! polled until their views match. Only a mismatch that lasts for [`CONVERGENCE_TIMEOUT`] is a difference. Agreement costs no waiting, and
+//! the next step finds both brokers in the same state.
+//!
+//! A race inside a broker can still cause a difference, so [`reproduce_difference`] repeats the program before it is reported.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,60 +12,62 @@ use std::time::{Duration, Instant};
 
 use super::alphabet::EXCHANGES;
 use super::client::Address;
-use super::program::{Act, Step};
+use super::program::{Action, Step};
 use super::side::{Side, View};
 
-/// How long two brokers may take to show the same.
-const PATIENCE: Duration = Duration::from_millis(1500);
-/// Longer than the shortest life of a message in [`super::alphabet`]: what has one is over at both before it is asked about.
-const SHORT_LIFE: Duration = Duration::from_millis(40);
-const PAUSE: Duration = Duration::from_millis(4);
+/// The time allowed for the two brokers' views to match.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Longer than the short TTL in [`super::alphabet`], so that such messages have expired on both brokers before they are compared.
+const EXPIRY_WAIT: Duration = Duration::from_millis(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(4);
 
 /// The oracle, and the broker that is tested.
 #[derive(Clone, Debug)]
-pub struct Pair {
+pub struct BrokerPair {
     /// The oracle.
     pub oracle: Address,
     /// The broker that is tested.
     pub ours: Address,
 }
 
-/// Where two brokers went apart.
+/// The point at which two brokers diverged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
     /// Index of the step.
     pub step: usize,
-    /// What only the oracle showed, and what only ours did.
+    /// The lines that only the oracle showed, and those that only Leveret showed.
     pub text: String,
-    /// What kind of difference it is: the first lines that differ, without numbers. Equal ones are shown once.
+    /// Classifies the difference: the first lines that differ, without numbers. Each kind is reported once.
     pub kind: String,
-    /// The first line that differs, the oracle's and ours; empty where one shows nothing more.
+    /// The first differing line of the oracle and of Leveret; empty if a broker has no more lines.
     pub lines: (String, String),
 }
 
-/// Runs a program on both.
+/// Runs a program on both brokers.
 ///
 /// # Errors
-/// When a broker cannot be reached, which is no difference but the end of the comparison.
-pub fn run(pair: &Pair, program: &[Step]) -> Result<Option<Difference>, String> {
+/// If a broker is unreachable. That aborts the comparison and does not count as a difference.
+pub fn run(pair: &BrokerPair, program: &[Step]) -> Result<Option<Difference>, String> {
     static RUNS: AtomicU64 = AtomicU64::new(0);
     let number = RUNS.fetch_add(1, Ordering::Relaxed);
     let prefix = format!("D{:x}x{number:x}-", std::process::id());
-    let mut oracle = Side::new(&pair.oracle, &prefix).map_err(|why| format!("oracle: {why}"))?;
-    let mut ours = Side::new(&pair.ours, &prefix).map_err(|why| format!("ours: {why}"))?;
+    let mut oracle =
+        Side::new(&pair.oracle, &prefix).map_err(|error| format!("oracle: {error}"))?;
+    let mut ours = Side::new(&pair.ours, &prefix).map_err(|error| format!("ours: {error}"))?;
     let mut found = None;
     let short_lived = program.iter().any(Step::is_short_lived);
     for (index, step) in program.iter().enumerate() {
         oracle
             .perform(step)
-            .map_err(|why| format!("oracle: {why}"))?;
-        ours.perform(step).map_err(|why| format!("ours: {why}"))?;
-        if let Act::Wait(ms) = step.act {
+            .map_err(|error| format!("oracle: {error}"))?;
+        ours.perform(step)
+            .map_err(|error| format!("ours: {error}"))?;
+        if let Action::Wait(ms) = step.action {
             std::thread::sleep(Duration::from_millis(ms));
         } else if short_lived {
-            std::thread::sleep(SHORT_LIFE);
+            std::thread::sleep(EXPIRY_WAIT);
         }
-        if let Some((theirs, own)) = apart(&mut oracle, &mut ours) {
+        if let Some((theirs, own)) = await_agreement(&mut oracle, &mut ours) {
             found = Some(difference(index, &theirs, &own));
             break;
         }
@@ -75,20 +78,20 @@ pub fn run(pair: &Pair, program: &[Step]) -> Result<Option<Difference>, String> 
     Ok(found)
 }
 
-/// What both show, when they do not come to show the same.
-fn apart(oracle: &mut Side, ours: &mut Side) -> Option<(View, View)> {
-    let end = Instant::now() + PATIENCE;
+/// Polls until the views match. Returns both views if they still differ at the timeout.
+fn await_agreement(oracle: &mut Side, ours: &mut Side) -> Option<(View, View)> {
+    let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
     loop {
-        oracle.settle();
-        ours.settle();
+        oracle.sync();
+        ours.sync();
         let (theirs, own) = (oracle.view(), ours.view());
         if theirs == own {
             return None;
         }
-        if Instant::now() > end {
+        if Instant::now() > deadline {
             return Some((theirs, own));
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -110,14 +113,14 @@ fn difference(step: usize, theirs: &View, own: &View) -> Difference {
             .zip(right)
             .take_while(|(left, right)| left == right)
             .count();
-        writeln!(text, "    {key}, after {same} that are equal:").expect("a string grows");
-        for (who, lines) in [("oracle", left), ("ours  ", right)] {
+        writeln!(text, "    {key}, after {same} that are equal:").expect("writing to a string");
+        for (broker, lines) in [("oracle", left), ("ours  ", right)] {
             let rest = &lines[same..];
             for line in rest.iter().take(4) {
-                writeln!(text, "      {who} {line}").expect("a string grows");
+                writeln!(text, "      {broker} {line}").expect("writing to a string");
             }
             if rest.is_empty() {
-                writeln!(text, "      {who} (nothing)").expect("a string grows");
+                writeln!(text, "      {broker} (nothing)").expect("writing to a string");
             }
         }
         let first = |lines: &[String]| {
@@ -139,7 +142,7 @@ fn difference(step: usize, theirs: &View, own: &View) -> Difference {
     }
 }
 
-/// A line without what a seed decides: numbers, and names of the pools.
+/// Strips digits, which depend on the seed, from a line and truncates it.
 fn outline(line: &str) -> String {
     let line: String = line
         .chars()
@@ -153,8 +156,8 @@ fn outline(line: &str) -> String {
 ///
 /// # Errors
 /// As [`run`].
-pub fn differs_always(
-    pair: &Pair,
+pub fn reproduce_difference(
+    pair: &BrokerPair,
     program: &[Step],
     times: usize,
 ) -> Result<Option<Difference>, String> {
@@ -168,12 +171,12 @@ pub fn differs_always(
     Ok(last)
 }
 
-/// The program without the steps it can do without and still differ, and the difference it then shows.
+/// Removes every step that is not needed to reproduce the difference. Returns the smaller program and its difference.
 ///
 /// # Errors
 /// As [`run`].
-pub fn shrunk(
-    pair: &Pair,
+pub fn shrink(
+    pair: &BrokerPair,
     program: &[Step],
     found: Difference,
 ) -> Result<(Vec<Step>, Difference), String> {
@@ -183,16 +186,16 @@ pub fn shrunk(
     while size >= 1 {
         let mut start = 0;
         while start < program.len() && program.len() > 1 {
-            let end = (start + size).min(program.len());
+            let deadline = (start + size).min(program.len());
             let mut fewer = program.clone();
-            fewer.drain(start..end);
+            fewer.drain(start..deadline);
             match run(pair, &fewer)? {
                 Some(smaller) if smaller.kind == found.kind => {
                     fewer.truncate(smaller.step + 1);
                     program = fewer;
                     found = smaller;
                 }
-                _ => start = end,
+                _ => start = deadline,
             }
         }
         size /= 2;

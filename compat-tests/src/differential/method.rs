@@ -1,35 +1,41 @@
-//! Methods and content headers: one table of layouts, and what is read and written by it.
+//! Encodes and decodes methods and content headers from one table of layouts.
 //!
-//! Need: programs send any method of the protocol, those included that only a server may send, with any arguments.
-//! Shape: [`LAYOUTS`] has one row per method; [`Method`] is a row and its arguments. The text of a method leaves out
-//! what is zero, false or empty.
-//! Source: AMQP 0-9-1, and RabbitMQ's extensions of it (confirms, nack, exchange bindings, update-secret).
+//! Programs can send any method with any arguments, including methods that only a server may send. [`LAYOUTS`] has one row per method, and
+//! a [`Method`] is a row with its arguments. A method's text form omits arguments that are zero, false or empty.
+//!
+//! The table covers AMQP 0-9-1 and RabbitMQ's extensions (confirms, nack, exchange bindings, update-secret).
 
 use std::fmt;
 
 use super::value::{Arg, Cursor, Kind, Table};
 
-/// A method's name, its numbers, its arguments as `name:letter`, and the number of the method that answers it.
+/// A method's name, its class and method IDs, its arguments as `name:letter`, and the ID of its response.
 #[derive(Debug)]
 pub struct Layout {
-    /// As in the protocol's text.
+    /// The name in the AMQP specification.
     pub name: &'static str,
     /// Class number.
     pub class: u16,
     /// Method number.
     pub id: u16,
     fields: &'static str,
-    /// Number of the answer, in the same class; 0 when there is none.
-    pub answer: u16,
+    /// The method ID of the response, in the same class; 0 if there is none.
+    pub response: u16,
 }
 
-const fn row(name: &'static str, class: u16, id: u16, fields: &'static str, answer: u16) -> Layout {
+const fn row(
+    name: &'static str,
+    class: u16,
+    id: u16,
+    fields: &'static str,
+    response: u16,
+) -> Layout {
     Layout {
         name,
         class,
         id,
         fields,
-        answer,
+        response,
     }
 }
 
@@ -245,7 +251,7 @@ impl Method {
             .find(|layout| layout.name == name)
             .unwrap_or_else(|| panic!("no method {name}"));
         let args = fields(layout.fields)
-            .map(|(_, kind)| Arg::nothing(kind))
+            .map(|(_, kind)| Arg::default_for(kind))
             .collect();
         Self { layout, args }
     }
@@ -256,7 +262,7 @@ impl Method {
             .unwrap_or_else(|| panic!("{} has no {name}", self.layout.name))
     }
 
-    /// The same with one argument set.
+    /// Returns the method with one argument set.
     #[must_use]
     pub fn with(mut self, name: &str, arg: Arg) -> Self {
         let index = self.index(name);
@@ -264,25 +270,25 @@ impl Method {
         self
     }
 
-    /// The same with a text set.
+    /// Sets a string argument.
     #[must_use]
     pub fn text(self, name: &str, text: &str) -> Self {
         self.with(name, Arg::Text(text.into()))
     }
 
-    /// The same with a bit set.
+    /// Sets a bit argument.
     #[must_use]
     pub fn bit(self, name: &str, bit: bool) -> Self {
         self.with(name, Arg::Bit(bit))
     }
 
-    /// The same with a number set.
+    /// Sets a numeric argument.
     #[must_use]
     pub fn num(self, name: &str, number: u64) -> Self {
         self.with(name, Arg::Num(number))
     }
 
-    /// The same with a table set.
+    /// Sets a table argument.
     #[must_use]
     pub fn table(self, name: &str, table: Table) -> Self {
         self.with(name, Arg::Table(table))
@@ -352,10 +358,10 @@ impl Method {
         out
     }
 
-    /// Reads the payload of a method frame.
+    /// Decodes the payload of a method frame.
     ///
     /// # Errors
-    /// When no method has these numbers, or its arguments are not laid out so, or bytes are left over.
+    /// If the method is unknown, its arguments are malformed, or bytes are left over.
     pub fn read(payload: &[u8]) -> Result<Self, String> {
         let mut from = Cursor(payload);
         let (class, id) = (from.number(2)?, from.number(2)?);
@@ -377,7 +383,11 @@ impl Method {
             bits += 1;
         }
         if !from.0.is_empty() {
-            return Err(format!("{} bytes behind {}", from.0.len(), layout.name));
+            return Err(format!(
+                "{} trailing bytes after {}",
+                from.0.len(),
+                layout.name
+            ));
         }
         Ok(Self { layout, args })
     }
@@ -389,7 +399,7 @@ impl fmt::Display for Method {
         for ((name, kind), arg) in fields(self.layout.fields).zip(&self.args) {
             match arg {
                 Arg::Bit(true) => write!(out, " {name}")?,
-                arg if *arg == Arg::nothing(kind) => {}
+                arg if *arg == Arg::default_for(kind) => {}
                 arg => write!(out, " {name}={arg}")?,
             }
         }
@@ -397,7 +407,7 @@ impl fmt::Display for Method {
     }
 }
 
-/// The properties of a message that are there, each by its place from bit 15 downwards.
+/// The properties that a message has, each with its index from flag bit 15 downwards.
 #[derive(Clone, Default, PartialEq)]
 pub struct Properties(pub Vec<(usize, Arg)>);
 
@@ -407,18 +417,18 @@ impl Properties {
     /// # Panics
     /// When no property has the name.
     pub fn set(&mut self, name: &str, arg: Arg) {
-        let place = fields(PROPERTIES)
+        let index = fields(PROPERTIES)
             .position(|(field, _)| field == name)
             .expect("a property");
-        self.0.retain(|(other, _)| *other != place);
-        self.0.push((place, arg));
-        self.0.sort_by_key(|(place, _)| *place);
+        self.0.retain(|(other, _)| *other != index);
+        self.0.push((index, arg));
+        self.0.sort_by_key(|(index, _)| *index);
     }
 
-    /// Takes one out by its name.
+    /// Removes a property by name.
     pub fn unset(&mut self, name: &str) {
-        let place = fields(PROPERTIES).position(|(field, _)| field == name);
-        self.0.retain(|(other, _)| Some(*other) != place);
+        let index = fields(PROPERTIES).position(|(field, _)| field == name);
+        self.0.retain(|(other, _)| Some(*other) != index);
     }
 
     /// The headers, when there are any.
@@ -437,11 +447,11 @@ impl Properties {
         let flags = self
             .0
             .iter()
-            .fold(0_u16, |flags, (place, _)| flags | 0x8000 >> place);
+            .fold(0_u16, |flags, (index, _)| flags | 0x8000 >> index);
         out.extend(flags.to_be_bytes());
         let kinds: Vec<_> = fields(PROPERTIES).collect();
-        for (place, arg) in &self.0 {
-            arg.write(kinds[*place].1, &mut out);
+        for (index, arg) in &self.0 {
+            arg.write(kinds[*index].1, &mut out);
         }
         out
     }
@@ -458,9 +468,9 @@ impl Properties {
         }
         let (size, flags) = (from.number(8)?, from.number(2)?);
         let mut properties = Vec::new();
-        for (place, (_, kind)) in fields(PROPERTIES).enumerate() {
-            if flags & 0x8000 >> place != 0 {
-                properties.push((place, Arg::read(kind, &mut from)?));
+        for (index, (_, kind)) in fields(PROPERTIES).enumerate() {
+            if flags & 0x8000 >> index != 0 {
+                properties.push((index, Arg::read(kind, &mut from)?));
             }
         }
         if !from.0.is_empty() || flags & 3 != 0 {
@@ -473,8 +483,8 @@ impl Properties {
 impl fmt::Display for Properties {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<_> = fields(PROPERTIES).collect();
-        for (place, arg) in &self.0 {
-            write!(out, " {}={arg}", names[*place].0)?;
+        for (index, arg) in &self.0 {
+            write!(out, " {}={arg}", names[*index].0)?;
         }
         Ok(())
     }

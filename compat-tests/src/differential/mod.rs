@@ -1,15 +1,15 @@
-//! The differential test: the same programs on Leveret and on RabbitMQ, everything compared.
+//! The differential test: runs the same programs on Leveret and on RabbitMQ, and compares the results.
 //!
-//! Need: no list of rules is complete; RabbitMQ itself is the only one that knows all of them.
-//! Shape: [`generate`] makes programs from seeds, [`lockstep`] runs one on both brokers and compares after each step,
-//! [`side`] is one broker's run, [`known`] says what may differ and why, [`framing`] has fixed programs of broken bytes,
-//! [`oracle`] starts a RabbitMQ. [`compare`] does many seeds and shrinks what fails.
-//! Invariants: one seed, one program. A difference counts when it shows again in every repetition.
-//! Limits: only what a client sees over AMQP 0-9-1; nothing that needs a restart or more than one node.
+//! No written list of RabbitMQ's rules is complete, so RabbitMQ itself is the oracle. [`generate`] makes programs from seeds, and
+//! [`lockstep`] runs one on both brokers and compares after each step. [`side`] is one broker's run, [`known`] lists the accepted
+//! differences, [`framing`] has fixed cases of malformed frames, and [`oracle`] starts a RabbitMQ. [`compare`] runs many seeds and shrinks
+//! the failures.
+//!
+//! A difference counts only if every repetition reproduces it. The test covers what a client sees over AMQP 0-9-1, on one node and without
+//! restarts.
 
 pub mod alphabet;
 pub mod client;
-pub mod dice;
 pub mod framing;
 pub mod generate;
 pub mod known;
@@ -19,6 +19,7 @@ pub mod names;
 pub mod observer;
 pub mod oracle;
 pub mod program;
+pub mod rng;
 pub mod side;
 pub mod value;
 
@@ -26,15 +27,15 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use lockstep::{Difference, Pair, differs_always, run, shrunk};
+use lockstep::{BrokerPair, Difference, reproduce_difference, run, shrink};
 use program::Step;
 
-/// How often a difference must show.
+/// The number of runs that must reproduce a difference.
 const REPETITIONS: usize = 3;
-/// How many programs of one kind of difference are shrunk.
+/// The number of programs shrunk for each kind of difference.
 const SHRUNK_PER_KIND: usize = 1;
 
-/// What came of many programs.
+/// The results of many programs.
 #[derive(Default)]
 pub struct Report {
     /// Programs that were run.
@@ -42,10 +43,10 @@ pub struct Report {
     /// Steps of those programs.
     pub steps: u64,
     /// Programs that differed once and not again.
-    pub unsteady: Vec<u64>,
-    /// Programs whose difference [`known::EXPLAINED`] explains, by what that is.
+    pub flaky: Vec<u64>,
+    /// Seeds whose difference is listed in [`known::EXPLAINED`], by its description.
     pub explained: BTreeMap<&'static str, Vec<u64>>,
-    /// Kinds of differences: how many seeds, and the text of a shrunk program.
+    /// For each kind of difference, its seeds and the text of a shrunk program.
     pub kinds: BTreeMap<String, (Vec<u64>, String)>,
 }
 
@@ -54,7 +55,7 @@ pub struct Report {
 /// # Panics
 /// When a broker cannot be reached.
 #[must_use]
-pub fn compare(pairs: &[Pair], first: u64, count: u64) -> Report {
+pub fn compare(pairs: &[BrokerPair], first: u64, count: u64) -> Report {
     let next = AtomicU64::new(first);
     let report = Mutex::new(Report::default());
     std::thread::scope(|scope| {
@@ -65,7 +66,7 @@ pub fn compare(pairs: &[Pair], first: u64, count: u64) -> Report {
                     if seed >= first + count {
                         break;
                     }
-                    one(pair, seed, &report);
+                    compare_seed(pair, seed, &report);
                 }
             });
         }
@@ -73,75 +74,87 @@ pub fn compare(pairs: &[Pair], first: u64, count: u64) -> Report {
     report.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn hold(report: &Mutex<Report>) -> MutexGuard<'_, Report> {
+fn lock(report: &Mutex<Report>) -> MutexGuard<'_, Report> {
     report.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn one(pair: &Pair, seed: u64, report: &Mutex<Report>) {
+fn compare_seed(pair: &BrokerPair, seed: u64, report: &Mutex<Report>) {
     let program = generate::program(seed);
-    let found = run(pair, &program).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+    let found = run(pair, &program).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     {
-        let mut report = hold(report);
+        let mut report = lock(report);
         report.programs += 1;
         report.steps += program.len() as u64;
     }
     let Some(found) = found else { return };
-    let many = {
-        let mut report = hold(report);
+    let already_shrunk = {
+        let mut report = lock(report);
         let entry = report.kinds.get_mut(&found.kind);
         entry.is_some_and(|(seeds, _)| {
-            let many = seeds.len() >= SHRUNK_PER_KIND;
-            if many {
+            let already_shrunk = seeds.len() >= SHRUNK_PER_KIND;
+            if already_shrunk {
                 seeds.push(seed);
             }
-            many
+            already_shrunk
         })
     };
-    if many {
+    if already_shrunk {
         return;
     }
-    match examined(pair, &program).unwrap_or_else(|why| panic!("seed {seed}: {why}")) {
+    match confirm_and_shrink(pair, &program).unwrap_or_else(|error| panic!("seed {seed}: {error}"))
+    {
         None => {
             println!("seed {seed}: differed once and not again\n{}", found.text);
-            hold(report).unsteady.push(seed);
+            lock(report).flaky.push(seed);
         }
         Some((program, found)) => {
             if let Some(row) = known::explained(&program, &found) {
-                let mut report = hold(report);
-                report.explained.entry(row.what).or_default().push(seed);
+                let mut report = lock(report);
+                report
+                    .explained
+                    .entry(row.description)
+                    .or_default()
+                    .push(seed);
                 return;
             }
             let text = format!("{}  differs:\n{}", program::text(&program), found.text);
             println!("seed {seed}: {}\n{text}", found.kind);
-            let mut report = hold(report);
+            let mut report = lock(report);
             let entry = report.kinds.entry(found.kind).or_insert((Vec::new(), text));
             entry.0.push(seed);
         }
     }
 }
 
-/// A program that differs in every repetition, shrunk.
-fn examined(pair: &Pair, program: &[Step]) -> Result<Option<(Vec<Step>, Difference)>, String> {
-    let Some(found) = differs_always(pair, program, REPETITIONS - 1)? else {
+/// Shrinks a program, provided that it differs in every repetition.
+fn confirm_and_shrink(
+    pair: &BrokerPair,
+    program: &[Step],
+) -> Result<Option<(Vec<Step>, Difference)>, String> {
+    let Some(found) = reproduce_difference(pair, program, REPETITIONS - 1)? else {
         return Ok(None);
     };
-    let (program, found) = shrunk(pair, program, found)?;
-    Ok(differs_always(pair, &program, REPETITIONS)?.map(|_| (program, found)))
+    let (program, found) = shrink(pair, program, found)?;
+    Ok(reproduce_difference(pair, &program, REPETITIONS)?.map(|_| (program, found)))
 }
 
 impl std::fmt::Display for Report {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         writeln!(
             out,
-            "{} programs, {} steps, {} unsteady {:?}, {} kinds of differences",
+            "{} programs, {} steps, {} flaky {:?}, {} kinds of differences",
             self.programs,
             self.steps,
-            self.unsteady.len(),
-            self.unsteady,
+            self.flaky.len(),
+            self.flaky,
             self.kinds.len()
         )?;
-        for (what, seeds) in &self.explained {
-            writeln!(out, "explained, {} seeds {seeds:?}: {what}", seeds.len())?;
+        for (description, seeds) in &self.explained {
+            writeln!(
+                out,
+                "explained, {} seeds {seeds:?}: {description}",
+                seeds.len()
+            )?;
         }
         for (kind, (seeds, text)) in &self.kinds {
             let shown = &seeds[..seeds.len().min(8)];

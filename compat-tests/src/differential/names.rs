@@ -1,12 +1,12 @@
-//! Names that differ from run to run, as names that do not.
+//! Maps names that differ between runs to stable symbols.
 //!
-//! Need: a queue name the broker makes up, or a consumer tag, differs at each broker; what it stands for does not.
-//! Shape: what goes out has `~` and `<…>` replaced by what they stand for here; what comes in has it put back.
+//! Server-generated queue names and consumer tags differ between brokers. In outgoing text, `~` and `<…>` are replaced by the actual names.
+//! In incoming text, the names are replaced by their symbols.
 
 use super::method::{Method, Properties};
 use super::value::{Arg, Table, Value};
 
-const MADE: &[(&str, char)] = &[
+const GENERATED_PREFIXES: &[(&str, char)] = &[
     ("amq.gen-", 'g'),
     ("amq.ctag-", 't'),
     ("amq.rabbitmq.reply-to.", 'r'),
@@ -15,7 +15,7 @@ const MADE: &[(&str, char)] = &[
 /// The names of one run at one broker.
 pub struct Names {
     prefix: String,
-    made: Vec<(String, String)>,
+    generated: Vec<(String, String)>,
 }
 
 impl Names {
@@ -24,108 +24,113 @@ impl Names {
     pub const fn new(prefix: String) -> Self {
         Self {
             prefix,
-            made: Vec::new(),
+            generated: Vec::new(),
         }
     }
 
-    /// A text of a program as it is sent.
+    /// Replaces the symbols in a program's text with actual names, for sending.
     #[must_use]
-    pub fn sent(&self, text: &str) -> String {
+    pub fn expand(&self, text: &str) -> String {
         let mut text = text.replace('~', &self.prefix);
-        for (symbol, actual) in &self.made {
+        for (symbol, actual) in &self.generated {
             text = text.replace(symbol, actual);
         }
         text
     }
 
-    /// A text from the broker as it is shown and compared.
-    pub fn shown(&mut self, text: &str) -> String {
-        for (start, letter) in MADE {
-            for (place, _) in text.match_indices(start) {
-                let part =
+    /// Replaces the names in a broker's text with symbols, for display and comparison.
+    pub fn symbolize(&mut self, text: &str) -> String {
+        for (start, letter) in GENERATED_PREFIXES {
+            for (offset, _) in text.match_indices(start) {
+                let is_name_char =
                     |letter: char| letter.is_ascii_alphanumeric() || "-_=.+/".contains(letter);
-                let rest = &text[place..];
-                let actual = &rest[..rest.find(|letter| !part(letter)).unwrap_or(rest.len())];
+                let rest = &text[offset..];
+                let actual = &rest[..rest
+                    .find(|letter| !is_name_char(letter))
+                    .unwrap_or(rest.len())];
                 self.learn(actual, *letter);
             }
         }
         let mut text = text.replace(&self.prefix, "~");
-        for (symbol, actual) in &self.made {
+        for (symbol, actual) in &self.generated {
             text = text.replace(actual.as_str(), symbol);
         }
         text
     }
 
     fn learn(&mut self, actual: &str, letter: char) {
-        if self.made.iter().all(|(_, known)| known != actual) {
+        if self.generated.iter().all(|(_, known)| known != actual) {
             let of_kind = |(symbol, _): &&(String, String)| symbol[1..].starts_with(letter);
-            let symbol = format!("<{letter}{}>", self.made.iter().filter(of_kind).count());
-            self.made.push((symbol, actual.to_owned()));
+            let symbol = format!(
+                "<{letter}{}>",
+                self.generated.iter().filter(of_kind).count()
+            );
+            self.generated.push((symbol, actual.to_owned()));
         }
     }
 
-    /// A method of a program as it is sent.
+    /// Expands the symbols in a method.
     #[must_use]
-    pub fn method_sent(&self, method: &Method) -> Method {
+    pub fn expand_method(&self, method: &Method) -> Method {
         let mut method = method.clone();
-        let mut change = |text: &str| self.sent(text);
+        let mut change = |text: &str| self.expand(text);
         method
             .args
             .iter_mut()
-            .for_each(|arg| arg_with(arg, &mut change));
+            .for_each(|arg| map_arg_text(arg, &mut change));
         method
     }
 
-    /// Properties of a program as they are sent.
+    /// Expands the symbols in message properties.
     #[must_use]
-    pub fn properties_sent(&self, properties: &Properties) -> Properties {
+    pub fn expand_properties(&self, properties: &Properties) -> Properties {
         let mut properties = properties.clone();
-        let mut change = |text: &str| self.sent(text);
+        let mut change = |text: &str| self.expand(text);
         for (_, arg) in &mut properties.0 {
-            arg_with(arg, &mut change);
+            map_arg_text(arg, &mut change);
         }
         properties
     }
 
-    /// A method from the broker as it is shown.
-    pub fn method_shown(&mut self, method: &mut Method) {
-        let mut change = |text: &str| self.shown(text);
+    /// Replaces the names in a received method with symbols.
+    pub fn symbolize_method(&mut self, method: &mut Method) {
+        let mut change = |text: &str| self.symbolize(text);
         method
             .args
             .iter_mut()
-            .for_each(|arg| arg_with(arg, &mut change));
+            .for_each(|arg| map_arg_text(arg, &mut change));
     }
 
-    /// Properties from the broker as they are shown.
-    pub fn properties_shown(&mut self, properties: &mut Properties) {
-        let mut change = |text: &str| self.shown(text);
+    /// Replaces the names in received properties with symbols.
+    pub fn symbolize_properties(&mut self, properties: &mut Properties) {
+        let mut change = |text: &str| self.symbolize(text);
         for (_, arg) in &mut properties.0 {
-            arg_with(arg, &mut change);
+            map_arg_text(arg, &mut change);
         }
     }
 }
 
-fn arg_with(arg: &mut Arg, change: &mut impl FnMut(&str) -> String) {
+fn map_arg_text(arg: &mut Arg, change: &mut impl FnMut(&str) -> String) {
     match arg {
         Arg::Text(text) => *text = change(text),
-        Arg::Table(table) => table_with(table, change),
+        Arg::Table(table) => map_table_text(table, change),
         Arg::Num(_) | Arg::Bit(_) => {}
     }
 }
 
-fn table_with(table: &mut Table, change: &mut impl FnMut(&str) -> String) {
+fn map_table_text(table: &mut Table, change: &mut impl FnMut(&str) -> String) {
     for (_, value) in table {
-        value_with(value, change);
+        map_value_text(value, change);
     }
 }
 
-fn value_with(value: &mut Value, change: &mut impl FnMut(&str) -> String) {
+fn map_value_text(value: &mut Value, change: &mut impl FnMut(&str) -> String) {
     match value {
         Value::Text(text) => *text = change(text),
-        Value::Table(table) => table_with(table, change),
+        Value::Table(table) => map_table_text(table, change),
         Value::Array(values) => values
             .iter_mut()
-            .for_each(|value| value_with(value, change)),
+            .for_each(|value| map_value_text(value, change)),
         _ => {}
     }
 }
@@ -135,12 +140,12 @@ mod test {
     use super::Names;
 
     #[test]
-    fn a_name_that_was_made_up_is_shown_by_its_number_and_sent_as_it_is() {
+    fn generated_names_map_to_numbered_symbols_and_back() {
         let mut names = Names::new("P-".into());
-        assert_eq!(names.shown("amq.gen-abc"), "<g0>");
-        assert_eq!(names.shown("amq.gen-def"), "<g1>");
-        assert_eq!(names.shown("no queue 'amq.gen-def'"), "no queue '<g1>'");
-        assert_eq!(names.shown("P-q0"), "~q0");
-        assert_eq!(names.sent("~q0 <g1>"), "P-q0 amq.gen-def");
+        assert_eq!(names.symbolize("amq.gen-abc"), "<g0>");
+        assert_eq!(names.symbolize("amq.gen-def"), "<g1>");
+        assert_eq!(names.symbolize("no queue 'amq.gen-def'"), "no queue '<g1>'");
+        assert_eq!(names.symbolize("P-q0"), "~q0");
+        assert_eq!(names.expand("~q0 <g1>"), "P-q0 amq.gen-def");
     }
 }

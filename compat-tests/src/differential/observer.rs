@@ -1,9 +1,10 @@
-//! What each queue says of itself, asked by a third connection.
+//! Polls the state of each queue over a third connection.
 //!
-//! Need: a difference in what a queue holds is seen when it begins, not when somebody happens to get a message; and an
-//! answer from a queue means that what was sent to it before has arrived.
-//! Shape: every queue that is known to be there is declared passively after each step. A queue that is not there, or that
-//! is another connection's own, is not asked again until something happens that may have changed it.
+//! This detects a difference in a queue's contents when it arises, not when a client happens to get a message. A queue's response also
+//! shows that everything sent to it earlier has arrived.
+//!
+//! Every known queue is declared passively after each step. A queue that does not exist, or is exclusive to another connection, is skipped
+//! until an event that may have changed it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,32 +12,32 @@ use std::time::Duration;
 use super::client::{Address, Client, Incoming};
 use super::method::Method;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq)]
-enum Seen {
-    Doubtful,
-    There(u64, u64),
+enum QueueState {
+    Unknown,
+    Exists(u64, u64),
     Locked,
-    Gone,
-    Odd(String),
+    NotFound,
+    Unexpected(String),
 }
 
-/// A connection that only asks.
+/// A connection that polls queues with passive declarations.
 pub struct Observer {
     client: Client,
     address: Address,
     open: bool,
-    queues: BTreeMap<String, Seen>,
-    /// Those that may be quorum queues.
+    queues: BTreeMap<String, QueueState>,
+    /// The queues that may be quorum queues.
     quorum: BTreeSet<String>,
 }
 
 impl Observer {
-    /// An observer that knows of no queue.
+    /// Connects an observer that knows no queues yet.
     ///
     /// # Errors
-    /// When the broker lets nobody in.
+    /// If the connection cannot be opened.
     pub fn new(address: &Address) -> Result<Self, String> {
         Ok(Self {
             client: Client::open(address)?,
@@ -47,51 +48,51 @@ impl Observer {
         })
     }
 
-    /// A queue may come to be, and be a quorum queue.
+    /// Records that a queue may have been declared, and whether as a quorum queue.
     pub fn declare(&mut self, name: &str, quorum: bool) {
-        self.doubt(name);
+        self.invalidate(name);
         if quorum {
             self.quorum.insert(name.to_owned());
         }
     }
 
-    /// Something may have happened to a queue.
-    pub fn doubt(&mut self, name: &str) {
+    /// Marks a queue to be polled again.
+    pub fn invalidate(&mut self, name: &str) {
         if !name.is_empty() {
-            self.queues.insert(name.to_owned(), Seen::Doubtful);
+            self.queues.insert(name.to_owned(), QueueState::Unknown);
         }
     }
 
-    /// A connection has come or gone, and its own queues with it.
-    pub fn doubt_locked(&mut self) {
-        for seen in self
+    /// Marks exclusive queues to be polled again, because a connection has opened or closed.
+    pub fn invalidate_locked(&mut self) {
+        for state in self
             .queues
             .values_mut()
-            .filter(|seen| **seen == Seen::Locked)
+            .filter(|state| **state == QueueState::Locked)
         {
-            *seen = Seen::Doubtful;
+            *state = QueueState::Unknown;
         }
     }
 
-    /// Asks every queue that may be there.
-    pub fn look(&mut self) {
+    /// Polls every queue that may exist.
+    pub fn poll(&mut self) {
         let names: Vec<String> = self
             .queues
             .iter()
-            .filter(|(_, seen)| matches!(seen, Seen::Doubtful | Seen::There(..)))
+            .filter(|(_, state)| matches!(state, QueueState::Unknown | QueueState::Exists(..)))
             .map(|(name, _)| name.clone())
             .collect();
         for name in names {
-            let seen = self.ask(&name);
-            self.queues.insert(name, seen);
+            let state = self.query(&name);
+            self.queues.insert(name, state);
         }
     }
 
-    fn ask(&mut self, name: &str) -> Seen {
+    fn query(&mut self, name: &str) -> QueueState {
         if !self.open {
             drop(self.client.send(1, &Method::new("channel.open")));
-            if let Err(odd) = self.answer("channel.open-ok") {
-                return odd;
+            if let Err(state) = self.await_response("channel.open-ok") {
+                return state;
             }
             self.open = true;
         }
@@ -99,49 +100,49 @@ impl Observer {
             .bit("passive", true)
             .text("queue", name);
         drop(self.client.send(1, &declare));
-        match self.answer("queue.declare-ok") {
-            Ok(ok) => Seen::There(ok.num_of("messages"), ok.num_of("consumers")),
-            Err(seen) => seen,
+        match self.await_response("queue.declare-ok") {
+            Ok(ok) => QueueState::Exists(ok.num_of("messages"), ok.num_of("consumers")),
+            Err(state) => state,
         }
     }
 
-    fn answer(&mut self, name: &str) -> Result<Method, Seen> {
-        match self.client.receive(PATIENCE) {
+    fn await_response(&mut self, name: &str) -> Result<Method, QueueState> {
+        match self.client.receive(TIMEOUT) {
             Some(Incoming::Method(1, method, _)) if method.name() == name => Ok(method),
             Some(Incoming::Method(1, method, _)) if method.name() == "channel.close" => {
                 drop(self.client.send(1, &Method::new("channel.close-ok")));
                 self.open = false;
                 Err(match method.num_of("code") {
-                    404 => Seen::Gone,
-                    405 => Seen::Locked,
-                    _ => Seen::Odd(method.to_string()),
+                    404 => QueueState::NotFound,
+                    405 => QueueState::Locked,
+                    _ => QueueState::Unexpected(method.to_string()),
                 })
             }
-            Some(Incoming::Method(_, method, _)) => Err(self.lost(method.to_string())),
-            Some(Incoming::End(why)) => Err(self.lost(why)),
-            None => Err(self.lost(format!("{name} did not come"))),
+            Some(Incoming::Method(_, method, _)) => Err(self.reconnect(method.to_string())),
+            Some(Incoming::End(reason)) => Err(self.reconnect(reason)),
+            None => Err(self.reconnect(format!("{name} did not come"))),
         }
     }
 
-    fn lost(&mut self, why: String) -> Seen {
+    fn reconnect(&mut self, reason: String) -> QueueState {
         self.open = false;
         if let Ok(client) = Client::open(&self.address) {
             self.client = client;
         }
-        Seen::Odd(why)
+        QueueState::Unexpected(reason)
     }
 
-    /// What was seen of each queue.
-    pub fn seen(&self) -> impl Iterator<Item = (String, String)> + use<> {
+    /// The last observed state of each queue, as text.
+    pub fn observed(&self) -> impl Iterator<Item = (String, String)> + use<> {
         let rows: Vec<_> = self
             .queues
             .iter()
-            .map(|(name, seen)| {
-                let text = match seen {
-                    Seen::There(messages, _) if self.quorum.contains(name) => {
+            .map(|(name, observed)| {
+                let text = match observed {
+                    QueueState::Exists(messages, _) if self.quorum.contains(name) => {
                         format!("{messages} messages")
                     }
-                    Seen::There(messages, consumers) => {
+                    QueueState::Exists(messages, consumers) => {
                         format!("{messages} messages, {consumers} consumers")
                     }
                     other => format!("{other:?}"),
@@ -177,7 +178,7 @@ impl Observer {
             self.client
                 .send(1, &Method::new("channel.close").num("code", 200)),
         );
-        while let Some(Incoming::Method(_, method, _)) = self.client.receive(PATIENCE) {
+        while let Some(Incoming::Method(_, method, _)) = self.client.receive(TIMEOUT) {
             if method.name().starts_with("channel.close") {
                 break;
             }

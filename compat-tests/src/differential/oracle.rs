@@ -1,9 +1,8 @@
-//! A RabbitMQ of our own.
+//! A private RabbitMQ node that serves as the oracle, without affecting any shared installation.
 //!
-//! Need: an oracle without an installation that others use, and without touching theirs.
-//! Shape: `COMPAT_DIFFERENTIAL_URL` names one that runs; otherwise the one installed here (Debian's paths), or the one in
-//! `RABBITMQ_ROOT`, a folder with another Debian in it, is started on ports, folders and a port mapper of its own.
-//! Limits: one node; a folder is entered by `chroot`, for which one must be root.
+//! `COMPAT_DIFFERENTIAL_URL` names a running one. Otherwise a single node is started with its own ports, directories and epmd. It comes
+//! from the local installation (Debian's paths) or from `RABBITMQ_ROOT`, the root directory of another Debian system. The latter uses
+//! `chroot`, which needs root.
 
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -14,26 +13,26 @@ use super::client::{Address, Client};
 use crate::{eventually, free_port};
 
 const SERVER: &str = "usr/lib/rabbitmq/bin/rabbitmq-server";
-const READY_WITHIN: Duration = Duration::from_secs(180);
+const READY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// An oracle, and the virtual hosts that programs may use at the same time.
 pub struct Oracle {
     addresses: Vec<Address>,
     processes: Vec<Child>,
-    folder: Option<tempfile::TempDir>,
+    dir: Option<tempfile::TempDir>,
 }
 
 impl Oracle {
-    /// The oracle that the environment asks for, with so many virtual hosts.
+    /// Finds or starts the oracle that the environment specifies. A started one has `vhosts` virtual hosts.
     ///
     /// # Errors
-    /// Why there is none.
+    /// The reason why no oracle is available.
     pub fn find(vhosts: usize) -> Result<Self, String> {
         if let Ok(url) = std::env::var("COMPAT_DIFFERENTIAL_URL") {
             return Ok(Self {
                 addresses: addresses(&url)?,
                 processes: Vec::new(),
-                folder: None,
+                dir: None,
             });
         }
         let root = PathBuf::from(std::env::var("RABBITMQ_ROOT").unwrap_or_else(|_| "/".into()));
@@ -47,21 +46,22 @@ impl Oracle {
         }
     }
 
-    /// Where each virtual host is.
+    /// The address of each virtual host.
     #[must_use]
     pub fn addresses(&self) -> &[Address] {
         &self.addresses
     }
 
     fn start(root: &Path, vhosts: usize) -> Result<Self, String> {
-        let folder = tempfile::Builder::new()
+        let dir = tempfile::Builder::new()
             .prefix("oracle")
             .tempdir_in(root.join("tmp"))
             .map_err(|error| error.to_string())?;
-        let inside = Path::new("/tmp").join(folder.path().file_name().expect("a name"));
+        let dir_in_root = Path::new("/tmp").join(dir.path().file_name().expect("a name"));
         let ports = [free_port(), free_port(), free_port()];
         let names: Vec<String> = (0..vhosts).map(|number| format!("d{number}")).collect();
-        write_files(folder.path(), &inside, ports[0], &names).map_err(|error| error.to_string())?;
+        write_files(dir.path(), &dir_in_root, ports[0], &names)
+            .map_err(|error| error.to_string())?;
         let run = |program: &str, arguments: &[&str]| {
             let mut command = Command::new(if root == Path::new("/") {
                 "env"
@@ -72,11 +72,11 @@ impl Oracle {
                 command.arg(root).arg("env");
             }
             command
-                .args(environment(&inside, ports))
+                .args(environment(&dir_in_root, ports))
                 .arg(program)
                 .args(arguments);
-            let log = std::fs::File::create(folder.path().join("log"))
-                .map_err(|error| error.to_string())?;
+            let log =
+                std::fs::File::create(dir.path().join("log")).map_err(|error| error.to_string())?;
             command
                 .stdin(Stdio::null())
                 .stdout(log)
@@ -84,7 +84,7 @@ impl Oracle {
                 .spawn()
                 .map_err(|error| error.to_string())
         };
-        // The mapper is a child of ours, or it would be left behind.
+        // Start epmd as a child process. Otherwise it would outlive the test.
         let mapper = run("epmd", &["-port", &ports[1].to_string()])?;
         let mut oracle = Self {
             addresses: names
@@ -92,40 +92,40 @@ impl Oracle {
                 .map(|name| address(&format!("127.0.0.1:{}", ports[0]), name))
                 .collect(),
             processes: vec![mapper],
-            folder: None,
+            dir: None,
         };
-        eventually(READY_WITHIN, || {
+        eventually(READY_TIMEOUT, || {
             TcpStream::connect(("127.0.0.1", ports[1])).ok()
         });
         oracle.processes.push(run(&format!("/{SERVER}"), &[])?);
-        oracle.folder = Some(folder);
-        eventually(READY_WITHIN, || Client::open(&oracle.addresses[0]).ok());
+        oracle.dir = Some(dir);
+        eventually(READY_TIMEOUT, || Client::open(&oracle.addresses[0]).ok());
         Ok(oracle)
     }
 }
 
 impl Drop for Oracle {
     fn drop(&mut self) {
-        // The node ends by a signal; the shell script it was started by has become the node.
+        // The startup script has `exec`ed the node, so the signal reaches the node itself.
         for child in self.processes.iter_mut().rev() {
             let ended = Command::new("kill").arg(child.id().to_string()).status();
             drop(ended);
             drop(child.wait());
         }
         if std::thread::panicking()
-            && let Some(folder) = &self.folder
+            && let Some(dir) = &self.dir
         {
-            let log = std::fs::read_to_string(folder.path().join("log")).unwrap_or_default();
+            let log = std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();
             println!("---- log of the oracle ----\n{log}---- end of log ----");
         }
     }
 }
 
-fn environment(inside: &Path, ports: [u16; 3]) -> Vec<String> {
+fn environment(dir_in_root: &Path, ports: [u16; 3]) -> Vec<String> {
     let path = std::env::var("PATH").unwrap_or_default();
-    let inside = inside.display();
+    let dir_in_root = dir_in_root.display();
     vec![
-        format!("HOME={inside}"),
+        format!("HOME={dir_in_root}"),
         "LANG=C.UTF-8".into(),
         format!("PATH={path}:/usr/sbin:/sbin:/usr/bin:/bin"),
         format!("ERL_EPMD_PORT={}", ports[1]),
@@ -133,15 +133,20 @@ fn environment(inside: &Path, ports: [u16; 3]) -> Vec<String> {
         format!("RABBITMQ_NODE_PORT={}", ports[0]),
         "RABBITMQ_NODE_IP_ADDRESS=127.0.0.1".into(),
         format!("RABBITMQ_DIST_PORT={}", ports[2]),
-        format!("RABBITMQ_MNESIA_BASE={inside}/data"),
-        format!("RABBITMQ_LOG_BASE={inside}"),
-        format!("RABBITMQ_CONFIG_FILE={inside}/oracle"),
-        format!("RABBITMQ_ENABLED_PLUGINS_FILE={inside}/plugins"),
+        format!("RABBITMQ_MNESIA_BASE={dir_in_root}/data"),
+        format!("RABBITMQ_LOG_BASE={dir_in_root}"),
+        format!("RABBITMQ_CONFIG_FILE={dir_in_root}/oracle"),
+        format!("RABBITMQ_ENABLED_PLUGINS_FILE={dir_in_root}/plugins"),
         "RABBITMQ_ENABLED_PLUGINS=NONE".into(),
     ]
 }
 
-fn write_files(folder: &Path, inside: &Path, port: u16, vhosts: &[String]) -> std::io::Result<()> {
+fn write_files(
+    dir: &Path,
+    dir_in_root: &Path,
+    port: u16,
+    vhosts: &[String],
+) -> std::io::Result<()> {
     let list =
         |row: &dyn Fn(&String) -> String| vhosts.iter().map(row).collect::<Vec<_>>().join(",");
     let definitions = format!(
@@ -151,12 +156,12 @@ fn write_files(folder: &Path, inside: &Path, port: u16, vhosts: &[String]) -> st
             r#"{{"user":"guest","vhost":"{name}","configure":".*","write":".*","read":".*"}}"#
         )),
     );
-    std::fs::write(folder.join("definitions.json"), definitions)?;
+    std::fs::write(dir.join("definitions.json"), definitions)?;
     std::fs::write(
-        folder.join("oracle.conf"),
+        dir.join("oracle.conf"),
         format!(
             "listeners.tcp.default = 127.0.0.1:{port}\nload_definitions = {}\nlog.console = true\nlog.console.level = warning\n",
-            inside.join("definitions.json").display()
+            dir_in_root.join("definitions.json").display()
         ),
     )
 }

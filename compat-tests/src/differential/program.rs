@@ -1,11 +1,12 @@
-//! Programs: what is sent to both brokers, step by step.
+//! Programs: the steps that are sent to both brokers.
 //!
-//! Shape: a [`Program`] is a list of [`Step`]s; each happens at a [`Place`] and is compared before the next one is sent. A
-//! program says nothing about answers: the oracle gives those.
-//! Names: `~` in a text stands for a prefix of the run, so no run meets what another one left. `<g0>`, `<t0>`, `<r0>` are
-//! the first queue name, consumer tag and reply address the broker made up; a broker's own are shown the same way.
-//! Invariants: any list of steps is a program, so that a step can be left out of one that fails: a step on a channel or
-//! connection that is not open opens it first.
+//! A [`Program`] is a list of [`Step`]s. Each runs on a [`ChannelRef`] and is compared before the next one is sent. A program has no
+//! expected results, because the oracle supplies them.
+//!
+//! In a text, `~` stands for a prefix unique to the run, so that runs do not interfere. `<g0>`, `<t0>` and `<r0>` stand for the first queue
+//! name, consumer tag and reply address that the broker generated.
+//!
+//! Any list of steps is a valid program, which allows shrinking: a step opens its channel and connection if necessary.
 
 use std::fmt;
 
@@ -13,21 +14,21 @@ use super::method::{Method, Properties};
 
 /// A channel of one of the two connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct ChannelRef {
     /// 0 or 1.
-    pub link: usize,
+    pub connection: usize,
     /// From 1.
     pub channel: u16,
 }
 
 /// Which delivery a settling step names.
 #[derive(Clone, Copy, Debug)]
-pub enum Pick {
-    /// One of the unsettled ones, counted from the oldest, modulo how many there are. Unknown when there is none.
+pub enum TagChoice {
+    /// An unsettled delivery, counted from the oldest, modulo their number. An unknown tag if there is none.
     Held(usize),
     /// The one settled last.
     Settled,
-    /// A tag that was never given.
+    /// A tag that was never issued.
     Unknown,
     /// 0: all of them, with `multiple`.
     Zero,
@@ -35,7 +36,7 @@ pub enum Pick {
 
 /// How a delivery is settled.
 #[derive(Clone, Copy, Debug)]
-pub enum Verdict {
+pub enum Settlement {
     /// `basic.ack`
     Ack,
     /// `basic.nack`, with its requeue bit
@@ -44,30 +45,30 @@ pub enum Verdict {
     Reject(bool),
 }
 
-/// What is done at a place.
+/// The action of a step.
 #[derive(Clone)]
-pub enum Act {
-    /// Any method, sent as it is; the answer, where there is one, is awaited.
+pub enum Action {
+    /// Sends any method unchanged and awaits its response, if it has one.
     Call(Method),
     /// `basic.publish` with a content.
     Publish(Method, Properties, Vec<u8>),
     /// `basic.ack`, `nack` or `reject`, and whether it has `multiple`.
-    Settle(Verdict, Pick, bool),
-    /// The connection is closed with all manners.
-    CloseLink,
-    /// The connection's socket is closed without a word.
-    DropLink,
-    /// Time passes: milliseconds.
+    Settle(Settlement, TagChoice, bool),
+    /// Closes the connection with `connection.close`.
+    CloseConnection,
+    /// Closes the socket without `connection.close`.
+    DropConnection,
+    /// Waits for this many milliseconds.
     Wait(u64),
 }
 
 /// One step.
 #[derive(Clone)]
 pub struct Step {
-    /// Where.
-    pub place: Place,
-    /// What.
-    pub act: Act,
+    /// The connection and channel to use.
+    pub place: ChannelRef,
+    /// The action to perform.
+    pub action: Action,
 }
 
 impl Step {
@@ -84,24 +85,24 @@ pub type Program = Vec<Step>;
 
 impl fmt::Display for Step {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{}.{} ", self.place.link, self.place.channel)?;
-        match &self.act {
-            Act::Call(method) => write!(out, "{method}"),
-            Act::Publish(method, properties, body) => {
+        write!(out, "{}.{} ", self.place.connection, self.place.channel)?;
+        match &self.action {
+            Action::Call(method) => write!(out, "{method}"),
+            Action::Publish(method, properties, body) => {
                 write!(out, "{method}{properties} {}", body_text(body))
             }
-            Act::Settle(verdict, pick, multiple) => {
+            Action::Settle(settlement, choice, multiple) => {
                 let many = if *multiple { " multiple" } else { "" };
-                write!(out, "settle {verdict:?} {pick:?}{many}")
+                write!(out, "settle {settlement:?} {choice:?}{many}")
             }
-            Act::CloseLink => out.write_str("close the connection"),
-            Act::DropLink => out.write_str("drop the connection"),
-            Act::Wait(ms) => write!(out, "wait {ms} ms"),
+            Action::CloseConnection => out.write_str("close the connection"),
+            Action::DropConnection => out.write_str("drop the connection"),
+            Action::Wait(ms) => write!(out, "wait {ms} ms"),
         }
     }
 }
 
-/// A body, or what identifies it when it is long.
+/// Formats a body, or its length and checksum if it is long.
 #[must_use]
 pub fn body_text(body: &[u8]) -> String {
     if body.len() <= 40 {

@@ -1,12 +1,12 @@
-//! One broker's run of a program.
+//! One broker's run of a program, recorded as text that can be compared with another broker's.
 //!
-//! Need: what a broker does to a program, as text that can be compared with another broker's.
-//! Shape: [`Side::perform`] sends a step and awaits its answer; [`Side::settle`] makes sure that all of it has happened (a
-//! round trip on every channel, a passive declaration of every queue); [`Side::view`] is what was seen: streams of text,
-//! and what each queue says of itself.
-//! Streams: answers of a channel in order; deliveries of each consumer in order; confirms by number. Between two
-//! streams no order is compared, because AMQP promises none.
-//! Checked here, on each side alone: delivery tags count up by one; a consumer's deliveries come behind its consume-ok.
+//! [`Side::perform`] sends a step and awaits its response. [`Side::sync`] ensures that the step has taken effect, with a round trip on
+//! every channel and a passive declaration of every queue. [`Side::view`] returns the recorded streams and each queue's state.
+//!
+//! The streams are each channel's responses in order, each consumer's deliveries in order, and confirms by number. The order between
+//! streams is not compared, because AMQP guarantees none.
+//!
+//! Each side also checks that delivery tags increase by one, and that a consumer's deliveries follow its consume-ok.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -17,15 +17,15 @@ use super::known;
 use super::method::{Method, Properties};
 use super::names::Names;
 use super::observer::Observer;
-use super::program::{Act, Pick, Place, Step, Verdict, body_text};
+use super::program::{Action, ChannelRef, Settlement, Step, TagChoice, body_text};
 use super::value::Value;
 
 /// How long a broker may take to answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a confirm is awaited before the program goes on.
-const CONFIRM_WITHIN: Duration = Duration::from_secs(3);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What was seen of a broker.
+/// The observed behaviour of a broker: lines of text by stream.
 pub type View = BTreeMap<String, Vec<String>>;
 
 #[derive(Clone)]
@@ -37,20 +37,20 @@ struct Held {
 
 #[derive(Default)]
 struct Channel {
-    tags_given: u64,
+    last_tag: u64,
     held: Vec<Held>,
     settled_in_tx: Vec<Held>,
     settled_last: Option<u64>,
-    /// Consumer tag to whether it settles by itself.
+    /// Maps each consumer tag to its `no-ack` flag.
     consumers: BTreeMap<String, bool>,
     /// `no-ack` and tag of the consume or get that is unanswered.
-    asked: (bool, String),
+    pending_request: (bool, String),
     published: Option<u64>,
     confirms: BTreeMap<u64, bool>,
     in_tx: bool,
 }
 
-struct Link {
+struct Connection {
     client: Client,
     channels: BTreeMap<u16, Channel>,
     ended: bool,
@@ -60,22 +60,22 @@ struct Link {
 pub struct Side {
     address: Address,
     names: Names,
-    links: [Option<Link>; 2],
+    connections: [Option<Connection>; 2],
     observer: Observer,
     streams: View,
     step: usize,
 }
 
 impl Side {
-    /// A broker before the first step.
+    /// Prepares a run on one broker.
     ///
     /// # Errors
-    /// When the broker lets nobody in.
+    /// If the connection cannot be opened.
     pub fn new(address: &Address, prefix: &str) -> Result<Self, String> {
         Ok(Self {
             address: address.clone(),
             names: Names::new(prefix.to_owned()),
-            links: [None, None],
+            connections: [None, None],
             observer: Observer::new(address)?,
             streams: View::new(),
             step: 0,
@@ -89,50 +89,53 @@ impl Side {
     pub fn perform(&mut self, step: &Step) -> Result<(), String> {
         self.step += 1;
         let place = step.place;
-        match &step.act {
-            Act::Wait(_) => Ok(()),
-            Act::DropLink => {
-                self.links[place.link] = None;
-                self.observer.doubt_locked();
+        match &step.action {
+            Action::Wait(_) => Ok(()),
+            Action::DropConnection => {
+                self.connections[place.connection] = None;
+                self.observer.invalidate_locked();
                 Ok(())
             }
-            Act::CloseLink => {
-                if let Some(link) = self.links[place.link].as_mut().filter(|link| !link.ended) {
+            Action::CloseConnection => {
+                if let Some(link) = self.connections[place.connection]
+                    .as_mut()
+                    .filter(|link| !link.ended)
+                {
                     let close = Method::new("connection.close").num("code", 200);
-                    // A broker that has just ended the connection says so in what is read next.
+                    // If the broker has just closed the connection, the next read reports it.
                     drop(link.client.send(0, &close));
-                    self.await_answer(
-                        Place {
-                            link: place.link,
+                    self.await_response(
+                        ChannelRef {
+                            connection: place.connection,
                             channel: 0,
                         },
                         "connection.close-ok",
                     );
                 }
-                self.links[place.link] = None;
-                self.observer.doubt_locked();
+                self.connections[place.connection] = None;
+                self.observer.invalidate_locked();
                 Ok(())
             }
-            Act::Call(method) => {
+            Action::Call(method) => {
                 let opens = ["channel.open", "channel.close-ok"].contains(&method.name());
-                self.reach(place, !opens)?;
-                self.call(place, &self.names.method_sent(method));
+                self.ensure_open(place, !opens)?;
+                self.call(place, &self.names.expand_method(method));
                 Ok(())
             }
-            Act::Publish(method, properties, body) => {
-                self.reach(place, true)?;
+            Action::Publish(method, properties, body) => {
+                self.ensure_open(place, true)?;
                 self.publish(place, method, properties, body);
                 Ok(())
             }
-            Act::Settle(verdict, pick, multiple) => {
-                self.reach(place, true)?;
+            Action::Settle(verdict, pick, multiple) => {
+                self.ensure_open(place, true)?;
                 self.settle_delivery(place, *verdict, *pick, *multiple);
                 Ok(())
             }
         }
     }
 
-    fn call(&mut self, place: Place, method: &Method) {
+    fn call(&mut self, place: ChannelRef, method: &Method) {
         if method.name() == "queue.declare" && !method.has("passive") {
             let quorum = Value::Text("quorum".into());
             let is_quorum = method
@@ -144,13 +147,14 @@ impl Side {
         let channel = self.channel(place);
         match method.name() {
             "basic.consume" => {
-                channel.asked = (method.has("no-ack"), method.text_of("consumer").to_owned());
+                channel.pending_request =
+                    (method.has("no-ack"), method.text_of("consumer").to_owned());
                 if method.has("no-wait") {
-                    let (no_ack, tag) = channel.asked.clone();
+                    let (no_ack, tag) = channel.pending_request.clone();
                     channel.consumers.insert(tag, no_ack);
                 }
             }
-            "basic.get" => channel.asked = (method.has("no-ack"), String::new()),
+            "basic.get" => channel.pending_request = (method.has("no-ack"), String::new()),
             "basic.recover" | "basic.recover-async" => channel.held.clear(),
             "confirm.select" if !channel.in_tx => {
                 channel.published.get_or_insert(0);
@@ -163,85 +167,104 @@ impl Side {
             }
             _ => {}
         }
-        self.say(place, |client| client.send(place.channel, method));
+        self.send(place, |client| client.send(place.channel, method));
         let layout = method.layout;
-        if layout.answer == 0 || method.has("no-wait") {
+        if layout.response == 0 || method.has("no-wait") {
             return;
         }
-        let answer = super::method::LAYOUTS
+        let response = super::method::LAYOUTS
             .iter()
-            .find(|other| other.class == layout.class && other.id == layout.answer);
-        self.await_answer(place, answer.expect("an answer has a layout").name);
+            .find(|other| other.class == layout.class && other.id == layout.response);
+        self.await_response(place, response.expect("an answer has a layout").name);
     }
 
-    fn publish(&mut self, place: Place, method: &Method, properties: &Properties, body: &[u8]) {
-        let method = self.names.method_sent(method);
-        let properties = self.names.properties_sent(properties);
+    fn publish(
+        &mut self,
+        place: ChannelRef,
+        method: &Method,
+        properties: &Properties,
+        body: &[u8],
+    ) {
+        let method = self.names.expand_method(method);
+        let properties = self.names.expand_properties(properties);
         let channel = self.channel(place);
         let number = channel.published.map(|number| number + 1);
         channel.published = number;
-        self.say(place, |client| {
+        self.send(place, |client| {
             client.publish(place.channel, &method, &properties, body)
         });
         if let Some(number) = number {
             let confirmed = |side: &mut Self| side.channel(place).confirms.contains_key(&number);
-            self.pump(place, CONFIRM_WITHIN, confirmed);
+            self.pump(place, CONFIRM_TIMEOUT, confirmed);
         }
     }
 
-    fn settle_delivery(&mut self, place: Place, verdict: Verdict, pick: Pick, multiple: bool) {
+    fn settle_delivery(
+        &mut self,
+        place: ChannelRef,
+        verdict: Settlement,
+        pick: TagChoice,
+        multiple: bool,
+    ) {
         let channel = self.channel(place);
         let tag = channel.tag_of(pick);
-        let takes_many = multiple && !matches!(verdict, Verdict::Reject(_));
+        let takes_many = multiple && !matches!(verdict, Settlement::Reject(_));
         channel.forget(tag, takes_many);
         let method = match verdict {
-            Verdict::Ack => Method::new("basic.ack").bit("multiple", multiple),
-            Verdict::Nack(requeue) => Method::new("basic.nack")
+            Settlement::Ack => Method::new("basic.ack").bit("multiple", multiple),
+            Settlement::Nack(requeue) => Method::new("basic.nack")
                 .bit("multiple", multiple)
                 .bit("requeue", requeue),
-            Verdict::Reject(requeue) => Method::new("basic.reject").bit("requeue", requeue),
+            Settlement::Reject(requeue) => Method::new("basic.reject").bit("requeue", requeue),
         };
         let method = method.num("tag", tag);
-        self.say(place, |client| client.send(place.channel, &method));
+        self.send(place, |client| client.send(place.channel, &method));
     }
 
-    /// Makes sure that what was sent has happened, as far as a client can.
-    pub fn settle(&mut self) {
-        let places: Vec<Place> = self.open_places().collect();
+    /// Ensures, as far as a client can, that everything sent has taken effect.
+    pub fn sync(&mut self) {
+        let places: Vec<ChannelRef> = self.open_channels().collect();
         for round in 0..2 {
             for place in &places {
                 if self.is_open(*place) {
                     let flow = Method::new("channel.flow").bit("active", true);
-                    self.say(*place, |client| client.send(place.channel, &flow));
-                    self.await_unseen(*place, "channel.flow-ok");
+                    self.send(*place, |client| client.send(place.channel, &flow));
+                    self.await_unrecorded(*place, "channel.flow-ok");
                 }
             }
             for link in 0..2 {
-                self.pump(Place { link, channel: 0 }, Duration::ZERO, |_| false);
+                self.pump(
+                    ChannelRef {
+                        connection: link,
+                        channel: 0,
+                    },
+                    Duration::ZERO,
+                    |_| false,
+                );
             }
             if round == 0 {
-                self.observer.look();
+                self.observer.poll();
             }
         }
     }
 
-    /// What was seen so far.
+    /// Returns everything observed so far.
     pub fn view(&mut self) -> View {
         let mut view = self.streams.clone();
-        for (name, seen) in self.observer.seen() {
-            let name = self.names.shown(&name);
-            view.insert(format!("queue {name}"), vec![self.names.shown(&seen)]);
+        for (name, seen) in self.observer.observed() {
+            let name = self.names.symbolize(&name);
+            view.insert(format!("queue {name}"), vec![self.names.symbolize(&seen)]);
         }
-        let places: Vec<Place> = self.open_places().collect();
+        let places: Vec<ChannelRef> = self.open_channels().collect();
         for place in places {
             let confirms = &self.channel(place).confirms;
             let mut text = String::new();
             for (number, positive) in confirms {
                 let sign = if *positive { '+' } else { '-' };
-                write!(text, "{sign}{number} ").expect("a string grows");
+                write!(text, "{sign}{number} ").expect("writing to a string");
             }
             if !text.is_empty() {
-                let key = format!("{}.{} confirms", place.link, place.channel);
+                let key = format!("{}.{} confirms", place.connection, place.channel);
                 view.insert(key, vec![text]);
             }
         }
@@ -250,65 +273,76 @@ impl Side {
 
     /// Ends the connections and removes all that was declared.
     pub fn clean_up(mut self, exchanges: &[String]) {
-        let exchanges: Vec<String> = exchanges.iter().map(|name| self.names.sent(name)).collect();
+        let exchanges: Vec<String> = exchanges
+            .iter()
+            .map(|name| self.names.expand(name))
+            .collect();
         for link in 0..2 {
-            let place = Place { link, channel: 0 };
+            let place = ChannelRef {
+                connection: link,
+                channel: 0,
+            };
             let closed = self.perform(&Step {
                 place,
-                act: Act::CloseLink,
+                action: Action::CloseConnection,
             });
-            drop(closed); // a connection that has ended is as closed as one can be
+            drop(closed); // the connection may be closed already
         }
         self.observer.remove(&exchanges);
     }
 
-    fn open_places(&self) -> impl Iterator<Item = Place> + use<> {
-        let links = self.links.iter().enumerate();
-        let places: Vec<Place> = links
+    fn open_channels(&self) -> impl Iterator<Item = ChannelRef> + use<> {
+        let connections = self.connections.iter().enumerate();
+        let places: Vec<ChannelRef> = connections
             .filter_map(|(link, state)| state.as_ref().map(|state| (link, state)))
             .filter(|(_, state)| !state.ended)
             .flat_map(|(link, state)| state.channels.keys().map(move |channel| (link, *channel)))
-            .map(|(link, channel)| Place { link, channel })
+            .map(|(link, channel)| ChannelRef {
+                connection: link,
+                channel,
+            })
             .collect();
         places.into_iter()
     }
 
-    fn is_open(&self, place: Place) -> bool {
-        let link = self.links[place.link].as_ref();
+    fn is_open(&self, place: ChannelRef) -> bool {
+        let link = self.connections[place.connection].as_ref();
         link.is_some_and(|link| !link.ended && link.channels.contains_key(&place.channel))
     }
 
-    /// Opens the connection, and the channel when `channel_too`, unless they are open.
-    fn reach(&mut self, place: Place, channel_too: bool) -> Result<(), String> {
-        if self.links[place.link]
+    /// Opens the connection, and the channel if `open_channel` is set, unless they are open.
+    fn ensure_open(&mut self, place: ChannelRef, open_channel: bool) -> Result<(), String> {
+        if self.connections[place.connection]
             .as_ref()
             .is_none_or(|link| link.ended)
         {
-            self.links[place.link] = Some(Link {
+            self.connections[place.connection] = Some(Connection {
                 client: Client::open(&self.address)?,
                 channels: BTreeMap::new(),
                 ended: false,
             });
-            self.observer.doubt_locked();
+            self.observer.invalidate_locked();
         }
-        if channel_too && place.channel != 0 && !self.is_open(place) {
-            self.say(place, |client| {
+        if open_channel && place.channel != 0 && !self.is_open(place) {
+            self.send(place, |client| {
                 client.send(place.channel, &Method::new("channel.open"))
             });
-            self.await_unseen(place, "channel.open-ok");
+            self.await_unrecorded(place, "channel.open-ok");
         }
         Ok(())
     }
 
-    fn channel(&mut self, place: Place) -> &mut Channel {
-        let link = self.links[place.link].as_mut().expect("an open connection");
+    fn channel(&mut self, place: ChannelRef) -> &mut Channel {
+        let link = self.connections[place.connection]
+            .as_mut()
+            .expect("an open connection");
         link.channels.entry(place.channel).or_default()
     }
 
-    fn say(&mut self, place: Place, what: impl FnOnce(&mut Client) -> Result<(), String>) {
-        if let Some(link) = self.links[place.link].as_mut() {
-            // A socket that takes no more has an end that is read, with the broker's reason.
-            drop(what(&mut link.client));
+    fn send(&mut self, place: ChannelRef, write: impl FnOnce(&mut Client) -> Result<(), String>) {
+        if let Some(link) = self.connections[place.connection].as_mut() {
+            // If the write fails, the next read reports the closed socket and the broker's reason.
+            drop(write(&mut link.client));
         }
     }
 
@@ -316,66 +350,69 @@ impl Side {
         self.streams.entry(stream).or_default().push(text);
     }
 
-    fn await_answer(&mut self, place: Place, name: &'static str) {
-        let seen = self.pump_until(place, ANSWER_WITHIN, Some(name), None, |_| false);
+    fn await_response(&mut self, place: ChannelRef, name: &'static str) {
+        let seen = self.pump_until(place, RESPONSE_TIMEOUT, Some(name), None, |_| false);
         if !seen {
-            self.record(answers(place), format!("no {name} came"));
+            self.record(response_stream(place), format!("no {name} came"));
         }
     }
 
-    fn await_unseen(&mut self, place: Place, name: &'static str) {
-        let seen = self.pump_until(place, ANSWER_WITHIN, None, Some(name), |_| false);
+    fn await_unrecorded(&mut self, place: ChannelRef, name: &'static str) {
+        let seen = self.pump_until(place, RESPONSE_TIMEOUT, None, Some(name), |_| false);
         if !seen {
             self.record(
-                answers(place),
-                format!("no {name} came, which was asked for in between"),
+                response_stream(place),
+                format!("no {name} came for an internal request"),
             );
         }
     }
 
-    fn pump(&mut self, place: Place, patience: Duration, done: impl FnMut(&mut Self) -> bool) {
-        self.pump_until(place, patience, None, None, done);
+    fn pump(&mut self, place: ChannelRef, timeout: Duration, done: impl FnMut(&mut Self) -> bool) {
+        self.pump_until(place, timeout, None, None, done);
     }
 
-    /// Takes in what comes on a connection until the answer is there, `done` says so, the channel or the connection ends,
-    /// or patience does. False in that last case.
+    /// Processes a connection's input until the response arrives, `done` returns true, or the channel or connection closes. Returns false
+    /// on timeout.
     fn pump_until(
         &mut self,
-        place: Place,
-        patience: Duration,
-        answer: Option<&str>,
-        unseen: Option<&str>,
+        place: ChannelRef,
+        timeout: Duration,
+        response: Option<&str>,
+        unrecorded: Option<&str>,
         mut done: impl FnMut(&mut Self) -> bool,
     ) -> bool {
-        let end = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         loop {
-            let Some(link) = self.links[place.link].as_ref().filter(|link| !link.ended) else {
+            let Some(link) = self.connections[place.connection]
+                .as_ref()
+                .filter(|link| !link.ended)
+            else {
                 return true;
             };
-            let left = end.saturating_duration_since(Instant::now());
+            let left = deadline.saturating_duration_since(Instant::now());
             match link.client.receive(left) {
                 None => return false,
-                Some(Incoming::End(why)) => {
-                    self.end_link(place.link);
-                    self.record(format!("{} connection", place.link), why);
+                Some(Incoming::End(reason)) => {
+                    self.end_connection(place.connection);
+                    self.record(format!("{} connection", place.connection), reason);
                     return true;
                 }
                 Some(Incoming::Method(channel, method, content)) => {
                     let here = channel == place.channel;
-                    if here && unseen == Some(method.name()) {
+                    if here && unrecorded == Some(method.name()) {
                         self.channel(place);
                         return true;
                     }
-                    let at = Place {
-                        link: place.link,
+                    let at = ChannelRef {
+                        connection: place.connection,
                         channel,
                     };
                     let name = method.name();
-                    self.take_in(at, method, content);
-                    let is_answer = answer == Some(name)
-                        || (answer == Some("basic.get-ok") && name == "basic.get-empty");
+                    self.handle_method(at, method, content);
+                    let is_response = response == Some(name)
+                        || (response == Some("basic.get-ok") && name == "basic.get-empty");
                     let closed = name == "channel.close" || name == "connection.close";
-                    if here && (is_answer || closed) || name == "connection.close" {
+                    if here && (is_response || closed) || name == "connection.close" {
                         return true;
                     }
                     if self.is_open(place) && done(self) {
@@ -386,21 +423,26 @@ impl Side {
         }
     }
 
-    fn end_link(&mut self, index: usize) {
-        if let Some(link) = self.links[index].as_mut() {
+    fn end_connection(&mut self, index: usize) {
+        if let Some(link) = self.connections[index].as_mut() {
             link.ended = true;
         }
-        self.observer.doubt_locked();
+        self.observer.invalidate_locked();
     }
 
-    fn take_in(&mut self, at: Place, mut method: Method, content: Option<(Properties, Vec<u8>)>) {
+    fn handle_method(
+        &mut self,
+        at: ChannelRef,
+        mut method: Method,
+        content: Option<(Properties, Vec<u8>)>,
+    ) {
         let name = method.name();
         if name == "basic.ack" || name == "basic.nack" {
             self.channel(at).take_confirm(&method);
             return;
         }
         if name == "queue.declare-ok" {
-            self.observer.doubt(method.text_of("queue"));
+            self.observer.invalidate(method.text_of("queue"));
         }
         let violation = match name {
             "basic.deliver" | "basic.get-ok" => {
@@ -412,17 +454,17 @@ impl Side {
         };
         let stream = match name {
             "basic.deliver" | "basic.cancel" => {
-                let tag = self.names.shown(method.text_of("consumer"));
-                format!("{}.{} to {tag}", at.link, at.channel)
+                let tag = self.names.symbolize(method.text_of("consumer"));
+                format!("{}.{} to {tag}", at.connection, at.channel)
             }
-            _ if at.channel == 0 => format!("{} connection", at.link),
-            _ => answers(at),
+            _ if at.channel == 0 => format!("{} connection", at.connection),
+            _ => response_stream(at),
         };
-        self.follow(at, &method);
+        self.update_state(at, &method);
         let (mut properties, body) = content.unwrap_or_default();
-        self.names.method_shown(&mut method);
-        self.names.properties_shown(&mut properties);
-        known::level(&mut method, &mut properties);
+        self.names.symbolize_method(&mut method);
+        self.names.symbolize_properties(&mut properties);
+        known::normalize(&mut method, &mut properties);
         let body = if ["basic.deliver", "basic.get-ok", "basic.return"].contains(&name) {
             format!(" {}", body_text(&body))
         } else {
@@ -434,11 +476,11 @@ impl Side {
         }
     }
 
-    /// What a method from the broker changes in the state of its channel.
-    fn follow(&mut self, at: Place, method: &Method) {
+    /// Updates the channel's state for a method from the broker.
+    fn update_state(&mut self, at: ChannelRef, method: &Method) {
         match method.name() {
             "channel.close" => {
-                self.say(at, |client| {
+                self.send(at, |client| {
                     client.send(at.channel, &Method::new("channel.close-ok"))
                 });
                 self.forget_channel(at);
@@ -446,15 +488,15 @@ impl Side {
             "channel.close-ok" => self.forget_channel(at),
             "channel.open-ok" => drop(self.channel(at)),
             "connection.close" => {
-                self.say(at, |client| {
+                self.send(at, |client| {
                     client.send(0, &Method::new("connection.close-ok"))
                 });
-                self.end_link(at.link);
+                self.end_connection(at.connection);
             }
-            "connection.close-ok" => self.end_link(at.link),
+            "connection.close-ok" => self.end_connection(at.connection),
             "basic.consume-ok" => {
                 let channel = self.channel(at);
-                let no_ack = channel.asked.0;
+                let no_ack = channel.pending_request.0;
                 channel
                     .consumers
                     .insert(method.text_of("consumer").to_owned(), no_ack);
@@ -464,26 +506,26 @@ impl Side {
         }
     }
 
-    fn forget_channel(&mut self, at: Place) {
-        if let Some(link) = self.links[at.link].as_mut() {
+    fn forget_channel(&mut self, at: ChannelRef) {
+        if let Some(link) = self.connections[at.connection].as_mut() {
             link.channels.remove(&at.channel);
         }
     }
 }
 
-fn answers(place: Place) -> String {
-    format!("{}.{} answers", place.link, place.channel)
+fn response_stream(place: ChannelRef) -> String {
+    format!("{}.{} answers", place.connection, place.channel)
 }
 
 impl Channel {
-    fn tag_of(&self, pick: Pick) -> u64 {
-        const NEVER_GIVEN: u64 = 9999;
+    fn tag_of(&self, pick: TagChoice) -> u64 {
+        const UNKNOWN_TAG: u64 = 9999;
         match pick {
-            Pick::Zero => 0,
-            Pick::Unknown => NEVER_GIVEN,
-            Pick::Settled => self.settled_last.unwrap_or(NEVER_GIVEN),
-            Pick::Held(_) if self.held.is_empty() => NEVER_GIVEN,
-            Pick::Held(index) => {
+            TagChoice::Zero => 0,
+            TagChoice::Unknown => UNKNOWN_TAG,
+            TagChoice::Settled => self.settled_last.unwrap_or(UNKNOWN_TAG),
+            TagChoice::Held(_) if self.held.is_empty() => UNKNOWN_TAG,
+            TagChoice::Held(index) => {
                 let mut held: Vec<&Held> = self.held.iter().collect();
                 held.sort_by(|left, right| {
                     left.order.cmp(&right.order).then(left.tag.cmp(&right.tag))
@@ -523,13 +565,13 @@ impl Channel {
         }
     }
 
-    /// What is wrong with a delivery, if anything.
+    /// Records a delivery. Returns a description if it violates the protocol.
     fn take_delivery(&mut self, method: &Method, step: usize) -> Option<String> {
         let tag = method.num_of("tag");
-        self.tags_given += 1;
-        let mut violation = (tag != self.tags_given)
-            .then(|| format!("!! delivery tag {tag}, not {}", self.tags_given));
-        self.tags_given = tag;
+        self.last_tag += 1;
+        let mut violation =
+            (tag != self.last_tag).then(|| format!("!! delivery tag {tag}, not {}", self.last_tag));
+        self.last_tag = tag;
         let consumer = match method.name() {
             "basic.deliver" => method.text_of("consumer").to_owned(),
             _ => String::new(),
@@ -541,7 +583,7 @@ impl Channel {
             }
             known.unwrap_or(false)
         } else {
-            self.asked.0
+            self.pending_request.0
         };
         if !no_ack {
             let order = (

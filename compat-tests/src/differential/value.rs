@@ -1,17 +1,17 @@
-//! Field values and arguments, as bytes and as text.
+//! Field values and method arguments, as bytes and as text.
 //!
-//! Need: a codec that shares nothing with the broker's, so that both cannot be wrong in the same way, and that can say
-//! what no client library would say.
-//! Shape: [`Value`] is what stands in a table, [`Arg`] what stands in a method or a property list; [`Kind`] is the letter
-//! that a layout gives an argument. [`Cursor`] reads; every read may fail and says where.
-//! Limits: text is UTF-8 here; bytes that are not come out with replacement characters.
+//! This codec shares no code with the broker's, so that both cannot have the same bug, and it can encode input that no client library would
+//! send.
+//!
+//! A [`Value`] is an element of a table, and an [`Arg`] is a method argument or a property. [`Kind`] is an argument's type in a layout, and
+//! [`Cursor`] decodes. Text must be UTF-8; other bytes become replacement characters.
 
 use std::fmt;
 
 /// A table: names in the order of the wire, with duplicates.
 pub type Table = Vec<(String, Value)>;
 
-/// A value in a table or an array. The tag of each is beside it.
+/// A value in a table or an array. Each variant is documented with its wire tag.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     /// `t`
@@ -106,9 +106,9 @@ pub enum Arg {
 }
 
 impl Arg {
-    /// What an argument is when a program does not name it.
+    /// The default for an argument that a program does not set.
     #[must_use]
-    pub const fn nothing(kind: Kind) -> Self {
+    pub const fn default_for(kind: Kind) -> Self {
         match kind {
             Kind::Octet | Kind::Word | Kind::Long | Kind::LongLong => Self::Num(0),
             Kind::Bit => Self::Bit(false),
@@ -138,7 +138,7 @@ impl Arg {
     /// Reads an argument that is not a bit.
     ///
     /// # Errors
-    /// When the bytes end too early or hold what no value is.
+    /// If the input is truncated or invalid.
     pub fn read(kind: Kind, from: &mut Cursor<'_>) -> Result<Self, String> {
         Ok(match kind {
             Kind::Octet => Self::Num(from.number(1)?),

@@ -1,54 +1,57 @@
-//! One walk over the events.
+//! Checks a history in one pass over its events.
 //!
-//! | checked | a violation is |
+//! | Property | Violation |
 //! | --- | --- |
-//! | nothing is lost | a confirmed message that was never delivered (the history must end with a drain) |
-//! | nothing is invented | a delivery of what was not published, from another queue than it went to, or with other bytes |
-//! | duplicates | a delivery beyond the first that nothing explains, or that is not flagged as redelivered |
-//! | acks | a delivery after an ack that is certain |
-//! | leases | a delivery while another consumer, or the same one, holds the message |
-//! | order | a message not flagged, after a later one of its publisher and queue: with the same consumer, or with one whose delivery was seen before this consumer began; of a queue in several parts, or that moved, see [`super::order`] |
+//! | no loss | a confirmed message is never delivered (the history must end with a drain) |
+//! | no invention | a delivered message was never published, comes from the wrong queue, or has other bytes |
+//! | duplicates | a repeated delivery has no explanation, or is not flagged as redelivered |
+//! | acks | a message is delivered after its ack was committed |
+//! | leases | a message is delivered while any consumer holds it |
+//! | order | an unflagged message follows a later one of the same publisher and queue; see below |
 //!
-//! Without acks a message is lost with the connection to which it was written, if that breaks. It can only have been on
-//! that way if it was sent before the consumer found its end, and if that consumer had seen nothing that was published
-//! after the message was confirmed, which stands behind it in the queue. Every other one must arrive.
+//! Order is compared with the consumer's own deliveries, and with those seen before the consumer started. For partitioned or moved queues,
+//! see [`super::order`]. Messages published twice are not checked for order.
 //!
-//! Dead letters come at least once and in any order: of their queues only what is lost or invented is judged.
+//! In no-ack mode, a message is lost if the connection that it was written to breaks. That is possible only if it was sent before the
+//! consumer noticed the break, and the consumer had received nothing that was published after the message's confirm, since such a message
+//! is behind it in the queue. Every other message must arrive.
 //!
-//! A client learns of its end later than the broker, so a consumer that is found gone within [`Rules::grace_ms`] counts
-//! as gone already. Messages published twice are not judged for order.
+//! Dead letters arrive at least once and in any order, so their queues are checked only for loss and invention.
+//!
+//! A client notices a disconnect later than the broker. A consumer that notices it within [`CheckRules::grace_ms`] therefore counts as
+//! already gone.
 
 use std::collections::HashMap;
 
-use super::order::{Age, Seen};
-use super::record::{Event, EventKind, Mode};
-use super::report::{Report, Why};
+use super::order::{OrderTracker, PlacementEpoch};
+use super::record::{ConsumerMode, Event, EventKind};
+use super::report::{DuplicateCause, Report};
 use super::{History, Message};
 
-/// What the judge must know of the test.
+/// The test parameters that the check depends on.
 #[derive(Clone, Copy, Debug)]
-pub struct Rules {
-    /// The time after which a lease ends by itself, milliseconds.
+pub struct CheckRules {
+    /// The lease timeout, in milliseconds.
     pub lease_ms: u32,
-    /// How much later than the broker a client may learn of its end, milliseconds.
+    /// The maximum delay between the broker and the client noticing a disconnect, in milliseconds.
     pub grace_ms: u32,
-    /// Whether leases of a node that is silent for a while end, although the node and its consumers live: the cluster's
+    /// Whether an unreachable node loses its leases although it and its consumers are still running. That is the case if
     /// `consumer_disconnected_timeout` is shorter than the faults.
-    pub silence_ends_leases: bool,
+    pub disconnect_ends_leases: bool,
 }
 
-impl Default for Rules {
+impl Default for CheckRules {
     fn default() -> Self {
         Self {
             lease_ms: u32::MAX,
             grace_ms: 5000,
-            silence_ends_leases: false,
+            disconnect_ends_leases: false,
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-enum Answer {
+enum PublishResult {
     #[default]
     None,
     Confirmed,
@@ -56,140 +59,143 @@ enum Answer {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-enum Hold {
+enum LeaseState {
     #[default]
-    Nobody,
+    Unleased,
     Held,
     Acked,
-    Certain,
-    GivenBack,
+    AckCommitted,
+    Requeued,
 }
 
-/// What is known of one message.
+/// The known state of one message.
 #[derive(Clone, Copy, Debug, Default)]
-struct State {
+struct MessageState {
     attempts: u8,
-    answer: Answer,
-    hold: Hold,
+    answer: PublishResult,
+    lease: LeaseState,
     delivered: bool,
-    /// Seen only with the flag so far: an earlier delivery is still on its way to a consumer, or never arrives.
+    /// Only flagged deliveries were seen so far: the first delivery is still in transit or was lost.
     first_unseen: bool,
     queue: u16,
     holder: u16,
     held_since_ms: u32,
     attempt_ms: u32,
     answer_ms: u32,
-    /// How its queue lived when it was published.
-    age: Age,
-    /// It came to its queue while that lived so.
-    placed: bool,
+    /// The queue's placement epoch when the message was published.
+    epoch: PlacementEpoch,
+    /// The broker responded within that same epoch.
+    enqueued_in_epoch: bool,
 }
 
 struct Consumer {
     queue: u16,
     node: u16,
-    mode: Mode,
-    /// Filled before the walk: a client may learn of its end after others did.
+    mode: ConsumerMode,
+    /// Computed before the pass, because a client may notice its disconnect after others have seen the effects.
     end_ms: Option<u32>,
     /// Its connection broke.
-    broke: bool,
-    /// When the newest was published of what it saw for the first time, of a queue in one part.
+    connection_lost: bool,
+    /// The latest publish time among its first deliveries from an unpartitioned queue.
     newest_ms: u32,
-    /// What anybody had seen unflagged of the queue when this consumer began, and since then what it saw itself.
-    seen: Seen,
+    /// The unflagged deliveries that any consumer of the queue had seen when this one started, plus its own since then.
+    seen: OrderTracker,
 }
 
 #[derive(Default)]
 struct Node {
-    open: u32,
+    active_faults: u32,
     last_end_ms: Option<u32>,
 }
 
 #[derive(Default)]
-struct Walk {
-    publishers: Vec<Vec<State>>,
+struct Checker {
+    publishers: Vec<Vec<MessageState>>,
     consumers: HashMap<u16, Consumer>,
     nodes: HashMap<u16, Node>,
-    /// How each queue lives, if it ever moved.
-    ages: HashMap<u16, Age>,
-    /// What was seen unflagged of each queue while it was in one part.
-    seen: HashMap<u16, Seen>,
+    /// The current placement epoch of each queue that has moved.
+    epochs: HashMap<u16, PlacementEpoch>,
+    /// The unflagged deliveries of each queue while it had one partition.
+    seen: HashMap<u16, OrderTracker>,
     report: Report,
 }
 
-/// Judges a history.
+/// Checks a history.
 #[must_use]
-pub fn check(history: &History, rules: Rules) -> Report {
+pub fn check(history: &History, rules: CheckRules) -> Report {
     let mut report = history.with(|events| {
-        let mut walk = Walk::default();
-        let ended = |event: &&Event| matches!(event.kind, EventKind::Stop | EventKind::Broke);
+        let mut checker = Checker::default();
+        let ended =
+            |event: &&Event| matches!(event.kind, EventKind::Stop | EventKind::ConnectionLost);
         let stops = events.iter().filter(ended);
         let mut ends: HashMap<u16, u32> = HashMap::new();
         for stop in stops {
-            ends.entry(stop.who).or_insert(stop.at_ms);
+            ends.entry(stop.subject).or_insert(stop.at_ms);
         }
         for event in events {
-            walk.step(event, &ends, rules);
+            checker.step(event, &ends, rules);
         }
-        walk.finish()
+        checker.finish()
     });
     for (message, text) in &mut report.violations {
         text.push_str(" [");
-        text.push_str(&history.story(*message));
+        text.push_str(&history.timeline(*message));
         text.push(']');
     }
     report
 }
 
-impl Walk {
-    fn state(&mut self, message: Message) -> Option<&mut State> {
+impl Checker {
+    fn state(&mut self, message: Message) -> Option<&mut MessageState> {
         let publisher = self.publishers.get_mut(message.publisher as usize)?;
         let at = usize::try_from(message.number).ok()?.checked_sub(1)?;
         publisher.get_mut(at).filter(|state| state.attempts > 0)
     }
 
-    fn step(&mut self, event: &Event, ends: &HashMap<u16, u32>, rules: Rules) {
+    fn step(&mut self, event: &Event, ends: &HashMap<u16, u32>, rules: CheckRules) {
         let message = event.message();
         match event.kind {
             EventKind::Attempt => self.attempt(event),
-            EventKind::Confirm => self.answer(event, Answer::Confirmed),
-            EventKind::Refuse => self.answer(event, Answer::Refused),
-            EventKind::Start => self.start(event, ends.get(&event.who).copied()),
+            EventKind::Confirm => self.answer(event, PublishResult::Confirmed),
+            EventKind::Refuse => self.answer(event, PublishResult::Refused),
+            EventKind::Start => self.start(event, ends.get(&event.subject).copied()),
             EventKind::Deliver => self.deliver(event, false, rules),
-            EventKind::DeliverAgain => self.deliver(event, true, rules),
-            EventKind::Ack => self.settle(event, Hold::Acked),
-            EventKind::AckCertain => self.certain(event, rules),
-            EventKind::Requeue => self.settle(event, Hold::GivenBack),
+            EventKind::Redeliver => self.deliver(event, true, rules),
+            EventKind::Ack => self.settle(event, LeaseState::Acked),
+            EventKind::AckCommitted => self.commit_ack(event, rules),
+            EventKind::Requeue => self.settle(event, LeaseState::Requeued),
             EventKind::Stop => {}
-            EventKind::Broke => {
-                if let Some(consumer) = self.consumers.get_mut(&event.who) {
-                    consumer.broke = true;
+            EventKind::ConnectionLost => {
+                if let Some(consumer) = self.consumers.get_mut(&event.subject) {
+                    consumer.connection_lost = true;
                 }
             }
             EventKind::Parts => {
-                let age = self.ages.entry(event.who).or_default();
-                *age = age.next(u16::try_from(message.number).expect("16 bits"));
+                let epoch = self.epochs.entry(event.subject).or_default();
+                *epoch = epoch.next(u16::try_from(message.number).expect("16 bits"));
             }
-            EventKind::FaultBegin => self.nodes.entry(event.who).or_default().open += 1,
+            EventKind::FaultBegin => {
+                self.nodes.entry(event.subject).or_default().active_faults += 1
+            }
             EventKind::FaultEnd => {
-                let node = self.nodes.entry(event.who).or_default();
-                node.open = node.open.saturating_sub(1);
+                let node = self.nodes.entry(event.subject).or_default();
+                node.active_faults = node.active_faults.saturating_sub(1);
                 node.last_end_ms = Some(event.at_ms);
             }
             EventKind::Unreadable => {
-                let text = format!("consumer {} got bytes nobody published", event.who);
-                self.report.violates(message, text);
+                let text = format!("consumer {} got bytes nobody published", event.subject);
+                self.report.add_violation(message, text);
             }
         }
     }
 
-    fn age(&self, queue: u16) -> Age {
-        self.ages.get(&queue).copied().unwrap_or_default()
+    fn epoch(&self, queue: u16) -> PlacementEpoch {
+        self.epochs.get(&queue).copied().unwrap_or_default()
     }
 
     fn attempt(&mut self, event: &Event) {
-        let (message, queue) = (event.message(), event.who);
-        let age = self.age(queue);
+        let (message, queue) = (event.message(), event.subject);
+        let epoch = self.epoch(queue);
         let publisher = message.publisher as usize;
         if self.publishers.len() <= publisher {
             self.publishers.resize_with(publisher + 1, Vec::new);
@@ -197,92 +203,96 @@ impl Walk {
         let at = usize::try_from(message.number - 1).expect("numbers are dense");
         let states = &mut self.publishers[publisher];
         if states.len() <= at {
-            states.resize(at + 1, State::default());
+            states.resize(at + 1, MessageState::default());
         }
         let state = &mut states[at];
         state.attempts = state.attempts.saturating_add(1);
         state.queue = queue;
         state.attempt_ms = event.at_ms;
-        state.age = age;
+        state.epoch = epoch;
     }
 
-    fn answer(&mut self, event: &Event, answer: Answer) {
+    fn answer(&mut self, event: &Event, answer: PublishResult) {
         let message = event.message();
-        let age = self.state(message).map(|state| state.queue);
-        let age = age.map(|queue| self.age(queue));
+        let epoch = self.state(message).map(|state| state.queue);
+        let epoch = epoch.map(|queue| self.epoch(queue));
         let Some(state) = self.state(message) else {
             let text = "an answer to what was not published".to_owned();
-            return self.report.violates(message, text);
+            return self.report.add_violation(message, text);
         };
-        // A repeat may be refused after the first was confirmed: that one counts.
-        if state.answer != Answer::Confirmed {
+        // A retry may be refused after the first attempt was confirmed. The confirm takes precedence.
+        if state.answer != PublishResult::Confirmed {
             state.answer = answer;
             state.answer_ms = event.at_ms;
-            state.placed |= age == Some(state.age);
+            state.enqueued_in_epoch |= epoch == Some(state.epoch);
         }
     }
 
     fn start(&mut self, event: &Event, end_ms: Option<u32>) {
-        let (node, queue, mode) = event.place();
+        let (node, queue, mode) = event.consumer_details();
         let consumer = Consumer {
             queue,
             node,
             mode,
             end_ms,
-            broke: false,
+            connection_lost: false,
             newest_ms: 0,
             seen: self.seen.get(&queue).cloned().unwrap_or_default(),
         };
-        self.consumers.insert(event.who, consumer);
+        self.consumers.insert(event.subject, consumer);
     }
 
-    fn settle(&mut self, event: &Event, hold: Hold) {
+    fn settle(&mut self, event: &Event, lease: LeaseState) {
         let Some(state) = self.state(event.message()) else {
             return;
         };
-        // Somebody else may hold it since; then this settle is stale, and says nothing about that lease.
-        let own = state.holder == event.who;
-        if own && !(state.hold == Hold::Certain && hold == Hold::Acked) {
-            state.hold = hold;
+        // If another consumer holds the message by now, this settlement is stale and does not affect that lease.
+        let own = state.holder == event.subject;
+        if own && !(state.lease == LeaseState::AckCommitted && lease == LeaseState::Acked) {
+            state.lease = lease;
         }
     }
 
     /// An ack is only certain to have settled the message if the lease cannot have ended before it.
-    fn certain(&mut self, event: &Event, rules: Rules) {
+    fn commit_ack(&mut self, event: &Event, rules: CheckRules) {
         let since = self
             .state(event.message())
             .map_or(0, |one| one.held_since_ms);
-        let node = self.consumers.get(&event.who).map(|one| one.node);
+        let node = self.consumers.get(&event.subject).map(|one| one.node);
         let faulty = node
             .and_then(|node| self.nodes.get(&node))
             .is_some_and(|node| {
                 let reaches = |end: u32| end.saturating_add(rules.grace_ms) >= since;
-                node.open > 0 || node.last_end_ms.is_some_and(reaches)
+                node.active_faults > 0 || node.last_end_ms.is_some_and(reaches)
             });
-        if !(faulty && rules.silence_ends_leases) {
-            self.settle(event, Hold::Certain);
+        if !(faulty && rules.disconnect_ends_leases) {
+            self.settle(event, LeaseState::AckCommitted);
         }
     }
 
-    fn deliver(&mut self, event: &Event, flagged: bool, rules: Rules) {
+    fn deliver(&mut self, event: &Event, flagged: bool, rules: CheckRules) {
         let message = event.message();
         self.report.deliveries += 1;
-        let consumer = self.consumers.get(&event.who);
+        let consumer = self.consumers.get(&event.subject);
         let (queue, mode) = consumer.map(|one| (one.queue, one.mode)).unzip();
         let Some(state) = self.state(message).map(|state| *state) else {
-            let text = format!("consumer {} got it, and nobody published it", event.who);
-            return self.report.violates(message, text);
+            let text = format!("consumer {} got it, and nobody published it", event.subject);
+            return self.report.add_violation(message, text);
         };
         if queue != Some(state.queue) {
             let text = format!(
                 "published to queue {}, delivered from {queue:?}",
                 state.queue
             );
-            self.report.violates(message, text);
+            self.report.add_violation(message, text);
         }
-        if mode == Some(Mode::Letters) {
+        if mode == Some(ConsumerMode::DeadLetters) {
             if state.delivered {
-                *self.report.duplicates.entry(Why::Died).or_default() += 1;
+                *self
+                    .report
+                    .duplicates
+                    .entry(DuplicateCause::DeadLettered)
+                    .or_default() += 1;
             }
             if let Some(state) = self.state(message) {
                 state.delivered = true;
@@ -297,7 +307,7 @@ impl Walk {
             return;
         }
         if state.delivered {
-            self.again(event, state, flagged, rules);
+            self.check_duplicate(event, state, flagged, rules);
         } else if flagged {
             self.report.flagged_at_first += 1;
         }
@@ -307,98 +317,115 @@ impl Walk {
         if let Some(state) = self.state(message) {
             state.first_unseen |= flagged && !state.delivered;
             state.delivered = true;
-            state.hold = Hold::Held;
-            state.holder = event.who;
+            state.lease = LeaseState::Held;
+            state.holder = event.subject;
             state.held_since_ms = event.at_ms;
         }
     }
 
-    fn again(&mut self, event: &Event, state: State, flagged: bool, rules: Rules) {
+    fn check_duplicate(
+        &mut self,
+        event: &Event,
+        state: MessageState,
+        flagged: bool,
+        rules: CheckRules,
+    ) {
         let message = event.message();
-        let why = self.explain(event, state, rules);
-        if let Some(why) = why {
-            *self.report.duplicates.entry(why).or_default() += 1;
+        let cause = self.explain(event, state, rules);
+        if let Some(cause) = cause {
+            *self.report.duplicates.entry(cause).or_default() += 1;
         } else {
-            let text = match state.hold {
-                Hold::Certain => "came back after its ack was certain",
-                Hold::Acked => "came back after its ack, and its consumer lives",
+            let text = match state.lease {
+                LeaseState::AckCommitted => "came back after its ack was certain",
+                LeaseState::Acked => "came back after its ack, and its consumer lives",
                 _ => "delivered to a second consumer while the first held it",
             };
-            let text = format!("{text}: {} then {}", state.holder, event.who);
-            self.report.violates(message, text);
+            let text = format!("{text}: {} then {}", state.holder, event.subject);
+            self.report.add_violation(message, text);
         }
-        if !flagged && why.is_some() && why != Some(Why::PublishRepeated) {
-            let text = format!("came back ({why:?}) without its redelivered flag");
-            self.report.violates(message, text);
+        if !flagged && cause.is_some() && cause != Some(DuplicateCause::PublishRepeated) {
+            let text = format!("came back ({cause:?}) without its redelivered flag");
+            self.report.add_violation(message, text);
         }
     }
 
-    /// A consumer whose connection breaks may read what came before the break after others got it again.
-    fn ends_soon(&self, event: &Event, rules: Rules) -> bool {
-        let end = self.consumers.get(&event.who).and_then(|one| one.end_ms);
+    /// Whether the consumer is about to end. If its connection breaks, it may read buffered deliveries after other consumers have received
+    /// them again.
+    fn ends_soon(&self, event: &Event, rules: CheckRules) -> bool {
+        let end = self
+            .consumers
+            .get(&event.subject)
+            .and_then(|one| one.end_ms);
         end.is_some_and(|end| end <= event.at_ms.saturating_add(rules.grace_ms))
     }
 
-    /// What ended the last lease.
-    fn explain(&self, event: &Event, state: State, rules: Rules) -> Option<Why> {
+    /// Returns the reason why the previous lease ended, if there is one.
+    fn explain(
+        &self,
+        event: &Event,
+        state: MessageState,
+        rules: CheckRules,
+    ) -> Option<DuplicateCause> {
         if state.attempts > 1 {
-            return Some(Why::PublishRepeated);
+            return Some(DuplicateCause::PublishRepeated);
         }
-        match state.hold {
-            Hold::Certain => return None,
-            Hold::GivenBack => return Some(Why::Requeued),
-            Hold::Nobody | Hold::Held | Hold::Acked => {}
+        match state.lease {
+            LeaseState::AckCommitted => return None,
+            LeaseState::Requeued => return Some(DuplicateCause::Requeued),
+            LeaseState::Unleased | LeaseState::Held | LeaseState::Acked => {}
         }
         let holder = self.consumers.get(&state.holder)?;
         let gone = holder
             .end_ms
             .is_some_and(|end| end <= event.at_ms.saturating_add(rules.grace_ms));
-        if gone && state.hold == Hold::Acked {
-            return Some(Why::AckLost);
+        if gone && state.lease == LeaseState::Acked {
+            return Some(DuplicateCause::AckLost);
         }
         if gone {
-            return Some(Why::ConsumerLost);
+            return Some(DuplicateCause::ConsumerLost);
         }
         let faulty = self.nodes.get(&holder.node).is_some_and(|node| {
             let since = |end: u32| end.saturating_add(rules.grace_ms) >= state.held_since_ms;
-            node.open > 0 || node.last_end_ms.is_some_and(since)
+            node.active_faults > 0 || node.last_end_ms.is_some_and(since)
         });
         if faulty {
-            return Some(Why::NodeFault);
+            return Some(DuplicateCause::NodeFault);
         }
         let held_ms = event.at_ms.saturating_sub(state.held_since_ms);
-        (held_ms.saturating_add(rules.grace_ms) >= rules.lease_ms).then_some(Why::LeaseEnded)
+        (held_ms.saturating_add(rules.grace_ms) >= rules.lease_ms)
+            .then_some(DuplicateCause::LeaseEnded)
     }
 
-    fn order(&mut self, event: &Event, state: State) {
+    fn order(&mut self, event: &Event, state: MessageState) {
         let Message { publisher, number } = event.message();
-        let age = state.age;
-        if !(state.placed || self.age(state.queue) == age) {
+        let epoch = state.epoch;
+        if !(state.enqueued_in_epoch || self.epoch(state.queue) == epoch) {
             return;
         }
-        if let Some(consumer) = self.consumers.get_mut(&event.who) {
-            if age.parts == 1 {
+        if let Some(consumer) = self.consumers.get_mut(&event.subject) {
+            if epoch.parts == 1 {
                 consumer.newest_ms = consumer.newest_ms.max(state.attempt_ms);
             }
-            if let Some(before) = consumer.seen.follow(age, publisher, number) {
+            if let Some(before) = consumer.seen.observe(epoch, publisher, number) {
                 let text = format!("first delivered after {before} of its publisher");
-                self.report.violates(event.message(), text);
+                self.report.add_violation(event.message(), text);
             }
         }
-        if age.parts == 1 {
-            // Consumers at once may see it in any order: only the highest counts.
+        if epoch.parts == 1 {
+            // Concurrent consumers may see messages in any order, so only the highest number counts.
             let seen = self.seen.entry(state.queue).or_default();
-            seen.follow(age, publisher, number);
+            seen.observe(epoch, publisher, number);
         }
     }
 
-    /// Whether it may have been on its way to a consumer without acks when the connection of that broke.
-    fn went_with_connection(&self, state: &State) -> bool {
+    /// Whether the message may have been in transit to a no-ack consumer whose connection broke.
+    fn may_be_lost_with_connection(&self, state: &MessageState) -> bool {
         let mut consumers = self.consumers.values();
         consumers.any(|one| {
-            let broke = one.mode == Mode::Automatic && one.broke && one.queue == state.queue;
+            let connection_lost =
+                one.mode == ConsumerMode::NoAck && one.connection_lost && one.queue == state.queue;
             let reached = one.end_ms.is_some_and(|end| state.attempt_ms <= end);
-            broke && reached && one.newest_ms <= state.answer_ms
+            connection_lost && reached && one.newest_ms <= state.answer_ms
         })
     }
 
@@ -408,25 +435,25 @@ impl Walk {
                 if state.attempts == 0 {
                     continue;
                 }
-                let missed = state.answer == Answer::Confirmed && !state.delivered;
-                let with_connection = missed && self.went_with_connection(state);
+                let missed = state.answer == PublishResult::Confirmed && !state.delivered;
+                let with_connection = missed && self.may_be_lost_with_connection(state);
                 let report = &mut self.report;
                 report.attempted += 1;
                 match state.answer {
-                    Answer::Confirmed => report.confirmed += 1,
-                    Answer::Refused => report.refused += 1,
-                    Answer::None => report.unknown += 1,
+                    PublishResult::Confirmed => report.confirmed += 1,
+                    PublishResult::Refused => report.refused += 1,
+                    PublishResult::None => report.unknown += 1,
                 }
                 if state.delivered {
-                    report.unknown_delivered += u64::from(state.answer == Answer::None);
-                    report.refused_delivered += u64::from(state.answer == Answer::Refused);
+                    report.unknown_delivered += u64::from(state.answer == PublishResult::None);
+                    report.refused_delivered += u64::from(state.answer == PublishResult::Refused);
                 } else if with_connection {
                     report.lost_with_connection += 1;
                 } else if missed {
                     report.lost += 1;
                     let message = Message { publisher, number };
                     let text = format!("lost: confirmed to queue {}, never delivered", state.queue);
-                    report.violation(message, text);
+                    report.keep_example(message, text);
                 }
             }
         }

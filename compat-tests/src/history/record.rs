@@ -1,4 +1,4 @@
-//! Taking events from many tasks.
+//! Records events from many tasks.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -6,55 +6,56 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use super::Message;
 
-/// What happened.
+/// The kind of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventKind {
-    /// A publish is about to be sent; `who` is the queue.
+    /// A publish is about to be sent; `subject` is the queue.
     Attempt,
     /// Its confirm was an ack.
     Confirm,
     /// Its confirm was a nack.
     Refuse,
-    /// A consumer begins, at node `message.publisher`; `message.number` is its queue, and above 16 bits its [`Mode`].
+    /// A consumer starts on node `message.publisher`. The low 16 bits of `message.number` are its queue, and the rest is its
+    /// [`ConsumerMode`].
     Start,
-    /// Consumer `who` got the message for what the broker says is the first time.
+    /// Consumer `subject` received the message without the redelivered flag.
     Deliver,
-    /// The same, flagged as redelivered.
-    DeliverAgain,
-    /// Consumer `who` is about to send an ack.
+    /// Consumer `subject` received the message with the redelivered flag.
+    Redeliver,
+    /// Consumer `subject` is about to send an ack.
     Ack,
-    /// A synchronous method behind that ack was answered: the broker has it.
-    AckCertain,
-    /// Consumer `who` is about to give the message back.
+    /// The broker responded to a synchronous method sent after the ack, so it has processed the ack.
+    AckCommitted,
+    /// Consumer `subject` is about to requeue the message.
     Requeue,
-    /// Consumer `who` is about to close, or has found that its channel is gone.
+    /// Consumer `subject` is about to close, or has found that its channel is gone.
     Stop,
-    /// The connection of consumer `who` broke: what was on its way to it, it never reads.
-    Broke,
-    /// From now on queue `who` lives in `message.number` parts; 0: it is on its way between places.
+    /// The connection of consumer `subject` broke, so it never reads the deliveries in transit.
+    ConnectionLost,
+    /// Queue `subject` now has `message.number` partitions; 0 means that it is being moved.
     Parts,
-    /// A fault that node `who` suffers is about to begin.
+    /// A fault is about to be injected into node `subject`.
     FaultBegin,
     /// The fault is over.
     FaultEnd,
-    /// Consumer `who` got something that nobody published.
+    /// Consumer `subject` received a body that was never published.
     Unreadable,
 }
 
-/// What a consumer's queue owes it.
+/// The delivery guarantee that applies to a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum Mode {
+pub enum ConsumerMode {
     /// Each message once, until its ack.
     #[default]
-    Acks,
+    ManualAck,
     /// Each message once; one that was written to a connection that broke may be gone.
-    Automatic,
-    /// Each message at least once, in any order: from its queue, or from the one where it goes when it dies.
-    Letters,
+    NoAck,
+    /// Each message at least once, in any order, from its queue or from the dead-letter queue.
+    DeadLetters,
 }
 
-impl Mode {
-    const ALL: [Self; 3] = [Self::Acks, Self::Automatic, Self::Letters];
+impl ConsumerMode {
+    const ALL: [Self; 3] = [Self::ManualAck, Self::NoAck, Self::DeadLetters];
 }
 
 /// One thing that happened, 16 bytes.
@@ -65,8 +66,8 @@ pub struct Event {
     /// Milliseconds since the history began.
     pub at_ms: u32,
     /// Consumer, queue or node: see the kind.
-    pub who: u16,
-    /// What happened.
+    pub subject: u16,
+    /// The kind of event.
     pub kind: EventKind,
 }
 
@@ -82,16 +83,16 @@ impl Event {
         }
     }
 
-    /// Of a consumer that begins: its node, its queue, and what that owes it.
-    pub(super) fn place(&self) -> (u16, u16, Mode) {
+    /// The node, queue and mode of a `Start` event.
+    pub(super) fn consumer_details(&self) -> (u16, u16, ConsumerMode) {
         let Message { publisher, number } = self.message();
         let node = u16::try_from(publisher).expect("a node");
         let queue = u16::try_from(number & 0xFFFF).expect("16 bits");
-        (node, queue, Mode::ALL[(number >> 16) as usize])
+        (node, queue, ConsumerMode::ALL[(number >> 16) as usize])
     }
 }
 
-/// See the head of [`super`].
+/// The events of one test run, in the order in which clients observed them.
 pub struct History {
     begin: Instant,
     begin_wall: SystemTime,
@@ -112,13 +113,13 @@ impl Default for History {
     }
 }
 
-const NOTHING: Message = Message {
+const NO_MESSAGE: Message = Message {
     publisher: 0,
     number: 0,
 };
 
 impl History {
-    fn add(&self, kind: EventKind, message: Message, who: u16) {
+    fn add(&self, kind: EventKind, message: Message, subject: u16) {
         assert!(message.publisher < 1 << 24 && message.number < 1 << NUMBER_BITS);
         let packed = (u64::from(message.publisher) << NUMBER_BITS) | message.number;
         let mut events = self.events.lock().expect("events");
@@ -126,7 +127,7 @@ impl History {
         events.push(Event {
             message: packed,
             at_ms: self.now_ms(),
-            who,
+            subject,
             kind,
         });
     }
@@ -137,29 +138,29 @@ impl History {
         u32::try_from(self.begin.elapsed().as_millis()).expect("less than seven weeks")
     }
 
-    /// A publisher nobody was before.
+    /// Allocates a publisher ID.
     pub fn new_publisher(&self) -> u32 {
         self.publishers.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A consumer nobody was before, at `node`, about to subscribe to `queue`.
+    /// Registers a consumer with manual acks that is about to subscribe to `queue` on `node`, and returns its ID.
     pub fn start_consumer(&self, queue: u16, node: usize) -> u16 {
-        self.start_consumer_in(Mode::Acks, queue, node)
+        self.start_consumer_with_mode(ConsumerMode::ManualAck, queue, node)
     }
 
-    /// The same, in another mode than with acks; the consumers of one queue have one mode.
-    pub fn start_consumer_in(&self, mode: Mode, queue: u16, node: usize) -> u16 {
+    /// Like [`Self::start_consumer`], with any mode. All consumers of a queue must use the same mode.
+    pub fn start_consumer_with_mode(&self, mode: ConsumerMode, queue: u16, node: usize) -> u16 {
         let number = self.consumers.fetch_add(1, Ordering::Relaxed);
         let consumer = u16::try_from(number).expect("65 thousand consumers");
-        let place = Message {
+        let packed = Message {
             publisher: u32::try_from(node).expect("a node"),
             number: u64::from(queue) | (mode as u64) << 16,
         };
-        self.add(EventKind::Start, place, consumer);
+        self.add(EventKind::Start, packed, consumer);
         consumer
     }
 
-    /// To be said before the publish is sent, and again when it is repeated.
+    /// Call before a publish is sent, and again before each retry.
     pub fn attempt(&self, message: Message, queue: u16) {
         self.add(EventKind::Attempt, message, queue);
     }
@@ -174,47 +175,47 @@ impl History {
         self.add(kind, message, 0);
     }
 
-    /// A consumer got it.
+    /// Records a delivery.
     pub fn delivered(&self, message: Message, consumer: u16, redelivered: bool) {
         let kind = if redelivered {
-            EventKind::DeliverAgain
+            EventKind::Redeliver
         } else {
             EventKind::Deliver
         };
         self.add(kind, message, consumer);
     }
 
-    /// A consumer got something that is no message of ours.
+    /// Records a delivery whose body was never published.
     pub fn unreadable(&self, consumer: u16) {
-        self.add(EventKind::Unreadable, NOTHING, consumer);
+        self.add(EventKind::Unreadable, NO_MESSAGE, consumer);
     }
 
-    /// To be said before the ack is sent.
+    /// Call before an ack is sent.
     pub fn acked(&self, message: Message, consumer: u16) {
         self.add(EventKind::Ack, message, consumer);
     }
 
-    /// A synchronous method behind the ack was answered.
-    pub fn ack_certain(&self, message: Message, consumer: u16) {
-        self.add(EventKind::AckCertain, message, consumer);
+    /// Records that the broker responded to a synchronous method sent after the ack.
+    pub fn ack_committed(&self, message: Message, consumer: u16) {
+        self.add(EventKind::AckCommitted, message, consumer);
     }
 
-    /// To be said before the message is given back.
+    /// Call before a message is requeued.
     pub fn requeued(&self, message: Message, consumer: u16) {
         self.add(EventKind::Requeue, message, consumer);
     }
 
-    /// To be said before a consumer closes, or when it has found that it is gone.
+    /// Call before a consumer closes, or when it finds that its channel is gone.
     pub fn stop_consumer(&self, consumer: u16) {
-        self.add(EventKind::Stop, NOTHING, consumer);
+        self.add(EventKind::Stop, NO_MESSAGE, consumer);
     }
 
-    /// A consumer has found that its connection is gone, and with it what was on its way.
-    pub fn consumer_broke(&self, consumer: u16) {
-        self.add(EventKind::Broke, NOTHING, consumer);
+    /// Records that a consumer lost its connection, and with it the deliveries in transit.
+    pub fn consumer_connection_lost(&self, consumer: u16) {
+        self.add(EventKind::ConnectionLost, NO_MESSAGE, consumer);
     }
 
-    /// A queue lives in so many parts from now on. 0: it is on its way; to be said before the operator asks for that.
+    /// Records a queue's new number of partitions. Call with 0 before a move is requested.
     pub fn parts(&self, queue: u16, parts: u16) {
         let number = u64::from(parts);
         self.add(
@@ -227,21 +228,21 @@ impl History {
         );
     }
 
-    /// To be said before a node is killed, paused or cut off.
+    /// Call before a node is killed, paused or cut off.
     pub fn fault_begins(&self, node: usize) {
         let node = u16::try_from(node).expect("a node");
-        self.add(EventKind::FaultBegin, NOTHING, node);
+        self.add(EventKind::FaultBegin, NO_MESSAGE, node);
     }
 
-    /// To be said when the node works again.
+    /// Call when the node works again.
     pub fn fault_ends(&self, node: usize) {
         let node = u16::try_from(node).expect("a node");
-        self.add(EventKind::FaultEnd, NOTHING, node);
+        self.add(EventKind::FaultEnd, NO_MESSAGE, node);
     }
 
-    /// A node suffered from `from_ms` to `to_ms`, as is known only now.
-    pub fn fault_was(&self, node: usize, from_ms: u32, to_ms: u32) {
-        let who = u16::try_from(node).expect("a node");
+    /// Inserts a fault from `from_ms` to `to_ms` that was only discovered afterwards.
+    pub fn record_past_fault(&self, node: usize, from_ms: u32, to_ms: u32) {
+        let subject = u16::try_from(node).expect("a node");
         let mut events = self.events.lock().expect("events");
         let ends = [
             (from_ms, EventKind::FaultBegin),
@@ -250,22 +251,23 @@ impl History {
         for (at_ms, kind) in ends {
             let begins = kind == EventKind::FaultBegin;
             let before = |event: &Event| event.at_ms < at_ms || (event.at_ms == at_ms && !begins);
-            let place = events.partition_point(before);
+            let index = events.partition_point(before);
             events.insert(
-                place,
+                index,
                 Event {
                     message: 0,
                     at_ms,
-                    who,
+                    subject,
                     kind,
                 },
             );
         }
     }
 
-    /// When a line of a log was written, `2026-11-26 07:17:20.532 …`, in the history's time; `None` if that was not in it.
+    /// Converts the timestamp of a log line, `2026-11-26 07:17:20.532 …`, to the history's time. Returns `None` if it is outside the
+    /// history.
     #[must_use]
-    pub fn at_of_line(&self, line: &str) -> Option<u32> {
+    pub fn time_of_log_line(&self, line: &str) -> Option<u32> {
         const DAY_MS: u64 = 24 * 3600 * 1000;
         const SLACK_MS: u32 = 1000;
         let (_, time) = line.split_once(' ')?;
@@ -281,9 +283,9 @@ impl History {
         (since <= now.saturating_add(SLACK_MS)).then_some(since.min(now))
     }
 
-    /// Looks at all events so far.
-    pub fn with<T>(&self, look: impl FnOnce(&[Event]) -> T) -> T {
-        look(&self.events.lock().expect("events"))
+    /// Calls `read` with all events so far.
+    pub fn with<T>(&self, read: impl FnOnce(&[Event]) -> T) -> T {
+        read(&self.events.lock().expect("events"))
     }
 
     /// How many events there are.
@@ -300,20 +302,20 @@ impl History {
 
     /// Events of one message, as text.
     #[must_use]
-    pub fn story(&self, message: Message) -> String {
+    pub fn timeline(&self, message: Message) -> String {
         let about = |event: &&Event| {
             let other = matches!(
                 event.kind,
                 EventKind::Start
                     | EventKind::Stop
-                    | EventKind::Broke
+                    | EventKind::ConnectionLost
                     | EventKind::Parts
                     | EventKind::FaultBegin
                     | EventKind::FaultEnd
             );
             !other && event.message() == message
         };
-        let line = |event: &Event| format!("{} ms {:?} {}", event.at_ms, event.kind, event.who);
+        let line = |event: &Event| format!("{} ms {:?} {}", event.at_ms, event.kind, event.subject);
         self.with(|events| {
             let lines: Vec<String> = events.iter().filter(about).map(line).collect();
             lines.join(", ")

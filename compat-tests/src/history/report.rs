@@ -1,33 +1,33 @@
-//! What the check found.
+//! The result of a history check.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use super::Message;
 
-/// Why a message may be delivered once more.
+/// A legitimate reason for delivering a message again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Why {
+pub enum DuplicateCause {
     /// Its publish was repeated, so the queue may hold it twice.
     PublishRepeated,
-    /// The consumer gave it back.
+    /// The consumer requeued it.
     Requeued,
     /// The consumer that held it is gone, its ack never sent.
     ConsumerLost,
-    /// The consumer that held it is gone, and its ack may have gone with it.
+    /// The consumer that held it is gone, and its ack may have been lost.
     AckLost,
-    /// A fault of the node of the consumer that held it.
+    /// The node of the consumer that held it had a fault.
     NodeFault,
-    /// Its lease had run out.
+    /// Its lease expired.
     LeaseEnded,
-    /// It died, and its queue sends what dies at least once.
-    Died,
+    /// It was dead-lettered, which is at-least-once.
+    DeadLettered,
 }
 
-/// What the check found.
+/// The counts and violations of a history check.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Messages that were tried.
+    /// Messages that publishers attempted to send.
     pub attempted: u64,
     /// Messages confirmed.
     pub confirmed: u64,
@@ -44,34 +44,34 @@ pub struct Report {
     /// Deliveries of a lease that was over when they were read: the consumer was about to end, or its node had a fault.
     pub read_late: u64,
     /// Deliveries beyond a message's first, by what explains them.
-    pub duplicates: BTreeMap<Why, u64>,
+    pub duplicates: BTreeMap<DuplicateCause, u64>,
     /// Messages refused that were delivered nevertheless.
     pub refused_delivered: u64,
     /// Confirmed and never delivered.
     pub lost: u64,
-    /// The same, but on their way to a consumer without acks when its connection broke.
+    /// Confirmed and never delivered, but possibly in transit to a no-ack consumer when its connection broke.
     pub lost_with_connection: u64,
-    /// What may not be: the first of them, as text with their messages.
+    /// The first few violations, each with its message and description.
     pub violations: Vec<(Message, String)>,
-    /// How many of them there are, those lost not among them.
+    /// The number of violations, excluding lost messages.
     pub violation_count: u64,
 }
 
 const VIOLATIONS_KEPT: usize = 20;
 
 impl Report {
-    pub(super) fn violation(&mut self, message: Message, text: String) {
+    pub(super) fn keep_example(&mut self, message: Message, text: String) {
         if self.violations.len() < VIOLATIONS_KEPT {
             self.violations.push((message, text));
         }
     }
 
-    pub(super) fn violates(&mut self, message: Message, text: String) {
+    pub(super) fn add_violation(&mut self, message: Message, text: String) {
         self.violation_count += 1;
-        self.violation(message, text);
+        self.keep_example(message, text);
     }
 
-    /// Whether everything is as it may be.
+    /// Whether there are no losses and no violations.
     #[must_use]
     pub const fn is_clean(&self) -> bool {
         self.lost == 0 && self.violation_count == 0
@@ -98,8 +98,8 @@ impl fmt::Display for Report {
         if self.duplicates.is_empty() {
             write!(f, " none")?;
         }
-        for (why, count) in &self.duplicates {
-            write!(f, " {why:?} {count}")?;
+        for (cause, count) in &self.duplicates {
+            write!(f, " {cause:?} {count}")?;
         }
         write!(
             f,

@@ -1,4 +1,4 @@
-//! Every violation is planted once, and found; beside it the nearest thing that is allowed.
+//! Each violation has a history that contains it, and a similar one that is allowed.
 
 use super::*;
 
@@ -6,11 +6,11 @@ fn m(publisher: u32, number: u64) -> Message {
     Message { publisher, number }
 }
 
-/// Grace and lease so short that only what was said before counts.
-const STRICT: Rules = Rules {
+/// No grace period and no lease timeout, so that only events already recorded can explain a duplicate.
+const STRICT: CheckRules = CheckRules {
     lease_ms: u32::MAX,
     grace_ms: 0,
-    silence_ends_leases: true,
+    disconnect_ends_leases: true,
 };
 
 /// A history with one publisher (0) that published `count` messages to queue 0, confirmed, and consumer 0 on node 0.
@@ -35,17 +35,17 @@ fn violation(history: &History) -> String {
     report.violations[0].1.clone()
 }
 
-fn explained(history: &History, why: Why) {
+fn assert_explained(history: &History, cause: DuplicateCause) {
     let report = check(history, STRICT);
     assert!(report.is_clean(), "{:?}", report.violations);
     assert_eq!(
         report.duplicates.into_iter().collect::<Vec<_>>(),
-        [(why, 1)]
+        [(cause, 1)]
     );
 }
 
 #[test]
-fn a_quiet_history_is_clean_and_counted() {
+fn fault_free_history_is_clean_and_counted() {
     let history = published(3);
     history.attempt(m(0, 4), 0);
     history.attempt(m(0, 5), 0);
@@ -76,7 +76,7 @@ fn a_confirmed_message_that_never_comes_is_lost_and_an_unconfirmed_one_is_not() 
 }
 
 #[test]
-fn what_nobody_published_is_invented() {
+fn unpublished_message_is_a_violation() {
     let history = published(1);
     history.delivered(m(0, 1), 0, false);
     history.delivered(m(0, 2), 0, false);
@@ -88,7 +88,7 @@ fn what_nobody_published_is_invented() {
 }
 
 #[test]
-fn a_message_belongs_to_its_queue() {
+fn delivery_from_the_wrong_queue_is_a_violation() {
     let history = published(1);
     let other = history.start_consumer(1, 0);
     history.delivered(m(0, 1), other, false);
@@ -111,52 +111,55 @@ fn a_duplicate_needs_a_reason() {
     assert!(violation(&acked).contains("consumer lives"));
     let elsewhere = again(&|history| history.fault_begins(2));
     assert!(violation(&elsewhere).contains("while the first held it"));
-    explained(
+    assert_explained(
         &again(&|history| history.stop_consumer(0)),
-        Why::ConsumerLost,
+        DuplicateCause::ConsumerLost,
     );
-    explained(
+    assert_explained(
         &again(&|history| history.requeued(m(0, 1), 0)),
-        Why::Requeued,
+        DuplicateCause::Requeued,
     );
-    explained(&again(&|history| history.fault_begins(0)), Why::NodeFault);
+    assert_explained(
+        &again(&|history| history.fault_begins(0)),
+        DuplicateCause::NodeFault,
+    );
     let lost_ack = again(&|history| {
         history.acked(m(0, 1), 0);
         history.stop_consumer(0);
     });
-    explained(&lost_ack, Why::AckLost);
+    assert_explained(&lost_ack, DuplicateCause::AckLost);
     let repeated = again(&|history| history.attempt(m(0, 1), 0));
-    explained(&repeated, Why::PublishRepeated);
+    assert_explained(&repeated, DuplicateCause::PublishRepeated);
 }
 
 #[test]
-fn a_lease_that_ran_out_explains_the_next_and_one_that_runs_does_not() {
+fn only_an_expired_lease_explains_a_redelivery() {
     let history = published(1);
     history.delivered(m(0, 1), 0, false);
     let second = history.start_consumer(0, 0);
     history.delivered(m(0, 1), second, true);
-    let over = Rules {
+    let over = CheckRules {
         lease_ms: 0,
         grace_ms: 0,
-        silence_ends_leases: true,
+        disconnect_ends_leases: true,
     };
     let report = check(&history, over);
-    assert_eq!(report.duplicates.get(&Why::LeaseEnded), Some(&1));
+    assert_eq!(report.duplicates.get(&DuplicateCause::LeaseEnded), Some(&1));
     assert!(report.is_clean());
-    let running = Rules {
+    let running = CheckRules {
         lease_ms: 60_000,
         grace_ms: 0,
-        silence_ends_leases: true,
+        disconnect_ends_leases: true,
     };
     assert!(!check(&history, running).is_clean());
 }
 
 #[test]
-fn nothing_comes_back_after_an_ack_that_is_certain() {
+fn redelivery_after_a_committed_ack_is_a_violation() {
     let history = published(1);
     history.delivered(m(0, 1), 0, false);
     history.acked(m(0, 1), 0);
-    history.ack_certain(m(0, 1), 0);
+    history.ack_committed(m(0, 1), 0);
     history.stop_consumer(0);
     history.fault_begins(0);
     let second = history.start_consumer(0, 1);
@@ -165,37 +168,37 @@ fn nothing_comes_back_after_an_ack_that_is_certain() {
 }
 
 #[test]
-fn a_node_that_stood_still_does_not_tell_of_a_lease_that_is_over() {
+fn paused_node_must_not_deliver_a_revoked_lease() {
     let history = published(1);
     let frozen = history.start_consumer(0, 1);
     history.fault_begins(1);
     history.delivered(m(0, 1), 0, true);
     history.acked(m(0, 1), 0);
-    history.ack_certain(m(0, 1), 0);
+    history.ack_committed(m(0, 1), 0);
     history.delivered(m(0, 1), frozen, true);
     assert!(violation(&history).contains("certain"));
 }
 
 #[test]
-fn an_ack_at_a_node_that_stood_still_is_certain_only_if_leases_outlast_the_fault() {
+fn ack_on_a_paused_node_is_committed_only_if_leases_outlast_the_fault() {
     let history = published(1);
     history.delivered(m(0, 1), 0, false);
     history.fault_begins(0);
     history.acked(m(0, 1), 0);
-    history.ack_certain(m(0, 1), 0);
+    history.ack_committed(m(0, 1), 0);
     let second = history.start_consumer(0, 1);
     history.delivered(m(0, 1), second, true);
     let report = check(&history, STRICT);
     assert!(report.is_clean(), "{:?}", report.violations);
-    let kept = Rules {
-        silence_ends_leases: false,
+    let kept = CheckRules {
+        disconnect_ends_leases: false,
         ..STRICT
     };
     assert!(!check(&history, kept).is_clean());
 }
 
 #[test]
-fn what_comes_back_says_so() {
+fn redelivery_must_be_flagged() {
     let history = published(1);
     history.delivered(m(0, 1), 0, false);
     history.stop_consumer(0);
@@ -205,15 +208,18 @@ fn what_comes_back_says_so() {
 }
 
 #[test]
-fn a_consumer_found_gone_a_little_later_was_gone() {
+fn consumer_that_stops_within_the_grace_period_counts_as_gone() {
     let history = published(1);
     history.delivered(m(0, 1), 0, false);
     let second = history.start_consumer(0, 1);
     history.delivered(m(0, 1), second, true);
     history.stop_consumer(0);
-    let report = check(&history, Rules::default());
+    let report = check(&history, CheckRules::default());
     assert!(report.is_clean(), "{:?}", report.violations);
-    assert_eq!(report.duplicates.get(&Why::ConsumerLost), Some(&1));
+    assert_eq!(
+        report.duplicates.get(&DuplicateCause::ConsumerLost),
+        Some(&1)
+    );
 }
 
 #[test]
@@ -233,9 +239,9 @@ fn order_holds_from_a_consumer_to_the_next_but_not_between_two_at_once() {
     assert!(violation(&history).contains("after 2"));
 
     let history = published(2);
-    let beside = history.start_consumer(0, 0);
+    let concurrent = history.start_consumer(0, 0);
     history.delivered(m(0, 2), 0, false);
-    history.delivered(m(0, 1), beside, false);
+    history.delivered(m(0, 1), concurrent, false);
     assert!(check(&history, STRICT).is_clean());
 }
 
@@ -259,7 +265,7 @@ fn a_first_delivery_may_be_read_late_by_a_consumer_that_ends_and_by_no_other() {
         if ends {
             history.stop_consumer(0);
         }
-        check(&history, Rules::default())
+        check(&history, CheckRules::default())
     };
     let report = late(true);
     assert!(report.is_clean(), "{:?}", report.violations);
@@ -268,7 +274,7 @@ fn a_first_delivery_may_be_read_late_by_a_consumer_that_ends_and_by_no_other() {
 }
 
 #[test]
-fn an_answer_needs_a_publish() {
+fn confirm_without_a_publish_is_a_violation() {
     let history = published(1);
     history.delivered(m(0, 1), 0, false);
     history.answered(m(0, 7), true);
@@ -276,7 +282,7 @@ fn an_answer_needs_a_publish() {
 }
 
 #[test]
-fn a_body_says_which_message_it_is_and_no_byte_of_it_can_change() {
+fn body_identifies_its_message_and_detects_corruption() {
     for size in [0, 14, 100] {
         let bytes = body(m(7, 1 << 33), 3, size);
         assert_eq!(bytes.len(), size.max(14));
@@ -297,7 +303,7 @@ fn an_event_is_small() {
 }
 
 #[test]
-fn a_million_messages_are_judged() {
+fn a_million_messages_can_be_checked() {
     let history = published(1_000_000);
     for number in 1..=1_000_000 {
         history.delivered(m(0, number), 0, false);
@@ -308,23 +314,23 @@ fn a_million_messages_are_judged() {
 }
 
 #[test]
-fn a_fault_that_is_known_only_later_explains_what_came_back_during_it() {
+fn fault_recorded_afterwards_explains_redeliveries() {
     let history = published(1);
     history.start_consumer(0, 1);
     history.delivered(m(0, 1), 0, false);
     history.acked(m(0, 1), 0);
-    history.ack_certain(m(0, 1), 0);
+    history.ack_committed(m(0, 1), 0);
     history.delivered(m(0, 1), 1, true);
     assert!(violation(&history).contains("came back after its ack was certain"));
     let now = history.now_ms();
-    history.fault_was(1, 0, now);
+    history.record_past_fault(1, 0, now);
     assert_eq!(check(&history, STRICT).violation_count, 1, "another node's");
-    history.fault_was(0, 0, now);
-    explained(&history, Why::NodeFault);
+    history.record_past_fault(0, 0, now);
+    assert_explained(&history, DuplicateCause::NodeFault);
 }
 
 #[test]
-fn a_line_of_a_log_has_its_place_in_the_history() {
+fn log_timestamps_convert_to_history_time() {
     let history = History::default();
     std::thread::sleep(std::time::Duration::from_millis(2));
     let wall = std::time::SystemTime::now()
@@ -337,21 +343,21 @@ fn a_line_of_a_log_has_its_place_in_the_history() {
         let seconds = seconds % 60;
         format!("2026-11-26 {hours:02}:{minutes:02}:{seconds:02}.{rest:03}000+00:00 [info] text")
     };
-    let at = history.at_of_line(&line(millis)).unwrap();
+    let at = history.time_of_log_line(&line(millis)).unwrap();
     assert!(at <= history.now_ms());
     assert_eq!(
-        history.at_of_line(&line((millis + 3_600_000) % 86_400_000)),
+        history.time_of_log_line(&line((millis + 3_600_000) % 86_400_000)),
         None,
         "later"
     );
-    assert_eq!(history.at_of_line("no line"), None);
+    assert_eq!(history.time_of_log_line("no line"), None);
 }
 
-/// What `published` gives, on a queue whose consumer takes without acks, and a second publish a little later.
-fn automatic() -> (History, u16) {
+/// A history with a no-ack consumer and two confirmed messages, published a short time apart.
+fn no_ack_history() -> (History, u16) {
     let history = History::default();
     history.new_publisher();
-    let consumer = history.start_consumer_in(Mode::Automatic, 0, 0);
+    let consumer = history.start_consumer_with_mode(ConsumerMode::NoAck, 0, 0);
     history.attempt(m(0, 1), 0);
     history.answered(m(0, 1), true);
     std::thread::sleep(std::time::Duration::from_millis(2));
@@ -361,43 +367,43 @@ fn automatic() -> (History, u16) {
 }
 
 #[test]
-fn without_acks_only_what_was_on_its_way_goes_with_a_connection() {
-    let judge = |history: &History| {
+fn no_ack_connection_may_lose_only_messages_in_transit() {
+    let losses = |history: &History| {
         let report = check(history, STRICT);
         assert_eq!(report.violation_count, 0, "{:?}", report.violations);
         (report.lost, report.lost_with_connection)
     };
-    let (history, consumer) = automatic();
-    history.consumer_broke(consumer);
-    assert_eq!(judge(&history), (0, 2));
+    let (history, consumer) = no_ack_history();
+    history.consumer_connection_lost(consumer);
+    assert_eq!(losses(&history), (0, 2));
 
-    let (history, consumer) = automatic();
+    let (history, consumer) = no_ack_history();
     history.delivered(m(0, 2), consumer, false);
-    history.consumer_broke(consumer);
-    assert_eq!(judge(&history), (1, 0), "what came stood behind it");
+    history.consumer_connection_lost(consumer);
+    assert_eq!(losses(&history), (1, 0), "a later message arrived");
 
-    let (history, consumer) = automatic();
+    let (history, consumer) = no_ack_history();
     history.stop_consumer(consumer);
-    assert_eq!(judge(&history), (2, 0), "it ended in order");
+    assert_eq!(losses(&history), (2, 0), "the consumer closed cleanly");
 
-    let (history, consumer) = automatic();
-    history.consumer_broke(consumer);
+    let (history, consumer) = no_ack_history();
+    history.consumer_connection_lost(consumer);
     std::thread::sleep(std::time::Duration::from_millis(2));
     history.attempt(m(0, 3), 0);
     history.answered(m(0, 3), true);
-    assert_eq!(judge(&history), (1, 2), "published after the end");
+    assert_eq!(losses(&history), (1, 2), "published after the end");
 }
 
 #[test]
-fn what_was_sent_without_acks_comes_back_only_from_a_consumer_that_is_gone() {
-    let (history, consumer) = automatic();
+fn no_ack_delivery_may_repeat_only_if_its_consumer_is_gone() {
+    let (history, consumer) = no_ack_history();
     history.delivered(m(0, 1), consumer, false);
     history.delivered(m(0, 2), consumer, false);
-    let second = history.start_consumer_in(Mode::Automatic, 0, 1);
+    let second = history.start_consumer_with_mode(ConsumerMode::NoAck, 0, 1);
     history.delivered(m(0, 2), second, true);
     assert!(violation(&history).contains("while the first held it"));
-    history.consumer_broke(consumer);
-    let report = check(&history, Rules::default());
+    history.consumer_connection_lost(consumer);
+    let report = check(&history, CheckRules::default());
     assert!(report.is_clean(), "{:?}", report.violations);
 }
 
@@ -408,17 +414,20 @@ fn dead_letters_come_at_least_once_in_any_order_and_none_is_lost() {
         history.attempt(m(0, number), 7);
         history.answered(m(0, number), true);
     }
-    let consumer = history.start_consumer_in(Mode::Letters, 7, 0);
+    let consumer = history.start_consumer_with_mode(ConsumerMode::DeadLetters, 7, 0);
     for number in [2, 1, 2] {
         history.delivered(m(0, number), consumer, false);
     }
     let report = check(&history, STRICT);
     assert_eq!((report.lost, report.violation_count), (1, 0));
-    assert_eq!(report.duplicates.get(&Why::Died), Some(&1));
+    assert_eq!(
+        report.duplicates.get(&DuplicateCause::DeadLettered),
+        Some(&1)
+    );
 }
 
 #[test]
-fn a_queue_that_moves_keeps_the_order_of_what_came_while_it_was_in_one_place() {
+fn moved_queue_keeps_order_within_each_placement_epoch() {
     let moved = |numbers: [u64; 4]| {
         let history = published(2);
         history.parts(0, 0);

@@ -10,7 +10,7 @@ use std::fmt;
 use super::{ConsumerId, Delivery, Effect, Groups, Message, MessageId, Millis, NEVER};
 use super::{Operation, QueueId, Records};
 
-/// The clocks of two nodes on one machine, and the test's clock, differ by less than this.
+/// The clocks of two nodes on one host, and the test's clock, differ by less than this.
 const CLOCK_TOLERANCE: Millis = 250;
 /// A message is compared with this many predecessors in its group. Publishers have fewer unconfirmed messages.
 const PREDECESSORS: usize = 8;
@@ -18,7 +18,7 @@ const PREDECESSORS: usize = 8;
 /// A guarantee of the broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
-    /// A confirmed message is delivered. If it dies, it is delivered from the dead-letter queue.
+    /// A confirmed message is delivered. If it expires or is rejected, it is delivered from the dead-letter queue.
     NoLoss,
     /// A queue delivers only what was published to it, and dead-letters only what expired or was rejected.
     NoInvention,
@@ -236,11 +236,11 @@ fn check_arrival(view: &View<'_>, id: MessageId, message: &Message, summary: &mu
     summary.confirmed += usize::from(message.confirmed.is_some());
     summary.resent += usize::from(message.sends > 1);
     summary.dead_lettered += usize::from(message.dead_lettered.is_some());
-    if message.dead_lettered.is_some() && !message.properties.dies {
+    if message.dead_lettered.is_some() && !message.properties.expect_dead_letter {
         let describe = || format!("{} was dead-lettered", view.describe(id));
         summary.violated(Rule::NoInvention, message.queue, describe);
     }
-    let arrived = match message.properties.dies {
+    let arrived = match message.properties.expect_dead_letter {
         true => message.dead_lettered.is_some(),
         false => !view.deliveries_of(id).is_empty(),
     };
@@ -337,14 +337,14 @@ fn check_queue_order(view: &View<'_>, summary: &mut Summary) {
         let Some(first) = view.deliveries_of(id).first() else {
             continue;
         };
-        let out_of_the_way = |one: &&Delivery| match guarantees.groups {
+        let unblocks = |one: &&Delivery| match guarantees.groups {
             Some(Groups::OneAtATime) => one.settled.is_some_and(|at| at <= first.at),
             _ => one.at <= first.at,
         };
         let overtaken = |other: &&MessageId| {
             let earlier = view.message(**other);
             precedes(earlier, message)
-                && !view.deliveries_of(**other).iter().any(out_of_the_way)
+                && !view.deliveries_of(**other).iter().any(unblocks)
                 && !view.is_affected(earlier, first.at)
         };
         let sequence = sequences.entry((message.queue, group)).or_default();
@@ -357,10 +357,10 @@ fn check_queue_order(view: &View<'_>, summary: &mut Summary) {
 
 /// Checks that two consumers of a single-active-consumer queue never hold messages at the same time.
 ///
-/// A consumer whose node was given up holds messages that are no longer its own. The queue delivers those again, before any that are
-/// sent later. So only messages count that were delivered once, in a queue that has delivered later ones.
+/// A consumer whose node was declared lost holds messages whose leases were revoked. The queue redelivers those before any that are sent
+/// later. The check therefore considers only messages that were delivered once, in a queue that has delivered later ones.
 fn check_single_holder(view: &View<'_>, summary: &mut Summary) {
-    // Of each queue, the delivery that is held longest so far.
+    // For each queue, the delivery with the latest settlement so far.
     let mut holders: BTreeMap<QueueId, &Delivery> = BTreeMap::new();
     for delivery in &view.records.deliveries {
         let message = view.message(delivery.message);
@@ -396,7 +396,7 @@ pub(super) fn required_in_backup(
 
 fn required(view: &View<'_>, start: Millis, end: Millis) -> BTreeSet<MessageId> {
     let by_the_end = |at: Option<Millis>| at.is_some_and(|at| at <= end);
-    let consumed = |id, message: &Message| match message.properties.dies {
+    let consumed = |id, message: &Message| match message.properties.expect_dead_letter {
         true => by_the_end(message.dead_lettered),
         false => view
             .deliveries_of(id)

@@ -17,13 +17,13 @@ const SINGLE_ACTIVE: Guarantees = Guarantees {
     single_active: true,
     ..ORDERED
 };
-const DIES: Properties = Properties {
+const DEAD_LETTER: Properties = Properties {
     group: 0,
     delay: 0,
-    dies: true,
+    expect_dead_letter: true,
 };
 
-/// One queue with two consumers. The clock moves only when a step says so.
+/// One queue with two consumers. Only the steps advance the clock.
 struct Script {
     journal: Journal,
     queue: QueueId,
@@ -89,7 +89,7 @@ impl Script {
     }
 
     #[track_caller]
-    fn breaks(&self, rules: &[Rule]) {
+    fn assert_violations(&self, rules: &[Rule]) {
         let summary = self.journal.check();
         let broken: Vec<Rule> = summary.violations.keys().copied().collect();
         assert_eq!(broken, rules, "{summary}");
@@ -101,12 +101,12 @@ fn a_retry_that_is_confirmed_and_dropped_is_a_loss() {
     let script = Script::new(DEDUPLICATED);
     let id = script.send();
     script.then().refused();
-    script.breaks(&[]);
+    script.assert_violations(&[]);
     script.then().resend(id);
     script.then().confirmed(id);
-    script.breaks(&[Rule::NoLoss]);
+    script.assert_violations(&[Rule::NoLoss]);
     script.consume(0, &[id]);
-    script.breaks(&[]);
+    script.assert_violations(&[]);
 }
 
 #[test]
@@ -116,10 +116,10 @@ fn a_purge_may_remove_only_messages_that_were_sent_before_it_ended() {
     let purge = script.then().begin_removal(script.queue);
     script.publish();
     script.then().end_removal(purge);
-    script.breaks(&[]);
+    script.assert_violations(&[]);
     assert_eq!(script.journal.check().removed, 2);
     script.publish();
-    script.breaks(&[Rule::NoLoss]);
+    script.assert_violations(&[Rule::NoLoss]);
 }
 
 #[test]
@@ -128,23 +128,23 @@ fn a_purge_of_another_queue_excuses_nothing() {
     script.publish();
     let other = script.then().add_queue("other", ORDERED);
     script.then().begin_removal(other);
-    script.breaks(&[Rule::NoLoss]);
+    script.assert_violations(&[Rule::NoLoss]);
 }
 
 #[test]
 fn a_rejected_message_must_reach_the_dead_letter_queue_and_no_other_may() {
     let script = Script::new(ORDERED);
-    let (rejected, acked) = (script.publish_with(DIES), script.publish());
+    let (rejected, acked) = (script.publish_with(DEAD_LETTER), script.publish());
     script.consume(0, &[rejected, acked]);
-    script.breaks(&[Rule::NoLoss]);
+    script.assert_violations(&[Rule::NoLoss]);
     let dead_letter = |id: MessageId| {
         let body = id.body();
         script.then().dead_lettered(script.queue, body.as_bytes());
     };
     dead_letter(rejected);
-    script.breaks(&[]);
+    script.assert_violations(&[]);
     dead_letter(acked);
-    script.breaks(&[Rule::NoInvention]);
+    script.assert_violations(&[Rule::NoInvention]);
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn a_damaged_unknown_or_misrouted_body_is_an_invention() {
         let consumer = script.consumers[0];
         let delivered = script.then().delivered(consumer, body.as_bytes(), false);
         assert!(delivered.is_none());
-        script.breaks(&[Rule::NoInvention]);
+        script.assert_violations(&[Rule::NoInvention]);
     }
 }
 
@@ -174,13 +174,13 @@ fn a_resent_message_comes_once_within_the_deduplication_window() {
         let id = script.publish();
         script.consume(0, &[id]);
         script.deliver(1, id, true);
-        script.breaks(&[]);
+        script.assert_violations(&[]);
         script.wait(pause);
         script.then().resend(id);
         script.consume(0, &[id]);
-        script.breaks(broken);
+        script.assert_violations(broken);
         script.consume(0, &[id]);
-        script.breaks(&[Rule::NoDuplicate]);
+        script.assert_violations(&[Rule::NoDuplicate]);
     }
 }
 
@@ -197,7 +197,7 @@ fn new_messages_must_not_overtake_the_backlog() {
         let (old, new) = (script.publish(), script.publish());
         script.deliver(0, new, false);
         script.deliver(consumer, old, redelivered);
-        script.breaks(broken);
+        script.assert_violations(broken);
     }
 }
 
@@ -212,7 +212,7 @@ fn a_retried_message_may_follow_only_those_sent_before_its_confirm() {
         let mut order = vec![accepted, later];
         order.insert(overtaker, refused);
         script.consume(0, &order);
-        script.breaks(broken);
+        script.assert_violations(broken);
     }
 }
 
@@ -225,7 +225,7 @@ fn an_abandoned_send_must_not_follow_messages_sent_after_its_deadline() {
         let mut order = vec![soon, script.publish()];
         order.insert(place, abandoned);
         script.consume(0, &order);
-        script.breaks(broken);
+        script.assert_violations(broken);
     }
 }
 
@@ -249,7 +249,7 @@ fn a_message_waits_for_the_one_before_it_in_its_group() {
         let held = script.deliver(0, first, false);
         script.consume(0, &[second]);
         script.ack(held);
-        script.breaks(broken);
+        script.assert_violations(broken);
     }
 }
 
@@ -262,7 +262,7 @@ fn a_fifo_queue_keeps_the_order_of_a_group_across_consumers() {
     let (first, second) = (script.publish(), script.publish());
     script.consume(0, &[second]);
     script.consume(1, &[first]);
-    script.breaks(&[Rule::GroupOrder]);
+    script.assert_violations(&[Rule::GroupOrder]);
 }
 
 #[test]
@@ -277,7 +277,7 @@ fn two_consumers_hold_messages_only_if_the_first_has_lost_its_lease() {
         script.consume(1, &[second]);
         script.ack(held);
         script.consume(1, &[script.publish()]);
-        script.breaks(broken);
+        script.assert_violations(broken);
     }
 }
 
@@ -288,7 +288,7 @@ fn a_single_active_consumer_hands_over_in_order() {
         let ids = [script.publish(), script.publish()];
         script.consume(0, &[ids[usize::from(swapped)]]);
         script.consume(1, &[ids[usize::from(!swapped)]]);
-        script.breaks(broken);
+        script.assert_violations(broken);
     }
 }
 
@@ -303,7 +303,7 @@ fn a_delayed_message_may_be_overtaken_and_must_not_come_early() {
         script.consume(0, &[script.publish()]);
         script.wait(pause);
         script.consume(0, &[delayed]);
-        script.breaks(broken);
+        script.assert_violations(broken);
     }
 }
 
@@ -316,18 +316,18 @@ fn a_rewind_brings_back_what_was_acknowledged_in_its_span() {
     script.consume(0, &[acked]);
     script.deliver(0, held, false);
     let rewind = script.then().begin_rewind(script.queue);
-    script.breaks(&[]);
+    script.assert_violations(&[]);
     script.then().end_rewind(rewind, 2000);
-    script.breaks(&[Rule::Rewind]);
+    script.assert_violations(&[Rule::Rewind]);
     script.consume(0, &[acked]);
-    script.breaks(&[]);
+    script.assert_violations(&[]);
 }
 
 #[test]
 fn a_backup_contains_a_message_that_is_dead_lettered_while_it_runs() {
     for (complete, broken) in [(false, &[Rule::Backup][..]), (true, &[])] {
         let script = Script::new(ORDERED);
-        let (consumed, dying) = (script.publish(), script.publish_with(DIES));
+        let (consumed, dying) = (script.publish(), script.publish_with(DEAD_LETTER));
         let start = script.then().now();
         let late = script.publish();
         script.consume(0, &[consumed, dying]);
@@ -339,6 +339,6 @@ fn a_backup_contains_a_message_that_is_dead_lettered_while_it_runs() {
         assert_eq!(required, BTreeSet::from([dying]));
         let restored = if complete { required } else { BTreeSet::new() };
         script.journal.backup_restored(start, end, restored);
-        script.breaks(broken);
+        script.assert_violations(broken);
     }
 }

@@ -1,19 +1,19 @@
-//! What probes ask, and what they are shown.
+//! Health checks and diagnostics commands.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use compat_tests::{Certificates, free_port, skipped_on_foreign};
+use compat_tests::{Certificates, free_port, skip_on_external_broker};
 
 use super::Tools;
 
 #[test]
-fn probes_ask_for_health_and_get_exit_codes() {
-    if skipped_on_foreign("the command line") {
+fn health_checks_give_the_expected_output_and_exit_codes() {
+    if skip_on_external_broker("the command line") {
         return;
     }
     let mut tools = Tools::start();
-    let node = tools.node();
+    let node = tools.node_name();
     let mode = fs::metadata(tools.data_dir().join("control.sock"))
         .unwrap()
         .permissions()
@@ -28,25 +28,25 @@ fn probes_ask_for_health_and_get_exit_codes() {
         "rabbitmq-diagnostics ping -q",
         "rabbitmq-diagnostics -s ping",
     ] {
-        tools.says(line, "Ping succeeded\n");
+        tools.assert_output(line, "Ping succeeded\n");
     }
-    tools.says(
+    tools.assert_output(
         "rabbitmq-diagnostics ping --formatter json",
         "{\"message\":\"Ping succeeded\"}\n",
     );
-    tools.says(
+    tools.assert_output(
         "rabbitmq-diagnostics check_running",
         &format!("Checking if RabbitMQ is running on node {node} ...\nRabbitMQ on node {node} is fully booted and running\n"),
     );
-    tools.says(
+    tools.assert_output(
         "rabbitmq-diagnostics -q check_local_alarms",
         &format!("Node {node} reported no local alarms\n"),
     );
-    tools.says(
+    tools.assert_output(
         "rabbitmq-diagnostics check_alarms --formatter json",
         "{\"result\":\"ok\"}\n",
     );
-    tools.says(
+    tools.assert_output(
         "rabbitmq-diagnostics -q check_virtual_hosts",
         &format!("Node {node} reported all vhosts as running\n"),
     );
@@ -56,20 +56,20 @@ fn probes_ask_for_health_and_get_exit_codes() {
         "{connected}"
     );
     let port = tools.broker.amqp_port();
-    tools.says(
+    tools.assert_output(
         &format!("rabbitmq-diagnostics -q check_port_listener {port}"),
         &format!("A listener for port {port} is running on node {node}.\n"),
     );
-    tools.fails(
+    tools.assert_fails(
         "rabbitmq-diagnostics -q check_port_listener 1",
         69,
         "No listener for port 1 is active",
     );
-    tools.says(
+    tools.assert_output(
         "rabbitmq-diagnostics -q check_protocol_listener amqp",
         &format!("A listener for protocol amqp is running on node {node}.\n"),
     );
-    tools.fails(
+    tools.assert_fails(
         "rabbitmq-diagnostics check_protocol_listener mqtt",
         69,
         "No listener for protocol mqtt",
@@ -100,49 +100,49 @@ fn probes_ask_for_health_and_get_exit_codes() {
     );
     tools.ok("rabbitmqctl await_startup");
     tools.ok("rabbitmqctl await_online_nodes 1");
-    tools.fails("rabbitmqctl await_online_nodes 2 -t 1", 75, "timed out");
+    tools.assert_fails("rabbitmqctl await_online_nodes 2 -t 1", 75, "timed out");
     tools.ok("rabbitmq-queues check_if_node_is_quorum_critical");
     tools.ok("rabbitmq-upgrade await_online_quorum_plus_one -t 5");
     tools.ok("rabbitmqctl enable_feature_flag all");
-    tools.says(
+    tools.assert_output(
         "rabbitmqctl eval rabbit_nodes:reached_target_cluster_size().",
         "true\n",
     );
-    tools.fails(
+    tools.assert_fails(
         "rabbitmqctl eval os:cmd(\"id\").",
         64,
         "not written in Erlang",
     );
     tools.ok("rabbitmq-plugins enable rabbitmq_management --offline");
-    tools.fails("rabbitmq-plugins enable nope", 70, "plugins_not_found");
+    tools.assert_fails("rabbitmq-plugins enable nope", 70, "plugins_not_found");
     tools.ok("rabbitmq-plugins -q is_enabled rabbitmq_management");
     let minimal = tools.ok("rabbitmq-plugins list -m -q");
     assert!(
         minimal.lines().any(|name| name == "rabbitmq_prometheus"),
         "{minimal}"
     );
-    let answer = tools.run("rabbitmqctl bogus");
-    assert_eq!(answer.code, 64, "{answer:?}");
-    tools.fails(
+    let output = tools.run("rabbitmqctl bogus");
+    assert_eq!(output.code, 64, "{output:?}");
+    tools.assert_fails(
         "rabbitmqctl list_user",
         64,
         "Command 'list_user' not found. \nDid you mean 'list_users'? \n",
     );
-    tools.fails(
+    tools.assert_fails(
         "rabbitmqctl -n nope@localhost list_users",
         69,
         "nope@localhost",
     );
     tools.ok(&format!("rabbitmqctl -n {node} list_users"));
-    tools.fails(
+    tools.assert_fails(
         "rabbitmqctl -n nope@localhost status",
         69,
         "unable to perform an operation on node 'nope@localhost'",
     );
 
-    // A node that stands still is waited for as long as was said.
+    // A command to a paused node fails after the specified timeout.
     tools.broker.signal("STOP");
-    tools.fails(
+    tools.assert_fails(
         "rabbitmqctl list_users -t 1",
         75,
         "timed out. Timeout value used: 1000",
@@ -150,18 +150,18 @@ fn probes_ask_for_health_and_get_exit_codes() {
     tools.broker.signal("CONT");
     tools.ok("rabbitmqctl list_users");
 
-    tools.broker.kill_dash_nine();
-    tools.fails(
+    tools.broker.kill();
+    tools.assert_fails(
         "rabbitmqctl list_users",
         69,
         "unable to perform an operation on node",
     );
-    tools.fails(
+    tools.assert_fails(
         "rabbitmq-diagnostics ping",
         69,
         "Failed to connect and authenticate to",
     );
-    tools.fails(
+    tools.assert_fails(
         "rabbitmq-diagnostics -q check_running",
         69,
         "Target node is not running",
@@ -172,7 +172,7 @@ fn probes_ask_for_health_and_get_exit_codes() {
 
 #[test]
 fn certificates_and_sizes_of_messages_are_shown() {
-    if skipped_on_foreign("the command line") {
+    if skip_on_external_broker("the command line") {
         return;
     }
     let tools = Tools::start();
@@ -201,15 +201,15 @@ fn certificates_and_sizes_of_messages_are_shown() {
     let tools = Tools::start_with(&settings);
     let shown = tools.ok("rabbitmq-diagnostics -q certificates");
     let file = certificates.path("server.pem").display().to_string();
-    for words in [
+    for expected in [
         &format!("port: {port}, protocol: amqp/ssl\n certfile: {file}\n  subject: "),
         "serial number: ",
         "validity: ",
     ] {
-        assert!(shown.contains(words), "{words} in {shown}");
+        assert!(shown.contains(expected), "{expected} in {shown}");
     }
     tools.ok("rabbitmq-diagnostics check_certificate_expiration --within 2 --unit weeks");
-    tools.fails(
+    tools.assert_fails(
         "rabbitmq-diagnostics -q check_certificate_expiration --within 5000 --unit years",
         69,
         "Certificates expiring",

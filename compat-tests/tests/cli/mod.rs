@@ -1,5 +1,5 @@
-//! RabbitMQ's command line tools, called by their names against a real broker: output byte for byte where scripts read it,
-//! exit codes, and what the commands do. The texts were taken from RabbitMQ's own tools.
+//! RabbitMQ's command-line tools, called by their names against a real broker. The tests check exit codes, effects, and the exact output
+//! where scripts parse it. The expected texts were taken from RabbitMQ's own tools.
 
 mod accounts;
 mod health;
@@ -13,7 +13,7 @@ use std::process::{Command, Stdio};
 
 use compat_tests::{Broker, binary};
 
-const NAMES: [&str; 7] = [
+const TOOL_NAMES: [&str; 7] = [
     "leveret",
     "rabbitmqctl",
     "rabbitmq-diagnostics",
@@ -29,9 +29,9 @@ struct Tools {
     links: compat_tests::TempDir,
 }
 
-/// How a command ended.
+/// The exit code and output of a command.
 #[derive(Debug, PartialEq, Eq)]
-struct Ran {
+struct CommandOutput {
     code: i32,
     out: String,
     err: String,
@@ -44,7 +44,7 @@ impl Tools {
 
     fn start_with(settings: &[(&str, &str)]) -> Self {
         let links = tempfile::tempdir().unwrap();
-        for name in NAMES {
+        for name in TOOL_NAMES {
             symlink(binary(), links.path().join(name)).unwrap();
         }
         Self {
@@ -58,15 +58,15 @@ impl Tools {
     }
 
     /// Runs `tool arguments…`; arguments are separated by spaces, `~` in one stands for a space, `''` for an empty one.
-    fn run(&self, line: &str) -> Ran {
-        let mut words = line.split(' ');
-        let tool = words.next().unwrap();
-        let words = words.map(|word| match word {
+    fn run(&self, line: &str) -> CommandOutput {
+        let mut args = line.split(' ');
+        let tool = args.next().unwrap();
+        let args = args.map(|word| match word {
             "''" => String::new(),
             word => word.replace('~', " "),
         });
         let output = Command::new(self.links.path().join(tool))
-            .args(words)
+            .args(args)
             .env("RABBITMQ_MNESIA_DIR", self.data_dir())
             .env(
                 "RABBITMQ_CONFIG_FILE",
@@ -75,34 +75,39 @@ impl Tools {
             .stdin(Stdio::null())
             .output()
             .unwrap();
-        Ran {
+        CommandOutput {
             code: output.status.code().unwrap(),
             out: String::from_utf8(output.stdout).unwrap(),
             err: String::from_utf8(output.stderr).unwrap(),
         }
     }
 
-    /// Runs what must succeed with these bytes on standard output.
-    fn says(&self, line: &str, want: &str) {
-        let ran = self.run(line);
-        assert_eq!((ran.code, &*ran.out), (0, want), "{line}: {}", ran.err);
+    /// Asserts that a command succeeds with exactly this standard output.
+    fn assert_output(&self, line: &str, expected: &str) {
+        let result = self.run(line);
+        assert_eq!(
+            (result.code, &*result.out),
+            (0, expected),
+            "{line}: {}",
+            result.err
+        );
     }
 
-    /// Runs what must succeed, and returns what it says.
+    /// Asserts that a command succeeds, and returns its standard output.
     fn ok(&self, line: &str) -> String {
-        let ran = self.run(line);
-        assert_eq!(ran.code, 0, "{line}: {ran:?}");
-        ran.out
+        let result = self.run(line);
+        assert_eq!(result.code, 0, "{line}: {result:?}");
+        result.out
     }
 
-    /// Runs what must fail with this code; its standard error holds these words.
-    fn fails(&self, line: &str, code: i32, words: &str) {
-        let ran = self.run(line);
-        assert_eq!(ran.code, code, "{line}: {ran:?}");
-        assert!(ran.err.contains(words), "{line}: {ran:?}");
+    /// Asserts that a command fails with `code`, and that its standard error contains `expected`.
+    fn assert_fails(&self, line: &str, code: i32, expected: &str) {
+        let result = self.run(line);
+        assert_eq!(result.code, code, "{line}: {result:?}");
+        assert!(result.err.contains(expected), "{line}: {result:?}");
     }
 
-    fn node(&self) -> String {
+    fn node_name(&self) -> String {
         self.ok("rabbitmqctl eval node().").trim().to_owned()
     }
 }

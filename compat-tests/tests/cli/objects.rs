@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use compat_tests::{Broker, eventually, skipped_on_foreign};
+use compat_tests::{Broker, eventually, skip_on_external_broker};
 use lapin::options::{
     BasicConsumeOptions, BasicPublishOptions, QueueBindOptions, QueueDeclareOptions,
 };
@@ -13,57 +13,57 @@ use super::Tools;
 
 #[test]
 fn policies_limits_parameters_and_definitions_as_with_rabbitmqctl() {
-    if skipped_on_foreign("the command line") {
+    if skip_on_external_broker("the command line") {
         return;
     }
     let tools = Tools::start();
-    tools.says(
+    tools.assert_output(
         "rabbitmqctl set_policy pol ^q {\"max-length\":5} --priority 3 --apply-to queues",
         "Setting policy \"pol\" for pattern \"^q\" to \"{\"max-length\":5}\" with priority \"3\" for vhost \"/\" ...\n",
     );
-    tools.says(
+    tools.assert_output(
         "rabbitmqctl list_policies",
         "Listing policies for vhost \"/\" ...\nvhost\tname\tpattern\tapply-to\tdefinition\tpriority\n\
          /\tpol\t^q\tqueues\t{\"max-length\":5}\t3\n",
     );
-    tools.says(
+    tools.assert_output(
         "rabbitmqctl list_policies --formatter json",
         "[\n{\"vhost\":\"/\",\"name\":\"pol\",\"pattern\":\"^q\",\"apply-to\":\"queues\",\
          \"definition\":\"{\\\"max-length\\\":5}\",\"priority\":3}\n]\n",
     );
-    tools.fails("rabbitmqctl set_policy p ^q no", 69, "JSON decoding error");
-    tools.fails(
+    tools.assert_fails("rabbitmqctl set_policy p ^q no", 69, "JSON decoding error");
+    tools.assert_fails(
         "rabbitmqctl set_policy p ^q {\"bogus\":5}",
         69,
         "Validation failed",
     );
     tools.ok("rabbitmqctl set_operator_policy op ^q {\"max-length\":50}");
-    tools.says(
+    tools.assert_output(
         "rabbitmqctl -s list_operator_policies",
         "/\top\t^q\tall\t{\"max-length\":50}\t0\n",
     );
     tools.ok("rabbitmqctl clear_operator_policy op");
-    tools.fails(
+    tools.assert_fails(
         "rabbitmqctl clear_policy nopol",
         69,
         "Error:\nParameter does not exist\n",
     );
 
     tools.ok("rabbitmqctl set_vhost_limits -p / {\"max-connections\":5}");
-    tools.says(
+    tools.assert_output(
         "rabbitmqctl list_vhost_limits",
         "Listing limits for vhost \"/\" ...\n{\"max-connections\":5}\n",
     );
     tools.ok("rabbitmqctl clear_vhost_limits");
-    tools.says("rabbitmqctl list_vhost_limits --formatter json", "[]\n");
+    tools.assert_output("rabbitmqctl list_vhost_limits --formatter json", "[]\n");
     tools.ok("rabbitmqctl set_user_limits guest {\"max-channels\":7}");
-    tools.says(
+    tools.assert_output(
         "rabbitmqctl -q list_user_limits --user guest",
         "{\"max-channels\":7}\n",
     );
     tools.ok("rabbitmqctl clear_user_limits guest all");
-    tools.says("rabbitmqctl -q list_user_limits --user guest", "{}\n");
-    tools.fails(
+    tools.assert_output("rabbitmqctl -q list_user_limits --user guest", "{}\n");
+    tools.assert_fails(
         "rabbitmqctl set_user_limits guest {\"bogus\":7}",
         65,
         "Unrecognised terms",
@@ -81,7 +81,7 @@ fn policies_limits_parameters_and_definitions_as_with_rabbitmqctl() {
 
     let file = tools.links.path().join("definitions.json");
     let file = file.to_str().unwrap();
-    tools.says(
+    tools.assert_output(
         &format!("rabbitmqctl export_definitions {file}"),
         &format!("Exporting definitions in JSON to a file at \"{file}\" ...\n"),
     );
@@ -89,15 +89,17 @@ fn policies_limits_parameters_and_definitions_as_with_rabbitmqctl() {
     tools.ok(&format!("rabbitmqctl import_definitions {file}"));
     let policies = tools.ok("rabbitmqctl -s list_policies");
     assert!(policies.contains("pol\t^q"), "imported again: {policies}");
-    let whole = tools.ok("rabbitmqctl export_definitions -");
+    let definitions = tools.ok("rabbitmqctl export_definitions -");
     assert!(
-        whole.starts_with('{') && whole.ends_with('}') && whole.contains("\"pol\""),
-        "{whole}"
+        definitions.starts_with('{')
+            && definitions.ends_with('}')
+            && definitions.contains("\"pol\""),
+        "{definitions}"
     );
-    tools.fails("rabbitmqctl import_definitions /nowhere", 65, "/nowhere");
+    tools.assert_fails("rabbitmqctl import_definitions /nowhere", 65, "/nowhere");
 }
 
-async fn publishing(broker: &Broker) -> Connection {
+async fn declare_and_publish(broker: &Broker) -> Connection {
     let connection = Connection::connect(broker.url(), ConnectionProperties::default());
     let connection = connection.await.unwrap();
     let channel = connection.create_channel().await.unwrap();
@@ -129,34 +131,34 @@ async fn publishing(broker: &Broker) -> Connection {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queues_bindings_connections_and_consumers_are_listed_and_acted_on() {
-    if skipped_on_foreign("the command line") {
+    if skip_on_external_broker("the command line") {
         return;
     }
     let tools = Tools::start();
-    tools.says(
+    tools.assert_output(
         "rabbitmqctl list_queues",
         "Timeout: 60.0 seconds ...\nListing queues for vhost / ...\n",
     );
-    let connection = publishing(&tools.broker).await;
+    let connection = declare_and_publish(&tools.broker).await;
     eventually(Duration::from_secs(20), || {
         let out = tools.ok("rabbitmqctl -q list_queues");
         (out == "name\tmessages\nq1\t3\nq2\t0\n").then_some(())
     });
-    tools.says(
+    tools.assert_output(
         "rabbitmqctl -s list_queues name arguments policy durable state",
         "q1\t[{\"x-max-length\",10},{\"x-queue-type\",\"classic\"}]\t\ttrue\trunning\n\
          q2\t[{\"x-queue-type\",\"classic\"}]\t\ttrue\trunning\n",
     );
-    tools.says(
+    tools.assert_output(
         "rabbitmqctl list_queues name arguments --formatter json",
         "[\n{\"name\":\"q1\",\"arguments\":{\"x-max-length\":10,\"x-queue-type\":\"classic\"}}\n\
          ,{\"name\":\"q2\",\"arguments\":{\"x-queue-type\":\"classic\"}}\n]\n",
     );
-    tools.says(
+    tools.assert_output(
         "rabbitmqctl list_queues name messages consumers --formatter csv",
         "\"name\",\"messages\",\"consumers\"\n\"q1\",3,0\n\"q2\",0,0\n",
     );
-    tools.fails(
+    tools.assert_fails(
         "rabbitmqctl list_queues bogus",
         64,
         "Info key(s) bogus are not supported",
@@ -199,21 +201,21 @@ async fn queues_bindings_connections_and_consumers_are_listed_and_acted_on() {
         "{connections}"
     );
     assert!(connections.ends_with("\trunning\n"), "{connections}");
-    // A channel that was dropped here may be open there for a moment yet.
+    // The broker may still list a channel that the client has just dropped.
     eventually(Duration::from_secs(20), || {
         let channels = tools.ok("rabbitmqctl -s list_channels user");
         (channels == "guest\n").then_some(())
     });
 
-    tools.says(
+    tools.assert_output(
         "rabbitmqctl purge_queue q1",
         "Purging queue 'q1' in vhost '/' ...\n",
     );
-    tools.says("rabbitmqctl -s list_queues name messages", "q1\t0\nq2\t0\n");
-    tools.fails("rabbitmqctl purge_queue nq", 69, "Error:\nnot_found\n");
-    tools.fails("rabbitmqctl delete_queue q2 --if-unused", 69, "in use");
+    tools.assert_output("rabbitmqctl -s list_queues name messages", "q1\t0\nq2\t0\n");
+    tools.assert_fails("rabbitmqctl purge_queue nq", 69, "Error:\nnot_found\n");
+    tools.assert_fails("rabbitmqctl delete_queue q2 --if-unused", 69, "in use");
     tools.ok("rabbitmqctl delete_queue q1");
-    tools.fails(
+    tools.assert_fails(
         "rabbitmqctl delete_queue q1",
         64,
         "Error:\nQueue not found\n",
@@ -224,8 +226,8 @@ async fn queues_bindings_connections_and_consumers_are_listed_and_acted_on() {
     eventually(Duration::from_secs(20), || {
         (!connection.status().connected()).then_some(())
     });
-    tools.fails("rabbitmqctl close_connection <1.2.3> bye", 69, "<1.2.3>");
-    tools.says(
+    tools.assert_fails("rabbitmqctl close_connection <1.2.3> bye", 69, "<1.2.3>");
+    tools.assert_output(
         "rabbitmqctl close_all_connections bye",
         "Closing all connections in vhost /, reason: bye...\nClosed 0 connections\n",
     );

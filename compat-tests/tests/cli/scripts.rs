@@ -1,10 +1,10 @@
 //! Commands as scripts run them.
 
-use compat_tests::skipped_on_foreign;
+use compat_tests::skip_on_external_broker;
 
 use super::Tools;
 
-/// Commands that scripts run: the line, and words of its answer.
+/// Commands that scripts run, each with a text that its output must contain.
 const SCRIPTED: &[(&str, &str)] = &[
     (
         "rabbitmqctl add_user ph kI3GCqW5JLMJa4iX1lo7X4D6XbYqlLgxIs30+P6tENUV2POR --pre-hashed-password",
@@ -149,7 +149,7 @@ const SCRIPTED: &[(&str, &str)] = &[
     ),
     ("rabbitmqctl list_ciphers", "[aes_128_cbc, aes_256_cbc]\n"),
     ("rabbitmqctl list_hashes", "[sha256, sha512]\n"),
-    // As RabbitMQ 4.0.5's own tool wrote it.
+    // Encrypted by RabbitMQ 4.0.5's own tool.
     (
         "rabbitmqctl -q decode {encrypted,<<\"DGRTWzyKa17fwzBxHbFaVh/5gbUh+jcnv5Nt2OM968hyOkir+0+2368RU7OiyDwJ\">>} pw",
         "<<\"hello\">>\n",
@@ -157,26 +157,27 @@ const SCRIPTED: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn what_scripts_run_succeeds_and_says_what_they_look_for() {
-    if skipped_on_foreign("the command line") {
+fn commands_used_by_scripts_succeed_with_the_expected_output() {
+    if skip_on_external_broker("the command line") {
         return;
     }
     let tools = Tools::start();
-    for (line, words) in SCRIPTED {
-        let said = tools.ok(line);
-        assert!(said.contains(words), "{line}: {said}");
+    for (line, expected) in SCRIPTED {
+        let output = tools.ok(line);
+        assert!(output.contains(expected), "{line}: {output}");
     }
-    let sealed = tools.ok("rabbitmqctl -q encrypt_conf_value open~sesame pw --cipher aes_256_cbc");
-    let sealed = sealed.trim();
-    assert!(sealed.starts_with("encrypted:"), "{sealed}");
-    let open = format!("rabbitmqctl -q decrypt_conf_value {sealed} pw --cipher aes_256_cbc");
-    tools.says(&open, "open sesame\n");
-    tools.fails(
-        &format!("rabbitmqctl decrypt_conf_value {sealed} no"),
+    let encrypted =
+        tools.ok("rabbitmqctl -q encrypt_conf_value open~sesame pw --cipher aes_256_cbc");
+    let encrypted = encrypted.trim();
+    assert!(encrypted.starts_with("encrypted:"), "{encrypted}");
+    let decrypt = format!("rabbitmqctl -q decrypt_conf_value {encrypted} pw --cipher aes_256_cbc");
+    tools.assert_output(&decrypt, "open sesame\n");
+    tools.assert_fails(
+        &format!("rabbitmqctl decrypt_conf_value {encrypted} no"),
         69,
         "Failed to decrypt",
     );
-    tools.fails(
+    tools.assert_fails(
         "rabbitmqctl encode x pw --hash md5",
         64,
         "hash is not supported",
@@ -189,10 +190,10 @@ fn what_scripts_run_succeeds_and_says_what_they_look_for() {
         "transfer_leadership q rabbit@b",
     ] {
         let line = format!("rabbitmq-queues {line}");
-        tools.fails(&line, 70, "replicas of their broker set");
+        tools.assert_fails(&line, 70, "replicas of their broker set");
     }
-    tools.fails("rabbitmqctl force_boot", 70, "always needs quorum");
-    tools.fails(
+    tools.assert_fails("rabbitmqctl force_boot", 70, "always needs quorum");
+    tools.assert_fails(
         "rabbitmq-diagnostics cipher_suites --format iana",
         64,
         "openssl, erlang or map",

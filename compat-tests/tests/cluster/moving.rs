@@ -1,6 +1,7 @@
-//! A queue that moves from set to set, is spread over three and gathered again, while clients publish and consume.
+//! A queue moves between broker sets, is spread over three and merged again, while clients publish and consume.
 //!
-//! Rates over longer phases: `COMPAT_MOVE_SECONDS=10 cargo test --release -p compat-tests --test suites a_queue_moves -- --nocapture`.
+//! To measure rates over longer phases: `COMPAT_MOVE_SECONDS=10 cargo test --release -p compat-tests --test suites a_queue_moves --
+//! --nocapture`.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use compat_tests::cluster::TestCluster;
 use compat_tests::history::{self, Message};
-use compat_tests::{env_number, eventually_async, skipped_on_foreign};
+use compat_tests::{env_number, eventually_async, skip_on_external_broker};
 use futures_util::StreamExt;
 use lapin::options::{
     BasicAckOptions, BasicConsumeOptions, BasicGetOptions, BasicPublishOptions, BasicQosOptions,
@@ -19,7 +20,7 @@ use lapin::types::FieldTable;
 use lapin::{Channel, Confirmation};
 
 use crate::common::web::get;
-use crate::common::{PATIENCE, connect, declared, persistent, put};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
 
 const QUEUE: &str = "wandering";
 const SETS: usize = 3;
@@ -30,24 +31,24 @@ const ACK_EVERY: usize = 100;
 const BODY_BYTES: usize = 200;
 
 #[derive(Default)]
-struct Seen {
+struct Progress {
     confirmed: [AtomicU64; PUBLISHERS],
     consumed: AtomicU64,
     stop: AtomicBool,
-    /// In the order of their coming.
+    /// In order of arrival.
     deliveries: Mutex<Vec<Message>>,
 }
 
-impl Seen {
+impl Progress {
     fn confirmed(&self) -> u64 {
         let each = self.confirmed.iter();
         each.map(|count| count.load(Ordering::Relaxed)).sum()
     }
 }
 
-async fn publish(channel: Channel, publisher: usize, seen: Arc<Seen>) {
+async fn publish(channel: Channel, publisher: usize, progress: Arc<Progress>) {
     let mut number = 0;
-    while !seen.stop.load(Ordering::Relaxed) {
+    while !progress.stop.load(Ordering::Relaxed) {
         let mut window = Vec::new();
         for _ in 0..WINDOW {
             let message = Message {
@@ -63,12 +64,12 @@ async fn publish(channel: Channel, publisher: usize, seen: Arc<Seen>) {
         for confirm in window {
             let confirm = confirm.await.expect("an answer");
             assert!(matches!(confirm, Confirmation::Ack(_)), "{confirm:?}");
-            seen.confirmed[publisher].fetch_add(1, Ordering::Relaxed);
+            progress.confirmed[publisher].fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-async fn consume(channel: Channel, seen: Arc<Seen>) {
+async fn consume(channel: Channel, progress: Arc<Progress>) {
     let options = BasicQosOptions::default();
     channel.basic_qos(PREFETCH, options).await.expect("a limit");
     let mut consumer = channel
@@ -83,10 +84,10 @@ async fn consume(channel: Channel, seen: Arc<Seen>) {
     let mut held = 0;
     while let Some(delivery) = consumer.next().await {
         let delivery = delivery.expect("a delivery");
-        assert!(!delivery.redelivered, "nothing is given back");
+        assert!(!delivery.redelivered, "no message is redelivered");
         let (message, _) = history::parse(&delivery.data).expect("what was published");
-        seen.deliveries.lock().unwrap().push(message);
-        seen.consumed.fetch_add(1, Ordering::Relaxed);
+        progress.deliveries.lock().unwrap().push(message);
+        progress.consumed.fetch_add(1, Ordering::Relaxed);
         held += 1;
         if held == ACK_EVERY {
             held = 0;
@@ -96,20 +97,20 @@ async fn consume(channel: Channel, seen: Arc<Seen>) {
     }
 }
 
-/// Asks for messages of a queue that has none, wherever it lives, until `stop`; how often.
-async fn look(channel: Channel, queue: &'static str, stop: Arc<AtomicBool>) -> u64 {
-    let mut asked = 0;
+/// Calls `basic.get` on an empty queue until `stop` is set. Returns the number of calls.
+async fn poll_empty_queue(channel: Channel, queue: &'static str, stop: Arc<AtomicBool>) -> u64 {
+    let mut polls = 0;
     while !stop.load(Ordering::Relaxed) {
         let got = channel.basic_get(queue.into(), BasicGetOptions::default());
         assert!(got.await.expect("the queue is there").is_none());
-        asked += 1;
+        polls += 1;
     }
-    asked
+    polls
 }
 
-/// Whether these numbers are an interleaving of at most `parts` rising sequences, as when each part keeps its order.
-fn rises_in(parts: usize, numbers: impl Iterator<Item = u64>) -> bool {
-    // Each number goes behind the largest of the ends below it, which is the best that can be done with it.
+/// Whether the numbers are an interleaving of at most `parts` increasing sequences, as when each partition keeps its order.
+fn is_ordered_in_parts(parts: usize, numbers: impl Iterator<Item = u64>) -> bool {
+    // Extend the sequence with the largest end below each number. That greedy choice is optimal.
     let mut ends: Vec<u64> = Vec::new();
     for number in numbers {
         let best = (0..ends.len()).filter(|part| ends[*part] < number);
@@ -123,51 +124,53 @@ fn rises_in(parts: usize, numbers: impl Iterator<Item = u64>) -> bool {
 }
 
 #[test]
-fn an_order_within_parts_is_told_from_none() {
-    assert!(rises_in(1, [1, 2, 5].into_iter()));
-    assert!(!rises_in(1, [1, 3, 2].into_iter()));
-    assert!(rises_in(2, [1, 5, 2, 6, 3, 4].into_iter()));
-    assert!(!rises_in(2, [3, 2, 1].into_iter()));
+fn order_is_checked_within_each_partition() {
+    assert!(is_ordered_in_parts(1, [1, 2, 5].into_iter()));
+    assert!(!is_ordered_in_parts(1, [1, 3, 2].into_iter()));
+    assert!(is_ordered_in_parts(2, [1, 5, 2, 6, 3, 4].into_iter()));
+    assert!(!is_ordered_in_parts(2, [3, 2, 1].into_iter()));
 }
 
-async fn watch(seen: &Seen, what: &str, length: Duration) {
-    let (from, confirmed) = (Instant::now(), seen.confirmed());
-    let consumed = seen.consumed.load(Ordering::Relaxed);
+async fn measure_rates(progress: &Progress, label: &str, length: Duration) {
+    let (from, confirmed) = (Instant::now(), progress.confirmed());
+    let consumed = progress.consumed.load(Ordering::Relaxed);
     tokio::time::sleep(length).await;
-    eventually_async(PATIENCE, || async {
-        let delivers = seen.consumed.load(Ordering::Relaxed) > consumed;
-        (delivers && seen.confirmed() > confirmed).then_some(())
+    eventually_async(RESPONSE_TIMEOUT, || async {
+        let delivers = progress.consumed.load(Ordering::Relaxed) > consumed;
+        (delivers && progress.confirmed() > confirmed).then_some(())
     })
     .await;
     let seconds = from.elapsed().as_secs_f64();
     let rate = |before: u64, after: u64| (after - before) as f64 / seconds;
-    let out = rate(consumed, seen.consumed.load(Ordering::Relaxed));
-    let confirmed = rate(confirmed, seen.confirmed());
-    println!("{what}: {confirmed:.0} confirmed/s, {out:.0} consumed/s");
+    let out = rate(consumed, progress.consumed.load(Ordering::Relaxed));
+    let confirmed = rate(confirmed, progress.confirmed());
+    println!("{label}: {confirmed:.0} confirmed/s, {out:.0} consumed/s");
 }
 
-/// The `parts` of the queue, when it moves or is spread.
+/// The queue's `parts` status, which is present while it is moving or spread.
 fn parts(cluster: &TestCluster) -> Option<String> {
     parts_of(cluster, QUEUE)
 }
 
 fn parts_of(cluster: &TestCluster, queue: &str) -> Option<String> {
-    let status = cluster.operate(1, &["status", "--json"]).expect("a status");
+    let status = cluster
+        .run_cluster_command(1, &["status", "--json"])
+        .expect("a status");
     let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
     let rows = status["queues"].as_array().expect("queues");
     let row = rows.iter().find(|row| row["name"] == queue)?;
     row["parts"].as_str().map(str::to_owned)
 }
 
-async fn placed(cluster: &TestCluster, seen: &Seen, words: &[&str]) {
-    let (from, before) = (Instant::now(), seen.confirmed());
-    cluster.operate(0, words).expect("done");
+async fn change_placement(cluster: &TestCluster, progress: &Progress, args: &[&str]) {
+    let (from, before) = (Instant::now(), progress.confirmed());
+    cluster.run_cluster_command(0, args).expect("done");
     let drains = || parts(cluster).is_some_and(|parts| parts.contains("draining"));
-    eventually_async(PATIENCE, || async { (!drains()).then_some(()) }).await;
-    let (took, count) = (from.elapsed(), seen.confirmed() - before);
+    eventually_async(RESPONSE_TIMEOUT, || async { (!drains()).then_some(()) }).await;
+    let (took, count) = (from.elapsed(), progress.confirmed() - before);
     println!(
         "{}: {} ms, {count} confirmed meanwhile; now {}",
-        words.join(" "),
+        args.join(" "),
         took.as_millis(),
         parts(cluster).as_deref().unwrap_or("whole")
     );
@@ -175,76 +178,80 @@ async fn placed(cluster: &TestCluster, seen: &Seen, words: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_queue_moves_and_is_spread_unseen_by_its_clients() {
-    if skipped_on_foreign("starting a cluster") {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
     let cluster = TestCluster::start();
-    let sets = cluster.settled();
+    let sets = cluster.wait_balanced();
     let length = Duration::from_secs(env_number("COMPAT_MOVE_SECONDS", 1));
-    let seen = Arc::new(Seen::default());
+    let progress = Arc::new(Progress::default());
     let mut publishers = Vec::new();
     let mut connections = Vec::new();
     for publisher in 0..PUBLISHERS {
         let connection = connect(&cluster.url(publisher)).await;
-        let channel = declared(&connection, QUEUE, FieldTable::default()).await;
+        let channel = channel_with_queue(&connection, QUEUE, FieldTable::default()).await;
         let confirms = ConfirmSelectOptions::default();
         channel.confirm_select(confirms).await.expect("confirms");
-        publishers.push(tokio::spawn(publish(channel, publisher, Arc::clone(&seen))));
+        publishers.push(tokio::spawn(publish(
+            channel,
+            publisher,
+            Arc::clone(&progress),
+        )));
         connections.push(connection);
     }
     let connection = connect(&cluster.url(2)).await;
     let channel = connection.create_channel().await.expect("a channel");
-    let consumer = tokio::spawn(consume(channel, Arc::clone(&seen)));
-    eventually_async(PATIENCE, || async {
-        (seen.consumed.load(Ordering::Relaxed) > WINDOW).then_some(())
+    let consumer = tokio::spawn(consume(channel, Arc::clone(&progress)));
+    eventually_async(RESPONSE_TIMEOUT, || async {
+        (progress.consumed.load(Ordering::Relaxed) > WINDOW).then_some(())
     })
     .await;
 
-    watch(&seen, "in one set", length).await;
+    measure_rates(&progress, "in one set", length).await;
     for set in sets.iter().rev() {
-        placed(&cluster, &seen, &["move", QUEUE, &set.to_string()]).await;
-        watch(&seen, "moved", length).await;
+        change_placement(&cluster, &progress, &["move", QUEUE, &set.to_string()]).await;
+        measure_rates(&progress, "moved", length).await;
     }
     for publisher in 0..PUBLISHERS {
-        let deliveries = seen.deliveries.lock().unwrap();
+        let deliveries = progress.deliveries.lock().unwrap();
         let own = deliveries
             .iter()
             .filter(|message| message.publisher as usize == publisher);
         assert!(
-            rises_in(1, own.map(|message| message.number)),
+            is_ordered_in_parts(1, own.map(|message| message.number)),
             "a move keeps the order"
         );
     }
-    placed(&cluster, &seen, &["spread", QUEUE, "3"]).await;
+    change_placement(&cluster, &progress, &["spread", QUEUE, "3"]).await;
     let spread = parts(&cluster).expect("a spread queue is shown");
     assert_eq!(spread.matches("active").count(), SETS, "{spread}");
-    watch(&seen, "spread over three sets", length).await;
-    placed(&cluster, &seen, &["spread", QUEUE, "1"]).await;
+    measure_rates(&progress, "spread over three sets", length).await;
+    change_placement(&cluster, &progress, &["spread", QUEUE, "1"]).await;
     assert_eq!(parts(&cluster), None);
-    watch(&seen, "gathered", length).await;
+    measure_rates(&progress, "gathered", length).await;
 
-    seen.stop.store(true, Ordering::Relaxed);
+    progress.stop.store(true, Ordering::Relaxed);
     for publisher in publishers {
         publisher.await.expect("no publisher saw an error");
     }
-    let confirmed = seen.confirmed();
-    eventually_async(PATIENCE, || async {
-        (seen.consumed.load(Ordering::Relaxed) >= confirmed).then_some(())
+    let confirmed = progress.confirmed();
+    eventually_async(RESPONSE_TIMEOUT, || async {
+        (progress.consumed.load(Ordering::Relaxed) >= confirmed).then_some(())
     })
     .await;
     assert!(!consumer.is_finished(), "the consumer saw an error");
     connection.close(200, "done".into()).await.expect("closed");
     consumer.await.expect("the consumer saw no error");
-    let deliveries = std::mem::take(&mut *seen.deliveries.lock().unwrap());
+    let deliveries = std::mem::take(&mut *progress.deliveries.lock().unwrap());
     let mut each: HashMap<usize, Vec<u64>> = HashMap::new();
     for message in &deliveries {
         let publisher = message.publisher as usize;
         each.entry(publisher).or_default().push(message.number);
     }
     for (publisher, numbers) in &mut each {
-        let sent = seen.confirmed[*publisher].load(Ordering::Relaxed);
+        let sent = progress.confirmed[*publisher].load(Ordering::Relaxed);
         assert!(
-            rises_in(SETS, numbers.iter().copied()),
+            is_ordered_in_parts(SETS, numbers.iter().copied()),
             "order within parts"
         );
         numbers.sort_unstable();
@@ -255,15 +262,15 @@ async fn a_queue_moves_and_is_spread_unseen_by_its_clients() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_with_nothing_to_do_keep_their_queue_wherever_it_goes() {
-    if skipped_on_foreign("starting a cluster") {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
     const QUIET: &str = "quiet";
     const EMPTY: &str = "empty";
     let cluster = TestCluster::start();
-    cluster.settled();
+    cluster.wait_balanced();
     let publishing = connect(&cluster.url(0)).await;
-    let channel = declared(&publishing, QUIET, FieldTable::default()).await;
+    let channel = channel_with_queue(&publishing, QUIET, FieldTable::default()).await;
     let consuming = connect(&cluster.url(1)).await;
     let consumer_channel = consuming.create_channel().await.expect("a channel");
     let mut consumer = consumer_channel
@@ -275,35 +282,37 @@ async fn clients_with_nothing_to_do_keep_their_queue_wherever_it_goes() {
         )
         .await
         .expect("a consumer");
-    let looking = connect(&cluster.url(2)).await;
-    let looks = declared(&looking, EMPTY, FieldTable::default()).await;
+    let polling = connect(&cluster.url(2)).await;
+    let poller = channel_with_queue(&polling, EMPTY, FieldTable::default()).await;
     let stop = Arc::new(AtomicBool::new(false));
-    let looks = tokio::spawn(look(looks, EMPTY, Arc::clone(&stop)));
-    // Wherever they are at first, some of these are moves; the last ones turn back before what came before has ended.
-    let ways = [
+    let poller = tokio::spawn(poll_empty_queue(poller, EMPTY, Arc::clone(&stop)));
+    // Whatever the initial placement, some of these are moves. The last ones start before the previous change has finished.
+    let changes = [
         "move 1", "move 2", "spread 3", "move 3", "move 2", "move 3", "spread 2",
     ];
-    for (number, way) in ways.iter().enumerate() {
-        let (verb, place) = way.split_once(' ').expect("two words");
+    for (number, change) in changes.iter().enumerate() {
+        let (verb, target) = change.split_once(' ').expect("two words");
         for queue in [QUIET, EMPTY] {
             cluster
-                .operate(number % 3, &[verb, queue, place])
+                .run_cluster_command(number % 3, &[verb, queue, target])
                 .expect("done");
         }
         if number < 4 {
             let drains =
                 |queue| parts_of(&cluster, queue).is_some_and(|at| at.contains("draining"));
-            let still = || !drains(QUIET) && !drains(EMPTY);
-            eventually_async(PATIENCE, || async { still().then_some(()) }).await;
+            let finished = || !drains(QUIET) && !drains(EMPTY);
+            eventually_async(RESPONSE_TIMEOUT, || async { finished().then_some(()) }).await;
         }
-        let body = way.as_bytes();
+        let body = change.as_bytes();
         assert!(
-            put(&channel, QUIET, body).await.expect("an answer"),
-            "{way}"
+            publish_confirmed(&channel, QUIET, body)
+                .await
+                .expect("an answer"),
+            "{change}"
         );
-        let delivery = tokio::time::timeout(PATIENCE, consumer.next()).await;
-        let delivery = delivery.unwrap_or_else(|_| panic!("nothing comes after {way}"));
-        let delivery = delivery.unwrap_or_else(|| panic!("cancelled by {way}"));
+        let delivery = tokio::time::timeout(RESPONSE_TIMEOUT, consumer.next()).await;
+        let delivery = delivery.unwrap_or_else(|_| panic!("nothing comes after {change}"));
+        let delivery = delivery.unwrap_or_else(|| panic!("cancelled by {change}"));
         let delivery = delivery.expect("a delivery");
         assert_eq!(delivery.data, body);
         delivery
@@ -312,48 +321,50 @@ async fn clients_with_nothing_to_do_keep_their_queue_wherever_it_goes() {
             .expect("acked");
     }
     stop.store(true, Ordering::Relaxed);
-    println!("looked {} times", looks.await.expect("never refused"));
+    println!("polled {} times", poller.await.expect("never refused"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_move_is_part_of_the_life_of_a_traced_message() {
     const TRACED: &str = "followed";
-    if skipped_on_foreign("starting a cluster") {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
     let cluster = TestCluster::start();
-    let sets = cluster.settled();
+    let sets = cluster.wait_balanced();
     let connection = connect(&cluster.url(0)).await;
     let mut arguments = FieldTable::default();
     arguments.insert("x-trace".into(), lapin::types::AMQPValue::Boolean(true));
-    declared(&connection, TRACED, arguments).await;
+    channel_with_queue(&connection, TRACED, arguments).await;
     let host = cluster.peer_address(1).replace(":25672", ":15672");
     let moves = || {
         let stream = std::net::TcpStream::connect(&host).expect("connected");
         let path = "/api/leveret/trace/%2F?queue=followed";
         let (status, body) = get(stream, path, Some("guest:guest"));
         assert_eq!(status, 200, "{body}");
-        let answer: serde_json::Value = serde_json::from_str(&body).expect("JSON");
-        let events = answer["items"].as_array().expect("events").clone();
+        let response: serde_json::Value = serde_json::from_str(&body).expect("JSON");
+        let events = response["items"].as_array().expect("events").clone();
         let moved = events.into_iter().filter(|event| event["event"] == "moved");
-        let ways = moved.map(|event| event["reason"].as_str().unwrap_or_default().to_owned());
-        ways.collect::<Vec<_>>()
+        let reasons = moved.map(|event| event["reason"].as_str().unwrap_or_default().to_owned());
+        reasons.collect::<Vec<_>>()
     };
-    // It is in one of them already.
+    // The queue is already in one of these broker sets.
     for set in &sets {
-        let place = set.to_string();
-        cluster.operate(0, &["move", TRACED, &place]).expect("done");
-        let still = || !parts_of(&cluster, TRACED).is_some_and(|at| at.contains("draining"));
-        eventually_async(PATIENCE, || async { still().then_some(()) }).await;
+        let target = set.to_string();
+        cluster
+            .run_cluster_command(0, &["move", TRACED, &target])
+            .expect("done");
+        let finished = || !parts_of(&cluster, TRACED).is_some_and(|at| at.contains("draining"));
+        eventually_async(RESPONSE_TIMEOUT, || async { finished().then_some(()) }).await;
     }
-    eventually_async(PATIENCE, || async {
+    eventually_async(RESPONSE_TIMEOUT, || async {
         (moves().len() >= sets.len() - 1).then_some(())
     })
     .await;
     let last = format!("to set {}", sets.last().expect("a set"));
     let moves = moves();
     assert!(
-        moves.last().is_some_and(|way| way.ends_with(&last)),
+        moves.last().is_some_and(|reason| reason.ends_with(&last)),
         "{moves:?}"
     );
 }

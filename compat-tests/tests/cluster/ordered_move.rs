@@ -1,13 +1,13 @@
 //! A queue keeps its guarantees when it moves to another broker set, or the move is refused.
 
 use compat_tests::cluster::TestCluster;
-use compat_tests::skipped_on_foreign;
+use compat_tests::skip_on_external_broker;
 use futures_util::StreamExt;
 use lapin::Channel;
 use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicGetOptions, BasicPublishOptions};
 use lapin::types::{AMQPValue, FieldTable};
 
-use crate::common::{PATIENCE, connect, declared, persistent};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent};
 
 fn with(name: &str, value: AMQPValue) -> FieldTable {
     let mut arguments = FieldTable::default();
@@ -26,32 +26,34 @@ async fn publish(channel: &Channel, queue: &str, numbers: std::ops::Range<u8>) {
 }
 
 fn move_to(cluster: &TestCluster, queue: &str, set: u32) -> Result<String, String> {
-    cluster.operate(0, &["move", queue, &set.to_string()])
+    cluster.run_cluster_command(0, &["move", queue, &set.to_string()])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_move_keeps_order_deduplication_and_the_active_consumer_or_is_refused() {
-    if skipped_on_foreign("starting a cluster") {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
     let cluster = TestCluster::start();
-    let sets = cluster.settled();
+    let sets = cluster.wait_balanced();
     let connection = connect(&cluster.url(0)).await;
 
     // A backlog in each of three sets, and every message published again after each move.
     let window = with("x-deduplication", AMQPValue::LongInt(3_600_000));
-    let channel = declared(&connection, "orders", window).await;
+    let channel = channel_with_queue(&connection, "orders", window).await;
     for (set, end) in sets.iter().zip([5, 10, 15]) {
         move_to(&cluster, "orders", *set).unwrap();
         publish(&channel, "orders", 0..end).await;
     }
     let back = move_to(&cluster, "orders", sets[0]).unwrap_err();
     assert!(back.contains("still holds messages"), "{back}");
-    let spread = cluster.operate(1, &["spread", "orders", "3"]).unwrap_err();
+    let spread = cluster
+        .run_cluster_command(1, &["spread", "orders", "3"])
+        .unwrap_err();
     assert!(spread.contains("deduplication"), "{spread}");
     let mut bodies = Vec::new();
     let no_ack = BasicGetOptions { no_ack: true };
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + RESPONSE_TIMEOUT;
     loop {
         match channel.basic_get("orders".into(), no_ack).await.unwrap() {
             Some(message) => bodies.extend_from_slice(&message.data),
@@ -62,7 +64,7 @@ async fn a_move_keeps_order_deduplication_and_the_active_consumer_or_is_refused(
     assert_eq!(bodies, Vec::from_iter(0..15));
 
     let single_active = with("x-single-active-consumer", AMQPValue::Boolean(true));
-    declared(&connection, "single", single_active).await;
+    channel_with_queue(&connection, "single", single_active).await;
     move_to(&cluster, "single", sets[0]).unwrap();
     let mut consumers = Vec::new();
     for node in [2, 1, 0] {
@@ -76,7 +78,7 @@ async fn a_move_keeps_order_deduplication_and_the_active_consumer_or_is_refused(
     move_to(&cluster, "single", sets[1]).unwrap();
     publish(&channel, "single", 3..6).await;
     for number in 0..6 {
-        let next = tokio::time::timeout(PATIENCE, consumers[0].0.next()).await;
+        let next = tokio::time::timeout(RESPONSE_TIMEOUT, consumers[0].0.next()).await;
         let delivery = next.expect("the first consumer stays active");
         let delivery = delivery.unwrap().unwrap();
         assert_eq!(delivery.data, [number]);
@@ -89,7 +91,7 @@ async fn a_move_keeps_order_deduplication_and_the_active_consumer_or_is_refused(
         ("priorities", "x-max-priority"),
     ] {
         let value = AMQPValue::LongInt(if queue == "rewind" { 600_000 } else { 9 });
-        declared(&connection, queue, with(argument, value)).await;
+        channel_with_queue(&connection, queue, with(argument, value)).await;
         move_to(&cluster, queue, sets[0]).expect("an empty queue moves");
         publish(&channel, queue, 0..1).await;
         let refused = move_to(&cluster, queue, sets[1]).unwrap_err();

@@ -1,4 +1,4 @@
-//! Programs without AMQP while the node that serves them dies: what was confirmed is received, and pushed, all the same.
+//! HTTP clients while the node that serves them dies: every confirmed message is still received or pushed.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -8,40 +8,40 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use compat_tests::cluster::{Net, Shape, TestCluster};
-use compat_tests::{eventually, skipped_on_foreign};
+use compat_tests::cluster::{ClusterSpec, Net, TestCluster};
+use compat_tests::{eventually, skip_on_external_broker};
 
-use crate::common::cmq::{Key, with, with_list};
+use crate::common::cmq::{AccessKey, cmq_params, cmq_params_with_list};
 use crate::common::{sqs, web};
 
-/// As many as there are sets, so that each node serves one.
+/// One per broker set, so that each node leads one queue.
 const QUEUES: usize = 3;
-/// Queues of subscriptions are spread as they come.
+/// Subscription queues are placed in the broker sets as they are created.
 const SUBSCRIPTIONS: usize = 6;
 /// Messages before a node is killed, and after it.
-const SOME: usize = 200;
+const MIN_MESSAGES: usize = 200;
 const BATCH: usize = 10;
-/// Nobody sends further ahead than this.
-const AHEAD: usize = 1000;
-const LIMIT: Duration = Duration::from_secs(180);
-/// What a dead node was pushing is another's after 30 s.
-const PUSHED_WITHIN: Duration = Duration::from_secs(300);
-/// Never killed, so that an answer is the truth.
+/// The sender pauses when it is this many messages ahead of the receivers.
+const MAX_BACKLOG: usize = 1000;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
+/// Another node takes over a dead node's pushes after 30 s.
+const PUSH_TIMEOUT: Duration = Duration::from_secs(300);
+/// The node that the sender uses. It is never killed, so its responses are reliable.
 const SENDER: usize = 1;
 
-/// Ends what runs beside a test, also when that fails.
-struct Ends<'a>(&'a AtomicBool);
+/// Stops a test's background threads, even if the test fails.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Ends<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 #[derive(Clone, Default)]
-struct Texts(Arc<Mutex<BTreeSet<String>>>);
+struct SharedTexts(Arc<Mutex<BTreeSet<String>>>);
 
-impl Texts {
+impl SharedTexts {
     fn add(&self, texts: impl IntoIterator<Item = String>) {
         self.0.lock().expect("texts").extend(texts);
     }
@@ -55,67 +55,67 @@ impl Texts {
     }
 }
 
-/// Three nodes, and where each has its queues over HTTP.
-fn start() -> (TestCluster, Vec<String>, Key) {
+/// Starts three nodes. Returns the cluster, each node's HTTP queue address, and an access key.
+fn start() -> (TestCluster, Vec<String>, AccessKey) {
     let net = Net::loopback(3);
     let hosts: Vec<String> = (0..3).map(|node| net.host(node)).collect();
     let address = |host: &String| format!("{host}:9324");
     let pushes = [("listed", "127.0.0.1"), ("only_listed", "true")];
-    let shape = Shape {
+    let shape = ClusterSpec {
         settings: vec![
             ("leveret.http.push.listed", pushes[0].1.to_owned()),
             ("leveret.http.push.only_listed", pushes[1].1.to_owned()),
         ],
-        ..Shape::default()
+        ..ClusterSpec::default()
     };
     let mut cluster = TestCluster::on(net, &shape);
     cluster.start_all();
-    cluster.settled();
-    let key = Key::make(&format!("{}:15672", hosts[SENDER]));
+    cluster.wait_balanced();
+    let key = AccessKey::create(&format!("{}:15672", hosts[SENDER]));
     (cluster, hosts.iter().map(address).collect(), key)
 }
 
-/// Begins with its queue or topic, `NAME-NUMBER`.
+/// The bodies of batch `number`, each `NAME-NUMBER`, where `NAME` is the queue or topic.
 fn batch(name: &str, number: usize) -> Vec<String> {
     let numbers = number * BATCH..(number + 1) * BATCH;
     numbers.map(|number| format!("{name}-{number}")).collect()
 }
 
-/// Sends batches in turn until `stop`; each is confirmed as a whole, or its fate is unknown.
+/// Sends batches until `stop` is set. Each batch is either confirmed entirely or has an unknown outcome.
 fn send(
     stop: &AtomicBool,
-    confirmed: &Texts,
-    done: &Texts,
-    mut ask: impl FnMut(usize) -> Option<Vec<String>>,
+    confirmed: &SharedTexts,
+    done: &SharedTexts,
+    mut send_batch: impl FnMut(usize) -> Option<Vec<String>>,
 ) {
     for number in 0.. {
-        eventually(LIMIT, || {
+        eventually(WAIT_TIMEOUT, || {
             let stopped = stop.load(Ordering::Relaxed);
-            (stopped || confirmed.count() < done.count() + AHEAD).then_some(())
+            (stopped || confirmed.count() < done.count() + MAX_BACKLOG).then_some(())
         });
         if stop.load(Ordering::Relaxed) {
             return;
         }
-        confirmed.add(ask(number).into_iter().flatten());
+        confirmed.add(send_batch(number).into_iter().flatten());
     }
 }
 
-/// Receives and deletes what is in all queues until `stop`; goes on at the next node when one is gone.
-fn receive(stop: &AtomicBool, key: &Key, hosts: &[String], received: &Texts) {
+/// Receives and deletes messages from all queues until `stop` is set. Switches to the next node if one is unreachable.
+fn receive(stop: &AtomicBool, key: &AccessKey, hosts: &[String], received: &SharedTexts) {
     let mut at = 0;
     while !stop.load(Ordering::Relaxed) {
         for queue in 0..QUEUES {
             let queue = format!("orders-{queue}");
-            let wish = with([
+            let params = cmq_params([
                 ("queueName", &queue),
                 ("numOfMsg", "10"),
                 ("pollingWaitSeconds", "0"),
             ]);
-            let Some(answer) = key.ask(&hosts[at], "BatchReceiveMessage", &wish) else {
+            let Some(response) = key.request(&hosts[at], "BatchReceiveMessage", &params) else {
                 at = (at + 1) % hosts.len();
                 continue;
             };
-            let messages = answer["msgInfoList"]
+            let messages = response["msgInfoList"]
                 .as_array()
                 .cloned()
                 .unwrap_or_default();
@@ -125,38 +125,40 @@ fn receive(stop: &AtomicBool, key: &Key, hosts: &[String], received: &Texts) {
             };
             received.add(texts("msgBody"));
             if !messages.is_empty() {
-                // By a node that did not give them out. If it fails, they come again.
-                let done = with_list(
+                // Delete through a different node than the one that delivered. If that fails, the messages are delivered again.
+                let done = cmq_params_with_list(
                     [("queueName", &queue)],
                     "receiptHandle",
                     &texts("receiptHandle"),
                 );
-                key.ask(&hosts[(at + 1) % hosts.len()], "BatchDeleteMessage", &done);
+                key.request(&hosts[(at + 1) % hosts.len()], "BatchDeleteMessage", &done);
             }
         }
     }
 }
 
-/// Makes the queues through one node, and receives a message of some through another; those queues, and the handles.
-fn keep(key: &Key, sender: &str, victim: &str) -> Vec<(String, String)> {
+/// Creates the queues through `sender`, and receives one message from each `kept-` queue through `victim`. Returns those queues and the
+/// receipt handles.
+fn create_queues_and_lease(key: &AccessKey, sender: &str, victim: &str) -> Vec<(String, String)> {
     let mut kept = Vec::new();
     for queue in 0..QUEUES {
         let (orders, keeps) = (format!("orders-{queue}"), format!("kept-{queue}"));
-        // What a dead node gave out to nobody comes again soon; what somebody has stays theirs.
+        // In `orders`, messages lost with the dead node reappear soon. In `kept`, leases outlast the test.
         for (name, visibility) in [(&orders, "5"), (&keeps, "43200")] {
-            let wanted = with([("queueName", name), ("visibilityTimeout", visibility)]);
-            key.good(sender, "CreateQueue", &wanted);
+            let create_params =
+                cmq_params([("queueName", name), ("visibilityTimeout", visibility)]);
+            key.request_ok(sender, "CreateQueue", &create_params);
         }
-        key.good(
+        key.request_ok(
             sender,
             "SendMessage",
-            &with([("queueName", &keeps), ("msgBody", "kept")]),
+            &cmq_params([("queueName", &keeps), ("msgBody", "kept")]),
         );
-        let wish = with([("queueName", &keeps), ("pollingWaitSeconds", "30")]);
-        // The other node may not have heard of the key or the queue yet.
-        let message = eventually(LIMIT, || {
-            let answer = key.ask(victim, "ReceiveMessage", &wish)?;
-            (answer["code"] == 0).then_some(answer)
+        let params = cmq_params([("queueName", &keeps), ("pollingWaitSeconds", "30")]);
+        // The other node may not know the key or the queue yet.
+        let message = eventually(WAIT_TIMEOUT, || {
+            let response = key.request(victim, "ReceiveMessage", &params)?;
+            (response["code"] == 0).then_some(response)
         });
         kept.push((
             keeps,
@@ -169,57 +171,67 @@ fn keep(key: &Key, sender: &str, victim: &str) -> Vec<(String, String)> {
     kept
 }
 
-/// Messages in a queue, whoever has them.
-fn depth(key: &Key, host: &str, queue: &str) -> Option<u64> {
-    let answer = key.ask(host, "GetQueueAttributes", &with([("queueName", queue)]))?;
-    let [active, inactive] = ["activeMsgNum", "inactiveMsgNum"].map(|name| answer[name].as_u64());
+/// The number of messages in a queue, both visible and leased.
+fn depth(key: &AccessKey, host: &str, queue: &str) -> Option<u64> {
+    let response = key.request(
+        host,
+        "GetQueueAttributes",
+        &cmq_params([("queueName", queue)]),
+    )?;
+    let [active, inactive] = ["activeMsgNum", "inactiveMsgNum"].map(|name| response[name].as_u64());
     Some(active? + inactive?)
 }
 
 #[test]
-fn what_is_sent_over_http_is_received_although_the_node_dies_that_gives_it_out() {
-    if skipped_on_foreign("starting a cluster") {
+fn messages_sent_over_http_survive_the_death_of_the_serving_node() {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
     let (mut cluster, hosts, key) = start();
     let (victim, sender) = (0, hosts[SENDER].clone());
-    let kept = keep(&key, &sender, &hosts[victim]);
-    let begins = [[0, 2, 1], [0, 1, 2]].map(|order| order.map(|node| hosts[node].clone()));
+    let kept = create_queues_and_lease(&key, &sender, &hosts[victim]);
+    let host_orders = [[0, 2, 1], [0, 1, 2]].map(|order| order.map(|node| hosts[node].clone()));
     let (sent, stop) = (AtomicBool::new(false), AtomicBool::new(false));
-    let (confirmed, received) = (Texts::default(), Texts::default());
+    let (confirmed, received) = (SharedTexts::default(), SharedTexts::default());
     thread::scope(|scope| {
-        let _ends = [&sent, &stop].map(Ends);
+        let _stop_on_drop = [&sent, &stop].map(StopOnDrop);
         let sending = scope.spawn(|| {
             send(&sent, &confirmed, &received, |number| {
                 let queue = format!("orders-{}", number % QUEUES);
                 let bodies = batch(&queue, number);
-                let message = with_list([("queueName", &queue)], "msgBody", &bodies);
-                let answer = key.ask(&sender, "BatchSendMessage", &message)?;
-                (answer["code"] == 0).then_some(bodies)
+                let message = cmq_params_with_list([("queueName", &queue)], "msgBody", &bodies);
+                let response = key.request(&sender, "BatchSendMessage", &message)?;
+                (response["code"] == 0).then_some(bodies)
             });
         });
-        for hosts in &begins {
+        for hosts in &host_orders {
             scope.spawn(|| receive(&stop, &key, hosts, &received));
         }
-        eventually(LIMIT, || (received.count() >= SOME).then_some(()));
+        eventually(WAIT_TIMEOUT, || {
+            (received.count() >= MIN_MESSAGES).then_some(())
+        });
         cluster.kill(victim);
         let before = confirmed.count();
         for (queue, handle) in &kept {
-            eventually(LIMIT, || {
-                let done = with([("queueName", queue), ("receiptHandle", handle)]);
-                key.ask(&hosts[2], "DeleteMessage", &done)?;
+            eventually(WAIT_TIMEOUT, || {
+                let done = cmq_params([("queueName", queue), ("receiptHandle", handle)]);
+                key.request(&hosts[2], "DeleteMessage", &done)?;
                 (depth(&key, &hosts[2], queue)? == 0).then_some(())
             });
         }
-        eventually(LIMIT, || (confirmed.count() >= before + SOME).then_some(()));
+        eventually(WAIT_TIMEOUT, || {
+            (confirmed.count() >= before + MIN_MESSAGES).then_some(())
+        });
         sent.store(true, Ordering::Relaxed);
         sending.join().expect("a sender that does not panic");
-        eventually(LIMIT, || {
+        eventually(WAIT_TIMEOUT, || {
             confirmed.all().is_subset(&received.all()).then_some(())
         });
         for queue in 0..QUEUES {
             let queue = format!("orders-{queue}");
-            eventually(LIMIT, || (depth(&key, &sender, &queue)? == 0).then_some(()));
+            eventually(WAIT_TIMEOUT, || {
+                (depth(&key, &sender, &queue)? == 0).then_some(())
+            });
         }
         stop.store(true, Ordering::Relaxed);
     });
@@ -230,9 +242,9 @@ fn what_is_sent_over_http_is_received_although_the_node_dies_that_gives_it_out()
     );
 }
 
-/// Takes whatever is posted, for as long as the process lives; `PATH BODY` of each.
-fn endpoint(got: &Texts) -> u16 {
-    fn serve(stream: TcpStream, got: &Texts) -> std::io::Result<()> {
+/// Starts an HTTP server that accepts every POST and records it as `PATH BODY`. Returns its port.
+fn start_endpoint(got: &SharedTexts) -> u16 {
+    fn serve(stream: TcpStream, got: &SharedTexts) -> std::io::Result<()> {
         let mut stream = BufReader::new(stream);
         loop {
             let (mut path, mut length) = (String::new(), 0);
@@ -264,15 +276,15 @@ fn endpoint(got: &Texts) -> u16 {
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let got = got.clone();
-            // Who leaves in the middle sends it again.
+            // A request that is interrupted will be sent again.
             thread::spawn(move || serve(stream, &got).ok());
         }
     });
     port
 }
 
-/// What a node has pushed.
-fn pushed(cluster: &mut TestCluster, node: usize) -> Option<f64> {
+/// The number of messages that a node has pushed successfully.
+fn pushed_count(cluster: &mut TestCluster, node: usize) -> Option<f64> {
     let host = cluster.net().host(node);
     let stream = TcpStream::connect((host.as_str(), 15692)).ok()?;
     let (_, text) = web::get(stream, "/metrics", None);
@@ -285,96 +297,105 @@ fn pushed(cluster: &mut TestCluster, node: usize) -> Option<f64> {
 }
 
 #[test]
-fn what_a_topic_pushes_reaches_each_endpoint_although_a_node_dies_that_pushes() {
-    if skipped_on_foreign("starting a cluster") {
+fn pushes_reach_every_endpoint_when_a_pushing_node_dies() {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
     let (mut cluster, hosts, key) = start();
-    let (sender, got) = (hosts[SENDER].clone(), Texts::default());
-    let port = endpoint(&got);
-    key.good(&sender, "CreateTopic", &with([("topicName", "news")]));
+    let (sender, got) = (hosts[SENDER].clone(), SharedTexts::default());
+    let port = start_endpoint(&got);
+    key.request_ok(&sender, "CreateTopic", &cmq_params([("topicName", "news")]));
     for number in 0..SUBSCRIPTIONS {
         let (name, url) = (
             format!("web-{number}"),
             format!("http://127.0.0.1:{port}/{number}"),
         );
-        let wanted = [
+        let expected = [
             ("topicName", "news"),
             ("subscriptionName", &name),
             ("protocol", "http"),
             ("endpoint", &url),
             ("notifyContentFormat", "SIMPLIFIED"),
         ];
-        key.good(&sender, "Subscribe", &with(wanted));
+        key.request_ok(&sender, "Subscribe", &cmq_params(expected));
     }
-    let (stop, confirmed) = (AtomicBool::new(false), Texts::default());
+    let (stop, confirmed) = (AtomicBool::new(false), SharedTexts::default());
     thread::scope(|scope| {
-        let _ends = Ends(&stop);
+        let _stop_on_drop = StopOnDrop(&stop);
         let sending = scope.spawn(|| {
             send(&stop, &confirmed, &got, |number| {
                 let bodies = batch("news", number);
-                let message = with_list([("topicName", "news")], "msgBody", &bodies);
-                let answer = key.ask(&sender, "BatchPublishMessage", &message)?;
-                (answer["code"] == 0).then_some(bodies)
+                let message = cmq_params_with_list([("topicName", "news")], "msgBody", &bodies);
+                let response = key.request(&sender, "BatchPublishMessage", &message)?;
+                (response["code"] == 0).then_some(bodies)
             });
         });
-        let victim = eventually(LIMIT, || {
+        let victim = eventually(WAIT_TIMEOUT, || {
             let others = (0..3).filter(|node| *node != SENDER);
-            let mut others = others.map(|node| (node, pushed(&mut cluster, node)));
-            let busy = others.find(|(_, count)| count.is_some_and(|count| count >= SOME as f64));
+            let mut others = others.map(|node| (node, pushed_count(&mut cluster, node)));
+            let busy =
+                others.find(|(_, count)| count.is_some_and(|count| count >= MIN_MESSAGES as f64));
             busy.map(|(node, _)| node)
         });
         cluster.kill(victim);
         let before = confirmed.count();
-        eventually(LIMIT, || (confirmed.count() >= before + SOME).then_some(()));
+        eventually(WAIT_TIMEOUT, || {
+            (confirmed.count() >= before + MIN_MESSAGES).then_some(())
+        });
         stop.store(true, Ordering::Relaxed);
         sending.join().expect("a sender that does not panic");
     });
-    let wanted = confirmed.all();
-    let wanted = wanted
+    let expected = confirmed.all();
+    let expected = expected
         .iter()
         .flat_map(|text| (0..SUBSCRIPTIONS).map(move |to| format!("/{to} {text}")));
-    let wanted: BTreeSet<String> = wanted.collect();
-    eventually(PUSHED_WITHIN, || wanted.is_subset(&got.all()).then_some(()));
+    let expected: BTreeSet<String> = expected.collect();
+    eventually(PUSH_TIMEOUT, || {
+        expected.is_subset(&got.all()).then_some(())
+    });
     println!("{} confirmed, {} pushed", confirmed.count(), got.count());
 }
 
 #[test]
-fn a_receive_that_is_repeated_at_another_node_brings_the_same() {
-    if skipped_on_foreign("a cluster") {
+fn receive_retried_on_another_node_returns_the_same_receipt() {
+    if skip_on_external_broker("a cluster") {
         return;
     }
     let (mut cluster, hosts, key) = start();
-    let made = [
+    let created = [
         ("QueueName", "orders.fifo"),
         ("Attribute.1.Name", "FifoQueue"),
         ("Attribute.1.Value", "true"),
     ];
-    // Until the node has heard of the key, which another made.
-    let made = eventually(LIMIT, || sqs::ask(&key, &hosts[0], "CreateQueue", &made));
-    let url = sqs::text_of(&made, "QueueUrl").expect("a URL");
+    // Retry until this node knows the key, which was created on another.
+    let created = eventually(WAIT_TIMEOUT, || {
+        sqs::try_call(&key, &hosts[0], "CreateQueue", &created)
+    });
+    let url = sqs::text_of(&created, "QueueUrl").expect("a URL");
     let message = [
         ("QueueUrl", url),
         ("MessageBody", "x"),
         ("MessageGroupId", "g"),
         ("MessageDeduplicationId", "1"),
     ];
-    eventually(LIMIT, || sqs::ask(&key, &hosts[0], "SendMessage", &message));
+    eventually(WAIT_TIMEOUT, || {
+        sqs::try_call(&key, &hosts[0], "SendMessage", &message)
+    });
     let receive = |host: &String| {
-        let wish = [
+        let params = [
             ("QueueUrl", url),
             ("ReceiveRequestAttemptId", "a"),
             ("VisibilityTimeout", "3600"),
         ];
-        let answer = sqs::ask(&key, host, "ReceiveMessage", &wish)?;
-        sqs::text_of(&answer, "ReceiptHandle").map(str::to_owned)
+        let response = sqs::try_call(&key, host, "ReceiveMessage", &params)?;
+        sqs::text_of(&response, "ReceiptHandle").map(str::to_owned)
     };
     let first = receive(&hosts[0]).expect("a message");
-    // The others hear of it in a moment; before that the group is out, and there is nothing.
+    // The other nodes learn of the receive shortly. Until then the group is in flight, and they return nothing.
     for host in &hosts[1..] {
-        let again = eventually(LIMIT, || receive(host));
+        let again = eventually(WAIT_TIMEOUT, || receive(host));
         assert_eq!(again, first);
     }
     cluster.kill(0);
-    assert_eq!(eventually(LIMIT, || receive(&hosts[1])), first);
+    assert_eq!(eventually(WAIT_TIMEOUT, || receive(&hosts[1])), first);
 }

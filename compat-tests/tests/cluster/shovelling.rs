@@ -2,25 +2,25 @@
 
 use std::collections::BTreeSet;
 
-use compat_tests::cluster::{Shape, TestCluster};
-use compat_tests::{eventually, eventually_async, skipped_on_foreign};
+use compat_tests::cluster::{ClusterSpec, TestCluster};
+use compat_tests::{eventually, eventually_async, skip_on_external_broker};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use lapin::options::{BasicConsumeOptions, BasicPublishOptions};
 use lapin::types::FieldTable;
 
 use super::depth;
-use crate::common::{PATIENCE, connect, declared, persistent};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent};
 
 const MESSAGES: usize = 6_000;
-/// Moved when the node dies.
-const BEFORE: u32 = 500;
-const TERMS: &str = r#"{"src-uri":"amqp://","dest-uri":"amqp://","src-queue":"here","dest-queue":"there","src-prefetch-count":100,"reconnect-delay":1}"#;
+/// The number of messages moved before the node is killed.
+const MOVED_BEFORE_KILL: u32 = 500;
+const DEFINITION: &str = r#"{"src-uri":"amqp://","dest-uri":"amqp://","src-queue":"here","dest-queue":"there","src-prefetch-count":100,"reconnect-delay":1}"#;
 
-/// The node a shovel runs on, as `node` says.
-fn runs_on(cluster: &TestCluster, node: usize) -> Option<usize> {
-    let told = cluster.tool(node, "rabbitmqctl -q shovel_status --formatter json");
-    let rows: serde_json::Value = serde_json::from_str(&told.ok()?).expect("JSON");
+/// The node that runs the shovel, according to `node`.
+fn shovel_node(cluster: &TestCluster, node: usize) -> Option<usize> {
+    let output = cluster.run_tool(node, "rabbitmqctl -q shovel_status --formatter json");
+    let rows: serde_json::Value = serde_json::from_str(&output.ok()?).expect("JSON");
     let row = rows
         .as_array()?
         .iter()
@@ -30,15 +30,15 @@ fn runs_on(cluster: &TestCluster, node: usize) -> Option<usize> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shovel_goes_on_at_another_node_and_loses_nothing() {
-    if skipped_on_foreign("starting a cluster") {
+    if skip_on_external_broker("starting a cluster") {
         return;
     }
-    let mut cluster = TestCluster::new(&Shape::default());
+    let mut cluster = TestCluster::new(&ClusterSpec::default());
     cluster.start_all();
-    cluster.settled();
+    cluster.wait_balanced();
     let connection = connect(&cluster.url(0)).await;
-    let channel = declared(&connection, "here", FieldTable::default()).await;
-    declared(&connection, "there", FieldTable::default()).await;
+    let channel = channel_with_queue(&connection, "here", FieldTable::default()).await;
+    channel_with_queue(&connection, "there", FieldTable::default()).await;
     for batch in (0..MESSAGES).collect::<Vec<_>>().chunks(1000) {
         let sending = batch.iter().map(|number| {
             let options = BasicPublishOptions::default();
@@ -58,39 +58,39 @@ async fn a_shovel_goes_on_at_another_node_and_loses_nothing() {
         );
     }
     drop(connection);
-    let set = format!("rabbitmqctl -q set_parameter shovel s {TERMS}");
-    cluster.tool(0, &set).expect("defined");
-    let first = eventually(PATIENCE, || runs_on(&cluster, 0));
+    let set = format!("rabbitmqctl -q set_parameter shovel s {DEFINITION}");
+    cluster.run_tool(0, &set).expect("defined");
+    let first = eventually(RESPONSE_TIMEOUT, || shovel_node(&cluster, 0));
     let another = (first + 1) % cluster.len();
-    eventually_async(PATIENCE, || async {
-        (depth(&cluster.url(another), "there").await >= BEFORE).then_some(())
+    eventually_async(RESPONSE_TIMEOUT, || async {
+        (depth(&cluster.url(another), "there").await >= MOVED_BEFORE_KILL).then_some(())
     })
     .await;
     cluster.kill(first);
-    let second = eventually(PATIENCE, || {
-        runs_on(&cluster, another).filter(|node| *node != first)
+    let second = eventually(RESPONSE_TIMEOUT, || {
+        shovel_node(&cluster, another).filter(|node| *node != first)
     });
     println!("a shovel of node {first} runs on node {second}");
-    // What the dead node held comes back with it.
+    // The dead node's unacknowledged messages are requeued when it restarts.
     cluster.start_all();
     // Duplicates count at the destination too, so only an empty source shows that the shovel is done.
-    eventually(PATIENCE * 2, || {
-        let listed = cluster.tool(another, "rabbitmqctl -q list_queues name messages");
+    eventually(RESPONSE_TIMEOUT * 2, || {
+        let listed = cluster.run_tool(another, "rabbitmqctl -q list_queues name messages");
         let empty = |line: &str| line.split_whitespace().eq(["here", "0"]);
         listed.ok()?.lines().any(empty).then_some(())
     });
-    eventually_async(PATIENCE, || async {
+    eventually_async(RESPONSE_TIMEOUT, || async {
         (depth(&cluster.url(another), "there").await as usize >= MESSAGES).then_some(())
     })
     .await;
     cluster
-        .tool(another, "rabbitmqctl -q delete_shovel s")
+        .run_tool(another, "rabbitmqctl -q delete_shovel s")
         .expect("deleted");
     let there = depth(&cluster.url(another), "there").await as usize;
     println!("{there} messages for {MESSAGES}");
     assert!(
         there - MESSAGES <= 200,
-        "only what was under way may come twice"
+        "only messages in flight may be duplicated"
     );
     let connection = connect(&cluster.url(another)).await;
     let channel = connection.create_channel().await.expect("a channel");

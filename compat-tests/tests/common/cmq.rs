@@ -1,4 +1,5 @@
-//! Tencent's CMQ over plain HTTP: requests signed as its SDKs sign them, answers of JSON. The shortest way to queues without AMQP.
+//! A minimal client for Tencent's CMQ over plain HTTP, which signs requests as its SDKs do. It is the simplest way to use queues without
+//! AMQP.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -8,18 +9,18 @@ use compat_tests::eventually;
 use ring::hmac;
 use serde_json::{Value, json};
 
-use super::{PATIENCE, web};
+use super::{RESPONSE_TIMEOUT, web};
 
 const PATH: &str = "/v2/index.php";
 
 /// An access key.
 #[derive(Clone)]
-pub struct Key {
+pub struct AccessKey {
     pub id: String,
     pub secret: String,
 }
 
-pub fn encoded(text: &str) -> String {
+pub fn percent_encode(text: &str) -> String {
     let bytes = text.bytes().map(|byte| match byte {
         byte if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => {
             char::from(byte).to_string()
@@ -29,39 +30,39 @@ pub fn encoded(text: &str) -> String {
     bytes.collect()
 }
 
-/// The body of an answer; `None` if nobody is there, or leaves before it is whole.
+/// Returns the response body, or `None` if the connection fails or breaks.
 fn get(host: &str, query: &str) -> Option<Vec<u8>> {
     let mut stream = TcpStream::connect(host).ok()?;
-    stream.set_read_timeout(Some(PATIENCE * 2)).ok()?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT * 2)).ok()?;
     let head = format!("GET {PATH}?{query} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     stream.write_all(head.as_bytes()).ok()?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).ok()?;
-    let end = answer.windows(4).position(|four| four == b"\r\n\r\n")?;
-    Some(answer.split_off(end + 4))
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).ok()?;
+    let end = response.windows(4).position(|four| four == b"\r\n\r\n")?;
+    Some(response.split_off(end + 4))
 }
 
-impl Key {
-    /// A new key of guest's, made by the management API at this address.
-    pub fn make(address: &str) -> Self {
-        let wanted = json!({"user": "guest", "vhost": "/"}).to_string();
-        // A cluster that has just begun agrees to know keys in a moment.
-        let body = eventually(PATIENCE, || {
+impl AccessKey {
+    /// Creates a key for `guest` through the management API at `address`.
+    pub fn create(address: &str) -> Self {
+        let request_body = json!({"user": "guest", "vhost": "/"}).to_string();
+        // A new cluster needs a moment to enable the feature level for access keys.
+        let body = eventually(RESPONSE_TIMEOUT, || {
             let stream = TcpStream::connect(address).expect("connected");
             let (path, user) = ("/api/leveret/keys", Some("guest:guest"));
-            let (status, body) = web::send(stream, "POST", path, user, &wanted);
+            let (status, body) = web::send(stream, "POST", path, user, &request_body);
             (status == 200).then_some(body)
         });
-        let made: Value = serde_json::from_str(&body).expect("JSON");
-        let text = |name: &str| made[name].as_str().expect("a text").to_owned();
+        let created: Value = serde_json::from_str(&body).expect("JSON");
+        let text = |name: &str| created[name].as_str().expect("a text").to_owned();
         Self {
             id: text("id"),
             secret: text("secret"),
         }
     }
 
-    /// What `host`, with its port, answers to an action; `None` if it is not there any more.
-    pub fn ask(&self, host: &str, action: &str, more: &[(String, String)]) -> Option<Value> {
+    /// Sends an action to `host` (with its port) and returns the response, or `None` if the node is unreachable.
+    pub fn request(&self, host: &str, action: &str, params: &[(String, String)]) -> Option<Value> {
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .expect("a time");
@@ -74,7 +75,7 @@ impl Key {
         ];
         let common = common.map(|(name, value)| (name.to_owned(), value));
         let mut all: Vec<(String, String)> =
-            common.into_iter().chain(more.iter().cloned()).collect();
+            common.into_iter().chain(params.iter().cloned()).collect();
         all.sort();
         let plain: Vec<String> = all
             .iter()
@@ -86,32 +87,32 @@ impl Key {
         all.push(("Signature".to_owned(), signature));
         let pairs = all
             .iter()
-            .map(|(name, value)| format!("{name}={}", encoded(value)));
-        let answer = get(host, &pairs.collect::<Vec<_>>().join("&"))?;
-        serde_json::from_slice(&answer).ok()
+            .map(|(name, value)| format!("{name}={}", percent_encode(value)));
+        let response = get(host, &pairs.collect::<Vec<_>>().join("&"))?;
+        serde_json::from_slice(&response).ok()
     }
 
-    /// The answer of a node that is there, to an action that succeeds.
-    pub fn good(&self, host: &str, action: &str, more: &[(String, String)]) -> Value {
-        let answer = self.ask(host, action, more).expect("an answer");
-        assert_eq!(answer["code"], 0, "{action}: {answer}");
-        answer
+    /// Sends an action, asserts that it succeeds, and returns the response.
+    pub fn request_ok(&self, host: &str, action: &str, params: &[(String, String)]) -> Value {
+        let response = self.request(host, action, params).expect("an answer");
+        assert_eq!(response["code"], 0, "{action}: {response}");
+        response
     }
 }
 
 /// Parameters of a request.
-pub fn with<const N: usize>(pairs: [(&str, &str); N]) -> Vec<(String, String)> {
+pub fn cmq_params<const N: usize>(pairs: [(&str, &str); N]) -> Vec<(String, String)> {
     let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
     pairs.into_iter().map(owned).collect()
 }
 
-/// The same and a list, as `msgBody.1`.
-pub fn with_list<const N: usize>(
+/// Parameters of a request, with a list encoded as `name.1`, `name.2` and so on.
+pub fn cmq_params_with_list<const N: usize>(
     pairs: [(&str, &str); N],
     name: &str,
     items: &[String],
 ) -> Vec<(String, String)> {
     let list = (1..).zip(items);
     let list = list.map(|(at, item)| (format!("{name}.{at}"), item.clone()));
-    with(pairs).into_iter().chain(list).collect()
+    cmq_params(pairs).into_iter().chain(list).collect()
 }

@@ -1,7 +1,7 @@
-//! Faults drawn from a seed, one after another.
+//! Injects a sequence of faults chosen by a seed.
 //!
-//! Each begins, lasts, ends, and is counted; what it did to which node is told to the history before it begins, and when
-//! the node works again. What operators do to a cluster is drawn among them: see [`changes`].
+//! Each fault is recorded in the history for its nodes before it begins, and again when they have recovered. Operator actions are mixed in
+//! with the faults: see [`changes`].
 
 mod changes;
 
@@ -16,63 +16,63 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
-/// Mebibytes of a node's disk, and what is left of it when it is filled.
+/// The size of a node's disk, in MiB.
 pub const DISK_MIB: u64 = 512;
 
-/// A node whose disk was full says so, or ends, within this time.
-const END_WITHIN: Duration = Duration::from_secs(90);
+/// After its disk was full, a node clears its alarm or exits within this time.
+const DISK_FULL_TIMEOUT: Duration = Duration::from_secs(90);
 
-pub use changes::{Field, empty, ids, rows, status, whole};
+pub use changes::{FaultTargets, clear_dir, ids, is_fully_replicated, rows, status};
 
-/// What a new node needs to join, serve and leave, or what a node held that is gone to come back.
-const LONG: Duration = Duration::from_secs(20);
+/// The time that the long faults, joining and replacing a disk, need.
+const LONG_FAULT_DURATION: Duration = Duration::from_secs(20);
 
-/// What can go wrong, and what operators do.
+/// A fault or an operator action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// The node that leads a set ends at once.
+    /// The leader of a broker set is killed.
     KillLeader,
-    /// A node ends at once, and again before it has caught up.
+    /// A node is killed, and killed again before it has caught up.
     KillTwice,
-    /// Another node ends at once.
+    /// Another node is killed.
     KillFollower,
-    /// All end at once.
+    /// All nodes are killed.
     KillAll,
     /// A node is stopped and started, as by an operator.
     Restart,
-    /// A leader stands still.
+    /// A leader is paused.
     PauseLeader,
-    /// A majority of the nodes stands still.
+    /// A majority of the nodes is paused.
     PauseMajority,
     /// A leader is cut off from the others.
     CutLeader,
-    /// A leader hears, and is not heard.
+    /// A leader can receive but not send.
     MuteLeader,
-    /// A leader is heard, and hears nothing.
+    /// A leader can send but not receive.
     DeafLeader,
-    /// Each node hears the one before it only.
+    /// The links between three nodes are cut in one direction around a ring.
     Ring,
-    /// Two nodes do not hear each other, the third hears both.
+    /// Two nodes cannot reach each other, but the third reaches both.
     Bridge,
     /// A node's wall clock jumps by minutes, and back.
     Clock,
     /// A node's disk is full.
     DiskFull,
-    /// All are stopped and started.
+    /// All nodes are stopped and started.
     RestartAll,
-    /// Queues go to other sets, one after the other, some several times.
+    /// Queues move to other broker sets, one after another, some several times.
     Move,
-    /// Queues come to live in several sets.
+    /// Queues are spread over several broker sets.
     Spread,
-    /// Queues come to live in one set.
+    /// Queues are merged into one broker set.
     Gather,
     /// A fourth node joins, serves, and leaves or is lost.
     Join,
-    /// A node ends, loses its data, and joins as another.
+    /// A node is killed, loses its data, and joins as a new node.
     ReplaceDisk,
 }
 
-const PROCESS: &[Fault] = &[
+const PROCESS_FAULTS: &[Fault] = &[
     Fault::KillLeader,
     Fault::KillTwice,
     Fault::KillFollower,
@@ -87,7 +87,7 @@ const PROCESS: &[Fault] = &[
     Fault::Join,
     Fault::ReplaceDisk,
 ];
-const LINKS: &[Fault] = &[
+const NETWORK_FAULTS: &[Fault] = &[
     Fault::CutLeader,
     Fault::MuteLeader,
     Fault::DeafLeader,
@@ -95,90 +95,94 @@ const LINKS: &[Fault] = &[
     Fault::Bridge,
 ];
 
-/// The faults of `menu` that `COMPAT_FAULTS` names, or all of them if it is not set.
-pub fn selected<T>(mut menu: Vec<T>, name: impl Fn(&T) -> String) -> Vec<T> {
+/// The faults in `enabled` that `COMPAT_FAULTS` names, or all of them if it is not set.
+pub fn selected_faults<T>(mut enabled: Vec<T>, name: impl Fn(&T) -> String) -> Vec<T> {
     if let Ok(only) = std::env::var("COMPAT_FAULTS") {
-        menu.retain(|fault| only.split(',').any(|wanted| wanted == name(fault)));
+        enabled.retain(|fault| only.split(',').any(|wanted| wanted == name(fault)));
         assert!(
-            !menu.is_empty(),
+            !enabled.is_empty(),
             "COMPAT_FAULTS names no fault of this test"
         );
     }
-    menu
+    enabled
 }
 
 /// Injects faults into a cluster.
 pub struct Nemesis {
-    chance: StdRng,
+    rng: StdRng,
     history: Arc<History>,
-    menu: Vec<Fault>,
-    /// Those of the menu that are still to come in this turn, so that each comes as often as every other.
-    turn: Vec<Fault>,
+    enabled: Vec<Fault>,
+    /// The faults still to come in this round, so that all occur equally often.
+    remaining: Vec<Fault>,
     disks: Vec<SmallDisk>,
-    field: Field,
-    /// How often each has come.
+    targets: FaultTargets,
+    /// The number of times that each fault was injected.
     pub counts: BTreeMap<Fault, u32>,
 }
 
 impl Nemesis {
-    /// With what the cluster allows: links can be cut, clocks moved, disks filled.
+    /// `links`, `clocks` and `disks` enable network faults, clock jumps and full disks.
     pub fn new(
-        chance: StdRng,
+        rng: StdRng,
         history: Arc<History>,
         links: bool,
         clocks: bool,
         disks: Vec<SmallDisk>,
-        field: Field,
+        targets: FaultTargets,
     ) -> Self {
-        let mut menu = PROCESS.to_vec();
+        let mut enabled = PROCESS_FAULTS.to_vec();
         if links {
-            menu.extend(LINKS);
+            enabled.extend(NETWORK_FAULTS);
         }
         if clocks {
-            menu.push(Fault::Clock);
+            enabled.push(Fault::Clock);
         }
         if !disks.is_empty() {
-            menu.push(Fault::DiskFull);
+            enabled.push(Fault::DiskFull);
         }
         Self {
-            chance,
+            rng,
             history,
-            menu,
-            turn: Vec::new(),
+            enabled,
+            remaining: Vec::new(),
             disks,
-            field,
+            targets,
             counts: BTreeMap::new(),
         }
     }
 
-    /// Lets the next fault happen, from its begin to its end, one that fits into the time that is `left` if there is any.
-    /// Says what it was.
-    pub async fn strike(&mut self, cluster: &mut TestCluster, left: Duration) -> (Fault, String) {
-        self.look_at_parts(cluster);
-        if self.turn.is_empty() {
-            self.turn = selected(self.menu.clone(), |fault| format!("{fault:?}"));
+    /// Injects the next fault and waits until it is over, preferring one that fits into the time `left`. Returns the fault and its
+    /// description.
+    pub async fn inject_next(
+        &mut self,
+        cluster: &mut TestCluster,
+        left: Duration,
+    ) -> (Fault, String) {
+        self.record_finished_moves(cluster);
+        if self.remaining.is_empty() {
+            self.remaining = selected_faults(self.enabled.clone(), |fault| format!("{fault:?}"));
         }
         let is_long = |fault| matches!(fault, Fault::Join | Fault::ReplaceDisk);
-        let fits = |at: &usize| left >= LONG || !is_long(self.turn[*at]);
-        let fit: Vec<usize> = (0..self.turn.len()).filter(fits).collect();
-        let at = fit.choose(&mut self.chance).copied().unwrap_or(0);
-        let fault = self.turn.swap_remove(at);
+        let fits = |at: &usize| left >= LONG_FAULT_DURATION || !is_long(self.remaining[*at]);
+        let fit: Vec<usize> = (0..self.remaining.len()).filter(fits).collect();
+        let at = fit.choose(&mut self.rng).copied().unwrap_or(0);
+        let fault = self.remaining.swap_remove(at);
         (fault, self.inject(fault, cluster).await)
     }
 
-    /// The faults that this machine allows.
-    pub fn menu(&self) -> &[Fault] {
-        &self.menu
+    /// The faults that this host supports.
+    pub fn enabled(&self) -> &[Fault] {
+        &self.enabled
     }
 
     /// Injects one fault, waits until it is over, and describes it.
     pub async fn inject(&mut self, fault: Fault, cluster: &mut TestCluster) -> String {
-        let leader = self.a_leader(cluster);
+        let leader = self.random_leader(cluster);
         let others: Vec<usize> = (0..cluster.len()).filter(|node| *node != leader).collect();
-        let other = *others.choose(&mut self.chance).expect("another node");
+        let other = *others.choose(&mut self.rng).expect("another node");
         let begin = Instant::now();
         *self.counts.entry(fault).or_default() += 1;
-        let remark = self.inflict(fault, cluster, leader, other).await;
+        let remark = self.execute(fault, cluster, leader, other).await;
         format!(
             "{fault:?} of {leader} (other {other}), {} ms{}",
             begin.elapsed().as_millis(),
@@ -186,16 +190,16 @@ impl Nemesis {
         )
     }
 
-    /// A node that leads a broker set, drawn among the sets.
-    fn a_leader(&mut self, cluster: &TestCluster) -> usize {
+    /// The leader of a randomly chosen broker set.
+    fn random_leader(&mut self, cluster: &TestCluster) -> usize {
         let sets = cluster.broker_sets();
-        let set = sets.choose(&mut self.chance).copied().unwrap_or(1);
-        let drawn = self.chance.random_range(0..cluster.len());
+        let set = sets.choose(&mut self.rng).copied().unwrap_or(1);
+        let drawn = self.rng.random_range(0..cluster.len());
         cluster.leader(set).unwrap_or(drawn)
     }
 
-    /// What more there is to say of it.
-    async fn inflict(
+    /// Performs a fault. Returns additional details for its description, if there are any.
+    async fn execute(
         &mut self,
         fault: Fault,
         cluster: &mut TestCluster,
@@ -218,9 +222,9 @@ impl Nemesis {
                 self.history.fault_begins(leader);
                 let begin = Instant::now();
                 cluster.terminate(leader);
-                cluster.wait_end(leader);
+                cluster.wait_for_clean_exit(leader);
                 let stopped = begin.elapsed();
-                let late = changes::gave_up(cluster, leader);
+                let late = changes::shutdown_timeouts(cluster, leader);
                 assert!(late.is_empty(), "a stop among healthy nodes:{late}");
                 cluster.start_all();
                 self.history.fault_ends(leader);
@@ -229,12 +233,12 @@ impl Nemesis {
             Fault::PauseLeader => self.pause(cluster, &[leader]).await,
             Fault::PauseMajority => self.pause(cluster, &all[..=all.len() / 2]).await,
             Fault::CutLeader => {
-                self.begin(&[leader]);
+                self.record_begin(&[leader]);
                 cluster.net().isolate(leader);
                 self.heal(cluster, &[leader]).await;
             }
             Fault::MuteLeader | Fault::DeafLeader => {
-                self.begin(&[leader]);
+                self.record_begin(&[leader]);
                 for &peer in &all[1..] {
                     let (from, to) = match fault {
                         Fault::MuteLeader => (leader, peer),
@@ -245,27 +249,27 @@ impl Nemesis {
                 self.heal(cluster, &[leader]).await;
             }
             Fault::Ring => {
-                self.begin(&[leader, other, third]);
+                self.record_begin(&[leader, other, third]);
                 for (from, to) in [(leader, other), (other, third), (third, leader)] {
                     cluster.net().cut_one_way(from, to);
                 }
                 self.heal(cluster, &[leader, other, third]).await;
             }
             Fault::Bridge => {
-                self.begin(&[leader, other]);
+                self.record_begin(&[leader, other]);
                 cluster.net().cut(leader, other);
                 self.heal(cluster, &[leader, other]).await;
             }
             Fault::Clock => {
-                let seconds = self.chance.random_range(-600..600);
+                let seconds = self.rng.random_range(-600..600);
                 cluster.skew(leader, seconds);
-                self.last(1000..4000).await;
+                self.sleep_random(1000..4000).await;
                 cluster.skew(leader, 0);
             }
-            Fault::DiskFull => self.fill(cluster, leader).await,
+            Fault::DiskFull => self.fill_disk(cluster, leader).await,
             Fault::RestartAll => return Some(self.restart_all(cluster)),
             Fault::Move | Fault::Spread | Fault::Gather => {
-                return Some(self.place(fault, cluster).await);
+                return Some(self.change_placement(fault, cluster).await);
             }
             Fault::Join => return Some(self.join(cluster).await),
             Fault::ReplaceDisk => return Some(self.replace_disk(cluster, leader).await),
@@ -273,74 +277,75 @@ impl Nemesis {
         None
     }
 
-    fn begin(&self, nodes: &[usize]) {
+    fn record_begin(&self, nodes: &[usize]) {
         for node in nodes {
             self.history.fault_begins(*node);
         }
     }
 
-    fn end(&self, nodes: &[usize]) {
+    fn record_end(&self, nodes: &[usize]) {
         for node in nodes {
             self.history.fault_ends(*node);
         }
     }
 
-    async fn last(&mut self, millis: std::ops::Range<u64>) {
-        let millis = self.chance.random_range(millis);
+    async fn sleep_random(&mut self, millis: std::ops::Range<u64>) {
+        let millis = self.rng.random_range(millis);
         tokio::time::sleep(Duration::from_millis(millis)).await;
     }
 
     async fn kill(&mut self, cluster: &mut TestCluster, nodes: &[usize]) {
-        self.begin(nodes);
+        self.record_begin(nodes);
         for node in nodes {
             cluster.kill(*node);
         }
-        self.last(0..3000).await;
+        self.sleep_random(0..3000).await;
         cluster.start_all();
-        self.end(nodes);
+        self.record_end(nodes);
     }
 
     async fn pause(&mut self, cluster: &TestCluster, nodes: &[usize]) {
-        self.begin(nodes);
+        self.record_begin(nodes);
         for node in nodes {
             cluster.pause(*node);
         }
-        self.last(1000..5000).await;
+        self.sleep_random(1000..5000).await;
         for node in nodes {
             cluster.unpause(*node);
         }
-        self.end(nodes);
+        self.record_end(nodes);
     }
 
     async fn heal(&mut self, cluster: &mut TestCluster, nodes: &[usize]) {
-        self.last(1000..6000).await;
+        self.sleep_random(1000..6000).await;
         cluster.net().heal();
-        self.end(nodes);
+        self.record_end(nodes);
     }
 
-    /// The disk is filled to the last byte. The node may go on or end by itself; with room again it is started if it ended.
-    async fn fill(&mut self, cluster: &mut TestCluster, node: usize) {
-        self.begin(&[node]);
+    /// Fills a node's disk completely, then frees the space. Restarts the node if it has exited.
+    async fn fill_disk(&mut self, cluster: &mut TestCluster, node: usize) {
+        self.record_begin(&[node]);
         let before = cluster.log(node).len();
-        self.disks[node].fill_up();
-        self.last(2000..5000).await;
-        self.disks[node].make_room();
-        // It may have begun to end, which takes a while.
-        let ended = eventually(END_WITHIN, || {
+        self.disks[node].fill_completely();
+        self.sleep_random(2000..5000).await;
+        self.disks[node].free_space();
+        // The node may be shutting down, which takes a while.
+        let ended = eventually(DISK_FULL_TIMEOUT, || {
             let log = cluster.log(node);
-            let said = |text: &str| log[before..].matches(text).count();
-            let ends = said("the node must stop") > 0;
-            let alarmed = said("limit alarm set disk_free") > said("limit alarm cleared disk_free");
-            match cluster.has_ended(node) {
+            let count_logged = |text: &str| log[before..].matches(text).count();
+            let stopping = count_logged("the node must stop") > 0;
+            let alarmed = count_logged("limit alarm set disk_free")
+                > count_logged("limit alarm cleared disk_free");
+            match cluster.has_exited(node) {
                 true => Some(true),
-                false => (!ends && !alarmed).then_some(false),
+                false => (!stopping && !alarmed).then_some(false),
             }
         });
         if ended {
             println!("  node {node} ended with its disk full");
-            cluster.collect(node);
+            cluster.reap(node);
         }
         cluster.start_all();
-        self.end(&[node]);
+        self.record_end(&[node]);
     }
 }

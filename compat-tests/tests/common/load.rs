@@ -1,6 +1,6 @@
 //! Publishers with confirms and consumers on several nodes, whose history is recorded.
 //!
-//! A client whose connection breaks says so in [`Load::errors`], and connects again, to the next of its nodes.
+//! A client whose connection breaks records that in [`Load::errors`], and reconnects to the next of its nodes.
 
 pub mod queues;
 
@@ -20,24 +20,24 @@ use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProper
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use queues::{Kind, Role, declare_kinds};
+use queues::{ConsumerRole, QueueKind, declare_kinds};
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
-/// Before a client that was refused asks the next node.
-const RETRY: Duration = Duration::from_millis(100);
-/// Acks between two synchronous methods that make them certain.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay before a failed client tries the next node.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The number of acks between two synchronous methods that prove them committed.
 const ACKS_PER_CHECK: usize = 40;
 const BODY_BYTES: usize = 200;
 
-/// Where clients go, and what they do.
+/// The nodes, queues and behaviour of the clients.
 #[derive(Clone)]
-pub struct Plan {
+pub struct LoadPlan {
     /// AMQP URLs of all nodes, by number.
     pub urls: Vec<String>,
     /// The queues, by number; declared before.
     pub queues: Vec<String>,
-    /// What each queue does; one that is not named here is plain.
-    pub kinds: Vec<Kind>,
+    /// The kind of each queue. Queues not listed are plain.
+    pub kinds: Vec<QueueKind>,
     /// Nodes that publishers use.
     pub publish_at: Vec<usize>,
     /// Nodes that consumers use.
@@ -48,17 +48,17 @@ pub struct Plan {
     pub consumers: usize,
     /// Unconfirmed messages of a publisher.
     pub window: usize,
-    /// A publisher rests this long after each window.
-    pub rest: Duration,
-    /// A client that gets no answer for so long goes to another node.
-    pub patience: Duration,
-    /// One of so many deliveries is given back; 0: none.
+    /// A publisher pauses this long after each window.
+    pub pause: Duration,
+    /// A client that gets no response within this time switches to another node.
+    pub timeout: Duration,
+    /// One in this many deliveries is requeued; 0 means none.
     pub requeue_one_in: u64,
-    /// What the judge must know.
-    pub rules: history::Rules,
+    /// The parameters for the history check.
+    pub rules: history::CheckRules,
 }
 
-impl Plan {
+impl LoadPlan {
     /// One publisher and one consumer per queue, on different nodes of `nodes`.
     pub fn new(urls: Vec<String>, queues: Vec<String>, nodes: &[usize]) -> Self {
         let mut other = nodes.to_vec();
@@ -72,35 +72,35 @@ impl Plan {
             publishers: 1,
             consumers: 1,
             window: 16,
-            rest: Duration::from_millis(10),
-            patience: Duration::from_secs(30),
+            pause: Duration::from_millis(10),
+            timeout: Duration::from_secs(30),
             requeue_one_in: 0,
-            rules: history::Rules::default(),
+            rules: history::CheckRules::default(),
         }
     }
 }
 
 /// A client's connection broke, or it got no answer.
 #[derive(Clone, Debug)]
-#[expect(dead_code, reason = "told when a run fails")]
+#[expect(dead_code, reason = "printed when a run fails")]
 pub struct ClientError {
     /// The node it used.
     pub node: usize,
-    /// When, milliseconds of the history.
+    /// The time in the history, in milliseconds.
     pub at_ms: u32,
-    /// What it was told.
+    /// The error message.
     pub text: String,
 }
 
 struct Shared {
-    plan: Plan,
+    plan: LoadPlan,
     history: Arc<History>,
     /// Queue and time of each confirm.
     confirms: Mutex<Vec<(u16, u32)>>,
     errors: Mutex<Vec<ClientError>>,
 }
 
-/// Clients at work.
+/// Running publishers and consumers.
 pub struct Load {
     shared: Arc<Shared>,
     publishers: Vec<JoinHandle<()>>,
@@ -113,8 +113,8 @@ type Stop = watch::Receiver<bool>;
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 impl Load {
-    /// Starts them.
-    pub fn start(plan: Plan, history: Arc<History>) -> Self {
+    /// Starts the clients.
+    pub fn start(plan: LoadPlan, history: Arc<History>) -> Self {
         let (stop_publishing, publishing) = watch::channel(false);
         let (stop_consuming, consuming) = watch::channel(false);
         let shared = Arc::new(Shared {
@@ -162,8 +162,8 @@ impl Load {
         self.shared.confirms.lock().unwrap().len()
     }
 
-    /// Confirms of the queue with the fewest, of those at or after `from_ms`.
-    pub fn confirmed_each(&self, from_ms: u32) -> usize {
+    /// The lowest number of confirms that any queue has had since `from_ms`.
+    pub fn min_confirms_since(&self, from_ms: u32) -> usize {
         let mut counts = vec![0; self.shared.plan.queues.len()];
         for (queue, at) in self.shared.confirms.lock().unwrap().iter() {
             counts[usize::from(*queue)] += usize::from(*at >= from_ms);
@@ -171,8 +171,8 @@ impl Load {
         counts.into_iter().min().unwrap_or(0)
     }
 
-    /// For each queue, the end of its longest time without a confirm that began at `from_ms` or later, and that time.
-    pub fn silences(&self, from_ms: u32) -> Vec<(u32, u32)> {
+    /// For each queue, the end and the length of its longest gap between confirms since `from_ms`.
+    pub fn longest_confirm_gaps(&self, from_ms: u32) -> Vec<(u32, u32)> {
         let confirms = self.shared.confirms.lock().unwrap();
         let mut longest = vec![(from_ms, 0); self.shared.plan.queues.len()];
         let mut last = vec![from_ms; longest.len()];
@@ -187,12 +187,12 @@ impl Load {
         longest
     }
 
-    /// What clients were told that they should not have been.
+    /// The errors that clients have seen.
     pub fn errors(&self) -> Vec<ClientError> {
         self.shared.errors.lock().unwrap().clone()
     }
 
-    /// Publishers get the answers they wait for and end.
+    /// Stops the publishers after their outstanding confirms have arrived.
     pub async fn stop_publishing(&mut self) {
         self.stop_publishing.send_replace(true);
         for task in self.publishers.drain(..) {
@@ -200,7 +200,7 @@ impl Load {
         }
     }
 
-    /// Consumers end.
+    /// Stops the consumers.
     pub async fn stop_consuming(&mut self) {
         self.stop_consuming.send_replace(true);
         for task in self.consumers.drain(..) {
@@ -210,7 +210,7 @@ impl Load {
 }
 
 impl Shared {
-    fn failed(&self, node: usize, failure: &Failure) {
+    fn record_error(&self, node: usize, failure: &Failure) {
         self.errors.lock().unwrap().push(ClientError {
             node,
             at_ms: self.history.now_ms(),
@@ -221,33 +221,33 @@ impl Shared {
     async fn connect(&self, node: usize) -> Result<Connection, Failure> {
         let url = &self.plan.urls[node];
         let connecting = Connection::connect(url, ConnectionProperties::default());
-        Ok(tokio::time::timeout(CONNECT_LIMIT, connecting).await??)
+        Ok(tokio::time::timeout(CONNECT_TIMEOUT, connecting).await??)
     }
 }
 
-/// Does `session` at one node after another until it is told to stop.
-async fn again_and_again<F: Future<Output = Result<(), Failure>>>(
+/// Runs `session` on one node after another until `stop` is set.
+async fn run_with_failover<F: Future<Output = Result<(), Failure>>>(
     shared: &Shared,
     nodes: &[usize],
     begin: usize,
     stop: &Stop,
     mut session: impl FnMut(usize) -> F,
 ) {
-    for turn in begin.. {
+    for attempt in begin.. {
         if *stop.borrow() {
             return;
         }
-        let node = nodes[turn % nodes.len()];
+        let node = nodes[attempt % nodes.len()];
         if let Err(failure) = session(node).await {
-            shared.failed(node, &failure);
-            tokio::time::sleep(RETRY).await;
+            shared.record_error(node, &failure);
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
 async fn publish(shared: Arc<Shared>, queue: u16, begin: usize, stop: Stop) {
     let nodes = shared.plan.publish_at.clone();
-    again_and_again(&shared, &nodes, begin, &stop, |node| {
+    run_with_failover(&shared, &nodes, begin, &stop, |node| {
         publish_session(&shared, queue, node, stop.clone())
     })
     .await;
@@ -261,8 +261,8 @@ async fn publish_session(
 ) -> Result<(), Failure> {
     let plan = &shared.plan;
     let connection = shared.connect(node).await?;
-    let channel = within(plan, connection.create_channel()).await?;
-    within(
+    let channel = with_timeout(plan, connection.create_channel()).await?;
+    with_timeout(
         plan,
         channel.confirm_select(ConfirmSelectOptions::default()),
     )
@@ -283,42 +283,42 @@ async fn publish_session(
                 &body,
                 BasicProperties::default().with_delivery_mode(2),
             );
-            window.push((message, within(plan, sending).await?));
+            window.push((message, with_timeout(plan, sending).await?));
         }
         for (message, confirm) in window {
-            let confirmed = matches!(within(plan, confirm).await?, Confirmation::Ack(_));
+            let confirmed = matches!(with_timeout(plan, confirm).await?, Confirmation::Ack(_));
             shared.history.answered(message, confirmed);
             if confirmed {
-                // The time is taken under the lock: the list is in its order.
+                // Read the time under the lock, so that the list stays sorted.
                 let mut confirms = shared.confirms.lock().unwrap();
                 confirms.push((queue, shared.history.now_ms()));
             }
         }
-        tokio::time::sleep(plan.rest).await;
+        tokio::time::sleep(plan.pause).await;
     }
-    within(plan, connection.close(200, "done".into())).await
+    with_timeout(plan, connection.close(200, "done".into())).await
 }
 
-/// An answer in time. Nothing is waited for without a limit: a call on a connection that just broke may never end.
-async fn within<T>(
-    plan: &Plan,
-    answer: impl IntoFuture<Output = lapin::Result<T>>,
+/// Awaits a response with a timeout. Every wait needs one, because a call on a connection that has just broken may never return.
+async fn with_timeout<T>(
+    plan: &LoadPlan,
+    response: impl IntoFuture<Output = lapin::Result<T>>,
 ) -> Result<T, Failure> {
-    match tokio::time::timeout(plan.patience, answer.into_future()).await {
-        Ok(answer) => Ok(answer?),
+    match tokio::time::timeout(plan.timeout, response.into_future()).await {
+        Ok(response) => Ok(response?),
         Err(_) => Err("no answer in time".into()),
     }
 }
 
-async fn consume(shared: Arc<Shared>, queue: u16, role: Role, begin: usize, stop: Stop) {
+async fn consume(shared: Arc<Shared>, queue: u16, role: ConsumerRole, begin: usize, stop: Stop) {
     let nodes = shared.plan.consume_at.clone();
-    again_and_again(&shared, &nodes, begin, &stop, |node| {
+    run_with_failover(&shared, &nodes, begin, &stop, |node| {
         let (shared, stop) = (Arc::clone(&shared), stop.clone());
         async move {
             let connection = shared.connect(node).await?;
             let history = &shared.history;
-            let consumer = history.start_consumer_in(role.mode(), queue, node);
-            let session = Consuming {
+            let consumer = history.start_consumer_with_mode(role.mode(), queue, node);
+            let session = ConsumerSession {
                 shared: &shared,
                 role,
                 name: role.queue(&shared.plan.queues[usize::from(queue)]),
@@ -328,47 +328,47 @@ async fn consume(shared: Arc<Shared>, queue: u16, role: Role, begin: usize, stop
             if ended.is_ok() {
                 history.stop_consumer(consumer);
             } else {
-                history.consumer_broke(consumer);
-                // A connection that is only let go of may live on, and hold what it was given.
+                history.consumer_connection_lost(consumer);
+                // A connection that is merely dropped may stay open and keep its deliveries.
                 let closing = connection.close(200, "gives up".into());
-                drop(tokio::time::timeout(CONNECT_LIMIT, closing).await);
+                drop(tokio::time::timeout(CONNECT_TIMEOUT, closing).await);
             }
             ended?;
-            within(&shared.plan, connection.close(200, "done".into())).await
+            with_timeout(&shared.plan, connection.close(200, "done".into())).await
         }
     })
     .await;
 }
 
-/// One consumer in one life.
-struct Consuming<'a> {
+/// One consumer on one connection.
+struct ConsumerSession<'a> {
     shared: &'a Shared,
-    role: Role,
-    /// The queue's.
+    role: ConsumerRole,
+    /// The queue name.
     name: String,
     /// Its number in the history.
     consumer: u16,
 }
 
-impl Consuming<'_> {
+impl ConsumerSession<'_> {
     async fn run(&self, connection: &Connection, mut stop: Stop) -> Result<(), Failure> {
         let (plan, name) = (&self.shared.plan, self.name.as_str());
-        let channel = within(plan, connection.create_channel()).await?;
+        let channel = with_timeout(plan, connection.create_channel()).await?;
         let limit = channel.basic_qos(self.role.prefetch(), BasicQosOptions::default());
-        within(plan, limit).await?;
+        with_timeout(plan, limit).await?;
         let options = BasicConsumeOptions {
-            no_ack: self.role == Role::Automatic,
+            no_ack: self.role == ConsumerRole::NoAck,
             ..BasicConsumeOptions::default()
         };
         let subscribing =
             channel.basic_consume(name.into(), "".into(), options, FieldTable::default());
-        let mut deliveries = within(plan, subscribing).await?;
+        let mut deliveries = with_timeout(plan, subscribing).await?;
         let mut acked = Vec::new();
         let mut seen = 0_u64;
         loop {
             let delivery = tokio::select! {
                 biased;
-                () = told(&mut stop) => None,
+                () = stop_requested(&mut stop) => None,
                 delivery = deliveries.next() => Some(delivery),
             };
             let Some(delivery) = delivery else {
@@ -376,29 +376,32 @@ impl Consuming<'_> {
             };
             let delivery = delivery.ok_or("the consumer was cancelled")??;
             seen += 1;
-            if let Some(message) = self.take(delivery, seen).await? {
+            if let Some(message) = self.handle_delivery(delivery, seen).await? {
                 acked.push(message);
             }
             if acked.len() == ACKS_PER_CHECK {
-                self.make_certain(&channel, &mut acked).await?;
+                self.commit_acks(&channel, &mut acked).await?;
             }
         }
-        if self.role == Role::Automatic {
-            // What was sent before the end comes before the end, and is consumed.
+        if self.role == ConsumerRole::NoAck {
+            // Deliveries sent before the cancel arrive before the stream ends, and must be recorded.
             let tag = deliveries.tag();
             let cancelling = channel.basic_cancel(tag, BasicCancelOptions::default());
-            within(plan, cancelling).await?;
-            while let Some(delivery) =
-                tokio::time::timeout(plan.patience, deliveries.next()).await?
+            with_timeout(plan, cancelling).await?;
+            while let Some(delivery) = tokio::time::timeout(plan.timeout, deliveries.next()).await?
             {
-                self.take(delivery?, 0).await?;
+                self.handle_delivery(delivery?, 0).await?;
             }
         }
-        self.make_certain(&channel, &mut acked).await
+        self.commit_acks(&channel, &mut acked).await
     }
 
-    /// Does with a delivery what its role is, the `seen`th; the message if it was acknowledged and may not come back.
-    async fn take(&self, delivery: Delivery, seen: u64) -> Result<Option<Message>, Failure> {
+    /// Handles the `seen`th delivery according to the role. Returns the message if it was acknowledged and must not be redelivered.
+    async fn handle_delivery(
+        &self,
+        delivery: Delivery,
+        seen: u64,
+    ) -> Result<Option<Message>, Failure> {
         let Self {
             shared, consumer, ..
         } = *self;
@@ -410,37 +413,37 @@ impl Consuming<'_> {
         history.delivered(message, consumer, delivery.redelivered);
         let ack = BasicAckOptions::default();
         match self.role {
-            Role::Automatic => Ok(None),
-            Role::Rejects if seen.is_multiple_of(2) => {
-                let dies = BasicRejectOptions { requeue: false };
-                within(plan, delivery.reject(dies)).await?;
+            ConsumerRole::NoAck => Ok(None),
+            ConsumerRole::Rejects if seen.is_multiple_of(2) => {
+                let reject = BasicRejectOptions { requeue: false };
+                with_timeout(plan, delivery.reject(reject)).await?;
                 Ok(None)
             }
-            Role::Rejects | Role::Buries => {
-                within(plan, delivery.ack(ack)).await?;
+            ConsumerRole::Rejects | ConsumerRole::DeadLetters => {
+                with_timeout(plan, delivery.ack(ack)).await?;
                 Ok(None)
             }
-            Role::Acks(_)
+            ConsumerRole::Acks(_)
                 if plan.requeue_one_in > 0 && seen.is_multiple_of(plan.requeue_one_in) =>
             {
                 history.requeued(message, consumer);
-                let back = BasicNackOptions {
+                let requeue = BasicNackOptions {
                     requeue: true,
                     ..BasicNackOptions::default()
                 };
-                within(plan, delivery.nack(back)).await?;
+                with_timeout(plan, delivery.nack(requeue)).await?;
                 Ok(None)
             }
-            Role::Acks(_) => {
+            ConsumerRole::Acks(_) => {
                 history.acked(message, consumer);
-                within(plan, delivery.ack(ack)).await?;
+                with_timeout(plan, delivery.ack(ack)).await?;
                 Ok(Some(message))
             }
         }
     }
 
-    /// A passive declare goes the way of the acks, behind them: its answer says that they are committed.
-    async fn make_certain(
+    /// A passive declare follows the acks on the same path, so its response proves that they are committed.
+    async fn commit_acks(
         &self,
         channel: &Channel,
         acked: &mut Vec<Message>,
@@ -450,26 +453,26 @@ impl Consuming<'_> {
             ..QueueDeclareOptions::durable()
         };
         let name = self.name.as_str().into();
-        let asked = channel.queue_declare(name, passive, FieldTable::default());
-        within(&self.shared.plan, asked).await?;
+        let declaring = channel.queue_declare(name, passive, FieldTable::default());
+        with_timeout(&self.shared.plan, declaring).await?;
         for message in acked.drain(..) {
-            self.shared.history.ack_certain(message, self.consumer);
+            self.shared.history.ack_committed(message, self.consumer);
         }
         Ok(())
     }
 }
 
-async fn told(stop: &mut Stop) {
+async fn stop_requested(stop: &mut Stop) {
     // The sender lives as long as the load.
     drop(stop.wait_for(|stop| *stop).await);
 }
 
 /// Declares plain queues, at `url`.
 pub async fn declare(url: &str, prefix: &str, count: usize) -> Vec<String> {
-    declare_kinds(url, prefix, &vec![Kind::Plain; count]).await
+    declare_kinds(url, prefix, &vec![QueueKind::Plain; count]).await
 }
 
-/// Messages ready in `queue`, as the node at `url` says.
+/// The number of ready messages in `queue`, according to the node at `url`.
 pub async fn depth(url: &str, queue: &str) -> u32 {
     let connection = Connection::connect(url, ConnectionProperties::default())
         .await
@@ -486,7 +489,7 @@ pub async fn depth(url: &str, queue: &str) -> u32 {
     queue.message_count()
 }
 
-/// Waits until every confirmed message was delivered and nothing more comes; then ends the consumers and judges.
+/// Waits until every confirmed message was delivered and nothing more arrives. Then stops the consumers and checks the history.
 pub async fn drain(load: &mut Load, limit: Duration) -> history::Report {
     let begin = std::time::Instant::now();
     let (history, rules) = (Arc::clone(&load.shared.history), load.shared.plan.rules);

@@ -1,4 +1,4 @@
-//! What the lapin tests share: connecting, declaring, publishing with a confirm.
+//! Helpers shared by the lapin tests: connecting, declaring, and publishing with a confirm.
 
 pub mod cmq;
 pub mod faults;
@@ -13,8 +13,8 @@ use lapin::options::{BasicPublishOptions, ConfirmSelectOptions, QueueDeclareOpti
 use lapin::types::FieldTable;
 use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
 
-/// No single answer of a healthy broker takes longer.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+/// A healthy broker responds to any single request within this time.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A connection to `url`.
 pub async fn connect(url: &str) -> Connection {
@@ -24,7 +24,11 @@ pub async fn connect(url: &str) -> Connection {
 }
 
 /// A channel in confirm mode, on which the durable `queue` is declared with `arguments`.
-pub async fn declared(connection: &Connection, queue: &str, arguments: FieldTable) -> Channel {
+pub async fn channel_with_queue(
+    connection: &Connection,
+    queue: &str,
+    arguments: FieldTable,
+) -> Channel {
     let channel = connection.create_channel().await.expect("a channel");
     channel
         .confirm_select(ConfirmSelectOptions::default())
@@ -38,7 +42,7 @@ pub async fn declared(connection: &Connection, queue: &str, arguments: FieldTabl
 }
 
 /// Publishes a persistent message to `queue` by the default exchange; true when it was confirmed by an ack.
-pub async fn put(channel: &Channel, queue: &str, body: &[u8]) -> lapin::Result<bool> {
+pub async fn publish_confirmed(channel: &Channel, queue: &str, body: &[u8]) -> lapin::Result<bool> {
     let confirm = channel
         .basic_publish(
             "".into(),

@@ -1,11 +1,11 @@
-//! A client that writes its own bytes: it goes on sending when a polite client would wait.
-//! AMQP 0-9-1 §2.3 frames; class and method numbers are those of the specification.
+//! A raw AMQP client that keeps sending when a well-behaved client would wait. Frames, class IDs and method IDs follow the AMQP 0-9-1
+//! specification (§2.3).
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use super::PATIENCE;
+use super::RESPONSE_TIMEOUT;
 
 pub const CLOSE: (u16, u16) = (10, 50);
 pub const BLOCKED: (u16, u16) = (10, 60);
@@ -13,7 +13,7 @@ pub const UNBLOCKED: (u16, u16) = (10, 61);
 pub const ACK: (u16, u16) = (60, 80);
 
 /// One connection with channel 1 open, in confirm mode.
-pub struct Raw {
+pub struct RawClient {
     socket: TcpStream,
     input: Vec<u8>,
 }
@@ -52,15 +52,15 @@ fn method(channel: u16, (class, number): (u16, u16), arguments: &[&[u8]]) -> Vec
     frame(1, channel, &payload)
 }
 
-impl Raw {
+impl RawClient {
     /// Connects as guest. `can_be_blocked`: whether it announces that it understands connection.blocked.
     pub fn connect(port: u16, can_be_blocked: bool) -> Self {
         let socket = TcpStream::connect(("127.0.0.1", port)).expect("connected");
-        Self::over(socket, can_be_blocked)
+        Self::from_socket(socket, can_be_blocked)
     }
 
-    /// The same over a socket of the test's.
-    pub fn over(socket: TcpStream, can_be_blocked: bool) -> Self {
+    /// Like [`Self::connect`], over an existing socket.
+    pub fn from_socket(socket: TcpStream, can_be_blocked: bool) -> Self {
         let mut client = Self {
             socket,
             input: Vec::new(),
@@ -79,7 +79,7 @@ impl Raw {
             &[&long(&properties), &mechanism, &response, &short("en_US")],
         ));
         let tune = client.expect((10, 30));
-        // What was proposed, without a heartbeat.
+        // Accept the proposed limits and disable heartbeats.
         let tuned = [&tune.arguments[..6], &[0, 0]].concat();
         client.send(&method(0, (10, 31), &[&tuned]));
         client.send(&method(0, (10, 40), &[&short("/"), &[0, 0]]));
@@ -122,7 +122,7 @@ impl Raw {
     pub fn poll(&mut self, wait: Duration) -> Option<Method> {
         self.socket.set_read_timeout(Some(wait)).expect("a timeout");
         loop {
-            if let Some(found) = self.cut() {
+            if let Some(found) = self.take_method() {
                 return Some(found);
             }
             let mut buffer = [0; 4096];
@@ -139,31 +139,31 @@ impl Raw {
         }
     }
 
-    fn cut(&mut self) -> Option<Method> {
+    fn take_method(&mut self) -> Option<Method> {
         let head: [u8; 7] = *self.input.first_chunk()?;
         let size = u32::from_be_bytes([head[3], head[4], head[5], head[6]]) as usize;
         let end = 7 + size + 1;
         if self.input.len() < end {
             return None;
         }
-        let whole: Vec<u8> = self.input.drain(..end).collect();
-        assert_eq!((whole[0], whole[end - 1]), (1, 0xCE), "a method frame");
-        let word = |at: usize| u16::from_be_bytes([whole[at], whole[at + 1]]);
+        let bytes: Vec<u8> = self.input.drain(..end).collect();
+        assert_eq!((bytes[0], bytes[end - 1]), (1, 0xCE), "a method frame");
+        let word = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
         Some(Method {
             id: (word(7), word(9)),
-            arguments: whole[11..end - 1].to_vec(),
+            arguments: bytes[11..end - 1].to_vec(),
         })
     }
 
     /// The next method, which must be this one.
     pub fn expect(&mut self, id: (u16, u16)) -> Method {
-        let found = self.poll(PATIENCE).expect("an answer in time");
+        let found = self.poll(RESPONSE_TIMEOUT).expect("an answer in time");
         assert_eq!(found.id, id, "{found:?}");
         found
     }
 
     /// Waits until all messages up to this number are confirmed.
-    pub fn confirmed(&mut self, number: u64) {
+    pub fn wait_confirmed(&mut self, number: u64) {
         let mut seen = 0;
         while seen < number {
             let ack = self.expect(ACK);

@@ -1,4 +1,4 @@
-//! Amazon's SQS over plain HTTP: the query form, signed by its version 4.
+//! A minimal client for Amazon SQS over plain HTTP: the query protocol with Signature Version 4.
 
 use std::fmt::Write as _;
 use std::io::{Read, Write as _};
@@ -7,20 +7,20 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use ring::{digest, hmac};
 
-use super::PATIENCE;
-use super::cmq::{Key, encoded};
+use super::RESPONSE_TIMEOUT;
+use super::cmq::{AccessKey, percent_encode};
 
 const SCOPE: [&str; 3] = ["us-east-1", "sqs", "aws4_request"];
 
-fn digits(bytes: &[u8]) -> String {
+fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("a string grows");
+        write!(text, "{byte:02x}").expect("writing to a string");
         text
     })
 }
 
 fn sha256(text: &str) -> String {
-    digits(digest::digest(&digest::SHA256, text.as_bytes()).as_ref())
+    hex(digest::digest(&digest::SHA256, text.as_bytes()).as_ref())
 }
 
 fn hmac(key: &[u8], text: &str) -> Vec<u8> {
@@ -28,20 +28,28 @@ fn hmac(key: &[u8], text: &str) -> Vec<u8> {
     hmac::sign(&key, text.as_bytes()).as_ref().to_vec()
 }
 
-/// What `host`, with its port, answers to an action that succeeds, as XML; `None` if it does not.
-pub fn ask(key: &Key, host: &str, action: &str, more: &[(&str, &str)]) -> Option<String> {
-    Some(answer(key, host, action, more)).filter(|answer| answer.starts_with("HTTP/1.1 200"))
+/// Sends an action to `host` (with its port). Returns the response, with its XML body, if the status is 200.
+pub fn try_call(
+    key: &AccessKey,
+    host: &str,
+    action: &str,
+    params: &[(&str, &str)],
+) -> Option<String> {
+    Some(raw_response(key, host, action, params))
+        .filter(|response| response.starts_with("HTTP/1.1 200"))
 }
 
-/// Whatever it answers, with the head.
-pub fn answer(key: &Key, host: &str, action: &str, more: &[(&str, &str)]) -> String {
+/// Sends an action and returns the complete response, including the HTTP headers.
+pub fn raw_response(key: &AccessKey, host: &str, action: &str, params: &[(&str, &str)]) -> String {
     let mut stream = TcpStream::connect(host).expect("connected");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a limit");
-    let request = request(key, host, action, more);
+    stream
+        .set_read_timeout(Some(RESPONSE_TIMEOUT))
+        .expect("a limit");
+    let request = request(key, host, action, params);
     stream.write_all(request.as_bytes()).expect("sent");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("an answer");
-    answer
+    let mut raw_response = String::new();
+    stream.read_to_string(&mut raw_response).expect("an answer");
+    raw_response
 }
 
 /// The current time in UTC, as `20270131T120000Z`.
@@ -70,13 +78,13 @@ fn timestamp() -> String {
 }
 
 /// The signed HTTP request for an action.
-pub fn request(key: &Key, host: &str, action: &str, more: &[(&str, &str)]) -> String {
+pub fn request(key: &AccessKey, host: &str, action: &str, params: &[(&str, &str)]) -> String {
     let now = timestamp();
     let day = &now[..8];
     let common = [("Action", action), ("Version", "2012-11-05")];
-    let all = common.iter().chain(more);
+    let all = common.iter().chain(params);
     let mut all: Vec<String> = all
-        .map(|(name, value)| format!("{}={}", encoded(name), encoded(value)))
+        .map(|(name, value)| format!("{}={}", percent_encode(name), percent_encode(value)))
         .collect();
     all.sort();
     let query = all.join("&");
@@ -89,7 +97,7 @@ pub fn request(key: &Key, host: &str, action: &str, more: &[(&str, &str)]) -> St
     let first = format!("AWS4{}", key.secret).into_bytes();
     let secret = std::iter::once(&day).chain(&SCOPE);
     let secret = secret.fold(first, |key, part| hmac(&key, part));
-    let signature = digits(&hmac(&secret, &text));
+    let signature = hex(&hmac(&secret, &text));
     let id = &key.id;
     format!(
         "GET /?{query} HTTP/1.1\r\nHost: {host}\r\nX-Amz-Date: {now}\r\nConnection: close\r\nAuthorization: AWS4-HMAC-SHA256 \
@@ -98,7 +106,7 @@ pub fn request(key: &Key, host: &str, action: &str, more: &[(&str, &str)]) -> St
 }
 
 /// The text of the first element of this name.
-pub fn text_of<'a>(answer: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = answer.split_once(&format!("<{name}>"))?;
+pub fn text_of<'a>(response: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = response.split_once(&format!("<{name}>"))?;
     rest.split_once(&format!("</{name}>")).map(|(text, _)| text)
 }

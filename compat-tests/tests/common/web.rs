@@ -1,4 +1,4 @@
-//! One HTTP request over plain TCP or TLS, and the end of a TLS handshake seen from a client.
+//! A minimal HTTP client for single requests over TCP or TLS.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -9,14 +9,14 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use super::PATIENCE;
+use super::RESPONSE_TIMEOUT;
 
-/// Status and body of an answer.
+/// Sends a GET request. Returns the status and the body.
 pub fn get(stream: impl Read + Write, path: &str, user: Option<&str>) -> (u16, String) {
     request(stream, "GET", path, user)
 }
 
-/// The same with another method and no body.
+/// Like [`get`], with any method and no body.
 pub fn request(
     stream: impl Read + Write,
     method: &str,
@@ -26,7 +26,7 @@ pub fn request(
     send(stream, method, path, user, "")
 }
 
-/// The same with a body.
+/// Like [`request`], with a body.
 pub fn send(
     mut stream: impl Read + Write,
     method: &str,
@@ -42,25 +42,27 @@ pub fn send(
         "{method} {path} HTTP/1.1\r\nHost: localhost\r\n{user}Connection: close\r\nContent-Length: {length}\r\n\r\n{body}"
     );
     stream.write_all(request.as_bytes()).expect("sent");
-    let mut answer = Vec::new();
-    if let Err(error) = stream.read_to_end(&mut answer) {
-        assert!(!answer.is_empty(), "no answer: {error}");
+    let mut response = Vec::new();
+    if let Err(error) = stream.read_to_end(&mut response) {
+        assert!(!response.is_empty(), "no answer: {error}");
     }
-    let answer = String::from_utf8(answer).expect("text");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+    let response = String::from_utf8(response).expect("text");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
     let status = head.split(' ').nth(1).and_then(|word| word.parse().ok());
     (status.expect("a status"), body.to_owned())
 }
 
-/// A socket to a port of this machine.
-pub fn plain(port: u16) -> TcpStream {
+/// Connects to a port on localhost.
+pub fn connect_tcp(port: u16) -> TcpStream {
     let stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    stream
+        .set_read_timeout(Some(RESPONSE_TIMEOUT))
+        .expect("a timeout");
     stream
 }
 
-/// The same under TLS, trusting the authority in a file.
-pub fn secured(
+/// Connects to a port on localhost over TLS, trusting the CA in the file `authority`.
+pub fn connect_tls(
     port: u16,
     authority: &Path,
 ) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {
@@ -75,7 +77,7 @@ pub fn secured(
         .with_no_client_auth();
     let name = ServerName::try_from("localhost").expect("a name");
     let mut client = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
-    let mut stream = plain(port);
+    let mut stream = connect_tcp(port);
     while client.is_handshaking() {
         client.complete_io(&mut stream)?;
     }

@@ -83,7 +83,7 @@ impl Page {
     }
 
     /// The file and line of a block, for failure messages.
-    pub fn place(&self, block: &Block) -> String {
+    pub fn location(&self, block: &Block) -> String {
         format!("{}:{}", self.path.display(), block.line)
     }
 

@@ -4,7 +4,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use compat_tests::suite::{apt, folder, python, run};
+use compat_tests::suite::{python, require_apt_packages, run, source_dir};
 use compat_tests::{Broker, TempDir, binary, workspace_dir};
 
 use super::TUTORIAL;
@@ -41,7 +41,9 @@ impl Language {
     pub fn install(self) -> Option<Tool> {
         let probe = ["sh", "-c", "curl --version && openssl version"];
         let program = match self {
-            Self::Shell => apt("manual", &["curl", "openssl"], &probe).then(|| "bash".into()),
+            Self::Shell => {
+                require_apt_packages("manual", &["curl", "openssl"], &probe).then(|| "bash".into())
+            }
             Self::Python => python("python"),
             Self::Java => install_maven("amqp-client").then(|| "mvn".into()),
             Self::Go => install_go("amqp091-go").then(|| "go".into()),
@@ -73,17 +75,17 @@ pub fn run_page(page: &Page, tools: &[Tool]) -> usize {
         let Some(tool) = tools.iter().find(matches) else {
             continue;
         };
-        let place = page.place(block);
+        let location = page.location(block);
         let sandbox = sandbox.get_or_insert_with(Sandbox::start);
         let (succeeded, output) = sandbox.run(tool, &block.code);
-        assert!(succeeded, "{place} failed:\n{output}");
+        assert!(succeeded, "{location} failed:\n{output}");
 
         let next = page.blocks.get(index + 1);
         let expected = next.filter(|next| next.fence == "text output");
         let mut printed = output.lines();
         for line in expected.iter().flat_map(|block| block.code.lines()) {
             let found = printed.any(|printed| printed == line);
-            assert!(found, "{place} did not print {line:?}:\n{output}");
+            assert!(found, "{location} did not print {line:?}:\n{output}");
         }
         ran += 1;
     }
@@ -138,7 +140,7 @@ impl Sandbox {
     /// Makes a file or directory of a client suite available in the working directory.
     fn link(&self, suite: &str, name: &str) {
         if !self.path(name).exists() {
-            symlink(folder(suite).join(name), self.path(name)).expect("a link");
+            symlink(source_dir(suite).join(name), self.path(name)).expect("a link");
         }
     }
 

@@ -1,19 +1,19 @@
-//! Users, tags, passwords, permissions, topic permissions.
+//! Commands for users, tags, passwords, permissions and topic permissions.
 
 use std::io::Read;
 
 use leveret::model::topology::hash_password as hash;
 use serde_json::{Value, json};
 
-use super::call::{Call, no_user, no_vhost, refused};
-use super::client::at;
-use super::output::{Failure, Output, Rows, exit};
-use super::spec::{BOTH, CTL, Spec, spec};
+use super::call::{Invocation, api_failure, no_user, no_vhost};
+use super::client::api_path;
+use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::spec::{BOTH, CTL, CommandSpec, spec};
 
 /// Longest password read from standard input, bytes.
 const PASSWORD_BYTES_MAX: u64 = 64 * 1024;
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         CTL,
         "add_user",
@@ -152,12 +152,12 @@ pub static COMMANDS: &[Spec] = &[
     ),
 ];
 
-const ADDED: &str = "Done. Don't forget to grant the user permissions to some virtual hosts! \
+const USER_ADDED: &str = "Done. Don't forget to grant the user permissions to some virtual hosts! \
                      See 'rabbitmqctl help set_permissions' to learn more.";
 
-/// A password that was given, or comes on standard input.
-fn password(call: &Call) -> Result<String, Failure> {
-    if let Some(password) = call.maybe("password") {
+/// Returns the password from the arguments, or else from standard input.
+fn password(call: &Invocation) -> Result<String, CommandFailure> {
+    if let Some(password) = call.optional_arg("password") {
         return Ok(password.to_owned());
     }
     let mut text = String::new();
@@ -167,131 +167,136 @@ fn password(call: &Call) -> Result<String, Failure> {
     let text = text.lines().next().unwrap_or_default();
     match read {
         Ok(_) if !text.is_empty() => Ok(text.to_owned()),
-        _ => Err(Failure::usage(
+        _ => Err(CommandFailure::usage(
             "not enough arguments. Give the password as an argument or on standard input.",
         )),
     }
 }
 
-fn user(call: &Call, name: &str) -> Result<Value, Failure> {
-    call.find(&at(&["users", name]))?
+fn user(call: &Invocation, name: &str) -> Result<Value, CommandFailure> {
+    call.find(&api_path(&["users", name]))?
         .ok_or_else(|| no_user(name))
 }
 
-fn add_user(call: &Call) -> Result<Output, Failure> {
+fn add_user(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("username");
     let hashed = call.is_set("pre-hashed-password");
     let password = password(call)?;
     call.banner(format!("Adding user \"{name}\" ..."));
-    if call.find(&at(&["users", name]))?.is_some() {
+    if call.find(&api_path(&["users", name]))?.is_some() {
         let text = format!("User \"{name}\" already exists");
-        return Err(Failure::error(exit::SOFTWARE, text));
+        return Err(CommandFailure::error(exit::SOFTWARE, text));
     }
     let body = match hashed {
         true => json!({"password_hash": password, "tags": ""}),
         false => json!({"password": password, "tags": ""}),
     };
-    let reply = call.ask("PUT", &at(&["users", name]), Some(&body))?;
-    if !reply.is_good() {
-        return Err(Failure::error(exit::DATA, reply.reason()));
+    let reply = call.request("PUT", &api_path(&["users", name]), Some(&body))?;
+    if !reply.is_success() {
+        return Err(CommandFailure::error(exit::DATA, reply.reason()));
     }
-    let value = json!({"status": "ok", "node": call.node(), "message": ADDED});
-    Ok(Output::Told(ADDED.to_owned(), value))
+    let value = json!({"status": "ok", "node": call.node(), "message": USER_ADDED});
+    Ok(CommandOutput::Notice(USER_ADDED.to_owned(), value))
 }
 
-fn delete_user(call: &Call) -> Result<Output, Failure> {
+fn delete_user(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("username");
     call.banner(format!("Deleting user \"{name}\" ..."));
-    let reply = call.ask("DELETE", &at(&["users", name]), None)?;
+    let reply = call.request("DELETE", &api_path(&["users", name]), None)?;
     match reply.status {
         404 => Err(no_user(name)),
-        _ if reply.is_good() => Ok(Output::Nothing),
-        _ => Err(refused(&reply)),
+        _ if reply.is_success() => Ok(CommandOutput::Nothing),
+        _ => Err(api_failure(&reply)),
     }
 }
 
-/// Changes what a body of PUT says of a user who exists; the rest stays.
-fn rewrite(call: &Call, name: &str, key: &str, value: Value) -> Result<Output, Failure> {
-    let known = user(call, name)?;
-    let mut body = json!({"tags": known["tags"]});
+/// Changes one field of an existing user, and keeps the others.
+fn update_user(
+    call: &Invocation,
+    name: &str,
+    key: &str,
+    value: Value,
+) -> Result<CommandOutput, CommandFailure> {
+    let existing = user(call, name)?;
+    let mut body = json!({"tags": existing["tags"]});
     if !matches!(key, "password" | "password_hash") {
-        body["password_hash"] = known["password_hash"].clone();
-        body["hashing_algorithm"] = known["hashing_algorithm"].clone();
+        body["password_hash"] = existing["password_hash"].clone();
+        body["hashing_algorithm"] = existing["hashing_algorithm"].clone();
     }
     body[key] = value;
-    call.put(&at(&["users", name]), &body)?;
-    Ok(Output::Nothing)
+    call.put(&api_path(&["users", name]), &body)?;
+    Ok(CommandOutput::Nothing)
 }
 
-fn change_password(call: &Call) -> Result<Output, Failure> {
+fn change_password(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("username");
     let password = password(call)?;
     call.banner(format!("Changing password for user \"{name}\" ..."));
-    rewrite(call, name, "password", Value::from(password))
+    update_user(call, name, "password", Value::from(password))
 }
 
-fn clear_password(call: &Call) -> Result<Output, Failure> {
+fn clear_password(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("username");
     call.banner(format!("Clearing password for user \"{name}\" ..."));
-    rewrite(call, name, "password_hash", Value::from(""))
+    update_user(call, name, "password_hash", Value::from(""))
 }
 
-fn authenticate_user(call: &Call) -> Result<Output, Failure> {
+fn authenticate_user(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("username");
     let password = password(call)?;
     call.banner(format!("Authenticating user \"{name}\" ..."));
     let body = json!({"user": name, "password": password});
-    let reply = call.ask("POST", "/control/authenticate", Some(&body))?;
+    let reply = call.request("POST", "/control/authenticate", Some(&body))?;
     match reply.status {
-        401 => Err(Failure::error(
+        401 => Err(CommandFailure::error(
             exit::DATA,
             format!(
                 "Error: failed to authenticate user \"{name}\"\nuser '{name}' - invalid credentials"
             ),
         )),
-        _ if reply.is_good() => Ok(Output::Text("Success".to_owned())),
-        _ => Err(refused(&reply)),
+        _ if reply.is_success() => Ok(CommandOutput::Text("Success".to_owned())),
+        _ => Err(api_failure(&reply)),
     }
 }
 
-fn hash_password(call: &Call) -> Result<Output, Failure> {
+fn hash_password(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let password = password(call)?;
     call.banner("Will hash password ...");
     let hash = hash(call.config.api.passwords.hashing, rand::random(), &password);
-    Ok(Output::Text(hash))
+    Ok(CommandOutput::Text(hash))
 }
 
-fn set_user_tags(call: &Call) -> Result<Output, Failure> {
+fn set_user_tags(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("username");
-    let tags = call.many("tag");
+    let tags = call.repeated_arg("tag");
     let shown = tags.join(", ");
     call.banner(format!("Setting tags for user \"{name}\" to [{shown}] ..."));
-    rewrite(call, name, "tags", json!(tags))
+    update_user(call, name, "tags", json!(tags))
 }
 
-fn list_users(call: &Call) -> Result<Output, Failure> {
+fn list_users(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Listing users ...");
-    let mut users = call.list(&at(&["users"]))?;
+    let mut users = call.list(&api_path(&["users"]))?;
     for user in &mut users {
         user["user"] = user["name"].clone();
     }
-    Ok(Output::Rows(Rows::of(&["user", "tags"], &users)))
+    Ok(CommandOutput::Rows(Rows::of(&["user", "tags"], &users)))
 }
 
-/// Errors if the vhost is not there.
-pub fn check_vhost(call: &Call, name: &str) -> Result<(), Failure> {
-    match call.find(&at(&["vhosts", name]))? {
+/// Fails if the vhost does not exist.
+pub fn check_vhost(call: &Invocation, name: &str) -> Result<(), CommandFailure> {
+    match call.find(&api_path(&["vhosts", name]))? {
         Some(_) => Ok(()),
         None => Err(no_vhost(name)),
     }
 }
 
-fn check_ends(call: &Call, name: &str) -> Result<(), Failure> {
+fn check_vhost_and_user(call: &Invocation, name: &str) -> Result<(), CommandFailure> {
     check_vhost(call, call.vhost())?;
     user(call, name).map(drop)
 }
 
-fn rights(call: &Call) -> Value {
+fn permissions_body(call: &Invocation) -> Value {
     json!({
         "configure": call.arg("configure"),
         "write": call.arg("write"),
@@ -299,108 +304,118 @@ fn rights(call: &Call) -> Value {
     })
 }
 
-fn set_permissions(call: &Call) -> Result<Output, Failure> {
+fn set_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (name, vhost) = (call.arg("username"), call.vhost());
     call.banner(format!(
         "Setting permissions for user \"{name}\" in vhost \"{vhost}\" ..."
     ));
-    check_ends(call, name)?;
-    call.put(&at(&["permissions", vhost, name]), &rights(call))?;
-    Ok(Output::Nothing)
+    check_vhost_and_user(call, name)?;
+    call.put(
+        &api_path(&["permissions", vhost, name]),
+        &permissions_body(call),
+    )?;
+    Ok(CommandOutput::Nothing)
 }
 
-fn set_permissions_globally(call: &Call) -> Result<Output, Failure> {
+fn set_permissions_globally(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("username");
     call.banner(format!(
         "Setting permissions for user \"{name}\" in all virtual hosts ..."
     ));
     user(call, name)?;
-    for vhost in call.list(&at(&["vhosts"]))? {
+    for vhost in call.list(&api_path(&["vhosts"]))? {
         let vhost = vhost["name"].as_str().unwrap_or_default();
-        call.put(&at(&["permissions", vhost, name]), &rights(call))?;
+        call.put(
+            &api_path(&["permissions", vhost, name]),
+            &permissions_body(call),
+        )?;
     }
-    Ok(Output::Nothing)
+    Ok(CommandOutput::Nothing)
 }
 
-/// Takes what may not have been there.
-fn take(call: &Call, path: &str) -> Result<Output, Failure> {
-    let reply = call.ask("DELETE", path, None)?;
-    match reply.is_good() || reply.status == 404 {
-        true => Ok(Output::Nothing),
-        false => Err(refused(&reply)),
+/// Deletes a resource. It is not an error if it does not exist.
+fn delete_if_exists(call: &Invocation, path: &str) -> Result<CommandOutput, CommandFailure> {
+    let reply = call.request("DELETE", path, None)?;
+    match reply.is_success() || reply.status == 404 {
+        true => Ok(CommandOutput::Nothing),
+        false => Err(api_failure(&reply)),
     }
 }
 
-fn clear_permissions(call: &Call) -> Result<Output, Failure> {
+fn clear_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (name, vhost) = (call.arg("username"), call.vhost());
     call.banner(format!(
         "Clearing permissions for user \"{name}\" in vhost \"{vhost}\" ..."
     ));
-    check_ends(call, name)?;
-    take(call, &at(&["permissions", vhost, name]))
+    check_vhost_and_user(call, name)?;
+    delete_if_exists(call, &api_path(&["permissions", vhost, name]))
 }
 
-fn listed(call: &Call, path: &[&str], columns: &[&str]) -> Result<Output, Failure> {
-    let rows = call.list(&at(path))?;
-    Ok(Output::Rows(Rows::of(columns, &rows)))
+fn list_rows(
+    call: &Invocation,
+    path: &[&str],
+    columns: &[&str],
+) -> Result<CommandOutput, CommandFailure> {
+    let rows = call.list(&api_path(path))?;
+    Ok(CommandOutput::Rows(Rows::of(columns, &rows)))
 }
 
-fn list_permissions(call: &Call) -> Result<Output, Failure> {
+fn list_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let vhost = call.vhost();
     call.banner(format!("Listing permissions for vhost \"{vhost}\" ..."));
     check_vhost(call, vhost)?;
     let path = ["vhosts", vhost, "permissions"];
-    listed(call, &path, &["user", "configure", "write", "read"])
+    list_rows(call, &path, &["user", "configure", "write", "read"])
 }
 
-fn list_user_permissions(call: &Call) -> Result<Output, Failure> {
+fn list_user_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("username");
     call.banner(format!("Listing permissions for user \"{name}\" ..."));
     user(call, name)?;
     let path = ["users", name, "permissions"];
-    listed(call, &path, &["vhost", "configure", "write", "read"])
+    list_rows(call, &path, &["vhost", "configure", "write", "read"])
 }
 
-fn set_topic_permissions(call: &Call) -> Result<Output, Failure> {
+fn set_topic_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (name, vhost, exchange) = (call.arg("username"), call.vhost(), call.arg("exchange"));
     call.banner(format!(
         "Setting topic permissions on \"{exchange}\" for user \"{name}\" in vhost \"{vhost}\" ..."
     ));
-    check_ends(call, name)?;
+    check_vhost_and_user(call, name)?;
     let body = json!({"exchange": exchange, "write": call.arg("write"), "read": call.arg("read")});
-    call.put(&at(&["topic-permissions", vhost, name]), &body)?;
-    Ok(Output::Nothing)
+    call.put(&api_path(&["topic-permissions", vhost, name]), &body)?;
+    Ok(CommandOutput::Nothing)
 }
 
-fn clear_topic_permissions(call: &Call) -> Result<Output, Failure> {
+fn clear_topic_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (name, vhost) = (call.arg("username"), call.vhost());
-    let on = match call.maybe("exchange") {
+    let on = match call.optional_arg("exchange") {
         Some(exchange) => format!(" on \"{exchange}\""),
         None => String::new(),
     };
     call.banner(format!(
         "Clearing topic permissions{on} for user \"{name}\" in vhost \"{vhost}\" ..."
     ));
-    check_ends(call, name)?;
+    check_vhost_and_user(call, name)?;
     let mut path = vec!["topic-permissions", vhost, name];
-    path.extend(call.maybe("exchange"));
-    take(call, &at(&path))
+    path.extend(call.optional_arg("exchange"));
+    delete_if_exists(call, &api_path(&path))
 }
 
-fn list_topic_permissions(call: &Call) -> Result<Output, Failure> {
+fn list_topic_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let vhost = call.vhost();
     call.banner(format!(
         "Listing topic permissions for vhost \"{vhost}\" ..."
     ));
     check_vhost(call, vhost)?;
     let path = ["vhosts", vhost, "topic-permissions"];
-    listed(call, &path, &["user", "exchange", "write", "read"])
+    list_rows(call, &path, &["user", "exchange", "write", "read"])
 }
 
-fn list_user_topic_permissions(call: &Call) -> Result<Output, Failure> {
+fn list_user_topic_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("username");
     call.banner(format!("Listing topic permissions for user \"{name}\" ..."));
     user(call, name)?;
     let path = ["users", name, "topic-permissions"];
-    listed(call, &path, &["vhost", "exchange", "write", "read"])
+    list_rows(call, &path, &["vhost", "exchange", "write", "read"])
 }

@@ -1,4 +1,4 @@
-//! One call of a command: its arguments, the node it is about, and how it speaks.
+//! One invocation of a CLI command: its arguments, its target node, and helpers for requests and banners.
 
 use std::cell::OnceCell;
 use std::io::Write;
@@ -8,71 +8,71 @@ use clap::ArgMatches;
 use leveret::config::Config;
 use serde_json::Value;
 
-use super::client::{Client, Reply, Silence};
-use super::output::{Failure, Format, Manner, exit};
+use super::client::{ControlClient, ControlError, ControlResponse};
+use super::output::{CommandFailure, OutputFormat, OutputOptions, exit};
 use super::spec::Tool;
 
-/// What every command takes.
+/// Options that every command accepts.
 #[derive(Clone, Debug)]
-pub struct Global {
-    /// `-n`; the configured node if it is not said.
+pub struct GlobalOptions {
+    /// `-n`. The default is the configured node.
     pub node: Option<String>,
     /// `-p`.
     pub vhost: String,
     /// `-t`.
     pub timeout: Option<u64>,
     /// `-t infinity`.
-    pub endless: bool,
-    /// `-q`: no word before.
+    pub no_timeout: bool,
+    /// `-q`: print no banner.
     pub quiet: bool,
-    /// How results are shown.
-    pub manner: Manner,
+    /// The output format and options.
+    pub output_options: OutputOptions,
     /// `--dry-run`.
     pub dry_run: bool,
 }
 
-/// See the module's head.
-pub struct Call {
+/// The context in which a command runs.
+pub struct Invocation {
     /// The tool that was called.
     pub tool: Tool,
     /// The command.
     pub name: &'static str,
-    /// What every command takes.
-    pub global: Global,
-    /// What the node of this machine is configured with.
+    /// Options that every command accepts.
+    pub global: GlobalOptions,
+    /// The local node's configuration.
     pub config: Config,
-    /// Its control socket.
-    pub client: Client,
-    /// What this command takes.
+    /// The client for the local node's control socket.
+    pub client: ControlClient,
+    /// This command's own arguments.
     pub matches: ArgMatches,
-    /// What the node says of itself.
+    /// The node's description, fetched on first use.
     pub about: OnceCell<Value>,
-    /// The node it is about is known to be a member.
+    /// Set once the target node is known to be a member of the cluster.
     pub member: OnceCell<()>,
 }
 
-/// Seconds a command waits when it is not told.
+/// The default timeout of a command, in seconds.
 pub const TIMEOUT_S: u64 = 60;
 
-impl Call {
-    /// An argument that may be missing.
-    pub fn maybe(&self, name: &str) -> Option<&str> {
+impl Invocation {
+    /// Returns an optional argument.
+    pub fn optional_arg(&self, name: &str) -> Option<&str> {
         let value = self.matches.try_get_one::<String>(name);
         value.ok().flatten().map(String::as_str)
     }
 
-    /// An argument that the definition of the command makes certain.
+    /// Returns a required argument.
     pub fn arg(&self, name: &str) -> &str {
-        self.maybe(name).unwrap_or_default()
+        self.optional_arg(name).unwrap_or_default()
     }
 
-    /// All of an argument that may be there many times.
-    pub fn many(&self, name: &str) -> Vec<&str> {
+    /// Returns all values of a repeatable argument.
+    pub fn repeated_arg(&self, name: &str) -> Vec<&str> {
         let values = self.matches.try_get_many::<String>(name).ok().flatten();
         values.unwrap_or_default().map(String::as_str).collect()
     }
 
-    /// Whether a switch was given.
+    /// Whether a flag is set.
     pub fn is_set(&self, name: &str) -> bool {
         let value = self.matches.try_get_one::<bool>(name);
         value.ok().flatten().copied().unwrap_or(false)
@@ -83,24 +83,25 @@ impl Call {
         &self.global.vhost
     }
 
-    /// The node the command is about.
+    /// Returns the name of the target node.
     pub fn node(&self) -> &str {
         let own = || self.config.node_name.as_str();
         self.global.node.as_deref().unwrap_or_else(own)
     }
 
-    /// Seconds to wait, for banners.
-    pub fn seconds(&self) -> u64 {
+    /// Returns the timeout in seconds, for banners.
+    pub fn timeout_seconds(&self) -> u64 {
         self.global.timeout.unwrap_or(TIMEOUT_S)
     }
 
-    /// Says what is about to be done, unless nobody wants to know.
+    /// Prints what the command is about to do, unless the output is quiet or machine-readable.
     pub fn banner(&self, text: impl AsRef<str>) {
-        let manner = self.global.manner;
-        if self.global.quiet || manner.silent || manner.format.is_machine() {
+        let output_options = self.global.output_options;
+        if self.global.quiet || output_options.silent || output_options.format.is_machine_readable()
+        {
             return;
         }
-        // Who does not read it does not miss it.
+        // A banner is optional, so ignore write errors such as a closed pipe.
         drop(writeln!(std::io::stdout(), "{}", text.as_ref()));
     }
 
@@ -108,27 +109,35 @@ impl Call {
     pub fn banner_with_timeout(&self, text: impl AsRef<str>) {
         self.banner(format!(
             "Timeout: {}.0 seconds ...\n{}",
-            self.seconds(),
+            self.timeout_seconds(),
             text.as_ref()
         ));
     }
 
-    /// A program reads the result.
+    /// Whether the output format is JSON.
     pub fn is_json(&self) -> bool {
-        matches!(self.global.manner.format, Format::Json | Format::JsonStream)
+        matches!(
+            self.global.output_options.format,
+            OutputFormat::Json | OutputFormat::JsonStream
+        )
     }
 
-    /// Asks, and takes any answer of a node that serves.
+    /// Sends a request to a serving node, and returns the response whatever its status.
     ///
     /// # Errors
-    /// There is none.
-    pub fn ask(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Reply, Failure> {
+    /// The node is unreachable or not serving.
+    pub fn request(
+        &self,
+        method: &str,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<ControlResponse, CommandFailure> {
         self.check_member()?;
         let body = body.map(Value::to_string).unwrap_or_default();
-        let reply = self.raw(method, path, body.as_bytes())?;
+        let reply = self.raw_request(method, path, body.as_bytes())?;
         let phase = reply.value["error"].as_str().unwrap_or_default();
         if reply.status == 503 && matches!(phase, "booting" | "stopped" | "stopping") {
-            return Err(Failure::new(
+            return Err(CommandFailure::new(
                 exit::USAGE,
                 "Error: this command requires the 'rabbit' app to be running on the target node. Start it with 'rabbitmqctl start_app'.",
             ));
@@ -136,42 +145,47 @@ impl Call {
         Ok(reply)
     }
 
-    /// Asks, also a node that does not serve.
+    /// Sends a request, even if the node is not serving.
     ///
     /// # Errors
-    /// There is no answer.
-    pub fn raw(&self, method: &str, path: &str, body: &[u8]) -> Result<Reply, Failure> {
-        let asked = self.client.ask(method, path, body);
-        asked.map_err(|silence| self.silence(&silence))
+    /// The node does not respond.
+    pub fn raw_request(
+        &self,
+        method: &str,
+        path: &str,
+        body: &[u8],
+    ) -> Result<ControlResponse, CommandFailure> {
+        let response = self.client.request(method, path, body);
+        response.map_err(|error| self.socket_error(&error))
     }
 
-    /// What a silence means to whoever called.
-    pub fn silence(&self, silence: &Silence) -> Failure {
+    /// Converts a control socket error to RabbitMQ's error text and exit code.
+    pub fn socket_error(&self, socket_error: &ControlError) -> CommandFailure {
         let node = self.node();
-        if let Silence::Late = silence {
+        if let ControlError::Timeout = socket_error {
             let text = format!(
                 "Error: operation {} on node {node} timed out. Timeout value used: {}",
                 self.name,
-                self.seconds() * 1000
+                self.timeout_seconds() * 1000
             );
-            return Failure::new(exit::TEMPORARY, text);
+            return CommandFailure::new(exit::TEMPORARY, text);
         }
         let socket = self.client.socket().display();
-        let found = match silence {
-            Silence::Nobody(error) if error.kind() == std::io::ErrorKind::NotFound => {
+        let found = match socket_error {
+            ControlError::Unreachable(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 format!("there is no control socket {socket}")
             }
-            Silence::Nobody(error) => format!("{socket}: {error}"),
-            Silence::Forbidden => {
+            ControlError::Unreachable(error) => format!("{socket}: {error}"),
+            ControlError::Forbidden => {
                 format!(
                     "{socket}: permission denied; run the command as the broker's user or as root"
                 )
             }
-            Silence::Late | Silence::Strange => {
+            ControlError::Timeout | ControlError::Malformed => {
                 format!("{socket}: the node's response is malformed")
             }
         };
-        Failure::new(
+        CommandFailure::new(
             exit::UNAVAILABLE,
             format!(
                 "Error: unable to perform an operation on node '{node}'. Please see diagnostics information and suggestions below.\n\n\
@@ -184,45 +198,45 @@ impl Call {
         )
     }
 
-    /// What the node says of itself, whatever it does.
+    /// Returns the node's description, which is available in every phase.
     ///
     /// # Errors
-    /// It is not there.
-    pub fn about(&self) -> Result<&Value, Failure> {
+    /// The node is unreachable.
+    pub fn about(&self) -> Result<&Value, CommandFailure> {
         if let Some(about) = self.about.get() {
             return Ok(about);
         }
-        let reply = self.raw("GET", "/control/node", b"")?;
+        let reply = self.raw_request("GET", "/control/node", b"")?;
         Ok(self.about.get_or_init(|| reply.value))
     }
 
-    /// Refuses what is asked of a node that is not the one here.
+    /// Checks that the target node is the local node.
     ///
     /// # Errors
-    /// `-n` names another.
-    pub fn check_node(&self) -> Result<(), Failure> {
+    /// `-n` names another node.
+    pub fn check_node(&self) -> Result<(), CommandFailure> {
         let Some(wanted) = &self.global.node else {
             return Ok(());
         };
         let own = self.about()?["node"].as_str().unwrap_or_default();
-        // A bare name stands for one on this host.
+        // A name without `@host` refers to this host.
         let short = own.split('@').next().unwrap_or_default();
         if wanted == own || wanted == short {
             return Ok(());
         }
-        let nobody = std::io::Error::other(format!("the local node is {own}, not {wanted}"));
-        Err(self.silence(&Silence::Nobody(nobody)))
+        let wrong_node = std::io::Error::other(format!("the local node is {own}, not {wanted}"));
+        Err(self.socket_error(&ControlError::Unreachable(wrong_node)))
     }
 
-    /// Refuses what is asked of a node that is no member of the cluster of the one here; once.
-    fn check_member(&self) -> Result<(), Failure> {
+    /// Checks that the target node is a member of the local node's cluster. Success is cached.
+    fn check_member(&self) -> Result<(), CommandFailure> {
         let Some(wanted) = &self.global.node else {
             return Ok(());
         };
         if self.member.get().is_some() || self.check_node().is_ok() {
             return Ok(());
         }
-        let reply = self.raw("GET", "/api/nodes?columns=name", b"")?;
+        let reply = self.raw_request("GET", "/api/nodes?columns=name", b"")?;
         let mut nodes = reply.value.as_array().into_iter().flatten();
         if nodes.any(|row| row["name"] == **wanted) {
             self.member.get_or_init(|| ());
@@ -231,93 +245,98 @@ impl Call {
         self.check_node()
     }
 
-    /// What is there.
+    /// Fetches a resource.
     ///
     /// # Errors
-    /// With the node's reason.
-    pub fn get(&self, path: &str) -> Result<Value, Failure> {
-        let reply = self.ask("GET", path, None)?;
-        match reply.is_good() {
+    /// The request failed, with the node's reason.
+    pub fn get(&self, path: &str) -> Result<Value, CommandFailure> {
+        let reply = self.request("GET", path, None)?;
+        match reply.is_success() {
             true => Ok(reply.value),
-            false => Err(refused(&reply)),
+            false => Err(api_failure(&reply)),
         }
     }
 
-    /// What is there, or nothing.
+    /// Fetches a resource, or returns `None` for status 404.
     ///
     /// # Errors
-    /// With the node's reason, but for 404.
-    pub fn find(&self, path: &str) -> Result<Option<Value>, Failure> {
-        let reply = self.ask("GET", path, None)?;
+    /// The request failed, with the node's reason.
+    pub fn find(&self, path: &str) -> Result<Option<Value>, CommandFailure> {
+        let reply = self.request("GET", path, None)?;
         match reply.status {
             404 => Ok(None),
-            _ if reply.is_good() => Ok(Some(reply.value)),
-            _ => Err(refused(&reply)),
+            _ if reply.is_success() => Ok(Some(reply.value)),
+            _ => Err(api_failure(&reply)),
         }
     }
 
-    /// A list.
+    /// Fetches a list.
     ///
     /// # Errors
-    /// With the node's reason.
-    pub fn list(&self, path: &str) -> Result<Vec<Value>, Failure> {
+    /// The request failed, with the node's reason.
+    pub fn list(&self, path: &str) -> Result<Vec<Value>, CommandFailure> {
         match self.get(path)? {
             Value::Array(rows) => Ok(rows),
-            _ => Err(Failure::error(
+            _ => Err(CommandFailure::error(
                 exit::SOFTWARE,
                 "the node's response is not a list",
             )),
         }
     }
 
-    /// Changes something.
+    /// Creates or updates a resource.
     ///
     /// # Errors
-    /// With the node's reason.
-    pub fn put(&self, path: &str, body: &Value) -> Result<(), Failure> {
+    /// The request failed, with the node's reason.
+    pub fn put(&self, path: &str, body: &Value) -> Result<(), CommandFailure> {
         self.change("PUT", path, Some(body))
     }
 
-    /// Does something.
+    /// Sends a request that must succeed, and discards the response body.
     ///
     /// # Errors
-    /// With the node's reason.
-    pub fn change(&self, method: &str, path: &str, body: Option<&Value>) -> Result<(), Failure> {
-        let reply = self.ask(method, path, body)?;
-        match reply.is_good() {
+    /// The request failed, with the node's reason.
+    pub fn change(
+        &self,
+        method: &str,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<(), CommandFailure> {
+        let reply = self.request(method, path, body)?;
+        match reply.is_success() {
             true => Ok(()),
-            false => Err(refused(&reply)),
+            false => Err(api_failure(&reply)),
         }
     }
 
-    /// Tells the process itself something.
+    /// Sends a command to the node's process, such as a request to stop.
     ///
     /// # Errors
-    /// Why it does not.
-    pub fn wish(&self, verb: &str, body: &str) -> Result<(), Failure> {
-        let reply = self.raw("POST", &format!("/control/wish/{verb}"), body.as_bytes())?;
-        match reply.is_good() {
+    /// The process is unreachable or refuses the command.
+    pub fn send_process_command(&self, verb: &str, body: &str) -> Result<(), CommandFailure> {
+        let reply = self.raw_request("POST", &format!("/control/wish/{verb}"), body.as_bytes())?;
+        match reply.is_success() {
             true => Ok(()),
-            false => Err(refused(&reply)),
+            false => Err(api_failure(&reply)),
         }
     }
 
-    /// Waits until something is so, asking again and again.
+    /// Polls `condition` until it is true or `limit` has passed, and returns its last value.
     ///
     /// # Errors
-    /// It is not within the timeout, or asking fails for good.
+    /// The first error that `condition` returns.
     pub fn wait_until(
         &self,
         limit: Duration,
-        mut is: impl FnMut() -> Result<bool, Failure>,
-    ) -> Result<bool, Failure> {
+        mut condition: impl FnMut() -> Result<bool, CommandFailure>,
+    ) -> Result<bool, CommandFailure> {
         const PAUSE: Duration = Duration::from_millis(100);
-        let until = std::time::Instant::now() + limit;
+        let deadline = std::time::Instant::now() + limit;
         loop {
-            if is()? {
+            if condition()? {
                 return Ok(true);
             }
-            if std::time::Instant::now() + PAUSE > until {
+            if std::time::Instant::now() + PAUSE > deadline {
                 return Ok(false);
             }
             std::thread::sleep(PAUSE);
@@ -325,17 +344,17 @@ impl Call {
     }
 }
 
-/// A refusal in RabbitMQ's frame.
-pub fn refused(reply: &Reply) -> Failure {
-    Failure::error(exit::UNAVAILABLE, reply.reason())
+/// Converts an error response to a failure in RabbitMQ's format.
+pub fn api_failure(reply: &ControlResponse) -> CommandFailure {
+    CommandFailure::error(exit::UNAVAILABLE, reply.reason())
 }
 
 /// No such vhost.
-pub fn no_vhost(name: &str) -> Failure {
-    Failure::new(exit::DATA, format!("Virtual host '{name}' does not exist"))
+pub fn no_vhost(name: &str) -> CommandFailure {
+    CommandFailure::new(exit::DATA, format!("Virtual host '{name}' does not exist"))
 }
 
 /// No such user.
-pub fn no_user(name: &str) -> Failure {
-    Failure::error(exit::NO_USER, format!("User \"{name}\" does not exist"))
+pub fn no_user(name: &str) -> CommandFailure {
+    CommandFailure::error(exit::NO_USER, format!("User \"{name}\" does not exist"))
 }

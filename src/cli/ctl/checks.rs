@@ -1,16 +1,16 @@
-//! Health checks: success or 69, in words that probes look for.
+//! Health check commands. They exit with 0 or 69, and print the texts that existing probes match.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::call::Call;
-use super::inspect::{alarms_of, listeners, own_name, shown_alarm};
-use super::output::{Failure, Output, exit};
-use super::spec::{BOTH, DIAG, QUEUES, Spec, UPGRADE, spec};
+use super::call::Invocation;
+use super::inspect::{active_alarms, describe_alarm, listeners, local_node_name};
+use super::output::{CommandFailure, CommandOutput, exit};
+use super::spec::{BOTH, CommandSpec, DIAG, QUEUES, UPGRADE, spec};
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         BOTH,
         "ping",
@@ -157,41 +157,45 @@ pub static COMMANDS: &[Spec] = &[
     ),
 ];
 
-/// Longest wait for one port.
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+/// Timeout for connecting to one port.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A check's end.
-pub fn check(good: bool, text: String, value: Value) -> Result<Output, Failure> {
-    if good {
-        return Ok(Output::Both(text, value));
+/// Builds a check's result: the output on success, and exit code 69 otherwise.
+pub fn check_result(
+    success: bool,
+    text: String,
+    value: Value,
+) -> Result<CommandOutput, CommandFailure> {
+    if success {
+        return Ok(CommandOutput::TextAndJson(text, value));
     }
-    let mut failure = Failure::error(exit::UNAVAILABLE, text);
+    let mut failure = CommandFailure::error(exit::UNAVAILABLE, text);
     failure.json = Some(value);
     Err(failure)
 }
 
-fn ping(call: &Call) -> Result<Output, Failure> {
+fn ping(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
     call.banner(format!(
         "Will ping {node}. This only checks if the OS process is running and answers its command line. Timeout: {} ms.",
-        call.seconds() * 1000
+        call.timeout_seconds() * 1000
     ));
-    let answers = call.check_node().and_then(|()| call.about().map(drop));
-    match answers {
-        Ok(()) => Ok(Output::Text("Ping succeeded".to_owned())),
+    let response = call.check_node().and_then(|()| call.about().map(drop));
+    match response {
+        Ok(()) => Ok(CommandOutput::Text("Ping succeeded".to_owned())),
         Err(failure) if failure.code == exit::UNAVAILABLE => {
-            let why = failure.text.lines().last().unwrap_or_default().to_owned();
-            let limit = call.seconds() * 1000;
-            Err(Failure::error(
+            let reason = failure.text.lines().last().unwrap_or_default().to_owned();
+            let limit = call.timeout_seconds() * 1000;
+            Err(CommandFailure::error(
                 exit::UNAVAILABLE,
-                format!("Failed to connect and authenticate to {node} in {limit} ms: {why}"),
+                format!("Failed to connect and authenticate to {node} in {limit} ms: {reason}"),
             ))
         }
         Err(failure) => Err(failure),
     }
 }
 
-fn phase(call: &Call) -> Result<String, Failure> {
+fn phase(call: &Invocation) -> Result<String, CommandFailure> {
     call.check_node()?;
     let phase = call.about()?["state"].as_str().unwrap_or_default();
     Ok(phase.to_owned())
@@ -206,7 +210,7 @@ fn running_text(node: &str, running: bool) -> String {
     }
 }
 
-fn check_running(call: &Call) -> Result<Output, Failure> {
+fn check_running(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Checking if RabbitMQ is running on node {} ...",
         call.node()
@@ -217,18 +221,18 @@ fn check_running(call: &Call) -> Result<Output, Failure> {
         true => json!({"message": text}),
         false => json!({"result": "error", "message": text}),
     };
-    check(running, text, value)
+    check_result(running, text, value)
 }
 
-fn is_running(call: &Call) -> Result<Output, Failure> {
+fn is_running(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!("Asking node {} for its status ...", call.node()));
     let running = phase(call)? == "running";
     let text = running_text(call.node(), running);
     let value = json!({"result": running, "message": text});
-    Ok(Output::Both(text, value))
+    Ok(CommandOutput::TextAndJson(text, value))
 }
 
-fn is_booting(call: &Call) -> Result<Output, Failure> {
+fn is_booting(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
     call.banner(format!("Asking node {node} for its boot status ..."));
     let booting = phase(call)? == "booting";
@@ -239,73 +243,83 @@ fn is_booting(call: &Call) -> Result<Output, Failure> {
         ),
     };
     let value = json!({"result": booting, "message": text});
-    Ok(Output::Both(text, value))
+    Ok(CommandOutput::TextAndJson(text, value))
 }
 
-fn alarms_checked(call: &Call, local: bool) -> Result<Output, Failure> {
+fn run_alarm_check(call: &Invocation, local: bool) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
     call.banner(format!(
         "Asking node {node} to report any local resource alarms ..."
     ));
     call.check_node()?;
-    let own = local.then(|| own_name(call)).transpose()?;
-    let raised = alarms_of(call, own.as_deref())?;
+    let own = local.then(|| local_node_name(call)).transpose()?;
+    let raised = active_alarms(call, own.as_deref())?;
     if raised.is_empty() {
         let text = match local {
             true => format!("Node {node} reported no local alarms"),
             false => format!("Node {node} reported no alarms, local or clusterwide"),
         };
-        return check(true, text, json!({"result": "ok"}));
+        return check_result(true, text, json!({"result": "ok"}));
     }
     let kind = if local { "local alarms" } else { "alarms" };
-    let lines: Vec<String> = raised.iter().map(shown_alarm).collect();
+    let lines: Vec<String> = raised.iter().map(describe_alarm).collect();
     let text = format!(
         "Node {node} reported the following {kind}:\n\n{}",
         lines.join("\n")
     );
     let value = json!({"result": "error", "alarms": lines, "message": format!("Node {node} reported {kind}")});
-    check(false, text, value)
+    check_result(false, text, value)
 }
 
-fn check_local_alarms(call: &Call) -> Result<Output, Failure> {
-    alarms_checked(call, true)
+fn check_local_alarms(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    run_alarm_check(call, true)
 }
 
-fn check_alarms(call: &Call) -> Result<Output, Failure> {
-    alarms_checked(call, false)
+fn check_alarms(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    run_alarm_check(call, false)
 }
 
-/// A check of the management API.
-fn by_api(call: &Call, path: &str, good: String, bad: &str) -> Result<Output, Failure> {
-    let reply = call.ask("GET", &format!("/api/health/checks/{path}"), None)?;
-    match reply.is_good() {
-        true => check(true, good, json!({"result": "ok"})),
+/// Runs one of the management API's health checks.
+fn run_api_check(
+    call: &Invocation,
+    path: &str,
+    success: String,
+    failure_text: &str,
+) -> Result<CommandOutput, CommandFailure> {
+    let reply = call.request("GET", &format!("/api/health/checks/{path}"), None)?;
+    match reply.is_success() {
+        true => check_result(true, success, json!({"result": "ok"})),
         false => {
             let mut value = reply.value.clone();
             value["result"] = json!("error");
-            check(false, format!("{bad}: {}", reply.reason()), value)
+            check_result(false, format!("{failure_text}: {}", reply.reason()), value)
         }
     }
 }
 
-fn check_virtual_hosts(call: &Call) -> Result<Output, Failure> {
+fn check_virtual_hosts(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
     call.banner(format!(
         "Checking if all vhosts are running on node {node} ..."
     ));
     call.check_node()?;
-    let good = format!("Node {node} reported all vhosts as running");
-    by_api(call, "virtual-hosts", good, "Some virtual hosts are down")
+    let success = format!("Node {node} reported all vhosts as running");
+    run_api_check(
+        call,
+        "virtual-hosts",
+        success,
+        "Some virtual hosts are down",
+    )
 }
 
-fn near(text: &str, port: u16) -> Option<SocketAddr> {
-    Some(crate::cli::probe::near(SocketAddr::new(
+fn connect_address(text: &str, port: u16) -> Option<SocketAddr> {
+    Some(crate::cli::probe::local_address(SocketAddr::new(
         text.parse().ok()?,
         port,
     )))
 }
 
-fn check_port_connectivity(call: &Call) -> Result<Output, Failure> {
+fn check_port_connectivity(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
     call.banner(format!(
         "Testing TCP connections to all active listeners on node {node} ..."
@@ -314,9 +328,9 @@ fn check_port_connectivity(call: &Call) -> Result<Output, Failure> {
     let listeners = listeners(call)?;
     let mut failed = Vec::new();
     for listener in &listeners {
-        let address = call.maybe("address").unwrap_or(&listener.ip);
-        let connected = near(address, listener.port)
-            .is_some_and(|at| TcpStream::connect_timeout(&at, CONNECT_LIMIT).is_ok());
+        let address = call.optional_arg("address").unwrap_or(&listener.ip);
+        let connected = connect_address(address, listener.port)
+            .is_some_and(|at| TcpStream::connect_timeout(&at, CONNECT_TIMEOUT).is_ok());
         if !connected {
             failed.push(listener);
         }
@@ -325,7 +339,7 @@ fn check_port_connectivity(call: &Call) -> Result<Output, Failure> {
     ports.sort_unstable();
     ports.dedup();
     let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
-    let shown = |all: &[&super::inspect::Listener]| -> Value {
+    let shown = |all: &[&super::inspect::ListenerInfo]| -> Value {
         all.iter().map(|listener| listener.json(node)).collect()
     };
     if failed.is_empty() {
@@ -334,7 +348,7 @@ fn check_port_connectivity(call: &Call) -> Result<Output, Failure> {
             "Successfully connected to ports {} on node {node}.",
             ports.join(", ")
         );
-        return check(
+        return check_result(
             true,
             text,
             json!({"result": "ok", "node": node, "listeners": shown(&all)}),
@@ -345,18 +359,18 @@ fn check_port_connectivity(call: &Call) -> Result<Output, Failure> {
         "Connection to ports of the following listeners on node {node} failed: \n{}",
         lines.join("\n")
     );
-    check(
+    check_result(
         false,
         text,
         json!({"result": "error", "node": node, "failures": shown(&failed)}),
     )
 }
 
-fn check_port_listener(call: &Call) -> Result<Output, Failure> {
+fn check_port_listener(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (node, port) = (call.node(), call.arg("port"));
     let number: u16 = port
         .parse()
-        .map_err(|_| Failure::usage("port must be a number from 1 to 65535"))?;
+        .map_err(|_| CommandFailure::usage("port must be a number from 1 to 65535"))?;
     call.banner(format!(
         "Asking node {node} if there's an active listener on port {port} ..."
     ));
@@ -364,7 +378,7 @@ fn check_port_listener(call: &Call) -> Result<Output, Failure> {
     let listeners = listeners(call)?;
     if listeners.iter().any(|listener| listener.port == number) {
         let text = format!("A listener for port {port} is running on node {node}.");
-        return check(
+        return check_result(
             true,
             text,
             json!({"result": "ok", "node": node, "port": port}),
@@ -377,7 +391,7 @@ fn check_port_listener(call: &Call) -> Result<Output, Failure> {
         .iter()
         .map(|listener| listener.json(node))
         .collect();
-    let mut failure = Failure::new(
+    let mut failure = CommandFailure::new(
         exit::UNAVAILABLE,
         format!(
             "No listener for port {port} is active on node {node}. Found listeners that use the following ports: {}",
@@ -389,16 +403,16 @@ fn check_port_listener(call: &Call) -> Result<Output, Failure> {
     Err(failure)
 }
 
-fn check_protocol_listener(call: &Call) -> Result<Output, Failure> {
+fn check_protocol_listener(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (node, protocol) = (call.node(), call.arg("protocol"));
     call.banner(format!(
         "Asking node {node} if there's an active listener for protocol {protocol} ..."
     ));
     call.check_node()?;
-    let path = super::client::at(&["health", "checks", "protocol-listener", protocol]);
-    if call.ask("GET", &path, None)?.is_good() {
+    let path = super::client::api_path(&["health", "checks", "protocol-listener", protocol]);
+    if call.request("GET", &path, None)?.is_success() {
         let text = format!("A listener for protocol {protocol} is running on node {node}.");
-        return check(
+        return check_result(
             true,
             text,
             json!({"result": "ok", "node": node, "protocol": protocol}),
@@ -418,14 +432,14 @@ fn check_protocol_listener(call: &Call) -> Result<Output, Failure> {
     );
     let value =
         json!({"result": "error", "missing": protocol, "protocols": protocols, "listeners": all});
-    check(false, text, value)
+    check_result(false, text, value)
 }
 
-fn check_certificate_expiration(call: &Call) -> Result<Output, Failure> {
-    let (node, unit) = (call.node(), call.maybe("unit").unwrap_or("weeks"));
-    let within = call.maybe("within").unwrap_or("4");
+fn check_certificate_expiration(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let (node, unit) = (call.node(), call.optional_arg("unit").unwrap_or("weeks"));
+    let within = call.optional_arg("within").unwrap_or("4");
     if within.parse::<u64>().is_err() || !matches!(unit, "days" | "weeks" | "months" | "years") {
-        return Err(Failure::usage(
+        return Err(CommandFailure::usage(
             "--within must be a number, and --unit must be days, weeks, months or years",
         ));
     }
@@ -433,12 +447,12 @@ fn check_certificate_expiration(call: &Call) -> Result<Output, Failure> {
         "Checking certificate expiration on node {node} ..."
     ));
     call.check_node()?;
-    let good = format!("No certificates are expiring within {within} {unit}.");
+    let success = format!("No certificates are expiring within {within} {unit}.");
     let path = format!("certificate-expiration/{within}/{unit}");
-    by_api(call, &path, good, "Certificates expire")
+    run_api_check(call, &path, success, "Certificates expire")
 }
 
-fn check_deprecated(call: &Call) -> Result<Output, Failure> {
+fn check_deprecated(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Checking if any deprecated features are used ...");
     let used = call.list("/api/deprecated-features/used")?;
     let names = used.iter().filter_map(|row| row["name"].as_str());
@@ -447,14 +461,14 @@ fn check_deprecated(call: &Call) -> Result<Output, Failure> {
         true => "Cluster reported no deprecated features in use".to_owned(),
         false => format!("Cluster reported the following deprecated features in use:\n{names}"),
     };
-    check(
+    check_result(
         used.is_empty(),
         text,
         json!({"result": if used.is_empty() { "ok" } else { "error" }, "deprecated_features": used}),
     )
 }
 
-fn check_mirroring_policy(call: &Call) -> Result<Output, Failure> {
+fn check_mirroring_policy(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Checking if cluster has any classic queue mirroring policy ...");
     let mut mirroring = call.list("/api/policies")?;
     mirroring.extend(call.list("/api/operator-policies")?);
@@ -464,7 +478,7 @@ fn check_mirroring_policy(call: &Call) -> Result<Output, Failure> {
             .any(|key| policy["definition"].get(key).is_some())
     });
     match mirroring.is_empty() {
-        true => check(
+        true => check_result(
             true,
             "Cluster reported no policies that enable classic queue mirroring".to_owned(),
             json!({"result": "ok"}),
@@ -472,7 +486,7 @@ fn check_mirroring_policy(call: &Call) -> Result<Output, Failure> {
         false => {
             let text =
                 "Cluster reported some policies that enable classic queue mirroring".to_owned();
-            check(
+            check_result(
                 false,
                 text,
                 json!({"result": "error", "policies": mirroring}),
@@ -481,43 +495,43 @@ fn check_mirroring_policy(call: &Call) -> Result<Output, Failure> {
     }
 }
 
-/// Whether the cluster is this node alone.
-pub fn is_alone(call: &Call) -> Result<bool, Failure> {
+/// Whether this node is the only one in its cluster.
+pub fn is_single_node(call: &Invocation) -> Result<bool, CommandFailure> {
     Ok(call.list("/api/nodes?columns=name")?.len() < 2)
 }
 
-fn check_quorum_critical(call: &Call) -> Result<Output, Failure> {
+fn check_quorum_critical(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
     call.banner(format!(
         "Checking if node {node} is critical for quorum of any quorum queues ..."
     ));
     call.check_node()?;
-    if is_alone(call)? {
+    if is_single_node(call)? {
         let text = format!(
             "Node {node} seems to be the only one in a single node cluster, the check does not apply"
         );
-        return check(
+        return check_result(
             true,
             text,
             json!({"result": "ok", "message": "single node cluster"}),
         );
     }
-    let good = format!("Node {node} reported no quorum queues with minimum quorum");
-    by_api(
+    let success = format!("Node {node} reported no quorum queues with minimum quorum");
+    run_api_check(
         call,
         "node-is-quorum-critical",
-        good,
+        success,
         "Some queues would lose quorum",
     )
 }
 
-fn check_mirror_critical(call: &Call) -> Result<Output, Failure> {
+fn check_mirror_critical(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
     call.banner(format!(
         "Checking if node {node} is critical for data safety of any classic mirrored queues ..."
     ));
     call.check_node()?;
-    let text = match is_alone(call)? {
+    let text = match is_single_node(call)? {
         true => format!(
             "Node {node} seems to be the only one in a single node cluster, the check does not apply"
         ),
@@ -525,10 +539,10 @@ fn check_mirror_critical(call: &Call) -> Result<Output, Failure> {
             "Node {node} reported no classic mirrored queues without online synchronised mirrors"
         ),
     };
-    check(true, text, json!({"result": "ok"}))
+    check_result(true, text, json!({"result": "ok"}))
 }
 
-fn check_initial_sync(call: &Call) -> Result<Output, Failure> {
+fn check_initial_sync(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
     call.banner(format!(
         "Checking if node {node} runs any quorum queues that have non-voter replicas ..."
@@ -536,51 +550,51 @@ fn check_initial_sync(call: &Call) -> Result<Output, Failure> {
     call.check_node()?;
     let text = format!("Node {node} reported no queues with promotable replicas");
     call.about()?;
-    check(true, text, json!({"result": "ok"}))
+    check_result(true, text, json!({"result": "ok"}))
 }
 
-fn node_health_check(call: &Call) -> Result<Output, Failure> {
+fn node_health_check(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner_with_timeout(format!("Checking health of node {} ...", call.node()));
     let running = phase(call)? == "running";
     if !running {
-        return check(
+        return check_result(
             false,
             running_text(call.node(), false),
             json!({"result": "error"}),
         );
     }
-    alarms_checked(call, true)?;
-    check(
+    run_alarm_check(call, true)?;
+    check_result(
         true,
         "Health check passed".to_owned(),
         json!({"result": "ok"}),
     )
 }
 
-fn metadata_store_status(call: &Call) -> Result<Output, Failure> {
+fn metadata_store_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Status of metadata store on node {} ...",
         call.node()
     ));
-    let good = "The topology has a leader".to_owned();
-    by_api(
+    let success = "The topology has a leader".to_owned();
+    run_api_check(
         call,
         "metadata-store/initialized",
-        good,
+        success,
         "The topology has no leader",
     )
 }
 
 #[cfg(test)]
 mod test {
-    use super::near;
+    use super::connect_address;
 
     #[test]
     fn a_listener_of_every_interface_is_reached_where_there_is_no_ipv6() {
-        let at = |text: &str| near(text, 5672).unwrap().to_string();
+        let at = |text: &str| connect_address(text, 5672).unwrap().to_string();
         assert_eq!(at("::"), "127.0.0.1:5672");
         assert_eq!(at("0.0.0.0"), "127.0.0.1:5672");
         assert_eq!(at("10.1.2.3"), "10.1.2.3:5672");
-        assert_eq!(near("somewhere", 5672), None);
+        assert_eq!(connect_address("somewhere", 5672), None);
     }
 }

@@ -1,15 +1,15 @@
-//! Definitions in and out.
+//! Commands that export and import definitions.
 
 use std::io::{Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 
 use serde_json::Value;
 
-use super::call::{Call, refused};
-use super::output::{Failure, Output, exit};
-use super::spec::{CTL, Spec, spec};
+use super::call::{Invocation, api_failure};
+use super::output::{CommandFailure, CommandOutput, exit};
+use super::spec::{CTL, CommandSpec, spec};
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         CTL,
         "export_definitions",
@@ -28,28 +28,29 @@ pub static COMMANDS: &[Spec] = &[
     ),
 ];
 
-/// Largest document taken from standard input, bytes; what the API takes is less.
+/// Maximum bytes read from standard input. The API's own limit is lower by default.
 const DOCUMENT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-fn check_format(call: &Call) -> Result<(), Failure> {
-    match call.maybe("format") {
+fn check_format(call: &Invocation) -> Result<(), CommandFailure> {
+    match call.optional_arg("format") {
         None | Some("json" | "JSON") => Ok(()),
-        Some(other) => Err(Failure::usage(format!(
+        Some(other) => Err(CommandFailure::usage(format!(
             "Formatter should be JSON; {other} is not supported"
         ))),
     }
 }
 
-fn export_definitions(call: &Call) -> Result<Output, Failure> {
+fn export_definitions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     check_format(call)?;
-    let path = call.maybe("path").unwrap_or("-");
-    let failed = |error: std::io::Error| Failure::error(exit::SOFTWARE, format!("{path}: {error}"));
+    let path = call.optional_arg("path").unwrap_or("-");
+    let failed =
+        |error: std::io::Error| CommandFailure::error(exit::SOFTWARE, format!("{path}: {error}"));
     if path == "-" {
         let document = call.get("/api/definitions")?;
         let mut out = std::io::stdout();
         out.write_all(document.to_string().as_bytes())
             .map_err(failed)?;
-        return Ok(Output::Nothing);
+        return Ok(CommandOutput::Nothing);
     }
     call.banner(format!(
         "Exporting definitions in JSON to a file at \"{path}\" ..."
@@ -65,12 +66,12 @@ fn export_definitions(call: &Call) -> Result<Output, Failure> {
     }
     file.write_all(document.to_string().as_bytes())
         .map_err(failed)?;
-    Ok(Output::Nothing)
+    Ok(CommandOutput::Nothing)
 }
 
-fn import_definitions(call: &Call) -> Result<Output, Failure> {
+fn import_definitions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     check_format(call)?;
-    let path = call.maybe("path").unwrap_or("-");
+    let path = call.optional_arg("path").unwrap_or("-");
     let mut text = String::new();
     let read = match path {
         "-" => {
@@ -87,20 +88,20 @@ fn import_definitions(call: &Call) -> Result<Output, Failure> {
             std::fs::read_to_string(path).map(|read| text = read)
         }
     };
-    read.map_err(|error| Failure::error(exit::DATA, format!("{path}: {error}")))?;
+    read.map_err(|error| CommandFailure::error(exit::DATA, format!("{path}: {error}")))?;
     let document: Value = serde_json::from_str(&text).map_err(|error| {
-        Failure::error(
+        CommandFailure::error(
             exit::DATA,
             format!("Failed to deserialise input (format: json): {error}"),
         )
     })?;
-    let reply = call.ask("POST", "/api/definitions", Some(&document))?;
-    match reply.is_good() {
-        true => Ok(Output::Told(
+    let reply = call.request("POST", "/api/definitions", Some(&document))?;
+    match reply.is_success() {
+        true => Ok(CommandOutput::Notice(
             "Successfully imported definitions.".to_owned(),
             serde_json::json!({"status": "ok"}),
         )),
-        false if reply.status == 400 => Err(Failure::error(exit::DATA, reply.reason())),
-        false => Err(refused(&reply)),
+        false if reply.status == 400 => Err(CommandFailure::error(exit::DATA, reply.reason())),
+        false => Err(api_failure(&reply)),
     }
 }

@@ -1,13 +1,13 @@
-//! Values for configuration files that are encrypted with a passphrase. No node is asked.
+//! Commands that encrypt and decrypt configuration values with a passphrase. They do not contact a node.
 
-use leveret::config::secret::{Passphrase, Term};
+use leveret::config::secret::{Passphrase, SecretTerm};
 use serde_json::json;
 
-use super::call::Call;
-use super::output::{Failure, Output, exit};
-use super::spec::{CTL, Spec, spec};
+use super::call::Invocation;
+use super::output::{CommandFailure, CommandOutput, exit};
+use super::spec::{CTL, CommandSpec, spec};
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         CTL,
         "encode",
@@ -58,28 +58,28 @@ pub static COMMANDS: &[Spec] = &[
     ),
 ];
 
-fn passphrase(call: &Call) -> Result<Passphrase, Failure> {
+fn passphrase(call: &Invocation) -> Result<Passphrase, CommandFailure> {
     let mut passphrase = Passphrase::new(call.arg("passphrase"));
-    passphrase.long = match call.maybe("cipher").unwrap_or("aes_128_cbc") {
+    passphrase.long = match call.optional_arg("cipher").unwrap_or("aes_128_cbc") {
         "aes_128_cbc" => false,
         "aes_256_cbc" => true,
         _ => {
             let text = "The requested cipher is not supported: aes_128_cbc, aes_256_cbc";
-            return Err(Failure::usage(text));
+            return Err(CommandFailure::usage(text));
         }
     };
-    passphrase.sha512 = match call.maybe("hash").unwrap_or("sha256") {
+    passphrase.sha512 = match call.optional_arg("hash").unwrap_or("sha256") {
         "sha256" => false,
         "sha512" => true,
         _ => {
             let text = "The requested hash is not supported: sha256, sha512";
-            return Err(Failure::usage(text));
+            return Err(CommandFailure::usage(text));
         }
     };
-    if let Some(given) = call.maybe("iterations") {
-        let number = given.parse().ok().filter(|number| *number > 0);
-        let wrong = || Failure::usage("The requested number of iterations is incorrect");
-        passphrase.iterations = number.ok_or_else(wrong)?;
+    if let Some(argument) = call.optional_arg("iterations") {
+        let number = argument.parse().ok().filter(|number| *number > 0);
+        let invalid = || CommandFailure::usage("The requested number of iterations is incorrect");
+        passphrase.iterations = number.ok_or_else(invalid)?;
     }
     Ok(passphrase)
 }
@@ -87,22 +87,22 @@ fn passphrase(call: &Call) -> Result<Passphrase, Failure> {
 const CIPHERS: [&str; 2] = ["aes_128_cbc", "aes_256_cbc"];
 const HASHES: [&str; 2] = ["sha256", "sha512"];
 
-fn listed(names: &[&str]) -> Output {
-    Output::Both(format!("[{}]", names.join(", ")), json!(names))
+fn list_output(names: &[&str]) -> CommandOutput {
+    CommandOutput::TextAndJson(format!("[{}]", names.join(", ")), json!(names))
 }
 
-fn list_ciphers(call: &Call) -> Result<Output, Failure> {
+fn list_ciphers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Listing supported ciphers ...");
-    Ok(listed(&CIPHERS))
+    Ok(list_output(&CIPHERS))
 }
 
-fn list_hashes(call: &Call) -> Result<Output, Failure> {
+fn list_hashes(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Listing supported hash algorithms ...");
-    Ok(listed(&HASHES))
+    Ok(list_output(&HASHES))
 }
 
-/// A term as it is written in Erlang.
-fn term(text: &str) -> Option<Term> {
+/// Parses an Erlang binary, string, atom or integer.
+fn parse_term(text: &str) -> Option<SecretTerm> {
     let quoted = |text: &str| -> Option<Vec<u8>> {
         let inner = text.strip_prefix('"')?.strip_suffix('"')?;
         (!inner.contains(['"', '\\'])).then(|| inner.as_bytes().to_vec())
@@ -111,79 +111,85 @@ fn term(text: &str) -> Option<Term> {
         .strip_prefix("<<")
         .and_then(|text| text.strip_suffix(">>"))
     {
-        return quoted(inner).map(Term::Binary);
+        return quoted(inner).map(SecretTerm::Binary);
     }
     if let Ok(number) = text.parse() {
-        return Some(Term::Integer(number));
+        return Some(SecretTerm::Integer(number));
     }
     let plain = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '@';
     let atom = text.starts_with(|c: char| c.is_ascii_lowercase()) && text.chars().all(plain);
     match atom {
-        true => Some(Term::Atom(text.to_owned())),
-        false => quoted(text).map(Term::Text),
+        true => Some(SecretTerm::Atom(text.to_owned())),
+        false => quoted(text).map(SecretTerm::Text),
     }
 }
 
-fn shown(term: &Term) -> Option<String> {
+fn format_term(term: &SecretTerm) -> Option<String> {
     let plain = term.plain()?;
     Some(match term {
-        Term::Binary(_) => format!("<<\"{plain}\">>"),
-        Term::Text(_) => format!("\"{plain}\""),
-        Term::Atom(_) | Term::Integer(_) => plain,
+        SecretTerm::Binary(_) => format!("<<\"{plain}\">>"),
+        SecretTerm::Text(_) => format!("\"{plain}\""),
+        SecretTerm::Atom(_) | SecretTerm::Integer(_) => plain,
     })
 }
 
-fn failed() -> Failure {
-    Failure::error(
+fn decryption_failure() -> CommandFailure {
+    CommandFailure::error(
         exit::UNAVAILABLE,
         "Failed to decrypt the value. Things to check: is the passphrase correct? Are the cipher and hash algorithms the same \
          as those used for encryption?",
     )
 }
 
-fn encode(call: &Call) -> Result<Output, Failure> {
+fn encode(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Encrypting value to be used in advanced.config...");
-    let term = term(call.arg("value"));
+    let term = parse_term(call.arg("value"));
     let term = term.ok_or_else(|| {
-        Failure::new(
+        CommandFailure::new(
             exit::DATA,
             "Error:\nthe value must be an Erlang binary, a string, an atom or a number",
         )
     })?;
     let sealed = passphrase(call)?.encrypt(&term, rand::random());
-    Ok(Output::Text(format!("{{encrypted,<<\"{sealed}\">>}}")))
+    Ok(CommandOutput::Text(format!(
+        "{{encrypted,<<\"{sealed}\">>}}"
+    )))
 }
 
-fn decode(call: &Call) -> Result<Output, Failure> {
+fn decode(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Decrypting an advanced.config (Erlang term) value...");
     let value = call.arg("value");
     let inner = value
         .strip_prefix("{encrypted,")
         .and_then(|rest| rest.strip_suffix('}'));
-    let sealed = inner.unwrap_or(value).trim();
-    let sealed = sealed
+    let encrypted = inner.unwrap_or(value).trim();
+    let encrypted = encrypted
         .trim_start_matches("<<")
         .trim_end_matches(">>")
         .trim_matches('"');
-    let term = passphrase(call)?.decrypt(sealed);
-    let text = term.and_then(|term| shown(&term)).ok_or_else(failed)?;
-    Ok(Output::Text(text))
+    let term = passphrase(call)?.decrypt(encrypted);
+    let text = term
+        .and_then(|term| format_term(&term))
+        .ok_or_else(decryption_failure)?;
+    Ok(CommandOutput::Text(text))
 }
 
-fn encrypt(call: &Call) -> Result<Output, Failure> {
+fn encrypt(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Encrypting value to be used in rabbitmq.conf...");
-    let term = Term::Binary(call.arg("value").into());
-    let sealed = passphrase(call)?.encrypt(&term, rand::random());
-    Ok(Output::Text(format!("encrypted:{sealed}")))
+    let term = SecretTerm::Binary(call.arg("value").into());
+    let encrypted = passphrase(call)?.encrypt(&term, rand::random());
+    Ok(CommandOutput::Text(format!("encrypted:{encrypted}")))
 }
 
-fn decrypt(call: &Call) -> Result<Output, Failure> {
+fn decrypt(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Decrypting a rabbitmq.conf string value...");
     let value = call.arg("value");
-    let sealed = value.strip_prefix("encrypted:").unwrap_or(value);
-    let term = passphrase(call)?.decrypt(sealed);
-    let text = term.and_then(|term| term.plain()).ok_or_else(failed)?;
-    Ok(Output::Text(text))
+    let encrypted = value.strip_prefix("encrypted:").unwrap_or(value);
+    let term = passphrase(call)?.decrypt(encrypted);
+    let text = term
+        .and_then(|term| term.plain())
+        .ok_or_else(decryption_failure)?;
+    Ok(CommandOutput::Text(text))
 }
 
 #[cfg(test)]
@@ -193,10 +199,13 @@ mod test {
     #[test]
     fn a_term_is_shown_as_it_was_written() {
         for text in ["<<\"a b\">>", "\"a b\"", "infinity", "-7", "<<\"\">>"] {
-            assert_eq!(shown(&term(text).unwrap()).as_deref(), Some(text));
+            assert_eq!(
+                format_term(&parse_term(text).unwrap()).as_deref(),
+                Some(text)
+            );
         }
         for text in ["", "Variable", "\"open", "{a,b}", "<<a>>", "\"a\\n\""] {
-            assert_eq!(term(text), None, "{text}");
+            assert_eq!(parse_term(text), None, "{text}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Values as Erlang would write them, for columns and for `--formatter erlang`.
+//! Formats values as Erlang terms, for table columns and for `--formatter erlang`.
 
 use serde_json::{Map, Value};
 
@@ -10,7 +10,8 @@ pub fn is_table(column: &Value) -> bool {
     column.as_str().is_some_and(|name| TABLES.contains(&name))
 }
 
-/// A field of a line: text as it is, lists in brackets, tables as pairs. No field can forge another or a line.
+/// Formats one field of a row: text unquoted, lists in brackets, tables as pairs. Control characters are escaped, so a value cannot forge a
+/// field or a line.
 pub fn field(column: &str, value: &Value) -> String {
     match value {
         Value::Object(map) if TABLES.contains(&column) => pairs(map),
@@ -62,17 +63,17 @@ fn quoted(text: &str) -> String {
 fn pairs(map: &Map<String, Value>) -> String {
     let pairs = map.iter();
     let pairs: Vec<String> = pairs
-        .map(|(key, value)| format!("{{{},{}}}", quoted(key), typed(value)))
+        .map(|(key, value)| format!("{{{},{}}}", quoted(key), table_value(value)))
         .collect();
     format!("[{}]", pairs.join(","))
 }
 
-fn typed(value: &Value) -> String {
+fn table_value(value: &Value) -> String {
     match value {
         Value::Null => "undefined".to_owned(),
         Value::String(text) => quoted(text),
         Value::Array(items) => {
-            let items: Vec<String> = items.iter().map(typed).collect();
+            let items: Vec<String> = items.iter().map(table_value).collect();
             format!("[{}]", items.join(","))
         }
         Value::Object(map) => pairs(map),
@@ -93,7 +94,7 @@ fn atom(text: &str) -> String {
     }
 }
 
-/// A term: text is a binary, an object a list of pairs.
+/// Formats JSON as a term: a string becomes a binary, and an object a list of pairs.
 pub fn term(value: &Value) -> String {
     match value {
         Value::Null => "undefined".to_owned(),

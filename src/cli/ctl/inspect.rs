@@ -1,14 +1,14 @@
-//! What a node is and has: listeners, alarms, memory, versions, its environment.
+//! Commands that inspect a node: listeners, alarms, memory, versions and environment.
 
 use serde_json::{Map, Value, json};
 
-use super::call::{Call, refused};
-use super::client::at;
+use super::call::{Invocation, api_failure};
+use super::client::api_path;
 use super::erlang;
-use super::output::{Failure, Output, Rows, exit};
-use super::spec::{BOTH, CTL, DIAG, EVERY, Spec, spec};
+use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::spec::{BOTH, CTL, CommandSpec, DIAG, EVERY, spec};
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         EVERY,
         "version",
@@ -92,17 +92,17 @@ pub static COMMANDS: &[Spec] = &[
     ),
 ];
 
-/// A place where the node listens.
-pub struct Listener {
+/// One of the node's listeners.
+pub struct ListenerInfo {
     /// The address.
     pub ip: String,
     /// The port.
     pub port: u16,
-    /// In RabbitMQ's words.
+    /// RabbitMQ's name for the protocol.
     pub protocol: String,
 }
 
-impl Listener {
+impl ListenerInfo {
     fn interface(&self) -> String {
         match self.ip.contains(':') {
             true => format!("[{}]", self.ip),
@@ -125,7 +125,7 @@ impl Listener {
         }
     }
 
-    /// As a line for people.
+    /// Formats the listener as one line of text.
     pub fn line(&self) -> String {
         format!(
             "Interface: {}, port: {}, protocol: {}, purpose: {}",
@@ -136,7 +136,7 @@ impl Listener {
         )
     }
 
-    /// For programs.
+    /// Formats the listener as JSON.
     pub fn json(&self, node: &str) -> Value {
         json!({
             "interface": self.interface(),
@@ -148,31 +148,31 @@ impl Listener {
     }
 }
 
-/// The name of the node that answers here.
+/// Returns the name of the local node.
 ///
 /// # Errors
-/// It is not there.
-pub fn own_name(call: &Call) -> Result<String, Failure> {
+/// The node is unreachable.
+pub fn local_node_name(call: &Invocation) -> Result<String, CommandFailure> {
     Ok(call.about()?["node"]
         .as_str()
         .unwrap_or_default()
         .to_owned())
 }
 
-/// Where the node that answers listens.
+/// Returns the local node's listeners.
 ///
 /// # Errors
-/// It is not there.
-pub fn listeners(call: &Call) -> Result<Vec<Listener>, Failure> {
+/// The node is unreachable.
+pub fn listeners(call: &Invocation) -> Result<Vec<ListenerInfo>, CommandFailure> {
     let overview = call.get("/api/overview?disable_stats=true")?;
-    let own = own_name(call)?;
+    let own = local_node_name(call)?;
     let rows = overview["listeners"]
         .as_array()
         .cloned()
         .unwrap_or_default();
     let rows = rows.iter().filter(|row| row["node"] == *own);
     Ok(rows
-        .map(|row| Listener {
+        .map(|row| ListenerInfo {
             ip: row["ip_address"].as_str().unwrap_or_default().to_owned(),
             port: row["port"]
                 .as_u64()
@@ -183,11 +183,14 @@ pub fn listeners(call: &Call) -> Result<Vec<Listener>, Failure> {
         .collect())
 }
 
-/// Raised alarms of one node or of all: node and resource.
+/// Returns the active alarms of one node or of all nodes, as pairs of node and resource.
 ///
 /// # Errors
-/// The node is not there.
-pub fn alarms_of(call: &Call, node: Option<&str>) -> Result<Vec<(String, String)>, Failure> {
+/// The node is unreachable.
+pub fn active_alarms(
+    call: &Invocation,
+    node: Option<&str>,
+) -> Result<Vec<(String, String)>, CommandFailure> {
     let mut raised = Vec::new();
     for row in call.list("/api/nodes")? {
         let name = row["name"].as_str().unwrap_or_default();
@@ -203,27 +206,27 @@ pub fn alarms_of(call: &Call, node: Option<&str>) -> Result<Vec<(String, String)
     Ok(raised)
 }
 
-/// An alarm in words.
-pub fn shown_alarm((node, resource): &(String, String)) -> String {
+/// Describes an alarm as RabbitMQ does.
+pub fn describe_alarm((node, resource): &(String, String)) -> String {
     match resource.as_str() {
         "disk" => format!("Free disk space alarm on node {node}"),
         _ => format!("Memory alarm on node {node}"),
     }
 }
 
-fn version(call: &Call) -> Result<Output, Failure> {
-    // Of the tools, so the node need not be there; it knows better if it is configured to say another.
-    let version = match call.client.is_there() {
+fn version(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    // This is the tools' version, so no node is required. Prefer a running node's, which may be configured differently.
+    let version = match call.client.is_listening() {
         true => call.about()?["version"]
             .as_str()
             .unwrap_or_default()
             .to_owned(),
         false => call.config.advertised("version"),
     };
-    Ok(Output::Text(version))
+    Ok(CommandOutput::Text(version))
 }
 
-fn server_version(call: &Call) -> Result<Output, Failure> {
+fn server_version(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Asking node {} for its RabbitMQ version...",
         call.node()
@@ -231,13 +234,13 @@ fn server_version(call: &Call) -> Result<Output, Failure> {
     call.check_node()?;
     let version = call.about()?["version"].clone();
     let text = version.as_str().unwrap_or_default().to_owned();
-    Ok(Output::Both(
+    Ok(CommandOutput::TextAndJson(
         text,
         json!({"result": "ok", "value": version}),
     ))
 }
 
-fn erlang_version(call: &Call) -> Result<Output, Failure> {
+fn erlang_version(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Asking node {} for its Erlang/OTP version...",
         call.node()
@@ -249,34 +252,34 @@ fn erlang_version(call: &Call) -> Result<Output, Failure> {
         "erlang_version"
     };
     let text = overview[key].as_str().unwrap_or_default().to_owned();
-    Ok(Output::Both(
+    Ok(CommandOutput::TextAndJson(
         text.clone(),
         json!({"result": "ok", "value": text}),
     ))
 }
 
-fn list_listeners(call: &Call) -> Result<Output, Failure> {
+fn list_listeners(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
     call.banner(format!(
         "Asking node {node} to report its protocol listeners ..."
     ));
     call.check_node()?;
     let listeners = listeners(call)?;
-    let lines: Vec<String> = listeners.iter().map(Listener::line).collect();
+    let lines: Vec<String> = listeners.iter().map(ListenerInfo::line).collect();
     let all: Value = listeners
         .iter()
         .map(|listener| listener.json(node))
         .collect();
     let value = json!({"result": "ok", "node": node, "listeners": all});
-    Ok(Output::Both(lines.join("\n"), value))
+    Ok(CommandOutput::TextAndJson(lines.join("\n"), value))
 }
 
-fn alarms(call: &Call) -> Result<Output, Failure> {
+fn alarms(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
     call.banner(format!(
         "Asking node {node} to report any known resource alarms ..."
     ));
-    let raised = alarms_of(call, None)?;
+    let raised = active_alarms(call, None)?;
     let shown: Vec<Value> = raised
         .iter()
         .map(|(node, resource)| json!({"node": node, "resource": resource}))
@@ -285,16 +288,16 @@ fn alarms(call: &Call) -> Result<Output, Failure> {
         true => format!("Node {node} reported no alarms, local or clusterwide"),
         false => raised
             .iter()
-            .map(shown_alarm)
+            .map(describe_alarm)
             .collect::<Vec<_>>()
             .join("\n"),
     };
     let value = json!({"result": "ok", "node": node, "alarms": shown, "global": shown});
-    Ok(Output::Both(text, value))
+    Ok(CommandOutput::TextAndJson(text, value))
 }
 
-/// At most so many places after the point, and at least one.
-pub fn decimals(number: f64, places: usize) -> String {
+/// Formats a number with one to `places` decimal places, without trailing zeros.
+pub fn format_decimal(number: f64, places: usize) -> String {
     let text = format!("{number:.places$}");
     let text = text.trim_end_matches('0');
     match text.ends_with('.') {
@@ -303,14 +306,14 @@ pub fn decimals(number: f64, places: usize) -> String {
     }
 }
 
-/// Parts of the node's memory, the largest first, and their sum.
+/// Returns the node's memory categories, largest first, and the complete JSON breakdown.
 ///
 /// # Errors
-/// The node is not there.
-pub fn memory(call: &Call) -> Result<(Vec<(String, u64)>, Value), Failure> {
-    let own = own_name(call)?;
-    let answer = call.get(&at(&["nodes", &own, "memory"]))?;
-    let all = answer["memory"].as_object().cloned().unwrap_or_default();
+/// The node is unreachable.
+pub fn memory(call: &Invocation) -> Result<(Vec<(String, u64)>, Value), CommandFailure> {
+    let own = local_node_name(call)?;
+    let response = call.get(&api_path(&["nodes", &own, "memory"]))?;
+    let all = response["memory"].as_object().cloned().unwrap_or_default();
     let parts = all
         .iter()
         .filter_map(|(name, value)| Some((name.clone(), value.as_u64()?)));
@@ -319,7 +322,7 @@ pub fn memory(call: &Call) -> Result<(Vec<(String, u64)>, Value), Failure> {
     Ok((parts, Value::Object(all)))
 }
 
-/// A number of bytes in a unit.
+/// Converts bytes to the given unit, or returns `None` if the unit is unknown.
 #[allow(clippy::cast_precision_loss)]
 pub fn in_unit(bytes: u64, unit: &str) -> Option<f64> {
     let size = match unit.to_lowercase().as_str() {
@@ -334,10 +337,10 @@ pub fn in_unit(bytes: u64, unit: &str) -> Option<f64> {
 }
 
 #[allow(clippy::cast_precision_loss)]
-fn memory_breakdown(call: &Call) -> Result<Output, Failure> {
-    let unit = call.maybe("unit").unwrap_or("gb").to_lowercase();
+fn memory_breakdown(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let unit = call.optional_arg("unit").unwrap_or("gb").to_lowercase();
     if in_unit(0, &unit).is_none() {
-        return Err(Failure::usage(format!(
+        return Err(CommandFailure::usage(format!(
             "unit '{unit}' is not supported. Please use one of: bytes, mb, gb"
         )));
     }
@@ -353,15 +356,15 @@ fn memory_breakdown(call: &Call) -> Result<Output, Failure> {
     let mut value = Map::new();
     for (name, bytes) in &parts {
         let size = in_unit(*bytes, &unit).unwrap_or_default();
-        let share = decimals(percent(*bytes), 2);
-        text += &format!("{name}: {} {unit} ({share}%)\n", decimals(size, 4));
+        let share = format_decimal(percent(*bytes), 2);
+        text += &format!("{name}: {} {unit} ({share}%)\n", format_decimal(size, 4));
         let share: f64 = share.parse().unwrap_or_default();
         value.insert(name.clone(), json!({"bytes": bytes, "percentage": share}));
     }
-    Ok(Output::Both(text, Value::Object(value)))
+    Ok(CommandOutput::TextAndJson(text, Value::Object(value)))
 }
 
-fn environment(call: &Call) -> Result<Output, Failure> {
+fn environment(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Application environment of node {} ...",
         call.node()
@@ -369,10 +372,13 @@ fn environment(call: &Call) -> Result<Output, Failure> {
     call.check_node()?;
     let settings = call.about()?["environment"].clone();
     let text = erlang::environment("rabbit", &settings);
-    Ok(Output::Both(text, json!({"rabbit": settings})))
+    Ok(CommandOutput::TextAndJson(
+        text,
+        json!({"rabbit": settings}),
+    ))
 }
 
-fn os_env(call: &Call) -> Result<Output, Failure> {
+fn os_env(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Listing RabbitMQ-specific environment variables defined on node {}...",
         call.node()
@@ -384,63 +390,66 @@ fn os_env(call: &Call) -> Result<Output, Failure> {
         .into_iter()
         .map(|(name, value)| json!({"name": name, "value": value}))
         .collect();
-    Ok(Output::Rows(Rows::of(&["name", "value"], &rows)))
+    Ok(CommandOutput::Rows(Rows::of(&["name", "value"], &rows)))
 }
 
-fn discover_peers(call: &Call) -> Result<Output, Failure> {
+fn discover_peers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!("Discovering peers of node {} ...", call.node()));
     let nodes = call.list("/api/nodes?columns=name")?;
     let names: Vec<&str> = nodes
         .iter()
         .filter_map(|row| row["name"].as_str())
         .collect();
-    Ok(Output::Text(names.join("\n")))
+    Ok(CommandOutput::Text(names.join("\n")))
 }
 
-fn resolve_hostname(call: &Call) -> Result<Output, Failure> {
+fn resolve_hostname(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     use std::net::ToSocketAddrs;
     let name = call.arg("hostname");
-    let family = call.maybe("address-family").unwrap_or("any");
+    let family = call.optional_arg("address-family").unwrap_or("any");
     if !matches!(family, "any" | "ipv4" | "ipv6") {
-        return Err(Failure::usage("--address-family must be ipv4 or ipv6"));
+        return Err(CommandFailure::usage(
+            "--address-family must be ipv4 or ipv6",
+        ));
     }
-    let failed =
-        |error: std::io::Error| Failure::error(exit::UNAVAILABLE, format!("{name}: {error}"));
+    let failed = |error: std::io::Error| {
+        CommandFailure::error(exit::UNAVAILABLE, format!("{name}: {error}"))
+    };
     let found = (name, 0).to_socket_addrs().map_err(failed)?;
     let found = found.filter(|at| family == "any" || at.is_ipv4() == (family == "ipv4"));
     let mut found: Vec<String> = found.map(|at| at.ip().to_string()).collect();
     found.dedup();
-    Ok(Output::Text(found.join("\n")))
+    Ok(CommandOutput::Text(found.join("\n")))
 }
 
-/// The expressions that provisioning scripts and probes send.
-fn eval(call: &Call) -> Result<Output, Failure> {
+/// Evaluates the few expressions that provisioning scripts and probes send.
+fn eval(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let expression = call.arg("expression").trim().trim_end_matches('.');
-    let said = |text: &str| Ok(Output::Text(text.to_owned()));
+    let text_output = |text: &str| Ok(CommandOutput::Text(text.to_owned()));
     match expression {
-        "node()" => said(&own_name(call)?),
+        "node()" => text_output(&local_node_name(call)?),
         "rabbit_nodes:reached_target_cluster_size()" => {
             let path = "/api/health/checks/reached-target-cluster-size";
-            said(if call.ask("GET", path, None)?.is_good() {
+            text_output(if call.request("GET", path, None)?.is_success() {
                 "true"
             } else {
                 "false"
             })
         }
-        "rabbit:is_running()" => said(&(call.about()?["state"] == "running").to_string()),
-        _ => match login(expression) {
+        "rabbit:is_running()" => text_output(&(call.about()?["state"] == "running").to_string()),
+        _ => match parse_login_check(expression) {
             Some((user, password)) => {
                 let body = json!({"user": user, "password": password});
-                let reply = call.ask("POST", "/control/authenticate", Some(&body))?;
+                let reply = call.request("POST", "/control/authenticate", Some(&body))?;
                 match reply.status {
-                    200 => said(&format!("{{ok,{{user,<<\"{user}\">>}}}}")),
-                    401 => said(&format!(
+                    200 => text_output(&format!("{{ok,{{user,<<\"{user}\">>}}}}")),
+                    401 => text_output(&format!(
                         "{{refused,<<\"{user}\">>,\"invalid credentials\",[]}}"
                     )),
-                    _ => Err(refused(&reply)),
+                    _ => Err(api_failure(&reply)),
                 }
             }
-            None => Err(Failure::usage(
+            None => Err(CommandFailure::usage(
                 "this node is not written in Erlang and cannot evaluate this expression. `rabbitmqctl help` lists the commands; \
                  scripts can read data with --formatter json or from the management API.",
             )),
@@ -448,16 +457,16 @@ fn eval(call: &Call) -> Result<Output, Failure> {
     }
 }
 
-/// User and password in Puppet's check of a login: two Erlang strings, each made a binary.
-fn login(expression: &str) -> Option<(String, String)> {
+/// Extracts the user and password from the expression with which Puppet checks a login.
+fn parse_login_check(expression: &str) -> Option<(String, String)> {
     let rest = expression.strip_prefix("rabbit_access_control:check_user_pass_login(")?;
-    let (user, rest) = binary(rest)?;
-    let (password, rest) = binary(rest.strip_prefix(',')?.trim_start())?;
+    let (user, rest) = parse_binary(rest)?;
+    let (password, rest) = parse_binary(rest.strip_prefix(',')?.trim_start())?;
     (rest == ")").then_some((user, password))
 }
 
 /// The text of `<<"…">>` or `list_to_binary("…")`, and what follows it.
-fn binary(expression: &str) -> Option<(String, &str)> {
+fn parse_binary(expression: &str) -> Option<(String, &str)> {
     let (rest, closing) = match expression.strip_prefix("<<\"") {
         Some(rest) => (rest, "\">>"),
         None => (expression.strip_prefix("list_to_binary(\"")?, "\")"),
@@ -479,7 +488,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_have_no_needless_zeros() {
+    fn decimals_have_no_trailing_zeros() {
         for (number, places, want) in [
             (0.128_34, 4, "0.1283"),
             (0.0, 4, "0.0"),
@@ -487,7 +496,7 @@ mod tests {
             (62.66, 2, "62.66"),
             (10.0, 2, "10.0"),
         ] {
-            assert_eq!(decimals(number, places), want);
+            assert_eq!(format_decimal(number, places), want);
         }
     }
 
@@ -505,8 +514,8 @@ mod tests {
         ] {
             let expression = format!("rabbit_access_control:check_user_pass_login({arguments})");
             let want = want.map(|password| ("u".to_owned(), password.to_owned()));
-            assert_eq!(login(&expression), want, "{arguments}");
+            assert_eq!(parse_login_check(&expression), want, "{arguments}");
         }
-        assert_eq!(login("os:cmd(\"id\")"), None);
+        assert_eq!(parse_login_check("os:cmd(\"id\")"), None);
     }
 }

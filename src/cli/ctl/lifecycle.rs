@@ -1,16 +1,16 @@
-//! Start, stop, wait, join, leave, maintenance.
+//! Commands that start, stop and wait for a node, change its cluster membership, and control maintenance mode.
 
 use std::time::Duration;
 
 use leveret::config::value;
 use serde_json::json;
 
-use super::call::{Call, refused};
-use super::checks::is_alone;
-use super::output::{Failure, Output, exit};
-use super::spec::{BOTH, CTL, DIAG, Spec, UPGRADE, spec};
+use super::call::{Invocation, api_failure};
+use super::checks::is_single_node;
+use super::output::{CommandFailure, CommandOutput, exit};
+use super::spec::{BOTH, CTL, CommandSpec, DIAG, UPGRADE, spec};
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         CTL,
         "stop",
@@ -35,7 +35,14 @@ pub static COMMANDS: &[Spec] = &[
         "Stops the broker, leaving its process running",
         stop_app,
     ),
-    spec(CTL, "start_app", "", "", "Serves again", start_app),
+    spec(
+        CTL,
+        "start_app",
+        "",
+        "",
+        "Starts the broker again after stop_app",
+        start_app,
+    ),
     spec(
         CTL,
         "reset",
@@ -44,7 +51,7 @@ pub static COMMANDS: &[Spec] = &[
         "Deletes all data of the node; requires stop_app first",
         reset,
     ),
-    spec(CTL, "force_reset", "", "", "The same", reset),
+    spec(CTL, "force_reset", "", "", "Same as reset", reset),
     spec(
         CTL,
         "join_cluster",
@@ -115,9 +122,16 @@ pub static COMMANDS: &[Spec] = &[
         "",
         "",
         "Has no effect: there is no garbage collector",
-        accepted,
+        no_op,
     ),
-    spec(CTL, "hipe_compile", "directory?", "", "Accepted", accepted),
+    spec(
+        CTL,
+        "hipe_compile",
+        "directory?",
+        "",
+        "Has no effect: there is no Erlang code to compile",
+        no_op,
+    ),
     spec(
         CTL,
         "set_vm_memory_high_watermark",
@@ -140,7 +154,7 @@ pub static COMMANDS: &[Spec] = &[
         "queue",
         "",
         "Has no effect: there are no mirrored queues",
-        accepted,
+        no_op,
     ),
     spec(
         CTL,
@@ -148,7 +162,7 @@ pub static COMMANDS: &[Spec] = &[
         "queue",
         "",
         "Has no effect: there are no mirrored queues",
-        accepted,
+        no_op,
     ),
     spec(
         UPGRADE,
@@ -158,7 +172,14 @@ pub static COMMANDS: &[Spec] = &[
         "Puts the node into maintenance mode, in which it has no clients and leads no queues",
         drain,
     ),
-    spec(UPGRADE, "revive", "", "", "Ends maintenance", revive),
+    spec(
+        UPGRADE,
+        "revive",
+        "",
+        "",
+        "Takes the node out of maintenance mode",
+        revive,
+    ),
     spec(
         UPGRADE,
         "post_upgrade",
@@ -201,19 +222,21 @@ pub static COMMANDS: &[Spec] = &[
     ),
 ];
 
-/// Longest wait for a process that was told to end.
-const END_LIMIT: Duration = Duration::from_secs(90);
+/// Default time to wait for the process to exit after a stop command.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 fn is_alive(pid: u64) -> bool {
-    // A process that ended and was not collected yet has no memory any more.
+    // A zombie process has exited, although its parent has not reaped it yet.
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
     status.is_ok_and(|status| !status.contains("State:\tZ") && !status.contains("State:\tX"))
 }
 
-fn stop(call: &Call) -> Result<Output, Failure> {
+fn stop(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
-    if call.is_set("idempotent") && !call.client.is_there() {
-        return Ok(Output::Text(format!("Node {node} is no longer running")));
+    if call.is_set("idempotent") && !call.client.is_listening() {
+        return Ok(CommandOutput::Text(format!(
+            "Node {node} is no longer running"
+        )));
     }
     let shutdown = call.name == "shutdown";
     if !shutdown {
@@ -226,44 +249,47 @@ fn stop(call: &Call) -> Result<Output, Failure> {
             "Shutting down RabbitMQ node {node} running at PID {pid}"
         ));
     }
-    call.wish("stop", "")?;
+    call.send_process_command("stop", "")?;
     if call.is_set("no-wait") {
-        return Ok(Output::Nothing);
+        return Ok(CommandOutput::Nothing);
     }
     if shutdown {
         call.banner(format!("Waiting for PID {pid} to terminate"));
     }
-    let limit = call.global.timeout.map_or(END_LIMIT, Duration::from_secs);
+    let limit = call
+        .global
+        .timeout
+        .map_or(EXIT_TIMEOUT, Duration::from_secs);
     match call.wait_until(limit, || Ok(!is_alive(pid)))? {
-        true if shutdown => Ok(Output::Text(format!(
+        true if shutdown => Ok(CommandOutput::Text(format!(
             "RabbitMQ node {node} running at PID {pid} successfully shut down"
         ))),
-        true => Ok(Output::Nothing),
-        false => Err(Failure::error(
+        true => Ok(CommandOutput::Nothing),
+        false => Err(CommandFailure::error(
             exit::TEMPORARY,
             format!("process {pid} has not exited yet"),
         )),
     }
 }
 
-fn stop_app(call: &Call) -> Result<Output, Failure> {
+fn stop_app(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Stopping rabbit application on node {} ...",
         call.node()
     ));
     call.check_node()?;
-    call.wish("stop_app", "")?;
-    Ok(Output::Nothing)
+    call.send_process_command("stop_app", "")?;
+    Ok(CommandOutput::Nothing)
 }
 
-fn start_app(call: &Call) -> Result<Output, Failure> {
+fn start_app(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!("Starting node {} ...", call.node()));
     call.check_node()?;
-    call.wish("start_app", "")?;
-    Ok(Output::Nothing)
+    call.send_process_command("start_app", "")?;
+    Ok(CommandOutput::Nothing)
 }
 
-fn reset(call: &Call) -> Result<Output, Failure> {
+fn reset(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let how = if call.name == "reset" {
         "Resetting"
     } else {
@@ -271,66 +297,66 @@ fn reset(call: &Call) -> Result<Output, Failure> {
     };
     call.banner(format!("{how} node {} ...", call.node()));
     call.check_node()?;
-    call.wish("reset", "")?;
-    Ok(Output::Nothing)
+    call.send_process_command("reset", "")?;
+    Ok(CommandOutput::Nothing)
 }
 
-fn join_cluster(call: &Call) -> Result<Output, Failure> {
+fn join_cluster(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (node, target) = (call.node(), call.arg("member"));
     call.banner(format!("Clustering node {node} with {target}"));
     call.check_node()?;
-    call.wish("join", target)?;
-    Ok(Output::Nothing)
+    call.send_process_command("join", target)?;
+    Ok(CommandOutput::Nothing)
 }
 
-fn forget_cluster_node(call: &Call) -> Result<Output, Failure> {
-    let gone = call.arg("member");
+fn forget_cluster_node(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let member = call.arg("member");
     if call.is_set("offline") {
-        return Err(Failure::error(
+        return Err(CommandFailure::error(
             exit::SOFTWARE,
             "--offline is not supported; run the command without it on a running member",
         ));
     }
-    call.banner(format!("Removing node {gone} from the cluster"));
+    call.banner(format!("Removing node {member} from the cluster"));
     call.change(
         "POST",
         "/control/members/forget",
-        Some(&json!({"node": gone})),
+        Some(&json!({"node": member})),
     )?;
-    Ok(Output::Nothing)
+    Ok(CommandOutput::Nothing)
 }
 
-fn force_boot(_: &Call) -> Result<Output, Failure> {
-    Err(Failure::error(
+fn force_boot(_: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    Err(CommandFailure::error(
         exit::SOFTWARE,
         "a node starts without its peers, but always needs quorum to serve clients; after a permanent loss, see `leveret rescue`",
     ))
 }
 
-fn change_type(call: &Call) -> Result<Output, Failure> {
+fn change_type(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     match call.arg("type") {
-        "disc" | "disk" => Ok(Output::Nothing),
-        _ => Err(Failure::error(
+        "disc" | "disk" => Ok(CommandOutput::Nothing),
+        _ => Err(CommandFailure::error(
             exit::SOFTWARE,
             "every node keeps its data on disk",
         )),
     }
 }
 
-fn serves(call: &Call) -> Result<bool, Failure> {
-    match call.client.ask("GET", "/control/node", b"") {
+fn is_serving(call: &Invocation) -> Result<bool, CommandFailure> {
+    match call.client.request("GET", "/control/node", b"") {
         Ok(reply) => Ok(reply.value["state"] == "running"),
-        Err(super::client::Silence::Forbidden) => call.about().map(|_| false),
-        // Not there yet.
+        Err(super::client::ControlError::Forbidden) => call.about().map(|_| false),
+        // The node has not started yet.
         Err(_) => Ok(false),
     }
 }
 
-fn awaited(call: &Call, seconds: u64) -> Result<Output, Failure> {
+fn wait_for_startup(call: &Invocation, seconds: u64) -> Result<CommandOutput, CommandFailure> {
     let limit = Duration::from_secs(call.global.timeout.unwrap_or(seconds));
-    match call.wait_until(limit, || serves(call))? {
-        true => Ok(Output::Nothing),
-        false => Err(Failure::new(
+    match call.wait_until(limit, || is_serving(call))? {
+        true => Ok(CommandOutput::Nothing),
+        false => Err(CommandFailure::new(
             exit::TEMPORARY,
             format!(
                 "Error: operation {} on node {} timed out. Timeout value used: {}",
@@ -342,31 +368,31 @@ fn awaited(call: &Call, seconds: u64) -> Result<Output, Failure> {
     }
 }
 
-const STARTUP_S: u64 = 300;
+const STARTUP_TIMEOUT_S: u64 = 300;
 
-fn await_startup(call: &Call) -> Result<Output, Failure> {
-    awaited(call, STARTUP_S)
+fn await_startup(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    wait_for_startup(call, STARTUP_TIMEOUT_S)
 }
 
-fn wait(call: &Call) -> Result<Output, Failure> {
+fn wait(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let seconds = call.global.timeout.unwrap_or(10);
-    if let Some(pid) = call.maybe("pid") {
+    if let Some(pid) = call.optional_arg("pid") {
         call.banner(format!("Waiting for pid {pid} ..."));
-    } else if let Some(file) = call.maybe("pidfile") {
+    } else if let Some(file) = call.optional_arg("pidfile") {
         call.banner(format!("Waiting for pid file '{file}' to appear"));
-        // The file is the script's own; that the node answers is what it is about.
+        // The pid file is ignored. What matters is that the node responds.
     }
-    awaited(call, seconds)
+    wait_for_startup(call, seconds)
 }
 
-fn await_online_nodes(call: &Call) -> Result<Output, Failure> {
+fn await_online_nodes(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let count: usize = call
         .arg("count")
         .parse()
         .ok()
         .filter(|count| *count > 0)
-        .ok_or_else(|| Failure::usage("count must be a positive number"))?;
-    let seconds = call.global.timeout.unwrap_or(STARTUP_S);
+        .ok_or_else(|| CommandFailure::usage("count must be a positive number"))?;
+    let seconds = call.global.timeout.unwrap_or(STARTUP_TIMEOUT_S);
     call.banner(format!(
         "Will wait for at least {count} nodes to join the cluster of {}. Timeout: {seconds} seconds.",
         call.node()
@@ -379,8 +405,8 @@ fn await_online_nodes(call: &Call) -> Result<Output, Failure> {
         Ok(nodes.iter().filter(|row| row["running"] == true).count() >= count)
     };
     match call.wait_until(Duration::from_secs(seconds), online)? {
-        true => Ok(Output::Nothing),
-        false => Err(Failure::error(
+        true => Ok(CommandOutput::Nothing),
+        false => Err(CommandFailure::error(
             exit::TEMPORARY,
             format!(
                 "Error: operation await_online_nodes on node {} timed out",
@@ -390,44 +416,44 @@ fn await_online_nodes(call: &Call) -> Result<Output, Failure> {
     }
 }
 
-fn set_log_level(call: &Call) -> Result<Output, Failure> {
+fn set_log_level(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let level = call.arg("log_level");
     call.banner(format!("Setting log level to \"{level}\" ..."));
     if !matches!(
         level,
         "debug" | "info" | "notice" | "warning" | "error" | "critical" | "none"
     ) {
-        return Err(Failure::usage(format!(
+        return Err(CommandFailure::usage(format!(
             "level {level} is not supported. Try one of debug, info, notice, warning, error, critical, none"
         )));
     }
     call.check_node()?;
-    call.wish("log_level", level)?;
-    Ok(Output::Nothing)
+    call.send_process_command("log_level", level)?;
+    Ok(CommandOutput::Nothing)
 }
 
-fn accepted(call: &Call) -> Result<Output, Failure> {
-    // There must be a node to accept it.
+fn no_op(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    // The command has no effect, but still requires a reachable node.
     call.about()?;
-    Ok(Output::Nothing)
+    Ok(CommandOutput::Nothing)
 }
 
-fn set_memory_high_watermark(call: &Call) -> Result<Output, Failure> {
-    let (fraction, value) = (call.arg("fraction"), call.maybe("value"));
-    let (wish, shown) = match (fraction, value) {
-        ("absolute", None) => return Err(Failure::usage("not enough arguments.")),
+fn set_memory_high_watermark(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let (fraction, value) = (call.arg("fraction"), call.optional_arg("value"));
+    let (threshold, shown) = match (fraction, value) {
+        ("absolute", None) => return Err(CommandFailure::usage("not enough arguments.")),
         ("absolute", Some(size)) => {
             let bytes = value::bytes(size).map_err(|_| bad_argument(": Invalid units"))?;
             (format!("absolute {bytes}"), format!("{bytes} bytes"))
         }
-        (_, Some(_)) => return Err(Failure::usage("too many arguments.")),
+        (_, Some(_)) => return Err(CommandFailure::usage("too many arguments.")),
         (fraction, None) => {
-            let part: f64 = fraction.parse().map_err(|_| bad_argument(""))?;
-            if !(0.0..=1.0).contains(&part) {
-                let why = ": The threshold should be a fraction between 0.0 and 1.0";
-                return Err(bad_argument(why));
+            let relative: f64 = fraction.parse().map_err(|_| bad_argument(""))?;
+            if !(0.0..=1.0).contains(&relative) {
+                let detail = ": The threshold should be a fraction between 0.0 and 1.0";
+                return Err(bad_argument(detail));
             }
-            (format!("relative {part}"), part.to_string())
+            (format!("relative {relative}"), relative.to_string())
         }
     };
     call.check_node()?;
@@ -435,14 +461,14 @@ fn set_memory_high_watermark(call: &Call) -> Result<Output, Failure> {
         "Setting memory threshold on {} to {shown} ...",
         call.node()
     ));
-    call.wish("memory_high_watermark", &wish)?;
-    Ok(Output::Nothing)
+    call.send_process_command("memory_high_watermark", &threshold)?;
+    Ok(CommandOutput::Nothing)
 }
 
-fn set_disk_free_limit(call: &Call) -> Result<Output, Failure> {
-    let (limit, value) = (call.arg("limit"), call.maybe("value"));
-    let (wish, shown) = match (limit, value) {
-        ("mem_relative", None) => return Err(Failure::usage("not enough arguments.")),
+fn set_disk_free_limit(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let (limit, value) = (call.arg("limit"), call.optional_arg("value"));
+    let (threshold, shown) = match (limit, value) {
+        ("mem_relative", None) => return Err(CommandFailure::usage("not enough arguments.")),
         ("mem_relative", Some(times)) => {
             let times: f64 = times.parse().map_err(|_| bad_argument(""))?;
             if !(times.is_finite() && times >= 0.0) {
@@ -451,7 +477,7 @@ fn set_disk_free_limit(call: &Call) -> Result<Output, Failure> {
             let shown = format!("{times} times the total RAM");
             (format!("relative {times}"), shown)
         }
-        (_, Some(_)) => return Err(Failure::usage("too many arguments.")),
+        (_, Some(_)) => return Err(CommandFailure::usage("too many arguments.")),
         (size, None) => {
             let bytes = value::bytes(size).map_err(|_| bad_argument(""))?;
             (format!("absolute {bytes}"), format!("{bytes} bytes"))
@@ -462,29 +488,29 @@ fn set_disk_free_limit(call: &Call) -> Result<Output, Failure> {
         "Setting disk free limit on {} to {shown} ...",
         call.node()
     ));
-    call.wish("disk_free_limit", &wish)?;
-    Ok(Output::Nothing)
+    call.send_process_command("disk_free_limit", &threshold)?;
+    Ok(CommandOutput::Nothing)
 }
 
-fn bad_argument(why: &str) -> Failure {
-    let text = format!("Error (argument validation): Bad argument{why}");
-    Failure::new(exit::DATA, text)
+fn bad_argument(detail: &str) -> CommandFailure {
+    let text = format!("Error (argument validation): Bad argument{detail}");
+    CommandFailure::new(exit::DATA, text)
 }
 
-fn maintenance(call: &Call, word: &str) -> Result<Output, Failure> {
+fn maintenance(call: &Invocation, action: &str) -> Result<CommandOutput, CommandFailure> {
     call.check_node()?;
-    let reply = call.ask(
+    let reply = call.request(
         "POST",
-        &format!("/control/maintenance/{word}"),
+        &format!("/control/maintenance/{action}"),
         Some(&json!({})),
     )?;
-    match reply.is_good() {
-        true => Ok(Output::Nothing),
-        false => Err(refused(&reply)),
+    match reply.is_success() {
+        true => Ok(CommandOutput::Nothing),
+        false => Err(api_failure(&reply)),
     }
 }
 
-fn drain(call: &Call) -> Result<Output, Failure> {
+fn drain(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Will put node {} into maintenance mode. The node will no longer serve any client traffic!",
         call.node()
@@ -492,7 +518,7 @@ fn drain(call: &Call) -> Result<Output, Failure> {
     maintenance(call, "drain")
 }
 
-fn revive(call: &Call) -> Result<Output, Failure> {
+fn revive(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Will put node {} back into regular operating mode. The node will again serve client traffic and host primary queue replicas.",
         call.node()
@@ -500,7 +526,7 @@ fn revive(call: &Call) -> Result<Output, Failure> {
     maintenance(call, "revive")
 }
 
-fn suspend_listeners(call: &Call) -> Result<Output, Failure> {
+fn suspend_listeners(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Will suspend client connection listeners on node {} ...",
         call.node()
@@ -508,7 +534,7 @@ fn suspend_listeners(call: &Call) -> Result<Output, Failure> {
     maintenance(call, "suspend")
 }
 
-fn resume_listeners(call: &Call) -> Result<Output, Failure> {
+fn resume_listeners(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Will resume client connection listeners on node {} ...",
         call.node()
@@ -516,36 +542,36 @@ fn resume_listeners(call: &Call) -> Result<Output, Failure> {
     maintenance(call, "revive")
 }
 
-fn post_upgrade(call: &Call) -> Result<Output, Failure> {
+fn post_upgrade(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Executing post upgrade tasks...\nRebalancing queue leaders...\n");
     call.change("POST", "/api/rebalance/queues", Some(&json!({})))?;
-    Ok(Output::Nothing)
+    Ok(CommandOutput::Nothing)
 }
 
-fn await_quorum(call: &Call) -> Result<Output, Failure> {
+fn await_quorum(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let seconds = call.global.timeout.unwrap_or(120);
     call.banner(format!(
         "Will wait for a quorum + 1 of nodes to be online for all quorum queues for {seconds} seconds..."
     ));
-    if is_alone(call)? {
-        return Ok(Output::Text("Target node seems to be the only one in a single node cluster, the command does not apply".to_owned()));
+    if is_single_node(call)? {
+        return Ok(CommandOutput::Text("Target node seems to be the only one in a single node cluster, the command does not apply".to_owned()));
     }
     let path = "/api/health/checks/node-is-quorum-critical";
-    let safe = || Ok(call.ask("GET", path, None)?.is_good());
+    let safe = || Ok(call.request("GET", path, None)?.is_success());
     match call.wait_until(Duration::from_secs(seconds), safe)? {
-        true => Ok(Output::Nothing),
-        false => Err(Failure::error(
+        true => Ok(CommandOutput::Nothing),
+        false => Err(CommandFailure::error(
             exit::UNAVAILABLE,
             "some queues would lose quorum without this node, or their state is unknown",
         )),
     }
 }
 
-fn await_mirror(call: &Call) -> Result<Output, Failure> {
+fn await_mirror(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Will wait for a synchronised mirror be online for all classic mirrored queues for {} seconds...",
         call.global.timeout.unwrap_or(120)
     ));
     call.about()?;
-    Ok(Output::Nothing)
+    Ok(CommandOutput::Nothing)
 }

@@ -1,14 +1,14 @@
-//! Limits of vhosts and users.
+//! Commands for vhost and user limits.
 
 use serde_json::{Value, json};
 
 use super::accounts::check_vhost;
-use super::call::{Call, no_user};
-use super::client::at;
-use super::output::{Failure, Output, Rows, exit};
-use super::spec::{BOTH, CTL, Spec, spec};
+use super::call::{Invocation, no_user};
+use super::client::api_path;
+use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::spec::{BOTH, CTL, CommandSpec, spec};
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         CTL,
         "set_vhost_limits",
@@ -59,22 +59,22 @@ pub static COMMANDS: &[Spec] = &[
     ),
 ];
 
-const OF_VHOSTS: [&str; 2] = ["max-connections", "max-queues"];
-const OF_USERS: [&str; 2] = ["max-connections", "max-channels"];
+const VHOST_LIMITS: [&str; 2] = ["max-connections", "max-queues"];
+const USER_LIMITS: [&str; 2] = ["max-connections", "max-channels"];
 
-/// The limits a definition names; all are looked at before any is set.
-fn limits(text: &str, known: &[&str]) -> Result<Vec<(String, i64)>, Failure> {
-    let wrong = |why: String| Failure::error(exit::DATA, why);
+/// Parses a JSON object of limits. All are validated before any is set.
+fn limits(text: &str, known: &[&str]) -> Result<Vec<(String, i64)>, CommandFailure> {
+    let invalid = |reason: String| CommandFailure::error(exit::DATA, reason);
     let value: Value = serde_json::from_str(text)
-        .map_err(|error| wrong(format!("JSON decoding error. Reason: {error}")))?;
+        .map_err(|error| invalid(format!("JSON decoding error. Reason: {error}")))?;
     let Value::Object(map) = value else {
-        return Err(wrong("limits must be a JSON object".to_owned()));
+        return Err(invalid("limits must be a JSON object".to_owned()));
     };
     let mut limits = Vec::new();
     for (name, value) in map {
         let number = value.as_i64().filter(|_| known.contains(&name.as_str()));
         let number = number.ok_or_else(|| {
-            wrong(format!(
+            invalid(format!(
                 "Validation failed\n\nUnrecognised terms [{{<<\"{name}\">>,{value}}}] in limits\n"
             ))
         })?;
@@ -83,45 +83,45 @@ fn limits(text: &str, known: &[&str]) -> Result<Vec<(String, i64)>, Failure> {
     Ok(limits)
 }
 
-fn set_vhost_limits(call: &Call) -> Result<Output, Failure> {
+fn set_vhost_limits(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (vhost, text) = (call.vhost(), call.arg("definition"));
     call.banner(format!(
         "Setting vhost limits to \"{text}\" for vhost \"{vhost}\" ..."
     ));
     check_vhost(call, vhost)?;
-    for (name, value) in limits(text, &OF_VHOSTS)? {
+    for (name, value) in limits(text, &VHOST_LIMITS)? {
         call.put(
-            &at(&["vhost-limits", vhost, &name]),
+            &api_path(&["vhost-limits", vhost, &name]),
             &json!({"value": value}),
         )?;
     }
-    Ok(Output::Nothing)
+    Ok(CommandOutput::Nothing)
 }
 
-fn clear_vhost_limits(call: &Call) -> Result<Output, Failure> {
+fn clear_vhost_limits(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let vhost = call.vhost();
     call.banner(format!("Clearing vhost \"{vhost}\" limits ..."));
     check_vhost(call, vhost)?;
-    for name in OF_VHOSTS {
-        call.change("DELETE", &at(&["vhost-limits", vhost, name]), None)?;
+    for name in VHOST_LIMITS {
+        call.change("DELETE", &api_path(&["vhost-limits", vhost, name]), None)?;
     }
-    Ok(Output::Nothing)
+    Ok(CommandOutput::Nothing)
 }
 
-/// Limits of one, as a line; of all, as a table.
-fn shown(rows: &[Value], kind: &str, name: Option<&str>) -> Output {
+/// Formats the limits of `name` as one line, or all limits as a table.
+fn limits_output(rows: &[Value], kind: &str, name: Option<&str>) -> CommandOutput {
     let Some(name) = name else {
         let rows = rows
             .iter()
             .map(|row| json!({kind: row[kind], "limits": row["value"].to_string()}));
-        return Output::Rows(Rows::of(&[kind, "limits"], &rows.collect::<Vec<_>>()));
+        return CommandOutput::Rows(Rows::of(&[kind, "limits"], &rows.collect::<Vec<_>>()));
     };
     let own = rows.iter().find(|row| row[kind] == name);
     let limits = own.map_or_else(|| json!({}), |row| row["value"].clone());
-    Output::Both(limits.to_string(), limits)
+    CommandOutput::TextAndJson(limits.to_string(), limits)
 }
 
-fn list_vhost_limits(call: &Call) -> Result<Output, Failure> {
+fn list_vhost_limits(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let vhost = call.vhost();
     let one = (!call.is_set("global")).then_some(vhost);
     match one {
@@ -134,54 +134,57 @@ fn list_vhost_limits(call: &Call) -> Result<Output, Failure> {
     let rows = call.list("/api/vhost-limits")?;
     let none = one.is_some_and(|vhost| !rows.iter().any(|row| row["vhost"] == vhost));
     match none {
-        // RabbitMQ writes an empty line here, and an empty list for programs.
-        true => Ok(Output::Both(String::new(), json!([]))),
-        false => Ok(shown(&rows, "vhost", one)),
+        // RabbitMQ prints an empty line here, or an empty list as JSON.
+        true => Ok(CommandOutput::TextAndJson(String::new(), json!([]))),
+        false => Ok(limits_output(&rows, "vhost", one)),
     }
 }
 
-fn check_user(call: &Call, name: &str) -> Result<(), Failure> {
-    match call.find(&at(&["users", name]))? {
+fn check_user(call: &Invocation, name: &str) -> Result<(), CommandFailure> {
+    match call.find(&api_path(&["users", name]))? {
         Some(_) => Ok(()),
         None => Err(no_user(name)),
     }
 }
 
-fn set_user_limits(call: &Call) -> Result<Output, Failure> {
+fn set_user_limits(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (name, text) = (call.arg("username"), call.arg("definition"));
     call.banner(format!(
         "Setting user limits to \"{text}\" for user \"{name}\" ..."
     ));
     check_user(call, name)?;
-    for (limit, value) in limits(text, &OF_USERS)? {
+    for (limit, value) in limits(text, &USER_LIMITS)? {
         call.put(
-            &at(&["user-limits", name, &limit]),
+            &api_path(&["user-limits", name, &limit]),
             &json!({"value": value}),
         )?;
     }
-    Ok(Output::Nothing)
+    Ok(CommandOutput::Nothing)
 }
 
-fn clear_user_limits(call: &Call) -> Result<Output, Failure> {
+fn clear_user_limits(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (name, wanted) = (call.arg("username"), call.arg("limit_type"));
     call.banner(format!(
         "Clearing \"{wanted}\" limit for user \"{name}\" ..."
     ));
     check_user(call, name)?;
     let all = wanted == "all";
-    if !all && !OF_USERS.contains(&wanted) {
+    if !all && !USER_LIMITS.contains(&wanted) {
         let text =
             format!("Validation failed\n\nUnrecognised terms [<<\"{wanted}\">>] in limits\n");
-        return Err(Failure::error(exit::DATA, text));
+        return Err(CommandFailure::error(exit::DATA, text));
     }
-    for limit in OF_USERS.into_iter().filter(|limit| all || *limit == wanted) {
-        call.change("DELETE", &at(&["user-limits", name, limit]), None)?;
+    for limit in USER_LIMITS
+        .into_iter()
+        .filter(|limit| all || *limit == wanted)
+    {
+        call.change("DELETE", &api_path(&["user-limits", name, limit]), None)?;
     }
-    Ok(Output::Nothing)
+    Ok(CommandOutput::Nothing)
 }
 
-fn list_user_limits(call: &Call) -> Result<Output, Failure> {
-    let name = call.maybe("user").unwrap_or("guest");
+fn list_user_limits(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let name = call.optional_arg("user").unwrap_or("guest");
     let one = (!call.is_set("global")).then_some(name);
     match one {
         Some(_) => call.banner(format!("Listing limits for user \"{name}\" ...")),
@@ -191,5 +194,5 @@ fn list_user_limits(call: &Call) -> Result<Output, Failure> {
         check_user(call, name)?;
     }
     let rows = call.list("/api/user-limits")?;
-    Ok(shown(&rows, "user", one))
+    Ok(limits_output(&rows, "user", one))
 }

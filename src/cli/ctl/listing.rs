@@ -1,14 +1,14 @@
-//! Queues, exchanges, bindings, connections, channels, consumers: the columns that are asked for.
+//! Commands that list queues, exchanges, bindings, connections, channels and consumers, with selectable columns.
 
 use serde_json::{Value, json};
 
 use super::accounts::check_vhost;
-use super::call::Call;
-use super::client::at;
-use super::output::{Failure, Output, Rows};
-use super::spec::{BOTH, Spec, spec};
+use super::call::Invocation;
+use super::client::api_path;
+use super::output::{CommandFailure, CommandOutput, Rows};
+use super::spec::{BOTH, CommandSpec, spec};
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         BOTH,
         "list_queues",
@@ -68,42 +68,42 @@ pub static COMMANDS: &[Spec] = &[
     ),
 ];
 
-/// The columns that are asked for, or those of the command.
+/// Returns the requested columns, or the command's default columns.
 ///
 /// # Errors
-/// One is not known.
+/// A column is unknown.
 pub fn columns<'a>(
-    call: &'a Call,
+    call: &'a Invocation,
     known: &[&'static str],
-    own: &[&'static str],
-) -> Result<Vec<&'a str>, Failure> {
-    let wanted = call.many("column");
-    // They may be one argument with commas.
+    default_columns: &[&'static str],
+) -> Result<Vec<&'a str>, CommandFailure> {
+    let wanted = call.repeated_arg("column");
+    // Several columns may be given as one comma-separated argument.
     let wanted = wanted.iter().flat_map(|text| text.split(','));
     let wanted: Vec<&str> = wanted
         .map(str::trim)
         .filter(|name| !name.is_empty())
         .collect();
     if wanted.is_empty() {
-        return Ok(own.to_vec());
+        return Ok(default_columns.to_vec());
     }
-    let strange: Vec<&str> = wanted
+    let unknown: Vec<&str> = wanted
         .iter()
         .copied()
         .filter(|name| !known.contains(name))
         .collect();
-    match strange.is_empty() {
+    match unknown.is_empty() {
         true => Ok(wanted),
-        false => Err(Failure::usage(format!(
+        false => Err(CommandFailure::usage(format!(
             "Info key(s) {} are not supported\n\nKnown keys: {}",
-            strange.join(","),
+            unknown.join(","),
             known.join(", ")
         ))),
     }
 }
 
-/// What a queue can be asked without its statistics.
-const QUEUE_CHEAP: [&str; 19] = [
+/// Queue columns that are available without statistics.
+const QUEUE_COLUMNS: [&str; 19] = [
     "name",
     "durable",
     "auto_delete",
@@ -125,7 +125,7 @@ const QUEUE_CHEAP: [&str; 19] = [
     "exclusive_consumer_pid",
 ];
 
-const QUEUE_DEAR: [&str; 29] = [
+const QUEUE_STATS_COLUMNS: [&str; 29] = [
     "consumers",
     "messages_delayed",
     "slave_pids",
@@ -157,24 +157,24 @@ const QUEUE_DEAR: [&str; 29] = [
     "reductions",
 ];
 
-/// The names of the nodes that answer.
-pub fn running_nodes(call: &Call) -> Result<Vec<Value>, Failure> {
+/// Returns the names of the running nodes.
+pub fn running_nodes(call: &Invocation) -> Result<Vec<Value>, CommandFailure> {
     let mut nodes = call.list("/api/nodes?columns=name,running")?;
     nodes.retain(|node| node["running"] == true);
     Ok(nodes.iter().map(|node| node["name"].clone()).collect())
 }
 
-fn queue_rows(call: &Call, wanted: &[&str]) -> Result<Vec<Value>, Failure> {
-    let cheap = wanted.iter().all(|name| QUEUE_CHEAP.contains(name));
-    let query = match cheap {
+fn queue_rows(call: &Invocation, wanted: &[&str]) -> Result<Vec<Value>, CommandFailure> {
+    let without_stats = wanted.iter().all(|name| QUEUE_COLUMNS.contains(name));
+    let query = match without_stats {
         true => "?disable_stats=true&enable_queue_totals=true",
         false => "",
     };
-    let mut rows = call.list(&(at(&["queues", call.vhost()]) + query))?;
+    let mut rows = call.list(&(api_path(&["queues", call.vhost()]) + query))?;
     for row in &mut rows {
-        let home = row["leader"].as_str().or(row["node"].as_str());
-        row["pid"] = json!(format!("<{}.0.0.0>", home.unwrap_or_default()));
-        // RabbitMQ has them of every kind of queue.
+        let leader_node = row["leader"].as_str().or(row["node"].as_str());
+        row["pid"] = json!(format!("<{}.0.0.0>", leader_node.unwrap_or_default()));
+        // RabbitMQ reports these for every queue type.
         for name in ["disk_reads", "disk_writes", "segments"] {
             row[name] = json!(0);
         }
@@ -182,7 +182,7 @@ fn queue_rows(call: &Call, wanted: &[&str]) -> Result<Vec<Value>, Failure> {
     Ok(rows)
 }
 
-fn queues(call: &Call, wanted: &[&str]) -> Result<Vec<Value>, Failure> {
+fn queues(call: &Invocation, wanted: &[&str]) -> Result<Vec<Value>, CommandFailure> {
     let mut rows = queue_rows(call, wanted)?;
     let is_down = |row: &Value| row["state"] == "down";
     if call.is_set("offline") && !call.is_set("online") {
@@ -191,20 +191,20 @@ fn queues(call: &Call, wanted: &[&str]) -> Result<Vec<Value>, Failure> {
         rows.retain(|row| !is_down(row));
     }
     if call.is_set("local") {
-        let own = call.about()?["node"].clone();
-        rows.retain(|row| row["node"] == own);
+        let local_node = call.about()?["node"].clone();
+        rows.retain(|row| row["node"] == local_node);
     }
     Ok(rows)
 }
 
-fn unresponsive_queues(call: &Call, wanted: &[&str]) -> Result<Vec<Value>, Failure> {
+fn unresponsive_queues(call: &Invocation, wanted: &[&str]) -> Result<Vec<Value>, CommandFailure> {
     let mut rows = queue_rows(call, wanted)?;
     rows.retain(|row| row["state"] == "down");
     Ok(rows)
 }
 
-fn bindings(call: &Call, _: &[&str]) -> Result<Vec<Value>, Failure> {
-    let mut rows = call.list(&at(&["bindings", call.vhost()]))?;
+fn bindings(call: &Invocation, _: &[&str]) -> Result<Vec<Value>, CommandFailure> {
+    let mut rows = call.list(&api_path(&["bindings", call.vhost()]))?;
     for row in &mut rows {
         row["source_name"] = row["source"].clone();
         row["source_kind"] = json!("exchange");
@@ -214,8 +214,8 @@ fn bindings(call: &Call, _: &[&str]) -> Result<Vec<Value>, Failure> {
     Ok(rows)
 }
 
-/// What stands in the place of a connection's Erlang process: unique in the cluster, and made of its name, so that a
-/// listing and `close_connection` agree. A channel's ends with its number.
+/// Builds a substitute for an Erlang pid. It is unique in the cluster and derived from the connection name, so that listings and
+/// `close_connection` agree. A channel's pid ends with the channel number.
 pub fn pid(node: &Value, connection: &Value, channel: u64) -> Value {
     let (node, name) = (
         node.as_str().unwrap_or_default(),
@@ -236,7 +236,7 @@ pub fn pid(node: &Value, connection: &Value, channel: u64) -> Value {
 }
 
 /// All connections, each with its pid.
-pub fn connections(call: &Call) -> Result<Vec<Value>, Failure> {
+pub fn connections(call: &Invocation) -> Result<Vec<Value>, CommandFailure> {
     let mut rows = call.list("/api/connections")?;
     for row in &mut rows {
         row["pid"] = pid(&row["node"], &row["name"], 0);
@@ -244,29 +244,29 @@ pub fn connections(call: &Call) -> Result<Vec<Value>, Failure> {
     Ok(rows)
 }
 
-fn channels(call: &Call, _: &[&str]) -> Result<Vec<Value>, Failure> {
+fn channels(call: &Invocation, _: &[&str]) -> Result<Vec<Value>, CommandFailure> {
     let mut rows = call.list("/api/channels")?;
     for row in &mut rows {
-        let of = row["connection_details"]["name"].clone();
+        let connection_name = row["connection_details"]["name"].clone();
         let number = row["number"].as_u64().unwrap_or_default();
-        row["connection"] = pid(&row["node"], &of, 0);
-        row["pid"] = pid(&row["node"], &of, number);
+        row["connection"] = pid(&row["node"], &connection_name, 0);
+        row["pid"] = pid(&row["node"], &connection_name, number);
     }
     Ok(rows)
 }
 
-fn consumers(call: &Call, _: &[&str]) -> Result<Vec<Value>, Failure> {
-    let mut rows = call.list(&at(&["consumers", call.vhost()]))?;
+fn consumers(call: &Invocation, _: &[&str]) -> Result<Vec<Value>, CommandFailure> {
+    let mut rows = call.list(&api_path(&["consumers", call.vhost()]))?;
     for row in &mut rows {
         row["queue_name"] = row["queue"]["name"].clone();
-        let of = &row["channel_details"];
-        let number = of["number"].as_u64().unwrap_or_default();
-        row["channel_pid"] = pid(&of["node"], &of["connection_name"], number);
+        let channel = &row["channel_details"];
+        let number = channel["number"].as_u64().unwrap_or_default();
+        row["channel_pid"] = pid(&channel["node"], &channel["connection_name"], number);
     }
     Ok(rows)
 }
 
-const CONNECTION: &[&str] = &[
+const CONNECTION_COLUMNS: &[&str] = &[
     "pid",
     "name",
     "port",
@@ -305,7 +305,7 @@ const CONNECTION: &[&str] = &[
     "garbage_collection",
 ];
 
-const CHANNEL: &[&str] = &[
+const CHANNEL_COLUMNS: &[&str] = &[
     "pid",
     "connection",
     "name",
@@ -325,32 +325,32 @@ const CHANNEL: &[&str] = &[
     "state",
 ];
 
-/// A list: its command, how it is announced (`{}` stands for the vhost it is of; without, it is of all), the columns that
-/// may be asked for, those shown without asking, and its rows, given the columns that are wanted.
-struct List {
+/// The definition of a list command: its banner, its valid and default columns, and the function that fetches its rows. `{}` in the banner
+/// stands for the vhost; without it, the list covers all vhosts.
+struct ListCommand {
     command: &'static str,
     title: &'static str,
     known: &'static [&'static [&'static str]],
-    own: &'static [&'static str],
-    rows: fn(&Call, &[&str]) -> Result<Vec<Value>, Failure>,
+    default_columns: &'static [&'static str],
+    rows: fn(&Invocation, &[&str]) -> Result<Vec<Value>, CommandFailure>,
 }
 
-const LISTS: [List; 7] = [
-    List {
+const LISTS: [ListCommand; 7] = [
+    ListCommand {
         command: "list_queues",
         title: "Listing queues for vhost {} ...",
-        known: &[&QUEUE_CHEAP, &QUEUE_DEAR],
-        own: &["name", "messages"],
+        known: &[&QUEUE_COLUMNS, &QUEUE_STATS_COLUMNS],
+        default_columns: &["name", "messages"],
         rows: queues,
     },
-    List {
+    ListCommand {
         command: "list_unresponsive_queues",
         title: "Listing unresponsive queues for vhost {} ...",
-        known: &[&QUEUE_CHEAP],
-        own: &["name"],
+        known: &[&QUEUE_COLUMNS],
+        default_columns: &["name"],
         rows: unresponsive_queues,
     },
-    List {
+    ListCommand {
         command: "list_exchanges",
         title: "Listing exchanges for vhost {} ...",
         known: &[&[
@@ -363,31 +363,31 @@ const LISTS: [List; 7] = [
             "policy",
             "user_who_performed_action",
         ]],
-        own: &["name", "type"],
-        rows: |call, _| call.list(&at(&["exchanges", call.vhost()])),
+        default_columns: &["name", "type"],
+        rows: |call, _| call.list(&api_path(&["exchanges", call.vhost()])),
     },
-    List {
+    ListCommand {
         command: "list_bindings",
         title: "Listing bindings for vhost {}...",
-        known: &[&BINDING, &["vhost"]],
-        own: &BINDING,
+        known: &[&BINDING_COLUMNS, &["vhost"]],
+        default_columns: &BINDING_COLUMNS,
         rows: bindings,
     },
-    List {
+    ListCommand {
         command: "list_connections",
         title: "Listing connections ...",
-        known: &[CONNECTION],
-        own: &["user", "peer_host", "peer_port", "state"],
+        known: &[CONNECTION_COLUMNS],
+        default_columns: &["user", "peer_host", "peer_port", "state"],
         rows: |call, _| connections(call),
     },
-    List {
+    ListCommand {
         command: "list_channels",
         title: "Listing channels ...",
-        known: &[CHANNEL],
-        own: &["pid", "user", "consumer_count", "messages_unacknowledged"],
+        known: &[CHANNEL_COLUMNS],
+        default_columns: &["pid", "user", "consumer_count", "messages_unacknowledged"],
         rows: channels,
     },
-    List {
+    ListCommand {
         command: "list_consumers",
         title: "Listing consumers in vhost {} ...",
         known: &[&[
@@ -401,7 +401,7 @@ const LISTS: [List; 7] = [
             "arguments",
             "consumer_timeout",
         ]],
-        own: &[
+        default_columns: &[
             "queue_name",
             "channel_pid",
             "consumer_tag",
@@ -414,7 +414,7 @@ const LISTS: [List; 7] = [
     },
 ];
 
-const BINDING: [&str; 6] = [
+const BINDING_COLUMNS: [&str; 6] = [
     "source_name",
     "source_kind",
     "destination_name",
@@ -423,10 +423,10 @@ const BINDING: [&str; 6] = [
     "arguments",
 ];
 
-fn list(call: &Call) -> Result<Output, Failure> {
+fn list(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let list = LISTS.iter().find(|list| list.command == call.name);
-    let list = list.ok_or_else(|| Failure::usage("no such list"))?;
-    let wanted = columns(call, &list.known.concat(), list.own)?;
+    let list = list.ok_or_else(|| CommandFailure::usage("no such list"))?;
+    let wanted = columns(call, &list.known.concat(), list.default_columns)?;
     let title = list.title.replace("{}", call.vhost());
     match list.command {
         "list_queues" => call.banner_with_timeout(title),
@@ -436,21 +436,21 @@ fn list(call: &Call) -> Result<Output, Failure> {
         check_vhost(call, call.vhost())?;
     }
     let rows = (list.rows)(call, &wanted)?;
-    Ok(Output::Rows(Rows::of(&wanted, &rows)))
+    Ok(CommandOutput::Rows(Rows::of(&wanted, &rows)))
 }
 
-fn list_auth_attempts(call: &Call) -> Result<Output, Failure> {
+fn list_auth_attempts(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.check_node()?;
     let node = call.node();
     call.banner(format!(
         "Listing authentication attempts for node \"{node}\" ..."
     ));
-    let rows = call.list(&at(&["auth", "attempts", node]))?;
+    let rows = call.list(&api_path(&["auth", "attempts", node]))?;
     let columns = [
         "protocol",
         "auth_attempts",
         "auth_attempts_failed",
         "auth_attempts_succeeded",
     ];
-    Ok(Output::Rows(Rows::of(&columns, &rows)))
+    Ok(CommandOutput::Rows(Rows::of(&columns, &rows)))
 }

@@ -1,12 +1,13 @@
-//! The commands people script, under RabbitMQ's names.
+//! RabbitMQ's command-line tools, so that existing scripts, probes and configuration management work unchanged.
 //!
-//! Need: scripts, probes and configuration management that call `rabbitmqctl` and its siblings go on as they are. Shape:
-//! [`Tool`] is the name the program was called by (a link to it, or `leveret ctl`, `leveret diagnostics`, …); [`table`] lists the
-//! commands, each a [`Spec`] and a function from a [`Call`] to an [`Output`]; what a command asks of the node goes over
-//! the control socket, to the same resources that the management API serves. Invariants: standard output holds results and
-//! nothing else once a machine's format is asked for; errors go to standard error; exit codes are RabbitMQ's.
-//! Limits: a command is about the node of this machine, and no password is asked because only its account may open the socket.
-//! Not here: `rabbitmqadmin`, which talks HTTP and works as it is.
+//! [`Tool`] is the name under which the program was invoked: through a link, or as `leveret ctl`, `leveret diagnostics`, …. [`table`] lists
+//! the commands. Each is a [`CommandSpec`] with a function from a [`Invocation`] to an [`Output`]. Commands use the management API's
+//! resources over the control socket.
+//!
+//! With a machine-readable format, standard output contains only results. Errors go to standard error, and exit codes are RabbitMQ's.
+//!
+//! Commands talk to the local node. They need no password, because only the node's OS user can open the socket. `rabbitmqadmin` uses HTTP
+//! and needs no replacement.
 
 mod call;
 pub mod client;
@@ -45,13 +46,13 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches};
 use leveret::config::Config;
 
-use call::{Call, Global};
-use client::Client;
-use output::{Failure, Format, Manner, exit};
+use call::{GlobalOptions, Invocation};
+use client::ControlClient;
+use output::{CommandFailure, OutputFormat, OutputOptions, exit};
 
 pub use spec::Tool;
 
-/// As clap knows a tool: its options, and each command it has.
+/// Builds a tool's clap definition: the global options and all of its commands.
 pub fn command(tool: Tool) -> clap::Command {
     let value = |name: &'static str| {
         Arg::new(name)
@@ -96,21 +97,21 @@ pub fn command(tool: Tool) -> clap::Command {
         .disable_version_flag(true)
         .next_help_heading("Global options")
         .args(options);
-    for spec in table::all().filter(|spec| spec.is_of(tool)) {
+    for spec in table::all().filter(|spec| spec.belongs_to(tool)) {
         command = command.subcommand(spec.command());
     }
     command
 }
 
-/// Runs a tool with its arguments, the first of them its name.
+/// Runs a tool. The first element of `args` is the tool's name.
 pub fn run(
     tool: Tool,
     args: Vec<String>,
     config: impl FnOnce() -> Result<Config, String>,
 ) -> ExitCode {
     let outcome = match command(tool).try_get_matches_from(args) {
-        Ok(matches) => perform(tool, &matches, config),
-        Err(error) => return misused(&error),
+        Ok(matches) => execute(tool, &matches, config),
+        Err(error) => return report_usage_error(&error),
     };
     match outcome {
         Ok(text) => match std::io::stdout().write_all(text.as_bytes()) {
@@ -124,8 +125,8 @@ pub fn run(
     }
 }
 
-/// Help goes to standard output and is success; everything else is wrong usage.
-fn misused(error: &clap::Error) -> ExitCode {
+/// Reports a clap error. Help goes to standard output and exits with success; anything else is a usage error.
+fn report_usage_error(error: &clap::Error) -> ExitCode {
     use clap::error::ContextKind::{InvalidSubcommand as Given, SuggestedSubcommand};
     use clap::error::ContextValue::{String as One, Strings as Many};
     use clap::error::ErrorKind::{DisplayHelp, DisplayVersion, InvalidSubcommand};
@@ -135,7 +136,7 @@ fn misused(error: &clap::Error) -> ExitCode {
         }
         let nearest = match error.get(SuggestedSubcommand) {
             Some(One(name)) => Some(name),
-            // The nearest comes last.
+            // clap lists the best match last.
             Some(Many(names)) => names.last(),
             _ => None,
         };
@@ -145,7 +146,7 @@ fn misused(error: &clap::Error) -> ExitCode {
         }
         return ExitCode::from(exit::USAGE);
     }
-    // If nobody reads it there is nobody to tell.
+    // If printing fails, there is nowhere to report that.
     drop(error.print());
     match error.kind() {
         DisplayHelp | DisplayVersion => ExitCode::SUCCESS,
@@ -153,27 +154,27 @@ fn misused(error: &clap::Error) -> ExitCode {
     }
 }
 
-fn perform(
+fn execute(
     tool: Tool,
     matches: &ArgMatches,
     config: impl FnOnce() -> Result<Config, String>,
-) -> Result<String, Failure> {
-    let Some((name, own)) = matches.subcommand() else {
-        return Err(Failure::usage("a command is missing"));
+) -> Result<String, CommandFailure> {
+    let Some((name, command_matches)) = matches.subcommand() else {
+        return Err(CommandFailure::usage("a command is missing"));
     };
     let spec = table::find(tool, name);
-    let spec = spec.ok_or_else(|| Failure::usage(format!("Command '{name}' not found.")))?;
-    let global = global(own)?;
-    let manner = global.manner;
-    let config = config().map_err(|why| Failure::new(exit::CONFIG, why))?;
-    let limit = patience(spec.name, &global).map(Duration::from_secs);
-    let call = Call {
+    let spec = spec.ok_or_else(|| CommandFailure::usage(format!("Command '{name}' not found.")))?;
+    let global = global(command_matches)?;
+    let output_options = global.output_options;
+    let config = config().map_err(|reason| CommandFailure::new(exit::CONFIG, reason))?;
+    let limit = timeout_seconds(spec.name, &global).map(Duration::from_secs);
+    let call = Invocation {
         tool,
         name: spec.name,
-        client: Client::new(&config.data_dir, limit),
+        client: ControlClient::new(&config.data_dir, limit),
         config,
         global,
-        matches: own.clone(),
+        matches: command_matches.clone(),
         about: OnceCell::new(),
         member: OnceCell::new(),
     };
@@ -181,7 +182,7 @@ fn perform(
         return Ok(String::new());
     }
     match (spec.run)(&call) {
-        Ok(output) => Ok(output::shown(&output, manner)),
+        Ok(output) => Ok(output::render(&output, output_options)),
         Err(mut failure) => {
             if let Some(json) = failure.json.take().filter(|_| call.is_json()) {
                 failure.text = json.to_string();
@@ -191,9 +192,9 @@ fn perform(
     }
 }
 
-/// Seconds a command waits for the node. Those that only ask wait for a minute, as RabbitMQ's do; what takes its time has it.
-fn patience(name: &str, global: &Global) -> Option<u64> {
-    const ASKING: [&str; 9] = [
+/// Returns a command's timeout in seconds. As in RabbitMQ, queries default to one minute, and other commands have no default.
+fn timeout_seconds(name: &str, global: &GlobalOptions) -> Option<u64> {
+    const QUERY_COMMANDS: [&str; 9] = [
         "ping",
         "status",
         "cluster_status",
@@ -204,41 +205,43 @@ fn patience(name: &str, global: &Global) -> Option<u64> {
         "node_health_check",
         "server_version",
     ];
-    let asks = ["list_", "check_", "is_"]
+    let is_query = ["list_", "check_", "is_"]
         .iter()
         .any(|start| name.starts_with(start));
     match global.timeout {
-        None if (asks || ASKING.contains(&name)) && !global.endless => Some(call::TIMEOUT_S),
-        given => given,
+        None if (is_query || QUERY_COMMANDS.contains(&name)) && !global.no_timeout => {
+            Some(call::TIMEOUT_S)
+        }
+        explicit => explicit,
     }
 }
 
-fn global(matches: &ArgMatches) -> Result<Global, Failure> {
+fn global(matches: &ArgMatches) -> Result<GlobalOptions, CommandFailure> {
     let text = |name: &str| matches.get_one::<String>(name).cloned();
     let timeout = match text("timeout").as_deref() {
         None | Some("infinity") => None,
         Some(seconds) => {
             let number = seconds.parse::<f64>().ok();
             let number = number.filter(|number| number.is_finite() && *number >= 0.0);
-            let wrong = || {
-                Failure::usage(format!(
+            let invalid = || {
+                CommandFailure::usage(format!(
                     "Invalid options for this command:\n--timeout : {seconds}"
                 ))
             };
-            // Parts of a second count as a whole one: nobody waits for nothing.
+            // Round up to whole seconds, and to at least one.
             #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-            Some(number.ok_or_else(wrong)?.ceil().max(1.0) as u64)
+            Some(number.ok_or_else(invalid)?.ceil().max(1.0) as u64)
         }
     };
     let silent = matches.get_flag("silent");
-    Ok(Global {
+    Ok(GlobalOptions {
         node: text("node"),
         vhost: text("vhost").unwrap_or_else(|| "/".to_owned()),
         timeout,
-        endless: text("timeout").as_deref() == Some("infinity"),
+        no_timeout: text("timeout").as_deref() == Some("infinity"),
         quiet: matches.get_flag("quiet"),
-        manner: Manner {
-            format: Format::named(&text("formatter").unwrap_or_default()),
+        output_options: OutputOptions {
+            format: OutputFormat::from_name(&text("formatter").unwrap_or_default()),
             headers: !silent && !matches.get_flag("no-table-headers"),
             silent: silent || matches.get_flag("quiet"),
         },

@@ -1,15 +1,15 @@
-//! What a node says as it goes: its log, the sizes of messages it got.
+//! Commands for the node's log and its message size statistics.
 
 use std::io::Write;
 
 use serde_json::{Value, json};
 
-use super::call::{Call, refused};
-use super::inspect::decimals;
-use super::output::{Failure, Output, Rows, exit};
-use super::spec::{CTL, DIAG, Spec, spec};
+use super::call::{Invocation, api_failure};
+use super::inspect::format_decimal;
+use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::spec::{CTL, CommandSpec, DIAG, spec};
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         DIAG,
         "log_location",
@@ -52,45 +52,47 @@ pub static COMMANDS: &[Spec] = &[
     ),
 ];
 
-/// Lines of a tail, as RabbitMQ's tool shows.
-const LINES: u32 = 50;
+/// The default number of lines of `log_tail`, as in RabbitMQ.
+const DEFAULT_TAIL_LINES: u32 = 50;
 
-fn log_location(call: &Call) -> Result<Output, Failure> {
+fn log_location(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!("Log file location(s) on node {} ...", call.node()));
     call.check_node()?;
     let files = call.about()?["log_files"].as_array().cloned();
     let files = files.unwrap_or_default();
     let shown = files.iter().filter_map(Value::as_str).collect::<Vec<_>>();
-    Ok(Output::Text(shown.join("\n")))
+    Ok(CommandOutput::Text(shown.join("\n")))
 }
 
-fn number(call: &Call, option: &str) -> Result<Option<u32>, Failure> {
-    let given = call.maybe(option).filter(|given| *given != "infinity");
-    let number = given.map(str::parse).transpose();
-    number.map_err(|_| Failure::usage(format!("--{option} must be a whole number")))
+fn number(call: &Invocation, option: &str) -> Result<Option<u32>, CommandFailure> {
+    let value = call
+        .optional_arg(option)
+        .filter(|value| *value != "infinity");
+    let number = value.map(str::parse).transpose();
+    number.map_err(|_| CommandFailure::usage(format!("--{option} must be a whole number")))
 }
 
 /// Copies lines of the log to standard output.
-fn lines(call: &Call, path: &str) -> Result<Output, Failure> {
+fn print_log(call: &Invocation, path: &str) -> Result<CommandOutput, CommandFailure> {
     call.check_node()?;
     let mut out = std::io::stdout().lock();
     let copied = call.client.copy(path, &mut out);
-    copied.map_err(|silence| call.silence(&silence))?;
-    // Who went away has seen enough.
+    copied.map_err(|error| call.socket_error(&error))?;
+    // The reader may have closed the pipe, which is not an error.
     drop(out.flush());
-    Ok(Output::Nothing)
+    Ok(CommandOutput::Nothing)
 }
 
-fn log_tail(call: &Call) -> Result<Output, Failure> {
-    let count = number(call, "number")?.unwrap_or(LINES);
+fn log_tail(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let count = number(call, "number")?.unwrap_or(DEFAULT_TAIL_LINES);
     call.banner(format!(
         "Last {count} log lines on node {} ...",
         call.node()
     ));
-    lines(call, &format!("/control/log?lines={count}"))
+    print_log(call, &format!("/control/log?lines={count}"))
 }
 
-fn log_tail_stream(call: &Call) -> Result<Output, Failure> {
+fn log_tail_stream(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let seconds = number(call, "duration")?;
     call.banner(match seconds {
         Some(seconds) => format!(
@@ -100,58 +102,58 @@ fn log_tail_stream(call: &Call) -> Result<Output, Failure> {
         None => format!("Streaming logs from node {} ...", call.node()),
     });
     let limit = seconds.map_or_else(String::new, |seconds| format!("?seconds={seconds}"));
-    lines(call, &format!("/control/log{limit}"))
+    print_log(call, &format!("/control/log{limit}"))
 }
 
-fn rotate_logs(call: &Call) -> Result<Output, Failure> {
+fn rotate_logs(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!("Rotating logs for node {} ...", call.node()));
     call.check_node()?;
-    call.wish("rotate_logs", "")?;
-    Ok(Output::Nothing)
+    call.send_process_command("rotate_logs", "")?;
+    Ok(CommandOutput::Nothing)
 }
 
 #[allow(clippy::cast_precision_loss)]
-fn message_size_stats(call: &Call) -> Result<Output, Failure> {
+fn message_size_stats(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Gathering message size statistics of node {} ...",
         call.node()
     ));
     call.check_node()?;
-    let reply = call.ask("GET", "/control/message_sizes", None)?;
+    let reply = call.request("GET", "/control/message_sizes", None)?;
     let classes = match &reply.value {
-        Value::Array(classes) if reply.is_good() => classes,
-        _ if reply.is_good() => {
-            return Err(Failure::error(
+        Value::Array(classes) if reply.is_success() => classes,
+        _ if reply.is_success() => {
+            return Err(CommandFailure::error(
                 exit::SOFTWARE,
                 "the node's response is not a list",
             ));
         }
-        _ => return Err(refused(&reply)),
+        _ => return Err(api_failure(&reply)),
     };
     let count = |class: &Value| class["count"].as_u64().unwrap_or_default();
     let total = classes.iter().map(count).sum::<u64>().max(1);
-    let mut below = "0B".to_owned();
+    let mut lower_bound = "0B".to_owned();
     let rows: Vec<Value> = classes
         .iter()
         .map(|class| {
-            let range = match class["up_to"].as_u64().map(size) {
+            let range = match class["up_to"].as_u64().map(format_size) {
                 Some(bound) => {
-                    let range = format!("{below} to {bound}");
-                    below = bound;
+                    let range = format!("{lower_bound} to {bound}");
+                    lower_bound = bound;
                     range
                 }
-                None => format!("above {below}"),
+                None => format!("above {lower_bound}"),
             };
-            let share = decimals(100.0 * count(class) as f64 / total as f64, 2);
+            let share = format_decimal(100.0 * count(class) as f64 / total as f64, 2);
             json!({"Message Size": range, "Count": count(class), "Percentage": format!("{share}%")})
         })
         .collect();
     let columns = ["Message Size", "Count", "Percentage"];
-    Ok(Output::Rows(Rows::of(&columns, &rows)))
+    Ok(CommandOutput::Rows(Rows::of(&columns, &rows)))
 }
 
-/// A bound as people write it: powers of ten.
-fn size(bytes: u64) -> String {
+/// Formats a bucket bound with decimal units.
+fn format_size(bytes: u64) -> String {
     match bytes {
         1_000_000.. => format!("{}MB", bytes / 1_000_000),
         1_000.. => format!("{}KB", bytes / 1_000),

@@ -1,49 +1,49 @@
-//! What a command says: RabbitMQ's formats, down to the byte where scripts read them.
+//! Command output in RabbitMQ's formats, byte for byte wherever scripts parse it.
 //!
 //! | format | a list | anything else |
 //! | --- | --- | --- |
-//! | table (the default) | a line of column names, then lines of fields, apart by tabs | its text |
-//! | csv | quoted fields, apart by commas | the same |
+//! | table (the default) | a line of column names, then lines of tab-separated fields | its text |
+//! | csv | quoted, comma-separated fields | the same |
 //! | json | `[`, rows with a comma before each but the first, `]` | one value |
-//! | json_stream | one row a line, an empty line after each | the same |
-//! | pretty_table | a drawn table | the same |
+//! | json_stream | one row per line, each followed by an empty line | the same |
+//! | pretty_table | a table with borders | the same |
 //! | erlang | Erlang terms | the same |
 
 use serde_json::Value;
 
 use super::erlang;
 
-/// The program's end when a command fails; RabbitMQ uses sysexits.
+/// Exit codes of failed commands. RabbitMQ uses those of sysexits.
 pub mod exit {
-    /// Called in a wrong way.
+    /// Invalid usage.
     pub const USAGE: u8 = 64;
-    /// What was given cannot be: no such vhost, a wrong password.
+    /// Invalid input, such as a missing vhost or a wrong password.
     pub const DATA: u8 = 65;
     /// No such user.
     pub const NO_USER: u8 = 67;
-    /// The node does not answer, or a check failed.
+    /// The node is unreachable, or a check failed.
     pub const UNAVAILABLE: u8 = 69;
-    /// It was refused.
+    /// The operation was refused.
     pub const SOFTWARE: u8 = 70;
-    /// No answer in time.
+    /// The operation timed out.
     pub const TEMPORARY: u8 = 75;
     /// The configuration cannot be used.
     pub const CONFIG: u8 = 78;
 }
 
-/// Why a command has no good end.
+/// The result of a failed command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub struct CommandFailure {
     /// The exit code.
     pub code: u8,
-    /// For standard error; each line as it is to stand there.
+    /// The exact text for standard error.
     pub text: String,
-    /// The same for a program, if there is something it can use.
+    /// The error as JSON, if it has a structured form.
     pub json: Option<Value>,
 }
 
-impl Failure {
-    /// With this text as it is.
+impl CommandFailure {
+    /// Creates a failure with exactly this text.
     pub fn new(code: u8, text: impl Into<String>) -> Self {
         Self {
             code,
@@ -52,12 +52,12 @@ impl Failure {
         }
     }
 
-    /// With RabbitMQ's `Error:` in a line of its own.
+    /// Creates a failure whose text follows RabbitMQ's `Error:` line.
     pub fn error(code: u8, text: impl AsRef<str>) -> Self {
         Self::new(code, format!("Error:\n{}", text.as_ref()))
     }
 
-    /// Wrong arguments.
+    /// Creates a failure for invalid arguments.
     pub fn usage(text: impl AsRef<str>) -> Self {
         let text = text.as_ref();
         Self::new(exit::USAGE, format!("Error (argument validation): {text}"))
@@ -74,7 +74,7 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// Rows of objects: these columns of each. What is missing or null is an empty text.
+    /// Extracts these columns from each object. A missing or null field becomes an empty string.
     pub fn of(columns: &[&str], objects: &[Value]) -> Self {
         let row = |object: &Value| {
             let field = |column: &&str| match object.get(*column) {
@@ -90,44 +90,44 @@ impl Rows {
     }
 }
 
-/// What a command has to say.
+/// The result of a successful command.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Output {
-    /// Nothing: it was done.
+pub enum CommandOutput {
+    /// No output.
     Nothing,
-    /// Text, said in every case.
+    /// Text that is always printed.
     Text(String),
-    /// Text that `--silent` and `--quiet` leave out; programs get the second.
-    Told(String, Value),
+    /// Text that `--silent` and `--quiet` suppress, and its JSON form.
+    Notice(String, Value),
     /// A list.
     Rows(Rows),
-    /// Text for people, a value for programs.
-    Both(String, Value),
-    /// A value whose text is its JSON.
+    /// Text, and its JSON form.
+    TextAndJson(String, Value),
+    /// A value that is printed as JSON in every format.
     Json(Value),
 }
 
-/// How it is to be shown.
+/// The format selected with `--formatter`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Format {
-    /// The command's own.
+pub enum OutputFormat {
+    /// The command's default format.
     #[default]
     Table,
-    /// Commas.
+    /// Comma-separated values.
     Csv,
-    /// One value.
+    /// One JSON value.
     Json,
-    /// One value per row.
+    /// One JSON value per row.
     JsonStream,
-    /// Drawn.
+    /// A table with borders.
     Pretty,
-    /// Terms.
+    /// Erlang terms.
     Erlang,
 }
 
-impl Format {
-    /// By its name; what is not known is the command's own, as in RabbitMQ.
-    pub fn named(name: &str) -> Self {
+impl OutputFormat {
+    /// Parses a format name. As in RabbitMQ, an unknown name selects the default.
+    pub fn from_name(name: &str) -> Self {
         match name {
             "csv" => Self::Csv,
             "json" => Self::Json,
@@ -138,20 +138,20 @@ impl Format {
         }
     }
 
-    /// A program reads it: nothing may come before.
-    pub const fn is_machine(self) -> bool {
+    /// Whether the output is meant for programs, so that no banner may precede it.
+    pub const fn is_machine_readable(self) -> bool {
         matches!(self, Self::Json | Self::Csv | Self::JsonStream)
     }
 }
 
-/// How much is said.
+/// Options for rendering output.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Manner {
+pub struct OutputOptions {
     /// The format.
-    pub format: Format,
-    /// Column names stand above tables.
+    pub format: OutputFormat,
+    /// Print column names above tables.
     pub headers: bool,
-    /// No word of success.
+    /// Suppress success messages.
     pub silent: bool,
 }
 
@@ -162,38 +162,44 @@ fn line(mut text: String) -> String {
     text
 }
 
-/// What goes to standard output.
-pub fn shown(output: &Output, manner: Manner) -> String {
-    match (output, manner.format) {
-        (Output::Nothing, _) => String::new(),
-        (Output::Rows(rows), format) => list(rows, format, manner.headers),
-        (Output::Told(_, value), Format::Json | Format::JsonStream)
-        | (Output::Both(_, value) | Output::Json(value), Format::Json | Format::JsonStream) => {
-            line(value.to_string())
-        }
-        (Output::Text(text), Format::Json | Format::JsonStream) => {
+/// Renders the text for standard output.
+pub fn render(output: &CommandOutput, options: OutputOptions) -> String {
+    match (output, options.format) {
+        (CommandOutput::Nothing, _) => String::new(),
+        (CommandOutput::Rows(rows), format) => list(rows, format, options.headers),
+        (CommandOutput::Notice(_, value), OutputFormat::Json | OutputFormat::JsonStream)
+        | (
+            CommandOutput::TextAndJson(_, value) | CommandOutput::Json(value),
+            OutputFormat::Json | OutputFormat::JsonStream,
+        ) => line(value.to_string()),
+        (CommandOutput::Text(text), OutputFormat::Json | OutputFormat::JsonStream) => {
             line(serde_json::json!({"message": text}).to_string())
         }
-        (Output::Told(..), _) if manner.silent => String::new(),
-        (Output::Both(_, value), Format::Erlang) => line(format!("{}.", erlang::term(value))),
-        (Output::Json(value), _) => line(value.to_string()),
-        (Output::Text(text) | Output::Told(text, _) | Output::Both(text, _), _) => {
-            line(text.clone())
+        (CommandOutput::Notice(..), _) if options.silent => String::new(),
+        (CommandOutput::TextAndJson(_, value), OutputFormat::Erlang) => {
+            line(format!("{}.", erlang::term(value)))
         }
+        (CommandOutput::Json(value), _) => line(value.to_string()),
+        (
+            CommandOutput::Text(text)
+            | CommandOutput::Notice(text, _)
+            | CommandOutput::TextAndJson(text, _),
+            _,
+        ) => line(text.clone()),
     }
 }
 
-fn list(rows: &Rows, format: Format, headers: bool) -> String {
+fn list(rows: &Rows, format: OutputFormat, headers: bool) -> String {
     match format {
-        Format::Table => table(rows, headers),
-        Format::Csv => csv(rows),
-        Format::Json => json(rows),
-        Format::JsonStream => {
+        OutputFormat::Table => table(rows, headers),
+        OutputFormat::Csv => csv(rows),
+        OutputFormat::Json => json(rows),
+        OutputFormat::JsonStream => {
             let rows = rows.rows.iter().map(|row| object(&rows.columns, row));
             rows.fold(String::new(), |out, row| out + &row + "\n\n")
         }
-        Format::Pretty => pretty(rows),
-        Format::Erlang => erlang::list(&rows.columns, &rows.rows),
+        OutputFormat::Pretty => pretty(rows),
+        OutputFormat::Erlang => erlang::list(&rows.columns, &rows.rows),
     }
 }
 
@@ -235,7 +241,7 @@ fn object(columns: &[String], row: &[Value]) -> String {
     let fields = columns.iter().zip(row).map(|(name, value)| {
         let name = Value::from(name.as_str());
         match value {
-            // An empty table is an empty list there.
+            // RabbitMQ prints an empty AMQP table as an empty list.
             Value::Object(map) if map.is_empty() && erlang::is_table(&name) => format!("{name}:[]"),
             value => format!("{name}:{value}"),
         }
@@ -267,11 +273,11 @@ fn pretty(rows: &Rows) -> String {
                 .collect(),
         );
     }
-    drawn(&grid)
+    draw_grid(&grid)
 }
 
-/// Rows of a grid with lines around, the first row its title.
-pub fn drawn(grid: &[Vec<String>]) -> String {
+/// Draws a table with borders. The first row is the header.
+pub fn draw_grid(grid: &[Vec<String>]) -> String {
     let columns = grid.first().map_or(0, Vec::len);
     let width = |at: usize| {
         let fields = grid.iter().filter_map(|row| row.get(at));

@@ -1,11 +1,11 @@
-//! The formats, byte by byte: what RabbitMQ's tools wrote for the same rows.
+//! Compares each format byte for byte with the output of RabbitMQ's tools for the same rows.
 
 use serde_json::json;
 
 use super::output::*;
 
-fn rows() -> Output {
-    Output::Rows(Rows::of(
+fn rows() -> CommandOutput {
+    CommandOutput::Rows(Rows::of(
         &["user", "tags"],
         &[
             json!({"user": "u1", "tags": ["management", "policymaker"]}),
@@ -14,9 +14,9 @@ fn rows() -> Output {
     ))
 }
 
-fn manner(format: &str) -> Manner {
-    Manner {
-        format: Format::named(format),
+fn options(format: &str) -> OutputOptions {
+    OutputOptions {
+        format: OutputFormat::from_name(format),
         headers: true,
         silent: false,
     }
@@ -53,67 +53,67 @@ fn a_list_in_every_format() {
              └──────┴───────────────────────────┘\n",
         ),
     ] {
-        assert_eq!(shown(&rows(), manner(format)), want, "{format}");
+        assert_eq!(render(&rows(), options(format)), want, "{format}");
     }
 }
 
 #[test]
-fn column_names_are_left_out_when_asked_and_where_there_are_no_rows() {
-    let bare = Manner {
+fn headers_are_omitted_on_request_and_without_rows() {
+    let bare = OutputOptions {
         headers: false,
-        ..manner("")
+        ..options("")
     };
     assert_eq!(
-        shown(&rows(), bare),
+        render(&rows(), bare),
         "u1\t[management, policymaker]\nu\"2\t[]\n"
     );
-    let none = Output::Rows(Rows::of(&["name"], &[]));
+    let none = CommandOutput::Rows(Rows::of(&["name"], &[]));
     for (format, want) in [
         ("", ""),
         ("csv", ""),
         ("pretty_table", ""),
         ("json", "[\n]\n"),
     ] {
-        assert_eq!(shown(&none, manner(format)), want, "{format}");
+        assert_eq!(render(&none, options(format)), want, "{format}");
     }
 }
 
 #[test]
 fn missing_and_null_fields_are_empty_and_keys_keep_their_order() {
     let rows = Rows::of(&["z", "a", "n"], &[json!({"a": null, "z": 1})]);
-    let output = Output::Rows(rows);
-    assert_eq!(shown(&output, manner("")), "z\ta\tn\n1\t\t\n");
+    let output = CommandOutput::Rows(rows);
+    assert_eq!(render(&output, options("")), "z\ta\tn\n1\t\t\n");
     assert_eq!(
-        shown(&output, manner("json")),
+        render(&output, options("json")),
         "[\n{\"z\":1,\"a\":\"\",\"n\":\"\"}\n]\n"
     );
 }
 
 #[test]
-fn an_empty_table_of_arguments_is_an_empty_list_for_programs() {
+fn empty_arguments_are_an_empty_list_in_json() {
     let rows = Rows::of(
         &["arguments"],
         &[json!({"arguments": {}}), json!({"arguments": {"x": 1}})],
     );
     let want = "[\n{\"arguments\":[]}\n,{\"arguments\":{\"x\":1}}\n]\n";
-    assert_eq!(shown(&Output::Rows(rows), manner("json")), want);
+    assert_eq!(render(&CommandOutput::Rows(rows), options("json")), want);
 }
 
 #[test]
-fn words_of_success_are_for_those_who_want_them() {
-    let told = Output::Told("Done.".to_owned(), json!({"status": "ok"}));
-    assert_eq!(shown(&told, manner("")), "Done.\n");
-    let silent = Manner {
+fn success_messages_are_suppressed_when_silent() {
+    let notice = CommandOutput::Notice("Done.".to_owned(), json!({"status": "ok"}));
+    assert_eq!(render(&notice, options("")), "Done.\n");
+    let silent = OutputOptions {
         silent: true,
-        ..manner("")
+        ..options("")
     };
-    assert_eq!(shown(&told, silent), "");
-    assert_eq!(shown(&told, manner("json")), "{\"status\":\"ok\"}\n");
-    let text = Output::Text("Ping succeeded".to_owned());
-    assert_eq!(shown(&text, silent), "Ping succeeded\n");
+    assert_eq!(render(&notice, silent), "");
+    assert_eq!(render(&notice, options("json")), "{\"status\":\"ok\"}\n");
+    let text = CommandOutput::Text("Ping succeeded".to_owned());
+    assert_eq!(render(&text, silent), "Ping succeeded\n");
     assert_eq!(
-        shown(&text, manner("json")),
+        render(&text, options("json")),
         "{\"message\":\"Ping succeeded\"}\n"
     );
-    assert_eq!(shown(&Output::Nothing, manner("json")), "");
+    assert_eq!(render(&CommandOutput::Nothing, options("json")), "");
 }

@@ -1,18 +1,18 @@
-//! Policies, operator policies, parameters, the cluster's name, feature flags.
+//! Commands for policies, operator policies, parameters, the cluster name and feature flags.
 
 use serde_json::{Value, json};
 
 use super::accounts::check_vhost;
-use super::call::{Call, refused};
-use super::client::at;
+use super::call::{Invocation, api_failure};
+use super::client::api_path;
 use super::listing::columns;
-use super::output::{Failure, Output, Rows, exit};
-use super::spec::{BOTH, CTL, Spec, spec};
+use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::spec::{BOTH, CTL, CommandSpec, spec};
 
 const POLICY: &str = "name pattern definition";
 const POLICY_OPTIONS: &str = "priority= apply-to=";
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         CTL,
         "set_policy",
@@ -151,90 +151,90 @@ pub static COMMANDS: &[Spec] = &[
     ),
 ];
 
-/// The words and paths of a kind of policy.
-struct Kind {
+/// The API path and display names of one kind of policy.
+struct PolicyKind {
     path: &'static str,
     title: &'static str,
-    titles: &'static str,
+    plural_title: &'static str,
 }
 
-const USER: Kind = Kind {
+const USER: PolicyKind = PolicyKind {
     path: "policies",
     title: "policy",
-    titles: "policies",
+    plural_title: "policies",
 };
-const OPERATOR: Kind = Kind {
+const OPERATOR: PolicyKind = PolicyKind {
     path: "operator-policies",
     title: "operator policy",
-    titles: "operator policy overrides",
+    plural_title: "operator policy overrides",
 };
 
-fn json_of(text: &str) -> Result<Value, Failure> {
+fn parse_json(text: &str) -> Result<Value, CommandFailure> {
     let parsed = serde_json::from_str(text);
     parsed.map_err(|error| {
         let text = format!("JSON decoding error. Reason: {error}");
-        Failure::error(exit::UNAVAILABLE, text)
+        CommandFailure::error(exit::UNAVAILABLE, text)
     })
 }
 
-fn set(call: &Call, kind: &Kind, title: &str) -> Result<Output, Failure> {
+fn set(call: &Invocation, kind: &PolicyKind, title: &str) -> Result<CommandOutput, CommandFailure> {
     let (vhost, name) = (call.vhost(), call.arg("name"));
     let (pattern, definition) = (call.arg("pattern"), call.arg("definition"));
-    let priority = call.maybe("priority").unwrap_or("0");
+    let priority = call.optional_arg("priority").unwrap_or("0");
     call.banner(format!(
         "Setting {title} \"{name}\" for pattern \"{pattern}\" to \"{definition}\" with priority \"{priority}\" for vhost \"{vhost}\" ..."
     ));
     let number: i64 = priority.parse().map_err(|_| {
-        Failure::usage(format!(
+        CommandFailure::usage(format!(
             "Invalid options for this command:\n--priority : {priority}"
         ))
     })?;
     check_vhost(call, vhost)?;
     let body = json!({
         "pattern": pattern,
-        "definition": json_of(definition)?,
+        "definition": parse_json(definition)?,
         "priority": number,
-        "apply-to": call.maybe("apply-to").unwrap_or("all"),
+        "apply-to": call.optional_arg("apply-to").unwrap_or("all"),
     });
-    call.put(&at(&[kind.path, vhost, name]), &body)?;
-    Ok(Output::Nothing)
+    call.put(&api_path(&[kind.path, vhost, name]), &body)?;
+    Ok(CommandOutput::Nothing)
 }
 
-fn set_policy(call: &Call) -> Result<Output, Failure> {
+fn set_policy(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     set(call, &USER, "policy")
 }
 
-fn set_operator_policy(call: &Call) -> Result<Output, Failure> {
+fn set_operator_policy(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     set(call, &OPERATOR, "operator policy override")
 }
 
-/// Deletes what must have been there.
-fn cleared(call: &Call, path: &str) -> Result<Output, Failure> {
-    let reply = call.ask("DELETE", path, None)?;
+/// Deletes a resource, and fails if it does not exist.
+fn delete_existing(call: &Invocation, path: &str) -> Result<CommandOutput, CommandFailure> {
+    let reply = call.request("DELETE", path, None)?;
     match reply.status {
-        404 => Err(Failure::error(
+        404 => Err(CommandFailure::error(
             exit::UNAVAILABLE,
             "Parameter does not exist",
         )),
-        _ if reply.is_good() => Ok(Output::Nothing),
-        _ => Err(refused(&reply)),
+        _ if reply.is_success() => Ok(CommandOutput::Nothing),
+        _ => Err(api_failure(&reply)),
     }
 }
 
-fn clear(call: &Call, kind: &Kind) -> Result<Output, Failure> {
+fn clear(call: &Invocation, kind: &PolicyKind) -> Result<CommandOutput, CommandFailure> {
     let (vhost, name, title) = (call.vhost(), call.arg("name"), kind.title);
     call.banner(format!(
         "Clearing {title} \"{name}\" on vhost \"{vhost}\" ..."
     ));
     check_vhost(call, vhost)?;
-    cleared(call, &at(&[kind.path, vhost, name]))
+    delete_existing(call, &api_path(&[kind.path, vhost, name]))
 }
 
-fn clear_policy(call: &Call) -> Result<Output, Failure> {
+fn clear_policy(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     clear(call, &USER)
 }
 
-fn clear_operator_policy(call: &Call) -> Result<Output, Failure> {
+fn clear_operator_policy(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     clear(call, &OPERATOR)
 }
 
@@ -247,7 +247,7 @@ const POLICY_COLUMNS: [&str; 6] = [
     "priority",
 ];
 
-/// RabbitMQ writes a definition as the text it was set with.
+/// Converts the field `key` of each row to JSON text, as RabbitMQ prints it.
 fn as_text(mut rows: Vec<Value>, key: &str) -> Vec<Value> {
     for row in &mut rows {
         row[key] = Value::from(row[key].to_string());
@@ -255,65 +255,68 @@ fn as_text(mut rows: Vec<Value>, key: &str) -> Vec<Value> {
     rows
 }
 
-fn list(call: &Call, kind: &Kind) -> Result<Output, Failure> {
+fn list(call: &Invocation, kind: &PolicyKind) -> Result<CommandOutput, CommandFailure> {
     let vhost = call.vhost();
-    call.banner(format!("Listing {} for vhost \"{vhost}\" ...", kind.titles));
+    call.banner(format!(
+        "Listing {} for vhost \"{vhost}\" ...",
+        kind.plural_title
+    ));
     check_vhost(call, vhost)?;
-    let rows = as_text(call.list(&at(&[kind.path, vhost]))?, "definition");
-    Ok(Output::Rows(Rows::of(&POLICY_COLUMNS, &rows)))
+    let rows = as_text(call.list(&api_path(&[kind.path, vhost]))?, "definition");
+    Ok(CommandOutput::Rows(Rows::of(&POLICY_COLUMNS, &rows)))
 }
 
-fn list_policies(call: &Call) -> Result<Output, Failure> {
+fn list_policies(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     list(call, &USER)
 }
 
-fn list_operator_policies(call: &Call) -> Result<Output, Failure> {
+fn list_operator_policies(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     list(call, &OPERATOR)
 }
 
-fn list_policies_that_match(call: &Call) -> Result<Output, Failure> {
+fn list_policies_that_match(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (vhost, name) = (call.vhost(), call.arg("name"));
     call.banner(format!(
         "Listing policies that match queue '{name}' in vhost '{vhost}' ..."
     ));
     check_vhost(call, vhost)?;
-    let kind = match call.maybe("object-type") {
+    let kind = match call.optional_arg("object-type") {
         Some("exchange") => "exchanges",
         _ => "queues",
     };
-    let object = call.find(&at(&[kind, vhost, name]))?;
-    let object =
-        object.ok_or_else(|| Failure::error(exit::DATA, format!("no such object: {name}")))?;
-    let policies = as_text(call.list(&at(&["policies", vhost]))?, "definition");
+    let object = call.find(&api_path(&[kind, vhost, name]))?;
+    let object = object
+        .ok_or_else(|| CommandFailure::error(exit::DATA, format!("no such object: {name}")))?;
+    let policies = as_text(call.list(&api_path(&["policies", vhost]))?, "definition");
     let matching: Vec<Value> = policies
         .into_iter()
         .filter(|policy| policy["name"] == object["policy"])
         .collect();
-    Ok(Output::Rows(Rows::of(&POLICY_COLUMNS, &matching)))
+    Ok(CommandOutput::Rows(Rows::of(&POLICY_COLUMNS, &matching)))
 }
 
-fn set_parameter(call: &Call) -> Result<Output, Failure> {
+fn set_parameter(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (vhost, component) = (call.vhost(), call.arg("component"));
     let (name, value) = (call.arg("name"), call.arg("value"));
     call.banner(format!(
         "Setting runtime parameter \"{name}\" for component \"{component}\" to \"{value}\" in vhost \"{vhost}\" ..."
     ));
     check_vhost(call, vhost)?;
-    let body = json!({"value": json_of(value)?});
-    call.put(&at(&["parameters", component, vhost, name]), &body)?;
-    Ok(Output::Nothing)
+    let body = json!({"value": parse_json(value)?});
+    call.put(&api_path(&["parameters", component, vhost, name]), &body)?;
+    Ok(CommandOutput::Nothing)
 }
 
-fn clear_parameter(call: &Call) -> Result<Output, Failure> {
+fn clear_parameter(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (vhost, component, name) = (call.vhost(), call.arg("component"), call.arg("name"));
     call.banner(format!(
         "Clearing runtime parameter \"{name}\" for component \"{component}\" on vhost \"{vhost}\" ..."
     ));
     check_vhost(call, vhost)?;
-    cleared(call, &at(&["parameters", component, vhost, name]))
+    delete_existing(call, &api_path(&["parameters", component, vhost, name]))
 }
 
-fn list_parameters(call: &Call) -> Result<Output, Failure> {
+fn list_parameters(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let vhost = call.vhost();
     call.banner(format!(
         "Listing runtime parameters for vhost \"{vhost}\" ..."
@@ -321,39 +324,39 @@ fn list_parameters(call: &Call) -> Result<Output, Failure> {
     check_vhost(call, vhost)?;
     let mut rows = as_text(call.list("/api/parameters")?, "value");
     rows.retain(|row| row["vhost"] == vhost);
-    Ok(Output::Rows(Rows::of(
+    Ok(CommandOutput::Rows(Rows::of(
         &["component", "name", "value"],
         &rows,
     )))
 }
 
-fn set_global_parameter(call: &Call) -> Result<Output, Failure> {
+fn set_global_parameter(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (name, value) = (call.arg("name"), call.arg("value"));
     call.banner(format!(
         "Setting global runtime parameter \"{name}\" to \"{value}\" ..."
     ));
-    let body = json!({"value": json_of(value)?});
-    call.put(&at(&["global-parameters", name]), &body)?;
-    Ok(Output::Nothing)
+    let body = json!({"value": parse_json(value)?});
+    call.put(&api_path(&["global-parameters", name]), &body)?;
+    Ok(CommandOutput::Nothing)
 }
 
-fn clear_global_parameter(call: &Call) -> Result<Output, Failure> {
+fn clear_global_parameter(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("name");
     call.banner(format!("Clearing global runtime parameter \"{name}\" ..."));
-    cleared(call, &at(&["global-parameters", name]))
+    delete_existing(call, &api_path(&["global-parameters", name]))
 }
 
-fn list_global_parameters(call: &Call) -> Result<Output, Failure> {
+fn list_global_parameters(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Listing global runtime parameters ...");
     let rows = as_text(call.list("/api/global-parameters")?, "value");
-    Ok(Output::Rows(Rows::of(&["name", "value"], &rows)))
+    Ok(CommandOutput::Rows(Rows::of(&["name", "value"], &rows)))
 }
 
-fn set_cluster_name(call: &Call) -> Result<Output, Failure> {
+fn set_cluster_name(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("name");
     call.banner(format!("Setting cluster name to {name} ..."));
     call.put("/api/cluster-name", &json!({"name": name}))?;
-    Ok(Output::Nothing)
+    Ok(CommandOutput::Nothing)
 }
 
 const FLAG_COLUMNS: [&str; 6] = [
@@ -365,38 +368,38 @@ const FLAG_COLUMNS: [&str; 6] = [
     "doc_url",
 ];
 
-fn list_feature_flags(call: &Call) -> Result<Output, Failure> {
+fn list_feature_flags(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let wanted = columns(call, &FLAG_COLUMNS, &["name", "state"])?;
     call.banner("Listing feature flags ...");
     let mut rows = call.list("/api/feature-flags")?;
     rows.sort_by_key(|row| row["name"].as_str().unwrap_or_default().to_owned());
-    Ok(Output::Rows(Rows::of(&wanted, &rows)))
+    Ok(CommandOutput::Rows(Rows::of(&wanted, &rows)))
 }
 
-fn enable_feature_flag(call: &Call) -> Result<Output, Failure> {
+fn enable_feature_flag(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("feature_flag");
     call.banner(match name {
         "all" => "Enabling all feature flags ...".to_owned(),
         _ => format!("Enabling feature flag \"{name}\" ..."),
     });
-    let reply = call.ask(
+    let reply = call.request(
         "PUT",
-        &at(&["feature-flags", name, "enable"]),
+        &api_path(&["feature-flags", name, "enable"]),
         Some(&json!({})),
     )?;
-    if reply.is_good() {
-        return Ok(Output::Nothing);
+    if reply.is_success() {
+        return Ok(CommandOutput::Nothing);
     }
     Err(match reply.reason() {
-        reason if reason == "unsupported" => Failure::error(
+        reason if reason == "unsupported" => CommandFailure::error(
             exit::USAGE,
             format!("Feature flag '{name}' is not supported"),
         ),
-        reason => Failure::error(exit::UNAVAILABLE, reason),
+        reason => CommandFailure::error(exit::UNAVAILABLE, reason),
     })
 }
 
-fn list_deprecated_features(call: &Call) -> Result<Output, Failure> {
+fn list_deprecated_features(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let known = [
         "name",
         "deprecation_phase",
@@ -410,5 +413,5 @@ fn list_deprecated_features(call: &Call) -> Result<Output, Failure> {
         true => "/api/deprecated-features/used",
         false => "/api/deprecated-features",
     };
-    Ok(Output::Rows(Rows::of(&wanted, &call.list(path)?)))
+    Ok(CommandOutput::Rows(Rows::of(&wanted, &call.list(path)?)))
 }

@@ -1,14 +1,15 @@
-//! Plugins: what RabbitMQ has as plugins is part of this program or is not there. Enabling one that is there succeeds, so
-//! images and operators that do so go on; one that is not there is refused.
+//! `rabbitmq-plugins` commands. Leveret has no plugins: a feature is either built in or unsupported.
+//!
+//! Enabling a built-in plugin succeeds, so that images and operators that do so keep working. Enabling an unsupported one fails.
 
 use serde_json::{Value, json};
 
-use super::call::Call;
-use super::inspect::own_name;
-use super::output::{Failure, Output, exit};
-use super::spec::{PLUGINS, Spec, spec};
+use super::call::Invocation;
+use super::inspect::local_node_name;
+use super::output::{CommandFailure, CommandOutput, exit};
+use super::spec::{CommandSpec, PLUGINS, spec};
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         PLUGINS,
         "list",
@@ -59,7 +60,7 @@ pub static COMMANDS: &[Spec] = &[
     ),
 ];
 
-/// What is built in, under the names of RabbitMQ's plugins.
+/// The RabbitMQ plugins whose features are built in.
 const BUILT_IN: [&str; 10] = [
     "rabbitmq_consistent_hash_exchange",
     "rabbitmq_delayed_message_exchange",
@@ -73,8 +74,8 @@ const BUILT_IN: [&str; 10] = [
     "rabbitmq_web_dispatch",
 ];
 
-/// Found by discovery or configuration in RabbitMQ; asking for them changes nothing here.
-const HARMLESS: [&str; 6] = [
+/// Plugins that RabbitMQ deployments commonly enable. Enabling them succeeds and has no effect.
+const IGNORED: [&str; 6] = [
     "rabbitmq_peer_discovery_common",
     "rabbitmq_peer_discovery_k8s",
     "rabbitmq_peer_discovery_aws",
@@ -83,9 +84,9 @@ const HARMLESS: [&str; 6] = [
     "rabbitmq_sharding",
 ];
 
-fn version(call: &Call) -> String {
+fn version(call: &Invocation) -> String {
     let own = || call.config.advertised("version");
-    match call.client.is_there() {
+    match call.client.is_listening() {
         true => call
             .about()
             .ok()
@@ -95,17 +96,17 @@ fn version(call: &Call) -> String {
     }
 }
 
-fn list(call: &Call) -> Result<Output, Failure> {
-    let pattern = call.maybe("pattern").unwrap_or(".*");
+fn list(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let pattern = call.optional_arg("pattern").unwrap_or(".*");
     call.banner(format!("Listing plugins with pattern \"{pattern}\" ..."));
-    let wanted =
-        regex::Regex::new(pattern).map_err(|error| Failure::usage(format!("pattern: {error}")))?;
-    let (running, version) = (call.client.is_there(), version(call));
+    let wanted = regex::Regex::new(pattern)
+        .map_err(|error| CommandFailure::usage(format!("pattern: {error}")))?;
+    let (running, version) = (call.client.is_listening(), version(call));
     let names: Vec<&str> = BUILT_IN
         .into_iter()
         .filter(|name| wanted.is_match(name))
         .collect();
-    // With both there is nothing implicit to show.
+    // All plugins count as explicitly enabled, so `-e` without `-E` lists none.
     let implicit_only = call.is_set("implicitly-enabled") && !call.is_set("enabled");
     let names = if implicit_only { Vec::new() } else { names };
     let shown: Vec<Value> = names
@@ -127,7 +128,7 @@ fn list(call: &Call) -> Result<Output, Failure> {
     };
     let value = json!({"status": if running { "running" } else { "node_down" }, "format": format, "plugins": shown});
     if call.is_set("minimal") {
-        return Ok(Output::Both(names.join("\n"), value));
+        return Ok(CommandOutput::TextAndJson(names.join("\n"), value));
     }
     let status = match running {
         true => format!("* = running on {}", call.node()),
@@ -141,30 +142,30 @@ fn list(call: &Call) -> Result<Output, Failure> {
     for name in &names {
         text += &format!("[E{mark}] {name:<width$} {version}\n");
     }
-    Ok(Output::Both(text, value))
+    Ok(CommandOutput::TextAndJson(text, value))
 }
 
-/// Refuses plugins that are neither built in nor harmless.
-fn check(names: &[&str]) -> Result<(), Failure> {
+/// Fails for plugins that are neither built in nor ignored.
+fn check_known(names: &[&str]) -> Result<(), CommandFailure> {
     let missing: Vec<&str> = names
         .iter()
         .copied()
-        .filter(|name| !BUILT_IN.contains(name) && !HARMLESS.contains(name))
+        .filter(|name| !BUILT_IN.contains(name) && !IGNORED.contains(name))
         .collect();
     match missing.is_empty() {
         true => Ok(()),
-        false => Err(Failure::error(
+        false => Err(CommandFailure::error(
             exit::SOFTWARE,
             format!("{{:plugins_not_found, [:{}]}}", missing.join(", :")),
         )),
     }
 }
 
-fn enable(call: &Call) -> Result<Output, Failure> {
-    let names = call.many("plugin");
+fn enable(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let names = call.repeated_arg("plugin");
     let all = call.is_set("all");
     if names.is_empty() && !all && call.name != "set" {
-        return Err(Failure::usage("not enough arguments."));
+        return Err(CommandFailure::usage("not enough arguments."));
     }
     let node = call.node();
     let shown = if all {
@@ -173,7 +174,7 @@ fn enable(call: &Call) -> Result<Output, Failure> {
         names.join("\n")
     };
     call.banner(format!("Enabling plugins on node {node}:\n{shown}"));
-    check(&names)?;
+    check_known(&names)?;
     let lines: Vec<String> = BUILT_IN.iter().map(|name| format!("  {name}")).collect();
     let text = format!(
         "The following plugins have been configured:\n{}\nApplying plugin configuration to {node}...\nPlugin configuration unchanged.",
@@ -181,28 +182,28 @@ fn enable(call: &Call) -> Result<Output, Failure> {
     );
     let value =
         json!({"mode": "online", "started": [], "stopped": [], "enabled": [], "set": BUILT_IN});
-    Ok(Output::Both(text, value))
+    Ok(CommandOutput::TextAndJson(text, value))
 }
 
-fn disable(call: &Call) -> Result<Output, Failure> {
-    let names = call.many("plugin");
+fn disable(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let names = call.repeated_arg("plugin");
     call.banner(format!(
         "Disabling plugins on node {}:\n{}",
         call.node(),
         names.join("\n")
     ));
-    check(&names)?;
+    check_known(&names)?;
     let text =
         "Plugin configuration unchanged: to turn a built-in plugin off, disable its listener."
             .to_owned();
-    Ok(Output::Both(
+    Ok(CommandOutput::TextAndJson(
         text,
         json!({"mode": "online", "disabled": [], "set": BUILT_IN}),
     ))
 }
 
-fn is_enabled(call: &Call) -> Result<Output, Failure> {
-    let names = call.many("plugin");
+fn is_enabled(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let names = call.repeated_arg("plugin");
     let node = call.node();
     call.banner(format!(
         "Asking node {node} if plugins {} are enabled...",
@@ -220,10 +221,10 @@ fn is_enabled(call: &Call) -> Result<Output, Failure> {
             off.join(", "),
             BUILT_IN.join(", ")
         );
-        return Err(Failure::error(exit::UNAVAILABLE, text));
+        return Err(CommandFailure::error(exit::UNAVAILABLE, text));
     }
     if !call.is_set("offline") {
-        own_name(call)?;
+        local_node_name(call)?;
     }
     let verb = if names.len() == 1 {
         "Plugin"
@@ -231,18 +232,18 @@ fn is_enabled(call: &Call) -> Result<Output, Failure> {
         "Plugins"
     };
     let is = if names.len() == 1 { "is" } else { "are" };
-    Ok(Output::Text(format!(
+    Ok(CommandOutput::Text(format!(
         "{verb} {} {is} enabled on node {node}",
         names.join(", ")
     )))
 }
 
-fn directories(call: &Call) -> Result<Output, Failure> {
+fn directories(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Listing plugin directories used by node {}",
         call.node()
     ));
-    Ok(Output::Text(
+    Ok(CommandOutput::Text(
         "Plugin archives directory: (none: plugins are built in)\n\
          Plugin expansion directory: (none)\nEnabled plugins file: /etc/rabbitmq/enabled_plugins"
             .to_owned(),

@@ -1,16 +1,16 @@
-//! What is done to queues and connections, and what `rabbitmq-queues` and `rabbitmq-streams` ask.
+//! Commands that act on queues and connections, including those of `rabbitmq-queues` and `rabbitmq-streams`.
 
 use serde_json::{Value, json};
 
 use super::accounts::check_vhost;
-use super::call::{Call, no_vhost, refused};
-use super::checks::check;
-use super::client::at;
+use super::call::{Invocation, api_failure, no_vhost};
+use super::checks::check_result;
+use super::client::api_path;
 use super::listing::{connections, running_nodes};
-use super::output::{Failure, Output, Rows, exit};
-use super::spec::{CTL, DIAG, QUEUES, STREAMS, Spec, spec};
+use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::spec::{CTL, CommandSpec, DIAG, QUEUES, STREAMS, spec};
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         CTL,
         "purge_queue",
@@ -81,7 +81,7 @@ pub static COMMANDS: &[Spec] = &[
         "member selector",
         "vhost-pattern= queue-pattern= errors-only membership=",
         "Not supported: replicas are placed by broker set",
-        placed,
+        unsupported_placement,
     ),
     spec(
         QUEUES,
@@ -89,7 +89,7 @@ pub static COMMANDS: &[Spec] = &[
         "queue member",
         "",
         "Not supported: replicas are placed by broker set",
-        placed,
+        unsupported_placement,
     ),
     spec(
         QUEUES,
@@ -97,7 +97,7 @@ pub static COMMANDS: &[Spec] = &[
         "member",
         "errors-only",
         "Not supported: see `leveret cluster forget`",
-        placed,
+        unsupported_placement,
     ),
     spec(
         QUEUES,
@@ -105,7 +105,7 @@ pub static COMMANDS: &[Spec] = &[
         "queue member",
         "membership=",
         "Not supported: replicas are placed by broker set",
-        placed,
+        unsupported_placement,
     ),
     spec(
         QUEUES,
@@ -113,7 +113,7 @@ pub static COMMANDS: &[Spec] = &[
         "queue member",
         "",
         "Not supported: replicas are placed by broker set",
-        placed,
+        unsupported_placement,
     ),
     spec(
         QUEUES,
@@ -137,7 +137,7 @@ pub static COMMANDS: &[Spec] = &[
         "stream member",
         "",
         "Not supported: replicas are placed by broker set",
-        placed,
+        unsupported_placement,
     ),
     spec(
         STREAMS,
@@ -145,22 +145,26 @@ pub static COMMANDS: &[Spec] = &[
         "stream member",
         "",
         "Not supported: replicas are placed by broker set",
-        placed,
+        unsupported_placement,
     ),
 ];
 
-fn purge_queue(call: &Call) -> Result<Output, Failure> {
+fn purge_queue(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (vhost, queue) = (call.vhost(), call.arg("queue"));
     call.banner(format!("Purging queue '{queue}' in vhost '{vhost}' ..."));
-    let reply = call.ask("DELETE", &at(&["queues", vhost, queue, "contents"]), None)?;
+    let reply = call.request(
+        "DELETE",
+        &api_path(&["queues", vhost, queue, "contents"]),
+        None,
+    )?;
     match reply.status {
-        404 => Err(Failure::error(exit::UNAVAILABLE, "not_found")),
-        _ if reply.is_good() => Ok(Output::Nothing),
-        _ => Err(refused(&reply)),
+        404 => Err(CommandFailure::error(exit::UNAVAILABLE, "not_found")),
+        _ if reply.is_success() => Ok(CommandOutput::Nothing),
+        _ => Err(api_failure(&reply)),
     }
 }
 
-fn delete_queue(call: &Call) -> Result<Output, Failure> {
+fn delete_queue(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (vhost, queue) = (call.vhost(), call.arg("queue"));
     let (empty, unused) = (call.is_set("if-empty"), call.is_set("if-unused"));
     let condition = match (empty, unused) {
@@ -172,53 +176,55 @@ fn delete_queue(call: &Call) -> Result<Output, Failure> {
     call.banner(format!(
         "Deleting queue '{queue}' on vhost '{vhost}' {condition}..."
     ));
-    let path = at(&["queues", vhost, queue]);
+    let path = api_path(&["queues", vhost, queue]);
     let known = call.find(&path)?;
-    let known = known.ok_or_else(|| Failure::error(exit::USAGE, "Queue not found"))?;
+    let known = known.ok_or_else(|| CommandFailure::error(exit::USAGE, "Queue not found"))?;
     let query = format!("{path}?if-empty={empty}&if-unused={unused}");
-    let reply = call.ask("DELETE", &query, None)?;
-    if reply.is_good() {
+    let reply = call.request("DELETE", &query, None)?;
+    if reply.is_success() {
         let messages = known["messages"].as_u64().unwrap_or_default();
         let text = format!("Queue was successfully deleted with {messages} ready messages");
         let value = json!({"message": text});
-        return Ok(Output::Told(text, value));
+        return Ok(CommandOutput::Notice(text, value));
     }
-    Err(refused(&reply))
+    Err(api_failure(&reply))
 }
 
-/// Closes connections by name and counts those that were there.
-fn close(call: &Call, names: &[String], reason: &str) -> Result<usize, Failure> {
+/// Closes connections by name, and returns how many were closed.
+fn close(call: &Invocation, names: &[String], reason: &str) -> Result<usize, CommandFailure> {
     let mut closed = 0;
     for name in names {
-        let path = at(&["connections", name]);
-        let asked = call.client.ask_why("DELETE", &path, b"", Some(reason));
-        // One that went meanwhile is closed.
-        closed += usize::from(asked.is_ok_and(|reply| reply.is_good()));
+        let path = api_path(&["connections", name]);
+        let response = call
+            .client
+            .request_with_reason("DELETE", &path, b"", Some(reason));
+        // A connection that has closed in the meantime is neither counted nor an error.
+        closed += usize::from(response.is_ok_and(|reply| reply.is_success()));
     }
     Ok(closed)
 }
 
-fn names(rows: &[Value], is: impl Fn(&Value) -> bool) -> Vec<String> {
-    let rows = rows.iter().filter(|row| is(row));
+fn names(rows: &[Value], predicate: impl Fn(&Value) -> bool) -> Vec<String> {
+    let rows = rows.iter().filter(|row| predicate(row));
     let names = rows.filter_map(|row| row["name"].as_str());
     names.map(str::to_owned).collect()
 }
 
-fn close_connection(call: &Call) -> Result<Output, Failure> {
+fn close_connection(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (pid, reason) = (call.arg("connection_pid"), call.arg("reason"));
     call.banner(format!("Closing connection {pid}, reason: {reason}..."));
     let rows = connections(call)?;
     let chosen = names(&rows, |row| row["pid"] == pid || row["name"] == pid);
     match close(call, &chosen, reason)? {
-        0 => Err(Failure::error(
+        0 => Err(CommandFailure::error(
             exit::UNAVAILABLE,
             format!("no connection {pid}"),
         )),
-        _ => Ok(Output::Nothing),
+        _ => Ok(CommandOutput::Nothing),
     }
 }
 
-fn close_all_connections(call: &Call) -> Result<Output, Failure> {
+fn close_all_connections(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (vhost, reason) = (call.vhost(), call.arg("reason"));
     let global = call.is_set("global");
     match global {
@@ -233,16 +239,16 @@ fn close_all_connections(call: &Call) -> Result<Output, Failure> {
     let rows = connections(call)?;
     let mut chosen = names(&rows, |row| global || row["vhost"] == vhost);
     let limit = call
-        .maybe("limit")
+        .optional_arg("limit")
         .and_then(|text| text.parse::<usize>().ok());
     if let Some(limit) = limit.filter(|limit| *limit > 0) {
         chosen.truncate(limit);
     }
     let closed = close(call, &chosen, reason)?;
-    Ok(Output::Text(format!("Closed {closed} connections")))
+    Ok(CommandOutput::Text(format!("Closed {closed} connections")))
 }
 
-fn close_all_user_connections(call: &Call) -> Result<Output, Failure> {
+fn close_all_user_connections(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (user, reason) = (call.arg("username"), call.arg("reason"));
     call.banner(format!(
         "Closing all connections of user {user}, reason: {reason}..."
@@ -250,13 +256,14 @@ fn close_all_user_connections(call: &Call) -> Result<Output, Failure> {
     let rows = connections(call)?;
     let chosen = names(&rows, |row| row["user"] == user);
     close(call, &chosen, reason)?;
-    Ok(Output::Nothing)
+    Ok(CommandOutput::Nothing)
 }
 
-fn quorum_status(call: &Call) -> Result<Output, Failure> {
+fn quorum_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (vhost, queue) = (
         call.vhost(),
-        call.maybe("queue").unwrap_or_else(|| call.arg("stream")),
+        call.optional_arg("queue")
+            .unwrap_or_else(|| call.arg("stream")),
     );
     let kind = match call.name {
         "stream_status" => "stream",
@@ -267,10 +274,10 @@ fn quorum_status(call: &Call) -> Result<Output, Failure> {
         call.node()
     ));
     check_vhost(call, vhost)?;
-    let row = call.find(&at(&["queues", vhost, queue]))?;
-    let row = row.ok_or_else(|| Failure::error(exit::UNAVAILABLE, "not_found"))?;
+    let row = call.find(&api_path(&["queues", vhost, queue]))?;
+    let row = row.ok_or_else(|| CommandFailure::error(exit::UNAVAILABLE, "not_found"))?;
     if row["type"] == "classic" {
-        return Err(Failure::error(
+        return Err(CommandFailure::error(
             exit::UNAVAILABLE,
             "Cannot get quorum status of a classic queue",
         ));
@@ -291,12 +298,15 @@ fn quorum_status(call: &Call) -> Result<Output, Failure> {
         })
     });
     let columns = ["Node Name", "Raft State", "Membership"];
-    Ok(Output::Rows(Rows::of(&columns, &rows.collect::<Vec<_>>())))
+    Ok(CommandOutput::Rows(Rows::of(
+        &columns,
+        &rows.collect::<Vec<_>>(),
+    )))
 }
 
-fn check_leaders(call: &Call) -> Result<Output, Failure> {
+fn check_leaders(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (node, vhost) = (call.node(), call.vhost());
-    let pattern = call.maybe("pattern").unwrap_or(".*");
+    let pattern = call.optional_arg("pattern").unwrap_or(".*");
     let path = ["health", "checks", "quorum-queues-without-elected-leaders"];
     let (scope, place) = match call.is_set("across-all-vhosts") {
         true => (vec!["all-vhosts"], "all vhosts".to_owned()),
@@ -306,18 +316,18 @@ fn check_leaders(call: &Call) -> Result<Output, Failure> {
         "Checking leader replicas of quorum queues matching '{pattern}' in {place} ..."
     ));
     call.check_node()?;
-    let path = at(&[&path[..], &scope, &["pattern", pattern]].concat());
-    let reply = call.ask("GET", &path, None)?;
+    let path = api_path(&[&path[..], &scope, &["pattern", pattern]].concat());
+    let reply = call.request("GET", &path, None)?;
     match reply.status {
         404 => return Err(no_vhost(vhost)),
         503 => {}
-        _ if reply.is_good() => {
+        _ if reply.is_success() => {
             let text = format!(
                 "Node {node} reported all quorum queue as having responsive leader replicas"
             );
-            return check(true, text, json!({"result": "ok"}));
+            return check_result(true, text, json!({"result": "ok"}));
         }
-        _ => return Err(refused(&reply)),
+        _ => return Err(api_failure(&reply)),
     }
     let queues = &reply.value["queues"];
     let lines = queues.as_array().into_iter().flatten().map(|queue| {
@@ -328,17 +338,17 @@ fn check_leaders(call: &Call) -> Result<Output, Failure> {
     let message = format!(
         "Node {node} reported quorum queues with a missing (not elected) or unresponsive leader replica"
     );
-    check(
+    check_result(
         false,
         text,
         json!({"result": "error", "queues": queues, "message": message}),
     )
 }
 
-fn rebalance(call: &Call) -> Result<Output, Failure> {
+fn rebalance(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let kind = call.arg("type");
     if !matches!(kind, "all" | "classic" | "quorum" | "stream") {
-        return Err(Failure::usage(format!(
+        return Err(CommandFailure::usage(format!(
             "type {kind} is not supported. Try one of all, classic, quorum, stream."
         )));
     }
@@ -346,31 +356,35 @@ fn rebalance(call: &Call) -> Result<Output, Failure> {
     call.change("POST", "/api/rebalance/queues", Some(&json!({})))?;
     let rows: [Value; 0] = [];
     let columns = ["Node name", "Number of quorum queue leaders"];
-    Ok(Output::Rows(Rows::of(&columns, &rows)))
+    Ok(CommandOutput::Rows(Rows::of(&columns, &rows)))
 }
 
-fn placed(_: &Call) -> Result<Output, Failure> {
-    Err(Failure::error(
+fn unsupported_placement(_: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    Err(CommandFailure::error(
         exit::SOFTWARE,
         "queues share the replicas of their broker set here: see `leveret cluster status`, `move`, `spread`, `drain` and `forget`",
     ))
 }
 
-fn peek(call: &Call) -> Result<Output, Failure> {
+fn peek(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (vhost, queue) = (call.vhost(), call.arg("queue"));
     let position: usize = call
         .arg("position")
         .parse()
         .ok()
         .filter(|position| (1..=1000).contains(position))
-        .ok_or_else(|| Failure::usage("position must be a number from 1 to 1000"))?;
+        .ok_or_else(|| CommandFailure::usage("position must be a number from 1 to 1000"))?;
     call.banner(format!(
         "Peeking at queue {queue} at position {position} ..."
     ));
     let body = json!({"count": position, "ackmode": "ack_requeue_true", "encoding": "auto", "truncate": 50_000});
-    let reply = call.ask("POST", &at(&["queues", vhost, queue, "get"]), Some(&body))?;
-    if !reply.is_good() {
-        return Err(refused(&reply));
+    let reply = call.request(
+        "POST",
+        &api_path(&["queues", vhost, queue, "get"]),
+        Some(&body),
+    )?;
+    if !reply.is_success() {
+        return Err(api_failure(&reply));
     }
     let messages = reply
         .value
@@ -378,8 +392,8 @@ fn peek(call: &Call) -> Result<Output, Failure> {
         .map(Vec::as_slice)
         .unwrap_or_default();
     match messages.get(position - 1) {
-        Some(message) => Ok(Output::Json(message.clone())),
-        None => Err(Failure::error(
+        Some(message) => Ok(CommandOutput::Json(message.clone())),
+        None => Err(CommandFailure::error(
             exit::DATA,
             format!("no message at position {position}"),
         )),

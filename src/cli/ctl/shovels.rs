@@ -1,13 +1,13 @@
-//! Shovels: how they are, their start anew, their end.
+//! Commands that list, restart and delete shovels.
 
 use serde_json::Value;
 
-use super::call::{Call, refused};
-use super::client::at;
-use super::output::{Failure, Output, Rows, exit};
-use super::spec::{CTL, Spec, spec};
+use super::call::{Invocation, api_failure};
+use super::client::api_path;
+use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::spec::{CTL, CommandSpec, spec};
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         CTL,
         "shovel_status",
@@ -34,7 +34,7 @@ pub static COMMANDS: &[Spec] = &[
     ),
 ];
 
-/// The tool's columns, and the fields of the API's rows.
+/// Each column of the tool, with the API field that it comes from.
 const COLUMNS: [(&str, &str); 20] = [
     ("name", "name"),
     ("vhost", "vhost"),
@@ -58,7 +58,7 @@ const COLUMNS: [(&str, &str); 20] = [
     ("warning", "warning"),
 ];
 
-fn shovel_status(call: &Call) -> Result<Output, Failure> {
+fn shovel_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!("Shovel status on node {}", call.node()));
     let rows = call.list("/api/shovels")?;
     let renamed: Vec<Value> = rows
@@ -70,14 +70,14 @@ fn shovel_status(call: &Call) -> Result<Output, Failure> {
         })
         .collect();
     let columns = COLUMNS.map(|(column, _)| column);
-    Ok(Output::Rows(Rows::of(&columns, &renamed)))
+    Ok(CommandOutput::Rows(Rows::of(&columns, &renamed)))
 }
 
-/// Tells the API to do something with a shovel that must be there.
-fn told(call: &Call, path: &str) -> Result<Output, Failure> {
-    let reply = call.ask("DELETE", path, None)?;
+/// Sends a `DELETE` request for a shovel, and fails if the shovel does not exist.
+fn send_delete(call: &Invocation, path: &str) -> Result<CommandOutput, CommandFailure> {
+    let reply = call.request("DELETE", path, None)?;
     match reply.status {
-        404 => Err(Failure::error(
+        404 => Err(CommandFailure::error(
             exit::DATA,
             format!(
                 "Shovel with the given name was not found on the target node '{}' and / or virtual host '{}'",
@@ -85,21 +85,24 @@ fn told(call: &Call, path: &str) -> Result<Output, Failure> {
                 call.vhost()
             ),
         )),
-        _ if reply.is_good() => Ok(Output::Nothing),
-        _ => Err(refused(&reply)),
+        _ if reply.is_success() => Ok(CommandOutput::Nothing),
+        _ => Err(api_failure(&reply)),
     }
 }
 
-fn restart_shovel(call: &Call) -> Result<Output, Failure> {
+fn restart_shovel(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (vhost, name) = (call.vhost(), call.arg("name"));
     call.banner(format!(
         "Restarting dynamic Shovel {name} in vhost {vhost} ..."
     ));
-    told(call, &at(&["shovels", "vhost", vhost, name, "restart"]))
+    send_delete(
+        call,
+        &api_path(&["shovels", "vhost", vhost, name, "restart"]),
+    )
 }
 
-fn delete_shovel(call: &Call) -> Result<Output, Failure> {
+fn delete_shovel(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (vhost, name) = (call.vhost(), call.arg("name"));
     call.banner(format!("Deleting shovel {name} in vhost {vhost}"));
-    told(call, &at(&["shovels", "vhost", vhost, name]))
+    send_delete(call, &api_path(&["shovels", "vhost", vhost, name]))
 }

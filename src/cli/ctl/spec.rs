@@ -1,11 +1,11 @@
-//! What a command is: its name, whose it is, what it takes, and what runs it.
+//! The definition of a command: its name, its tools, its arguments and its function.
 
 use clap::{Arg, ArgAction};
 
-use super::call::Call;
-use super::output::{Failure, Output};
+use super::call::Invocation;
+use super::output::{CommandFailure, CommandOutput};
 
-/// The names this program answers to.
+/// The RabbitMQ tools that this program can act as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tool {
     /// `rabbitmqctl`
@@ -33,7 +33,7 @@ impl Tool {
         Self::Upgrade,
     ];
 
-    /// As it is called.
+    /// Returns the tool's program name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Ctl => "rabbitmqctl",
@@ -45,8 +45,8 @@ impl Tool {
         }
     }
 
-    /// The tool a program of this name is.
-    pub fn named(name: &str) -> Option<Self> {
+    /// Returns the tool with this program name.
+    pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|tool| tool.name() == name)
     }
 
@@ -59,7 +59,7 @@ impl Tool {
 pub const CTL: u8 = Tool::Ctl.bit();
 /// `rabbitmq-diagnostics` alone.
 pub const DIAG: u8 = Tool::Diagnostics.bit();
-/// Both.
+/// `rabbitmqctl` and `rabbitmq-diagnostics`.
 pub const BOTH: u8 = CTL | DIAG;
 /// `rabbitmq-queues`.
 pub const QUEUES: u8 = Tool::Queues.bit();
@@ -72,35 +72,36 @@ pub const UPGRADE: u8 = Tool::Upgrade.bit();
 /// Every tool.
 pub const EVERY: u8 = CTL | DIAG | QUEUES | STREAMS | PLUGINS | UPGRADE;
 
-/// What a command does.
-pub type Run = fn(&Call) -> Result<Output, Failure>;
+/// The function that runs a command.
+pub type CommandFn = fn(&Invocation) -> Result<CommandOutput, CommandFailure>;
 
 /// A command.
-pub struct Spec {
+pub struct CommandSpec {
     /// Its name.
     pub name: &'static str,
-    /// The tools that have it.
+    /// A bit mask of the tools that have this command.
     pub tools: u8,
-    /// What it takes, under names that no option of every command has: `a` must be there, `a?` may be, `a*` any number, `a+` at least one.
+    /// Positional arguments, whose names must differ from the global options. `a` is required, `a?` optional, `a*` zero or more, and `a+`
+    /// one or more.
     pub args: &'static str,
-    /// Its options: `name` is a switch, `name=` takes a value, both separated by spaces.
+    /// Space-separated options: `name` is a flag, and `name=` takes a value.
     pub options: &'static str,
-    /// One line.
+    /// A one-line description.
     pub about: &'static str,
-    /// What it does.
-    pub run: Run,
+    /// The function that runs the command.
+    pub run: CommandFn,
 }
 
-/// A row of a table of commands.
+/// Builds a row of a command table.
 pub const fn spec(
     tools: u8,
     name: &'static str,
     args: &'static str,
     options: &'static str,
     about: &'static str,
-    run: Run,
-) -> Spec {
-    Spec {
+    run: CommandFn,
+) -> CommandSpec {
+    CommandSpec {
         name,
         tools,
         args,
@@ -110,13 +111,13 @@ pub const fn spec(
     }
 }
 
-impl Spec {
-    /// Whether a tool has it.
-    pub const fn is_of(&self, tool: Tool) -> bool {
+impl CommandSpec {
+    /// Whether `tool` has this command.
+    pub const fn belongs_to(&self, tool: Tool) -> bool {
         self.tools & tool.bit() != 0
     }
 
-    /// As clap knows it.
+    /// Builds the command's clap definition.
     pub fn command(&self) -> clap::Command {
         let mut command = clap::Command::new(self.name).about(self.about);
         for (at, word) in self.args.split_whitespace().enumerate() {
@@ -141,7 +142,7 @@ fn positional(word: &'static str, index: usize) -> Arg {
 }
 
 fn option(word: &'static str) -> Arg {
-    let (name, takes) = match word.strip_suffix('=') {
+    let (name, takes_value) = match word.strip_suffix('=') {
         Some(name) => (name, true),
         None => (word, false),
     };
@@ -160,7 +161,7 @@ fn option(word: &'static str) -> Arg {
         true => arg.alias(name.replace('-', "_")),
         false => arg,
     };
-    match takes {
+    match takes_value {
         true => arg.action(ArgAction::Set).allow_hyphen_values(true),
         false => arg.action(ArgAction::SetTrue),
     }

@@ -1,18 +1,19 @@
-//! `status`, `cluster_status` and `report`: many facts in one answer.
+//! The `status`, `cluster_status` and `report` commands.
 
 use std::io::IsTerminal;
 
 use serde_json::{Map, Value, json};
 
-use super::call::Call;
-use super::client::at;
+use super::call::Invocation;
+use super::client::api_path;
 use super::inspect::{
-    Listener, alarms_of, decimals, in_unit, listeners, memory, own_name, shown_alarm,
+    ListenerInfo, active_alarms, describe_alarm, format_decimal, in_unit, listeners,
+    local_node_name, memory,
 };
-use super::output::{Failure, Output};
-use super::spec::{BOTH, Spec, spec};
+use super::output::{CommandFailure, CommandOutput};
+use super::spec::{BOTH, CommandSpec, spec};
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         BOTH,
         "status",
@@ -39,16 +40,16 @@ pub static COMMANDS: &[Spec] = &[
     ),
 ];
 
-/// Sections of a report for people.
+/// A text report with sections.
 #[derive(Default)]
-struct Page(String);
+struct TextReport(String);
 
-impl Page {
+impl TextReport {
     fn section(&mut self, title: &str) {
         if !self.0.is_empty() {
             self.0.push('\n');
         }
-        // Scripts look for these lines; only a person gets them in bold.
+        // Scripts match these lines, so they are bold only on a terminal.
         let line = match std::io::stdout().is_terminal() {
             true => format!("\x1b[1m{title}\x1b[0m\n\n"),
             false => format!("{title}\n\n"),
@@ -56,7 +57,7 @@ impl Page {
         self.0 += &line;
     }
 
-    fn fact(&mut self, name: &str, value: impl std::fmt::Display) {
+    fn field(&mut self, name: &str, value: impl std::fmt::Display) {
         self.0 += &format!("{name}: {value}\n");
     }
 
@@ -86,7 +87,7 @@ fn texts(value: &Value) -> Vec<String> {
         .unwrap_or_default()
 }
 
-/// No tags are an empty list, as RabbitMQ's tools write it.
+/// Converts an empty set of tags to an empty list, as RabbitMQ's tools print it.
 fn tags(tags: &Value) -> Value {
     match tags.as_object() {
         Some(some) if !some.is_empty() => tags.clone(),
@@ -94,23 +95,23 @@ fn tags(tags: &Value) -> Value {
     }
 }
 
-/// Everything `status` knows, under the names RabbitMQ gives it.
-fn facts(call: &Call) -> Result<(Value, Vec<Listener>), Failure> {
-    let own = own_name(call)?;
+/// Collects the data of `status`, under RabbitMQ's field names.
+fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure> {
+    let own = local_node_name(call)?;
     let overview = call.get("/api/overview?disable_stats=true")?;
-    let node = call.get(&at(&["nodes", &own]))?;
+    let node = call.get(&api_path(&["nodes", &own]))?;
     let vhosts = call
         .list("/api/vhosts?disable_stats=true&columns=name")?
         .len();
     let (_, memory) = memory(call)?;
     let listeners = listeners(call)?;
     let about = call.about()?;
-    let alarms: Vec<String> = alarms_of(call, Some(&own))?
+    let alarms: Vec<String> = active_alarms(call, Some(&own))?
         .iter()
-        .map(shown_alarm)
+        .map(describe_alarm)
         .collect();
     let uptime = node["uptime"].as_u64().unwrap_or_default() / 1000;
-    let places: Value = listeners
+    let listeners_json: Value = listeners
         .iter()
         .map(|listener| listener.json(&own))
         .collect();
@@ -141,7 +142,7 @@ fn facts(call: &Call) -> Result<(Value, Vec<Listener>), Failure> {
         },
         "alarms": alarms,
         "tags": tags(&overview["node_tags"]),
-        "listeners": places,
+        "listeners": listeners_json,
         "memory": memory,
         "data_directory": about["data_dir"],
         "raft_data_directory": about["data_dir"],
@@ -158,42 +159,42 @@ fn facts(call: &Call) -> Result<(Value, Vec<Listener>), Failure> {
     Ok((facts, listeners))
 }
 
-fn status(call: &Call) -> Result<Output, Failure> {
-    let unit = call.maybe("unit").unwrap_or("gb").to_lowercase();
+fn status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let unit = call.optional_arg("unit").unwrap_or("gb").to_lowercase();
     if in_unit(0, &unit).is_none() {
-        return Err(Failure::usage(format!(
+        return Err(CommandFailure::usage(format!(
             "unit '{unit}' is not supported. Please use one of: bytes, mb, gb"
         )));
     }
     call.banner(format!("Status of node {} ...", call.node()));
     call.check_node()?;
     let (facts, listeners) = facts(call)?;
-    let own = own_name(call)?;
-    let mut page = Page::default();
-    runtime(&mut page, &facts, &own);
-    folders(&mut page, &facts);
-    page.section("Alarms");
-    page.lines(&texts(&facts["alarms"]));
-    resources(&mut page, &facts, &unit);
-    page.section("Totals");
+    let own = local_node_name(call)?;
+    let mut out = TextReport::default();
+    runtime(&mut out, &facts, &own);
+    plugins_and_files(&mut out, &facts);
+    out.section("Alarms");
+    out.lines(&texts(&facts["alarms"]));
+    resources(&mut out, &facts, &unit);
+    out.section("Totals");
     let totals = &facts["totals"];
-    page.fact("Connection count", &totals["connection_count"]);
-    page.fact("Queue count", &totals["queue_count"]);
-    page.fact("Virtual host count", &totals["virtual_host_count"]);
-    page.section("Listeners");
-    page.lines(&listeners.iter().map(Listener::line).collect::<Vec<_>>());
-    Ok(Output::Both(page.0, facts))
+    out.field("Connection count", &totals["connection_count"]);
+    out.field("Queue count", &totals["queue_count"]);
+    out.field("Virtual host count", &totals["virtual_host_count"]);
+    out.section("Listeners");
+    out.lines(&listeners.iter().map(ListenerInfo::line).collect::<Vec<_>>());
+    Ok(CommandOutput::TextAndJson(out.0, facts))
 }
 
-fn runtime(page: &mut Page, facts: &Value, own: &str) {
-    page.section("Runtime");
-    page.fact("OS PID", &facts["pid"]);
-    page.fact("OS", text(&facts["os"]));
-    page.fact("Uptime (seconds)", &facts["uptime"]);
-    page.fact("Is under maintenance?", &facts["is_under_maintenance"]);
-    page.fact("RabbitMQ version", text(&facts["rabbitmq_version"]));
-    page.fact("RabbitMQ release series support status", "supported");
-    page.fact(
+fn runtime(out: &mut TextReport, facts: &Value, own: &str) {
+    out.section("Runtime");
+    out.field("OS PID", &facts["pid"]);
+    out.field("OS", text(&facts["os"]));
+    out.field("Uptime (seconds)", &facts["uptime"]);
+    out.field("Is under maintenance?", &facts["is_under_maintenance"]);
+    out.field("RabbitMQ version", text(&facts["rabbitmq_version"]));
+    out.field("RabbitMQ release series support status", "supported");
+    out.field(
         "Product",
         format!(
             "{} {}",
@@ -201,63 +202,66 @@ fn runtime(page: &mut Page, facts: &Value, own: &str) {
             text(&facts["product_version"])
         ),
     );
-    page.fact("Node name", own);
-    page.fact("Erlang configuration", text(&facts["erlang_version"]));
-    page.fact("Crypto library", text(&facts["crypto_lib_version"]));
+    out.field("Node name", own);
+    out.field("Erlang configuration", text(&facts["erlang_version"]));
+    out.field("Crypto library", text(&facts["crypto_lib_version"]));
     let processes = &facts["processes"];
-    page.fact(
+    out.field(
         "Erlang processes",
         format!("{} used, {} limit", processes["used"], processes["limit"]),
     );
-    page.fact("Scheduler run queue", &facts["run_queue"]);
-    page.fact(
+    out.field("Scheduler run queue", &facts["run_queue"]);
+    out.field(
         "Cluster heartbeat timeout (net_ticktime)",
         &facts["net_ticktime"],
     );
 }
 
-fn folders(page: &mut Page, facts: &Value) {
-    page.section("Plugins");
-    page.fact("Enabled plugin file", text(&facts["enabled_plugin_file"]));
-    page.0 += "Enabled plugins:\n\n";
+fn plugins_and_files(out: &mut TextReport, facts: &Value) {
+    out.section("Plugins");
+    out.field("Enabled plugin file", text(&facts["enabled_plugin_file"]));
+    out.0 += "Enabled plugins:\n\n";
     for name in texts(&facts["active_plugins"]) {
-        page.0 += &format!(" * {name}\n");
+        out.0 += &format!(" * {name}\n");
     }
-    page.section("Data directory");
-    page.fact("Node data directory", text(&facts["data_directory"]));
-    page.fact("Raft data directory", text(&facts["raft_data_directory"]));
+    out.section("Data directory");
+    out.field("Node data directory", text(&facts["data_directory"]));
+    out.field("Raft data directory", text(&facts["raft_data_directory"]));
     for (title, key) in [
         ("Config files", "config_files"),
         ("Log file(s)", "log_files"),
     ] {
-        page.section(title);
+        out.section(title);
         let files: Vec<String> = texts(&facts[key])
             .iter()
             .map(|name| format!(" * {name}"))
             .collect();
-        page.lines(&files);
+        out.lines(&files);
     }
 }
 
-fn sized(value: &Value, unit: &str) -> String {
+fn format_size(value: &Value, unit: &str) -> String {
     let size = in_unit(value.as_u64().unwrap_or_default(), unit);
-    format!("{} {unit}", decimals(size.unwrap_or_default(), 4))
+    format!("{} {unit}", format_decimal(size.unwrap_or_default(), 4))
 }
 
 #[allow(clippy::cast_precision_loss)]
-fn resources(page: &mut Page, facts: &Value, unit: &str) {
-    page.section("Memory");
+fn resources(out: &mut TextReport, facts: &Value, unit: &str) {
+    out.section("Memory");
     let memory = &facts["memory"];
-    page.fact("Total memory used", sized(&memory["total"]["rss"], unit));
-    page.fact("Calculation strategy", "rss");
+    out.field(
+        "Total memory used",
+        format_size(&memory["total"]["rss"], unit),
+    );
+    out.field("Calculation strategy", "rss");
     let setting = &facts["vm_memory_high_watermark_setting"];
-    let limit = sized(&facts["vm_memory_high_watermark_limit"], unit);
+    let limit = format_size(&facts["vm_memory_high_watermark_limit"], unit);
     let setting = match &setting["relative"] {
         Value::Null => limit,
         part => format!("{part} of available memory, computed to: {limit}"),
     };
-    page.fact("Memory high watermark setting", setting);
-    page.0.push('\n');
+    out.field("Memory high watermark setting", setting);
+    out.0.push('\n');
     let none = Map::new();
     let parts = memory.as_object().unwrap_or(&none).iter();
     let mut parts: Vec<(&String, u64)> = parts
@@ -266,24 +270,27 @@ fn resources(page: &mut Page, facts: &Value, unit: &str) {
     parts.sort_by(|(a, x), (b, y)| y.cmp(x).then_with(|| a.cmp(b)));
     let total: u64 = parts.iter().map(|(_, bytes)| bytes).sum();
     for (name, bytes) in parts {
-        let share = decimals(100.0 * bytes as f64 / total.max(1) as f64, 2);
-        page.fact(name, format!("{} ({share} %)", sized(&json!(bytes), unit)));
+        let share = format_decimal(100.0 * bytes as f64 / total.max(1) as f64, 2);
+        out.field(
+            name,
+            format!("{} ({share} %)", format_size(&json!(bytes), unit)),
+        );
     }
-    page.section("File Descriptors");
+    out.section("File Descriptors");
     let files = &facts["file_descriptors"];
-    page.fact(
+    out.field(
         "Total",
         format!("{}, limit: {}", files["total_used"], files["total_limit"]),
     );
-    page.section("Free Disk Space");
-    page.fact(
+    out.section("Free Disk Space");
+    out.field(
         "Low free disk space watermark",
-        sized(&facts["disk_free_limit"], unit),
+        format_size(&facts["disk_free_limit"], unit),
     );
-    page.fact("Free disk space", sized(&facts["disk_free"], unit));
+    out.field("Free disk space", format_size(&facts["disk_free"], unit));
 }
 
-fn kept(row: &Value) -> &'static str {
+fn maintenance_status(row: &Value) -> &'static str {
     match row["being_drained"] == true {
         true => "marked for maintenance",
         false => "not under maintenance",
@@ -294,10 +301,14 @@ fn name(row: &Value) -> String {
     text(&row["name"])
 }
 
-/// Everything `cluster_status` knows, under the names RabbitMQ gives it.
-fn cluster_facts(call: &Call, nodes: &[Value], places: &[Listener]) -> Result<Value, Failure> {
+/// Collects the data of `cluster_status`, under RabbitMQ's field names.
+fn cluster_facts(
+    call: &Invocation,
+    nodes: &[Value],
+    local_listeners: &[ListenerInfo],
+) -> Result<Value, CommandFailure> {
     let overview = call.get("/api/overview?disable_stats=true")?;
-    let own = own_name(call)?;
+    let own = local_node_name(call)?;
     let running = nodes.iter().filter(|row| row["running"] == true);
     let running: Vec<String> = running.map(name).collect();
     let version = json!({
@@ -306,12 +317,14 @@ fn cluster_facts(call: &Call, nodes: &[Value], places: &[Listener]) -> Result<Va
         "erlang_version": overview["erlang_version"],
     });
     let versions = running.iter().map(|node| (node.clone(), version.clone()));
-    let maintenance = nodes.iter().map(|row| (name(row), json!(kept(row))));
+    let maintenance = nodes
+        .iter()
+        .map(|row| (name(row), json!(maintenance_status(row))));
     let cores = nodes
         .iter()
         .map(|row| (name(row), row["processors"].clone()))
         .filter(|(_, cores)| cores.is_number());
-    let alarms = alarms_of(call, None)?;
+    let alarms = active_alarms(call, None)?;
     let alarm = |(node, resource): &(String, String)| json!({"node": node, "resource": resource});
     let flag = |row: &Value| {
         json!({
@@ -324,7 +337,10 @@ fn cluster_facts(call: &Call, nodes: &[Value], places: &[Listener]) -> Result<Va
         })
     };
     let flags = call.list("/api/feature-flags")?;
-    let listening: Value = places.iter().map(|place| place.json(&own)).collect();
+    let listening: Value = local_listeners
+        .iter()
+        .map(|listener| listener.json(&own))
+        .collect();
     Ok(json!({
         "cluster_name": overview["cluster_name"],
         "cluster_tags": tags(&overview["cluster_tags"]),
@@ -341,44 +357,49 @@ fn cluster_facts(call: &Call, nodes: &[Value], places: &[Listener]) -> Result<Va
     }))
 }
 
-fn cluster_status(call: &Call) -> Result<Output, Failure> {
+fn cluster_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!("Cluster status of node {} ...", call.node()));
     let nodes = call.list("/api/nodes")?;
-    let places = listeners(call)?;
-    let facts = cluster_facts(call, &nodes, &places)?;
-    let own = own_name(call)?;
-    let alarms = alarms_of(call, None)?;
-    let mut page = Page::default();
-    page.section("Basics");
-    page.fact("Cluster name", text(&facts["cluster_name"]));
+    let local_listeners = listeners(call)?;
+    let facts = cluster_facts(call, &nodes, &local_listeners)?;
+    let own = local_node_name(call)?;
+    let alarms = active_alarms(call, None)?;
+    let mut out = TextReport::default();
+    out.section("Basics");
+    out.field("Cluster name", text(&facts["cluster_name"]));
     let none = Map::new();
     let cores = facts["cpu_cores"].as_object().unwrap_or(&none).values();
     let cores: u64 = cores.filter_map(Value::as_u64).sum();
-    page.fact("Total CPU cores available cluster-wide", cores);
-    page.section("Disk Nodes");
-    page.lines(&texts(&facts["disk_nodes"]));
-    page.section("Running Nodes");
-    page.lines(&texts(&facts["running_nodes"]));
-    page.section("Versions");
+    out.field("Total CPU cores available cluster-wide", cores);
+    out.section("Disk Nodes");
+    out.lines(&texts(&facts["disk_nodes"]));
+    out.section("Running Nodes");
+    out.lines(&texts(&facts["running_nodes"]));
+    out.section("Versions");
     let versions = facts["versions"].as_object().unwrap_or(&none).iter();
-    let versions = versions.map(|(node, of)| {
-        let (version, runtime) = (text(&of["rabbitmq_version"]), text(&of["erlang_version"]));
+    let versions = versions.map(|(node, node_versions)| {
+        let (version, runtime) = (
+            text(&node_versions["rabbitmq_version"]),
+            text(&node_versions["erlang_version"]),
+        );
         format!("{node}: RabbitMQ {version} on Erlang {runtime}")
     });
-    page.lines(&versions.collect::<Vec<_>>());
-    page.section("Maintenance status");
+    out.lines(&versions.collect::<Vec<_>>());
+    out.section("Maintenance status");
     let lines = nodes.iter();
-    let lines = lines.map(|row| format!("Node: {}, status: {}", name(row), kept(row)));
-    page.lines(&lines.collect::<Vec<_>>());
-    page.section("Alarms");
-    page.lines(&alarms.iter().map(shown_alarm).collect::<Vec<_>>());
-    page.section("Network Partitions");
-    page.lines::<&str>(&[]);
-    page.section("Listeners");
-    let lines = places.iter();
-    let lines = lines.map(|place| format!("Node: {own}, {}", place.line().replacen('I', "i", 1)));
-    page.lines(&lines.collect::<Vec<_>>());
-    page.section("Feature flags");
+    let lines =
+        lines.map(|row| format!("Node: {}, status: {}", name(row), maintenance_status(row)));
+    out.lines(&lines.collect::<Vec<_>>());
+    out.section("Alarms");
+    out.lines(&alarms.iter().map(describe_alarm).collect::<Vec<_>>());
+    out.section("Network Partitions");
+    out.lines::<&str>(&[]);
+    out.section("Listeners");
+    let lines = local_listeners.iter();
+    let lines =
+        lines.map(|listener| format!("Node: {own}, {}", listener.line().replacen('I', "i", 1)));
+    out.lines(&lines.collect::<Vec<_>>());
+    out.section("Feature flags");
     let flags = facts["feature_flags"].as_array().into_iter().flatten();
     let flags = flags.map(|row| {
         format!(
@@ -387,11 +408,11 @@ fn cluster_status(call: &Call) -> Result<Output, Failure> {
             text(&row["state"])
         )
     });
-    page.lines(&flags.collect::<Vec<_>>());
-    Ok(Output::Both(page.0, facts))
+    out.lines(&flags.collect::<Vec<_>>());
+    Ok(CommandOutput::TextAndJson(out.0, facts))
 }
 
-/// The commands whose answers make up a report.
+/// The commands whose output makes up a report.
 const REPORTED: [&str; 9] = [
     "status",
     "cluster_status",
@@ -404,7 +425,7 @@ const REPORTED: [&str; 9] = [
     "list_policies",
 ];
 
-fn report(call: &Call) -> Result<Output, Failure> {
+fn report(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Reporting server status of node {} ...\n",
         call.node()
@@ -417,10 +438,10 @@ fn report(call: &Call) -> Result<Output, Failure> {
         };
         out += &format!("== {name}\n");
         out += &match (spec.run)(call) {
-            Ok(output) => super::output::shown(&output, call.global.manner),
+            Ok(output) => super::output::render(&output, call.global.output_options),
             Err(failure) => failure.text + "\n",
         };
         out.push('\n');
     }
-    Ok(Output::Text(out))
+    Ok(CommandOutput::Text(out))
 }

@@ -1,13 +1,13 @@
 //! All commands.
 
-use super::spec::{Spec, Tool};
+use super::spec::{CommandSpec, Tool};
 use super::{
     accounts, checks, definitions, encryption, inspect, lifecycle, limits, listing, observe,
     parameters, plugins, queues, shovels, status, tls, vhosts,
 };
 
 /// Every command of every tool.
-pub fn all() -> impl Iterator<Item = &'static Spec> {
+pub fn all() -> impl Iterator<Item = &'static CommandSpec> {
     let tables = [
         lifecycle::COMMANDS,
         accounts::COMMANDS,
@@ -30,6 +30,6 @@ pub fn all() -> impl Iterator<Item = &'static Spec> {
 }
 
 /// A tool's command of this name.
-pub fn find(tool: Tool, name: &str) -> Option<&'static Spec> {
-    all().find(|spec| spec.is_of(tool) && spec.name == name)
+pub fn find(tool: Tool, name: &str) -> Option<&'static CommandSpec> {
+    all().find(|spec| spec.belongs_to(tool) && spec.name == name)
 }

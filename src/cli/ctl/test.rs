@@ -1,4 +1,4 @@
-//! The definitions of the tools, and how arguments are read.
+//! Tests of the tools' definitions and argument parsing.
 
 use super::spec::Tool;
 use super::*;
@@ -9,17 +9,21 @@ fn parsed(tool: Tool, line: &str) -> Result<ArgMatches, clap::Error> {
 }
 
 #[test]
-fn every_tool_is_sound_and_has_commands() {
+fn every_tool_has_a_valid_definition_and_commands() {
     for tool in Tool::ALL {
         command(tool).debug_assert();
-        assert!(table::all().any(|spec| spec.is_of(tool)), "{}", tool.name());
-        assert_eq!(Tool::named(tool.name()), Some(tool));
+        assert!(
+            table::all().any(|spec| spec.belongs_to(tool)),
+            "{}",
+            tool.name()
+        );
+        assert_eq!(Tool::from_name(tool.name()), Some(tool));
     }
-    assert_eq!(Tool::named("leveret"), None);
+    assert_eq!(Tool::from_name("leveret"), None);
 }
 
 #[test]
-fn no_argument_hides_an_option_of_every_command() {
+fn no_argument_shadows_a_global_option() {
     let common: Vec<String> = command(Tool::Ctl)
         .get_arguments()
         .map(|arg| arg.get_id().to_string())
@@ -37,7 +41,7 @@ fn no_argument_hides_an_option_of_every_command() {
 fn no_tool_has_two_commands_of_one_name() {
     for tool in Tool::ALL {
         let mut names: Vec<&str> = table::all()
-            .filter(|spec| spec.is_of(tool))
+            .filter(|spec| spec.belongs_to(tool))
             .map(|spec| spec.name)
             .collect();
         names.sort_unstable();
@@ -48,7 +52,7 @@ fn no_tool_has_two_commands_of_one_name() {
 }
 
 #[test]
-fn options_may_stand_before_and_after_the_command() {
+fn options_may_precede_or_follow_the_command() {
     for line in [
         "-q -n rabbit@h list_queues -p v -t 5 name messages",
         "list_queues --quiet --node rabbit@h --vhost v name messages --timeout 5",
@@ -65,7 +69,7 @@ fn options_may_stand_before_and_after_the_command() {
             "{line}"
         );
         assert!(
-            global.quiet && global.manner.headers,
+            global.quiet && global.output_options.headers,
             "{line}: headers stay with -q"
         );
         let columns: Vec<&String> = own.get_many("column").unwrap().collect();
@@ -74,14 +78,14 @@ fn options_may_stand_before_and_after_the_command() {
 }
 
 #[test]
-fn silence_takes_the_column_names_too() {
+fn silent_also_suppresses_headers() {
     let matches = parsed(Tool::Ctl, "-s list_users").unwrap();
     let global = global(matches.subcommand().unwrap().1).unwrap();
-    assert!(global.manner.silent && !global.manner.headers);
+    assert!(global.output_options.silent && !global.output_options.headers);
 }
 
 #[test]
-fn a_timeout_is_a_number_or_endless() {
+fn timeout_is_a_number_or_infinity() {
     for (text, want) in [("5", Some(5)), ("0.5", Some(1)), ("infinity", None)] {
         let matches = parsed(Tool::Ctl, &format!("-t {text} list_users")).unwrap();
         assert_eq!(
@@ -97,7 +101,7 @@ fn a_timeout_is_a_number_or_endless() {
 }
 
 #[test]
-fn what_is_missing_too_much_or_unknown_is_wrong_usage() {
+fn missing_extra_or_unknown_arguments_are_usage_errors() {
     for line in [
         "add_user",
         "delete_user a b",
@@ -112,7 +116,7 @@ fn what_is_missing_too_much_or_unknown_is_wrong_usage() {
 }
 
 #[test]
-fn a_command_is_only_of_the_tools_that_have_it() {
+fn commands_are_available_only_in_their_tools() {
     assert!(parsed(Tool::Diagnostics, "check_running").is_ok());
     assert!(parsed(Tool::Ctl, "check_running").is_err());
     assert!(parsed(Tool::Ctl, "cluster_status").is_ok());
@@ -134,7 +138,7 @@ fn an_option_may_have_an_underscore() {
 }
 
 #[test]
-fn who_only_asks_waits_for_a_minute_and_what_takes_its_time_has_it() {
+fn only_queries_have_a_default_timeout() {
     for (line, want) in [
         ("list_queues", Some(60)),
         ("list_queues -t 5", Some(5)),
@@ -148,6 +152,6 @@ fn who_only_asks_waits_for_a_minute_and_what_takes_its_time_has_it() {
     ] {
         let matches = parsed(Tool::Ctl, line).unwrap();
         let (name, own) = matches.subcommand().unwrap();
-        assert_eq!(patience(name, &global(own).unwrap()), want, "{line}");
+        assert_eq!(timeout_seconds(name, &global(own).unwrap()), want, "{line}");
     }
 }

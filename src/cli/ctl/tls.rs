@@ -1,13 +1,13 @@
-//! TLS: what can be served, and the certificates that are.
+//! Commands that list the supported TLS versions and cipher suites, and the node's certificates.
 
 use serde_json::{Value, json};
 
-use super::call::Call;
+use super::call::Invocation;
 use super::erlang;
-use super::output::{Failure, Output};
-use super::spec::{DIAG, Spec, spec};
+use super::output::{CommandFailure, CommandOutput};
+use super::spec::{CommandSpec, DIAG, spec};
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         DIAG,
         "cipher_suites",
@@ -34,7 +34,7 @@ pub static COMMANDS: &[Spec] = &[
     ),
 ];
 
-/// By OpenSSL's names; IANA's is a rule away.
+/// The supported cipher suites, by their OpenSSL names.
 const SUITES: [&str; 9] = [
     "TLS_AES_256_GCM_SHA384",
     "TLS_AES_128_GCM_SHA256",
@@ -47,7 +47,7 @@ const SUITES: [&str; 9] = [
     "ECDHE-RSA-CHACHA20-POLY1305",
 ];
 
-/// `{"cipher", "key_exchange", "mac", "prf"}` of a suite, as Erlang's maps have them.
+/// Describes a suite with the keys of Erlang's cipher suite maps: `cipher`, `key_exchange`, `mac` and `prf`.
 fn suite(name: &str) -> Value {
     let hash = if name.contains("SHA384") {
         "sha384"
@@ -67,8 +67,11 @@ fn suite(name: &str) -> Value {
     json!({"cipher": cipher, "key_exchange": exchange, "mac": "aead", "prf": hash})
 }
 
-fn cipher_suites(call: &Call) -> Result<Output, Failure> {
-    let (node, format) = (call.node(), call.maybe("format").unwrap_or("openssl"));
+fn cipher_suites(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let (node, format) = (
+        call.node(),
+        call.optional_arg("format").unwrap_or("openssl"),
+    );
     let (title, lines) = match format {
         "openssl" => ("in the OpenSSL format", SUITES.map(str::to_owned)),
         "erlang" | "map" => (
@@ -77,7 +80,7 @@ fn cipher_suites(call: &Call) -> Result<Output, Failure> {
         ),
         _ => {
             let text = "Format should be either openssl, erlang or map";
-            return Err(Failure::usage(text));
+            return Err(CommandFailure::usage(text));
         }
     };
     call.banner(format!(
@@ -90,10 +93,10 @@ fn cipher_suites(call: &Call) -> Result<Output, Failure> {
         _ => json!(SUITES.map(suite)),
     };
     let value = json!({"result": "ok", "cipher_suites": suites});
-    Ok(Output::Both(lines.join("\n"), value))
+    Ok(CommandOutput::TextAndJson(lines.join("\n"), value))
 }
 
-fn tls_versions(call: &Call) -> Result<Output, Failure> {
+fn tls_versions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Listing all TLS versions supported by the runtime on node {} ...",
         call.node()
@@ -101,13 +104,13 @@ fn tls_versions(call: &Call) -> Result<Output, Failure> {
     call.check_node()?;
     call.about()?;
     let versions = ["tlsv1.3", "tlsv1.2"];
-    Ok(Output::Both(
+    Ok(CommandOutput::TextAndJson(
         versions.join("\n"),
         json!({"result": "ok", "versions": versions}),
     ))
 }
 
-fn certificates(call: &Call) -> Result<Output, Failure> {
+fn certificates(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
     call.banner(format!("Certificates of node {node} ..."));
     call.check_node()?;
@@ -115,7 +118,10 @@ fn certificates(call: &Call) -> Result<Output, Failure> {
     let rows = all.as_array().cloned().unwrap_or_default();
     if rows.is_empty() {
         let text = format!("Node {node} has no TLS-enabled listeners");
-        return Ok(Output::Both(text, json!({"result": "ok", "listeners": []})));
+        return Ok(CommandOutput::TextAndJson(
+            text,
+            json!({"result": "ok", "listeners": []}),
+        ));
     }
     let text = |row: &Value, key: &str| row[key].as_str().unwrap_or_default().to_owned();
     let mut out = String::new();
@@ -126,12 +132,12 @@ fn certificates(call: &Call) -> Result<Output, Failure> {
             row["port"],
             text(row, "protocol")
         );
-        for (file, held) in [("certfile", "certificates"), ("cacertfile", "authorities")] {
-            let Some(held) = row[held].as_array() else {
+        for (file, entries) in [("certfile", "certificates"), ("cacertfile", "authorities")] {
+            let Some(entries) = row[entries].as_array() else {
                 continue;
             };
             out += &format!(" {file}: {}\n", text(row, file));
-            for one in held {
+            for one in entries {
                 out += &format!(
                     "  subject: {}, issuer: {}, serial number: {}, validity: {}\n",
                     text(one, "subject"),
@@ -142,7 +148,7 @@ fn certificates(call: &Call) -> Result<Output, Failure> {
             }
         }
     }
-    Ok(Output::Both(
+    Ok(CommandOutput::TextAndJson(
         out,
         json!({"result": "ok", "listeners": rows}),
     ))

@@ -1,17 +1,17 @@
-//! Vhosts.
+//! Commands for vhosts.
 
 use serde_json::{Value, json};
 
 use super::accounts::check_vhost;
-use super::call::{Call, no_vhost, refused};
-use super::client::at;
+use super::call::{Invocation, api_failure, no_vhost};
+use super::client::api_path;
 use super::listing::columns;
-use super::output::{Failure, Output, Rows};
-use super::spec::{BOTH, CTL, Spec, spec};
+use super::output::{CommandFailure, CommandOutput, Rows};
+use super::spec::{BOTH, CTL, CommandSpec, spec};
 
 const OPTIONS: &str = "description= tags= default-queue-type= protected-from-deletion=";
 
-pub static COMMANDS: &[Spec] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     spec(
         CTL,
         "add_vhost",
@@ -106,57 +106,57 @@ const COLUMNS: [&str; 9] = [
     "protected",
 ];
 
-/// What the options say, as a body of PUT.
-fn metadata(call: &Call) -> Value {
+/// Builds the body of a vhost `PUT` request from the command's options.
+fn metadata(call: &Invocation) -> Value {
     let mut body = json!({});
-    if let Some(text) = call.maybe("description") {
+    if let Some(text) = call.optional_arg("description") {
         body["description"] = json!(text);
     }
-    if let Some(tags) = call.maybe("tags") {
+    if let Some(tags) = call.optional_arg("tags") {
         let tags = tags.split(',').map(str::trim);
         body["tags"] = tags.filter(|tag| !tag.is_empty()).collect();
     }
-    if let Some(kind) = call.maybe("default-queue-type") {
+    if let Some(kind) = call.optional_arg("default-queue-type") {
         body["default_queue_type"] = json!(kind);
     }
-    if let Some(flag) = call.maybe("protected-from-deletion") {
+    if let Some(flag) = call.optional_arg("protected-from-deletion") {
         body["protected_from_deletion"] = json!(flag);
     }
     body
 }
 
-fn add_vhost(call: &Call) -> Result<Output, Failure> {
+fn add_vhost(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("vhost_name");
     call.banner(format!("Adding vhost \"{name}\" ..."));
-    // One that is there stays as it is, as in RabbitMQ.
-    if call.find(&at(&["vhosts", name]))?.is_none() {
-        call.put(&at(&["vhosts", name]), &metadata(call))?;
+    // As in RabbitMQ, an existing vhost is left unchanged.
+    if call.find(&api_path(&["vhosts", name]))?.is_none() {
+        call.put(&api_path(&["vhosts", name]), &metadata(call))?;
     }
-    Ok(Output::Nothing)
+    Ok(CommandOutput::Nothing)
 }
 
-fn delete_vhost(call: &Call) -> Result<Output, Failure> {
+fn delete_vhost(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("vhost_name");
     call.banner(format!("Deleting vhost \"{name}\" ..."));
-    let reply = call.ask("DELETE", &at(&["vhosts", name]), None)?;
+    let reply = call.request("DELETE", &api_path(&["vhosts", name]), None)?;
     match reply.status {
         404 => Err(no_vhost(name)),
-        _ if reply.is_good() => Ok(Output::Nothing),
-        _ => Err(refused(&reply)),
+        _ if reply.is_success() => Ok(CommandOutput::Nothing),
+        _ => Err(api_failure(&reply)),
     }
 }
 
-fn update(call: &Call, name: &str, body: &Value) -> Result<Output, Failure> {
+fn update(call: &Invocation, name: &str, body: &Value) -> Result<CommandOutput, CommandFailure> {
     check_vhost(call, name)?;
-    call.put(&at(&["vhosts", name]), body)?;
-    Ok(Output::Nothing)
+    call.put(&api_path(&["vhosts", name]), body)?;
+    Ok(CommandOutput::Nothing)
 }
 
-fn update_vhost_metadata(call: &Call) -> Result<Output, Failure> {
+fn update_vhost_metadata(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("vhost_name");
     let body = metadata(call);
     if body.as_object().is_none_or(serde_json::Map::is_empty) {
-        return Err(Failure::usage(
+        return Err(CommandFailure::usage(
             "not enough arguments. Specify at least one of --description, --tags, --default-queue-type, --protected-from-deletion.",
         ));
     }
@@ -164,8 +164,8 @@ fn update_vhost_metadata(call: &Call) -> Result<Output, Failure> {
     update(call, name, &body)
 }
 
-fn set_vhost_tags(call: &Call) -> Result<Output, Failure> {
-    let (name, tags) = (call.arg("vhost_name"), call.many("tag"));
+fn set_vhost_tags(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let (name, tags) = (call.arg("vhost_name"), call.repeated_arg("tag"));
     let shown = tags.join(", ");
     call.banner(format!(
         "Setting tags for virtual host \"{name}\" to [{shown}] ..."
@@ -173,21 +173,21 @@ fn set_vhost_tags(call: &Call) -> Result<Output, Failure> {
     update(call, name, &json!({"tags": tags}))
 }
 
-fn protection(call: &Call, method: &str) -> Result<Output, Failure> {
+fn protection(call: &Invocation, method: &str) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("vhost_name");
     check_vhost(call, name)?;
-    let path = at(&["vhosts", name, "deletion", "protection"]);
+    let path = api_path(&["vhosts", name, "deletion", "protection"]);
     call.change(method, &path, None)?;
-    Ok(Output::Nothing)
+    Ok(CommandOutput::Nothing)
 }
 
-fn protect(call: &Call) -> Result<Output, Failure> {
+fn protect(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("vhost_name");
     call.banner(format!("Protecting virtual host '{name}' from deletion..."));
     protection(call, "POST")
 }
 
-fn unprotect(call: &Call) -> Result<Output, Failure> {
+fn unprotect(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("vhost_name");
     call.banner(format!(
         "Removing deletion protection from virtual host '{name}'..."
@@ -195,18 +195,18 @@ fn unprotect(call: &Call) -> Result<Output, Failure> {
     protection(call, "DELETE")
 }
 
-fn restart_vhost(call: &Call) -> Result<Output, Failure> {
+fn restart_vhost(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (vhost, node) = (call.vhost(), call.node());
     call.banner(format!(
         "Trying to restart vhost '{vhost}' on node '{node}' ..."
     ));
     check_vhost(call, vhost)?;
-    Ok(Output::Text(format!(
+    Ok(CommandOutput::Text(format!(
         "Vhost '{vhost}' is already running on node '{node}'"
     )))
 }
 
-fn trace(call: &Call, on: bool) -> Result<Output, Failure> {
+fn trace(call: &Invocation, on: bool) -> Result<CommandOutput, CommandFailure> {
     let vhost = call.vhost();
     let (doing, done) = match on {
         true => ("Starting", "enabled"),
@@ -214,20 +214,22 @@ fn trace(call: &Call, on: bool) -> Result<Output, Failure> {
     };
     call.banner(format!("{doing} tracing for vhost \"{vhost}\" ..."));
     update(call, vhost, &json!({"tracing": on}))?;
-    Ok(Output::Text(format!("Trace {done} for vhost {vhost}")))
+    Ok(CommandOutput::Text(format!(
+        "Trace {done} for vhost {vhost}"
+    )))
 }
 
-fn trace_on(call: &Call) -> Result<Output, Failure> {
+fn trace_on(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     trace(call, true)
 }
 
-fn trace_off(call: &Call) -> Result<Output, Failure> {
+fn trace_off(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     trace(call, false)
 }
 
-fn list_vhosts(call: &Call) -> Result<Output, Failure> {
+fn list_vhosts(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let wanted = columns(call, &COLUMNS, &["name"])?;
     call.banner("Listing vhosts ...");
     let rows = call.list("/api/vhosts?disable_stats=true")?;
-    Ok(Output::Rows(Rows::of(&wanted, &rows)))
+    Ok(CommandOutput::Rows(Rows::of(&wanted, &rows)))
 }

@@ -1,8 +1,8 @@
-//! The time a leader stamps into entries: never back, and no jump when a wall clock jumps.
+//! The clock with which a leader timestamps entries. It never goes backwards, and does not jump with the wall clock.
 //!
-//! Starts at the later of the machine's last stamp and the process's clock, runs by the monotonic clock, and slews towards
-//! the process's clock by at most 500 ppm of the time that passed. That one takes no part in a jump of the wall clock, so neither
-//! does the next leader.
+//! It starts at the later of the state machine's last timestamp and the process clock. It advances with the monotonic clock, and slews
+//! towards the process clock by at most 500 ppm of the elapsed time. The process clock ignores jumps of the wall clock, so the next leader
+//! ignores them too.
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -18,12 +18,12 @@ pub struct LeaderClock<C> {
     last: Millis,
 }
 
-/// How often the base is moved, so that slewing accumulates.
-const SLEW_EVERY_MS: u64 = 1_000;
+/// The interval at which the base is updated, so that slewing accumulates.
+const SLEW_INTERVAL_MS: u64 = 1_000;
 const SLEW_PPM: u64 = 500;
 
 impl<C: Clock> LeaderClock<C> {
-    /// Continues from the machine's last stamp.
+    /// Creates a clock that continues from the state machine's last timestamp.
     pub fn new(clock: C, last: Millis) -> Self {
         let base = clock.now().max(last);
         Self {
@@ -34,11 +34,11 @@ impl<C: Clock> LeaderClock<C> {
         }
     }
 
-    /// The stamp for an entry sealed at this moment.
+    /// Returns the timestamp for an entry that is sealed now.
     pub fn stamp(&mut self) -> Millis {
         let elapsed = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut now = self.base.plus(Millis(elapsed));
-        if elapsed >= SLEW_EVERY_MS {
+        if elapsed >= SLEW_INTERVAL_MS {
             let clock = self.clock.now();
             let step = Millis((elapsed * SLEW_PPM / 1_000_000).max(1));
             if clock > now {
@@ -54,17 +54,17 @@ impl<C: Clock> LeaderClock<C> {
     }
 }
 
-/// The clock of a set's leader, for whoever proposes to it on this node.
+/// The leader clock of a broker set, shared by all tasks on this node that propose to it.
 #[derive(Debug, Default)]
-pub struct Stamp(Mutex<Option<LeaderClock<SystemClock>>>);
+pub struct SharedLeaderClock(Mutex<Option<LeaderClock<SystemClock>>>);
 
-impl Stamp {
-    /// This node leads from now on and continues from the machine's last stamp; or no longer leads.
-    pub fn lead(&self, last: Option<Millis>) {
+impl SharedLeaderClock {
+    /// Starts the clock from the state machine's last timestamp when this node becomes the leader. `None` stops it.
+    pub fn set_leadership(&self, last: Option<Millis>) {
         *self.0.lock() = last.map(|last| LeaderClock::new(SystemClock, last));
     }
 
-    /// The stamp for an entry sealed now; `None` if this node does not lead.
+    /// Returns the timestamp for an entry that is sealed now, or `None` if this node is not the leader.
     #[must_use]
     pub fn now(&self) -> Option<Millis> {
         self.0.lock().as_mut().map(LeaderClock::stamp)

@@ -1,5 +1,5 @@
-//! A batch that comes before the one it follows, as after a leader that fell and rose again: it is not applied, not told
-//! as applied, and asked for again.
+//! Tests of a batch that arrives before its predecessor, for example when a leader is deposed and re-elected. The batch is neither applied
+//! nor confirmed, and is resent.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::outbox::Outbox;
 use super::registry::Registry;
 use super::replica::{SetEffect, SetEffects, SetReplica};
-use super::ring::{PipeEvent, Ring};
+use super::ring::{EventRing, PipeEvent};
 use super::topology_replica::{SharedTopology, TopologyReplica};
 use leveret_base::{Millis, NodeId, PipeId, QueueId, SetId};
 use leveret_queue::set::{Command, MemoryPages, Reply, SetMachine};
@@ -31,20 +31,23 @@ fn apply_with_gap<R>(
 ) {
     assert!(!outbox.take_resend());
     replica.apply(11, 1, second);
-    assert_eq!(outbox.in_flight(), 2, "neither is told as applied");
-    assert!(outbox.take_resend(), "both are asked for again");
+    assert_eq!(outbox.in_flight(), 2, "neither is reported as applied");
+    assert!(outbox.take_resend(), "both must be resent");
     assert_eq!(outbox.unapplied(), [first.clone(), second.clone()]);
     replica.apply(12, 1, second);
-    assert!(!outbox.take_resend(), "once, however many are refused");
+    assert!(
+        !outbox.take_resend(),
+        "one resend per gap, however many batches are rejected"
+    );
     replica.apply(13, 1, first);
     replica.apply(14, 1, second);
     assert_eq!(outbox.in_flight(), 0);
     replica.apply(15, 1, second);
-    assert!(!outbox.take_resend(), "a repeat is no gap");
+    assert!(!outbox.take_resend(), "a duplicate is not a gap");
 }
 
 #[test]
-fn a_set_neither_confirms_nor_forgets_a_batch_before_which_one_is_missing() {
+fn batch_after_a_gap_is_resent_and_not_confirmed() {
     let outbox = Arc::new(Outbox::new(SetId(1), PIPE));
     let (effects, _receiver) = SetEffects::channel(8);
     let mut replica = SetReplica::new(
@@ -52,7 +55,7 @@ fn a_set_neither_confirms_nor_forgets_a_batch_before_which_one_is_missing() {
         Arc::clone(&outbox),
         Arc::new(Registry::new(PIPE)),
         effects,
-        Arc::new(Ring::for_all(NodeId(9))),
+        Arc::new(EventRing::for_all(NodeId(9))),
     );
     outbox.push(&Command::OpenPipe);
     let open = outbox.seal(Millis(1)).unwrap();
@@ -61,7 +64,7 @@ fn a_set_neither_confirms_nor_forgets_a_batch_before_which_one_is_missing() {
         queue: QueueId(1),
         touch: false,
     };
-    let mut answer = outbox.ask(&inspect);
+    let mut answer = outbox.request(&inspect);
     let first = outbox.seal(Millis(2)).unwrap();
     outbox.push(&Command::Tick);
     let second = outbox.seal(Millis(3)).unwrap();
@@ -71,18 +74,18 @@ fn a_set_neither_confirms_nor_forgets_a_batch_before_which_one_is_missing() {
 }
 
 #[test]
-fn a_node_without_a_replica_hears_of_the_gap() {
+fn node_without_a_replica_is_notified_of_a_gap() {
     let outbox = Outbox::<()>::new(SetId(1), PIPE);
-    let elsewhere = PipeId {
+    let remote_pipe = PipeId {
         node: NodeId(2),
         incarnation: 1,
     };
-    let ring = Arc::new(Ring::for_all(elsewhere.node));
+    let ring = Arc::new(EventRing::for_all(remote_pipe.node));
     let (effects, _receiver) = SetEffects::channel(8);
     let mut replica = SetReplica::new(
         SetMachine::new(Box::new(MemoryPages::default())),
-        Arc::new(Outbox::new(SetId(1), elsewhere)),
-        Arc::new(Registry::new(elsewhere)),
+        Arc::new(Outbox::new(SetId(1), remote_pipe)),
+        Arc::new(Registry::new(remote_pipe)),
         effects,
         Arc::clone(&ring),
     );
@@ -104,7 +107,7 @@ fn a_node_without_a_replica_hears_of_the_gap() {
 }
 
 #[test]
-fn the_topology_answers_a_command_that_was_overtaken() {
+fn topology_replies_to_reordered_commands() {
     let outbox = Arc::new(Outbox::new(SetId::TOPOLOGY, PIPE));
     let shared = Arc::new(SharedTopology::default());
     let mut replica = TopologyReplica::new(shared, Arc::clone(&outbox));
@@ -120,7 +123,7 @@ fn the_topology_answers_a_command_that_was_overtaken() {
     let mut answers = Vec::new();
     let mut batches = Vec::new();
     for name in ["one", "two"] {
-        answers.push(outbox.ask_opaque(&add(name)));
+        answers.push(outbox.request_opaque(&add(name)));
         batches.push(outbox.seal(Millis(1)).unwrap());
     }
     apply_with_gap(&mut replica, &outbox, &batches[0], &batches[1]);
@@ -131,9 +134,9 @@ fn the_topology_answers_a_command_that_was_overtaken() {
     }
 }
 
-type Made = (Arc<Outbox<Reply>>, SetReplica, mpsc::Receiver<SetEffect>);
+type ReplicaFixture = (Arc<Outbox<Reply>>, SetReplica, mpsc::Receiver<SetEffect>);
 
-fn replica(own: NodeId) -> Made {
+fn replica(own: NodeId) -> ReplicaFixture {
     let outbox = Arc::new(Outbox::new(SetId(1), PIPE));
     let (effects, receiver) = SetEffects::channel(8);
     let replica = SetReplica::new(
@@ -141,13 +144,13 @@ fn replica(own: NodeId) -> Made {
         Arc::clone(&outbox),
         Arc::new(Registry::new(PIPE)),
         effects,
-        Arc::new(Ring::for_all(own)),
+        Arc::new(EventRing::for_all(own)),
     );
     (outbox, replica, receiver)
 }
 
 #[test]
-fn the_pipe_to_a_set_that_lost_what_it_had_applied_begins_anew() {
+fn pipe_reopens_when_the_set_loses_applied_commands() {
     let (outbox, mut replica, _effects) = replica(NodeId(9));
     let inspect = Command::Inspect {
         queue: QueueId(1),
@@ -156,28 +159,28 @@ fn the_pipe_to_a_set_that_lost_what_it_had_applied_begins_anew() {
     let sent = |stamp| outbox.seal(Millis(stamp)).unwrap();
     outbox.push(&Command::OpenPipe);
     replica.apply(10, 1, &sent(1));
-    let last_night = replica.snapshot();
+    let old_snapshot = replica.snapshot();
     outbox.push(&Command::Tick);
     replica.apply(11, 1, &sent(2));
-    replica.restore(&last_night).unwrap();
-    let mut lost = outbox.ask(&inspect);
+    replica.restore(&old_snapshot).unwrap();
+    let mut lost = outbox.request(&inspect);
     let refused = sent(3);
     replica.apply(12, 1, &refused);
     assert_eq!(lost.try_recv(), Err(TryRecvError::Closed));
-    let mut answer = outbox.ask(&inspect);
-    let anew = sent(4);
-    // It may have been on its way more than once.
+    let mut answer = outbox.request(&inspect);
+    let after_reopen = sent(4);
+    // The rejected batch may have been sent more than once.
     replica.apply(13, 1, &refused);
     assert_eq!(answer.try_recv(), Err(TryRecvError::Empty));
-    replica.apply(14, 1, &anew);
+    replica.apply(14, 1, &after_reopen);
     answer.try_recv().unwrap();
     assert_eq!(outbox.in_flight(), 0);
 }
 
-/// Asks, and gives the state of another replica at entry 10, which did it.
-fn skipped(outbox: &Outbox<Reply>) -> (oneshot::Receiver<Reply>, Vec<u8>) {
+/// Sends a request. Returns its reply receiver, and the snapshot of another replica that applied it as entry 10.
+fn request_and_snapshot(outbox: &Outbox<Reply>) -> (oneshot::Receiver<Reply>, Vec<u8>) {
     outbox.push(&Command::OpenPipe);
-    let answer = outbox.ask(&Command::Inspect {
+    let answer = outbox.request(&Command::Inspect {
         queue: QueueId(1),
         touch: false,
     });
@@ -188,9 +191,9 @@ fn skipped(outbox: &Outbox<Reply>) -> (oneshot::Receiver<Reply>, Vec<u8>) {
 }
 
 #[test]
-fn entries_skipped_by_a_snapshot_leave_nobody_waiting() {
+fn snapshot_install_fails_requests_in_skipped_entries() {
     let (outbox, mut behind, _effects) = replica(NodeId(9));
-    let (mut answer, state) = skipped(&outbox);
+    let (mut answer, state) = request_and_snapshot(&outbox);
     assert_eq!(answer.try_recv(), Err(TryRecvError::Empty));
     behind.restore(&state).unwrap();
     assert_eq!(answer.try_recv(), Err(TryRecvError::Closed));
@@ -198,14 +201,17 @@ fn entries_skipped_by_a_snapshot_leave_nobody_waiting() {
 }
 
 #[test]
-fn a_replica_that_takes_over_after_a_snapshot_leaves_nobody_waiting() {
+fn takeover_after_a_snapshot_fails_requests_in_skipped_entries() {
     let (outbox, behind, _effects) = replica(PIPE.node);
     let mut behind = behind.muted();
-    let (mut answer, state) = skipped(&outbox);
+    let (mut answer, state) = request_and_snapshot(&outbox);
     behind.restore(&state).unwrap();
-    assert!(!behind.knows_own(5), "the snapshot skipped some of it");
+    assert!(
+        !behind.has_own_events_after(5),
+        "the snapshot skipped some of it"
+    );
     assert_eq!(answer.try_recv(), Err(TryRecvError::Empty));
-    assert!(behind.speak(5).is_empty());
+    assert!(behind.unmute(5).is_empty());
     assert_eq!(answer.try_recv(), Err(TryRecvError::Closed));
     assert_eq!(outbox.in_flight(), 0);
 }

@@ -1,20 +1,20 @@
-//! How long a pipe's batches take. Not here: who asks.
+//! Latency statistics of a pipe's batches.
 
 use std::time::Duration;
 
-/// How long batches took from this node until they were applied here.
+/// The time from sending a batch until this node sees it applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Latency {
-    /// How many.
+    /// The number of batches measured.
     pub batches: u64,
-    /// In all.
+    /// Their total latency.
     pub sum: Duration,
-    /// The last one.
+    /// The latency of the most recent batch.
     pub last: Duration,
 }
 
 impl Latency {
-    pub(super) fn took(&mut self, time: Duration) {
+    pub(super) fn record(&mut self, time: Duration) {
         self.batches += 1;
         self.sum += time;
         self.last = time;

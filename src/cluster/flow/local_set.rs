@@ -1,9 +1,9 @@
-//! The node's own set: the same machine as any broker set, driven without Raft and without disk, for queues that end
-//! with their connection or their node.
+//! The node's local set, which holds queues that end with their connection or node. It runs the same state machine as a broker set, without
+//! Raft or a disk.
 //!
-//! Who kicks it applies what waits, under one lock, so an RPC costs no task switch here. Bodies stay in memory while
-//! a message of their entry lives, and for one sweep more: whoever was just given a message it need not acknowledge still
-//! has to read it. Deliveries carry their entry for as long as they wait. The memory alarm bounds them.
+//! The caller of `kick` applies the pending commands itself, under one lock, so an RPC costs no task switch. An entry stays in memory while
+//! it has a live message, and for one more sweep, because a consumer without acknowledgements may still have to read the body. Pending
+//! deliveries hold a reference to their entry. The memory alarm bounds the total.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,31 +13,31 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use leveret_base::{Clock, Millis, SystemClock};
-use leveret_queue::batch::{apart, restamp};
+use leveret_queue::batch::{detach_payload, restamp};
 use leveret_queue::set::{Command, Reply};
 use leveret_runtime::Supervisor;
 
 use super::outbox::Outbox;
 use super::replica::{Deadline, SetReplica};
 
-/// Sweep the dead entries after at least this many bytes or entries have come, and as many as the last sweep kept.
+/// Dead entries are swept after this many bytes or entries have been added, or as many as the last sweep kept if that is more.
 const SWEEP_BYTES: usize = 1024 * 1024;
 const SWEEP_ENTRIES: usize = 1024;
 
-/// See the module's head.
+/// An in-memory, unreplicated set for this node's exclusive and non-durable queues.
 pub struct LocalSet {
     outbox: Arc<Outbox<Reply>>,
     deadline: Arc<Deadline>,
     inner: Mutex<Inner>,
-    store: Arc<Entries>,
+    store: Arc<LocalEntries>,
 }
 
 /// The set's entries by index.
 #[derive(Debug, Default)]
-pub struct Entries(Mutex<BTreeMap<u64, Bytes>>);
+pub struct LocalEntries(Mutex<BTreeMap<u64, Bytes>>);
 
-impl Entries {
-    /// An entry's payload, while it is kept.
+impl LocalEntries {
+    /// Returns an entry's payload, unless it has been swept.
     #[must_use]
     pub fn get(&self, index: u64) -> Option<Bytes> {
         self.0.lock().get(&index).cloned()
@@ -48,8 +48,8 @@ struct Inner {
     replica: SetReplica,
     index: u64,
     last: Millis,
-    /// Dead at the last sweep.
-    doomed: BTreeSet<u64>,
+    /// Entries that had no live message at the last sweep. The next sweep drops them.
+    dead_at_last_sweep: BTreeSet<u64>,
     unswept_bytes: usize,
     unswept_entries: usize,
     sweep_at_bytes: usize,
@@ -57,18 +57,18 @@ struct Inner {
 }
 
 impl LocalSet {
-    /// An empty set behind `replica`'s outbox.
+    /// Creates an empty set that applies the commands of `outbox` to `replica`.
     #[must_use]
     pub fn new(outbox: Arc<Outbox<Reply>>, mut replica: SetReplica) -> Self {
-        replica.lead(true);
+        replica.set_leadership(true);
         let deadline = replica.deadline();
-        let store: Arc<Entries> = Arc::default();
+        let store: Arc<LocalEntries> = Arc::default();
         let replica = replica.with_entries(Arc::clone(&store));
         let inner = Inner {
             replica,
             index: 0,
             last: Millis(0),
-            doomed: BTreeSet::new(),
+            dead_at_last_sweep: BTreeSet::new(),
             unswept_bytes: 0,
             unswept_entries: 0,
             sweep_at_bytes: SWEEP_BYTES,
@@ -82,23 +82,23 @@ impl LocalSet {
         }
     }
 
-    /// Applies what waits in the outbox.
+    /// Applies the pending commands of the outbox.
     pub fn kick(&self) {
         let mut inner = self.inner.lock();
         let inner = &mut *inner;
         inner.last = inner.last.max(SystemClock.now());
         while let Some(payload) = self.outbox.seal(inner.last) {
-            self.apply(inner, apart(payload));
+            self.apply(inner, detach_payload(payload));
         }
     }
 
     /// Applies a batch that another node sealed.
-    pub fn take_batch(&self, mut batch: Vec<u8>) {
+    pub fn apply_peer_batch(&self, mut batch: Vec<u8>) {
         let mut inner = self.inner.lock();
         let inner = &mut *inner;
         inner.last = inner.last.max(SystemClock.now());
         if !restamp(&mut batch, inner.last) {
-            tracing::warn!("a peer sent what is no batch");
+            tracing::warn!("received an invalid batch from a peer");
             return;
         }
         let payload = Bytes::from(batch);
@@ -120,10 +120,10 @@ impl LocalSet {
         }
     }
 
-    /// Drops the entries without a live message. Amortised: what stays has been paid for by as much that came.
+    /// Drops the entries without a live message. The cost is amortised: the next sweep waits until as much has been added as this one kept.
     fn sweep(&self, inner: &mut Inner) {
         let live = inner.replica.machine().live();
-        let doomed = std::mem::take(&mut inner.doomed);
+        let dead_at_last_sweep = std::mem::take(&mut inner.dead_at_last_sweep);
         let (mut entries, mut bytes) = (0, 0);
         self.store.0.lock().retain(|index, payload| {
             if live.any(*index, *index) {
@@ -131,11 +131,11 @@ impl LocalSet {
                 bytes += payload.len();
                 return true;
             }
-            let first = !doomed.contains(index);
-            if first {
-                inner.doomed.insert(*index);
+            let newly_dead = !dead_at_last_sweep.contains(index);
+            if newly_dead {
+                inner.dead_at_last_sweep.insert(*index);
             }
-            first
+            newly_dead
         });
         inner.sweep_at_bytes = bytes.max(SWEEP_BYTES);
         inner.sweep_at_entries = entries.max(SWEEP_ENTRIES);
@@ -143,18 +143,18 @@ impl LocalSet {
         inner.unswept_entries = 0;
     }
 
-    /// The payload of an entry, while a message of it lives.
+    /// Returns an entry's payload, unless it has been swept.
     #[must_use]
     pub fn payload(&self, index: u64) -> Option<Bytes> {
         self.store.get(index)
     }
 
-    /// Reads the machine.
+    /// Calls `read` with the locked replica.
     pub fn with<T>(&self, read: impl FnOnce(&SetReplica) -> T) -> T {
         read(&self.inner.lock().replica)
     }
 
-    /// Fires the machine's deadlines until the node stops.
+    /// Sends a tick at each deadline of the state machine, until the node stops.
     pub async fn run(self: Arc<Self>, supervisor: Supervisor) {
         loop {
             let wait = self.deadline.get().map(|at| at.since(SystemClock.now()).0);

@@ -1,8 +1,8 @@
-//! What reaches one connection: deliveries, refusals, cancellations, and how far each of its pipes has been applied.
+//! A connection's mailbox, which receives deliveries, rejections, cancellations and the progress of its pipes.
 //!
-//! Replicas push under a short lock and wake the connection's task once per batch; the task takes everything at once.
-//! Bounded by what the connection itself asked for: credit bounds deliveries (positions, no bodies), its own commands
-//! bound the rest.
+//! Replicas push events under a short lock and wake the connection's task once per batch. The task takes all events at once. The connection
+//! itself bounds the mailbox: credit limits the deliveries, which are positions without bodies, and its own commands limit the other
+//! events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,70 +13,73 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use leveret_base::{ConsumerId, QueueId, SessionId, SetId};
-use leveret_queue::set::{Delivery, First, Held, TimedOut};
+use leveret_queue::set::{Delivery, HeldMessages, OriginalPublish, TimedOut};
 
-/// What stands after entries were skipped that nobody here was told of.
+/// The state after the replica skipped entries without reporting their results to this node's connections.
 #[derive(Debug)]
-pub struct Skipped {
-    /// Commands of this node's pipe up to this number are done.
+pub struct SkippedEntries {
+    /// This node's pipe is applied up to this sequence number.
     pub applied: u64,
-    /// What each of the node's consumers holds, by session; whoever is missing has ended.
-    pub held: BTreeMap<(SessionId, ConsumerId), Held>,
+    /// The leases of each of the node's consumers, by session. A consumer that is missing has been cancelled.
+    pub held: BTreeMap<(SessionId, ConsumerId), HeldMessages>,
 }
 
-impl Skipped {
-    /// What a consumer holds.
+impl SkippedEntries {
+    /// Returns the leases of a consumer.
     #[must_use]
-    pub fn held(&self, session: SessionId, consumer: ConsumerId) -> Option<&Held> {
+    pub fn held(&self, session: SessionId, consumer: ConsumerId) -> Option<&HeldMessages> {
         self.held.get(&(session, consumer))
     }
 
-    /// What the consumers of a session hold.
-    pub fn of(&self, session: SessionId) -> impl Iterator<Item = (ConsumerId, &Held)> {
+    /// Returns the leases of each consumer of a session.
+    pub fn held_by_session(
+        &self,
+        session: SessionId,
+    ) -> impl Iterator<Item = (ConsumerId, &HeldMessages)> {
         let from = (session, ConsumerId(0))..=(session, ConsumerId(u64::MAX));
         let own = self.held.range(from);
         own.map(|((_, consumer), held)| (*consumer, held))
     }
 }
 
-/// One thing for a connection, in the order its replica produced it.
+/// An event for a connection. Events arrive in the order in which the replica produced them.
 #[derive(Debug)]
 pub enum Event {
-    /// Messages leased to one of its consumers; with the part of their entry that holds them, if the set is elsewhere or keeps
-    /// its entries in memory.
+    /// Messages were leased to one of the connection's consumers. If the set is remote or in memory, the event includes the slice of the
+    /// entry that holds them.
     Deliver(SetId, Delivery, Option<Bytes>),
-    /// The publish at this sequence number of the pipe to the set was refused.
+    /// The broker set rejected the publish with this sequence number.
     Refused(SetId, u64),
-    /// The publish at this sequence number of the pipe to the set was a repeat, of this.
-    Repeats(SetId, u64, First),
+    /// The publish with this sequence number was a duplicate of the given original.
+    Duplicate(SetId, u64, OriginalPublish),
     /// Every command up to this sequence number of the pipe to the set is applied.
     Applied(SetId, u64),
-    /// Nothing will be heard of commands up to this sequence number of the pipe to the set; its `Applied` follows.
-    GivenUp(SetId, u64),
-    /// The set has forgotten this node's consumers.
+    /// The results of the commands up to this sequence number will never be reported. An `Applied` event follows.
+    OutcomeUnknown(SetId, u64),
+    /// The broker set has dropped this node's consumers.
     Lost(SetId),
-    /// This node's replica of the set skipped what it did for the consumers here.
-    Skipped(SetId, Arc<Skipped>),
-    /// A set ended this consumer.
+    /// This node's replica skipped entries, so consumers here may have missed events.
+    SkippedEntries(SetId, Arc<SkippedEntries>),
+    /// A broker set cancelled this consumer.
     Cancelled(ConsumerId),
-    /// A set ended this consumer, which was too slow.
+    /// A broker set cancelled this consumer because it timed out.
     TimedOut(TimedOut),
-    /// The lease of this number of a consumer was ended by somebody with its receipt.
-    Redeemed(ConsumerId, u64),
-    /// What a consumer was leased and not sent was taken back, as was asked; what follows is new.
+    /// The consumer's lease with this delivery number was settled by receipt.
+    SettledByReceipt(ConsumerId, u64),
+    /// The requested recall of the consumer's unsent leases is complete. Later deliveries are new leases.
     Recalled(ConsumerId),
-    /// A queue that is waited for has messages, or is gone.
+    /// A queue that a long poll waits on has messages, or was deleted.
     Available(QueueId),
 }
 
-/// See the module's head.
+/// The queue of events from replicas to one connection.
 #[derive(Debug)]
 pub struct Mailbox {
     events: Mutex<Vec<Event>>,
     wake: Notify,
-    /// Batch of the last contribution, so that an outbox lists a connection once.
+    /// The batch that the connection last added a command to, so that an outbox lists it only once per batch.
     pub(super) mark: AtomicU64,
-    /// Sets whose pipes were full when the connection last sent something there.
+    /// The broker sets whose pipes were full when the connection last appended to them.
     full: Mutex<Vec<SetId>>,
 }
 
@@ -98,7 +101,7 @@ impl Mailbox {
         self.wake.notify_one();
     }
 
-    /// Adds an event; [`Self::wake`] follows.
+    /// Adds an event without waking the connection. The caller must call [`Self::wake`] afterwards.
     pub fn push(&self, event: Event) {
         self.events.lock().push(event);
     }
@@ -123,19 +126,19 @@ impl Mailbox {
         self.wake.notified().await;
     }
 
-    /// The connection has filled the pipe to a set.
-    pub(super) fn fills(&self, set: SetId) {
+    /// Records that the connection has filled the pipe to `set`.
+    pub(super) fn record_full_pipe(&self, set: SetId) {
         let mut full = self.full.lock();
         if !full.contains(&set) {
             full.push(set);
         }
     }
 
-    /// The first of the pipes it filled that is still full.
-    pub(super) fn filled<T>(&self, still: impl Fn(SetId) -> Option<T>) -> Option<T> {
+    /// Returns the first result of `if_full` for the pipes that the connection filled, and forgets those that have room again.
+    pub(super) fn find_full_pipe<T>(&self, if_full: impl Fn(SetId) -> Option<T>) -> Option<T> {
         let mut full = self.full.lock();
         while let Some(set) = full.last() {
-            let found = still(*set);
+            let found = if_full(*set);
             if found.is_some() {
                 return found;
             }
@@ -144,7 +147,7 @@ impl Mailbox {
         None
     }
 
-    pub(super) fn marked(&self, batch: u64) -> bool {
+    pub(super) fn test_and_mark(&self, batch: u64) -> bool {
         self.mark.swap(batch, Ordering::Relaxed) == batch
     }
 }

@@ -1,8 +1,8 @@
-//! The path of data: what connections send to a set, and what comes back.
+//! The data path: commands from connections to a broker set, and their results.
 //!
-//! A connection appends to an `outbox`, the `proposer` takes that to the set's leader, a `replica` applies it, and the `mailbox` of
-//! each connection hears what it did. `remote` and `ring` are the two ends of that where this node has no replica; `peer` is the talk
-//! between nodes. Not here: which node has what ([`super::run`]).
+//! A connection appends commands to an `outbox`, and the `proposer` sends them to the broker set's leader. A `replica` applies them and
+//! posts the results to each connection's `mailbox`. If this node has no replica, `remote` reads the results from another node's `ring`.
+//! `peer` is the inter-node RPC. Replica placement is in [`super::run`].
 
 pub(super) mod clock;
 #[cfg(test)]
@@ -10,10 +10,10 @@ mod gap_test;
 pub(super) mod latency;
 pub(super) mod local_set;
 pub(super) mod mailbox;
-pub(super) mod others;
 pub(super) mod outbox;
 pub(super) mod pages;
 pub mod peer;
+pub(super) mod peer_replicas;
 pub(super) mod proposer;
 pub(super) mod registry;
 pub(super) mod remote;

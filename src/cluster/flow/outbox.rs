@@ -1,12 +1,12 @@
-//! The node's pipe to one set: commands wait here, bounded in bytes, until the proposer takes them as one batch, and
-//! batches stay here until this node's own replica has applied them.
+//! The node's pipe to one broker set. Commands wait here, bounded in bytes, until the proposer takes them as a batch. A batch stays here
+//! until this node sees it applied.
 //!
-//! Every command has a sequence number in the pipe. A confirm is no message: the replica tells how far the pipe has
-//! been applied, and the connections that put something into the batch are woken, once each.
+//! Every command has a sequence number in the pipe. There is no confirm message per command: the replica reports how far the pipe has been
+//! applied, and each connection that contributed to the batch is woken once.
 //!
-//! Invariants
-//!   applied < first of `sent` ≤ … < first of `builder` ≤ next
-//!   the machine ignores a repeat, so a batch may be proposed again whenever its fate is unknown
+//! Invariants:
+//! - applied < first of `sent` ≤ … < first of `builder` ≤ next
+//! - The state machine ignores duplicates, so a batch may be proposed again whenever its outcome is unknown.
 
 mod batches;
 mod withdraw;
@@ -22,28 +22,28 @@ use tokio::time::Instant;
 use leveret_base::limits;
 use leveret_base::{Millis, PipeId, QueueId, SetId};
 use leveret_queue::batch::{BatchBuilder, MessageParts, PublishOptions, restamped};
-use leveret_queue::set::{Command, First};
+use leveret_queue::set::{Command, OriginalPublish};
 
 use self::batches::{Batches, SentBatch};
 pub use self::withdraw::AbandonOnDrop;
 use super::latency::Latency;
 use super::mailbox::{Event, Mailbox};
 
-/// Where a command ended up.
+/// The position of an appended command in the pipe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pushed {
     /// Its sequence number in the pipe.
     pub seq: u64,
-    /// The batch it travels in; a batch is applied as a whole.
+    /// The number of its batch. A batch is applied atomically.
     pub batch: u64,
 }
 
-/// The set cannot be reached, or the node stops: the answer will never come.
+/// No reply will arrive, because the broker set is unreachable or the node is shutting down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the broker set gives no answer")]
-pub struct Refusal;
+#[error("broker set is unreachable or the node is shutting down")]
+pub struct SetUnavailable;
 
-/// See the module's head. `R` is the answer of the set's machine.
+/// The commands of this node's pipe to one broker set that are not yet applied. `R` is the state machine's reply type.
 #[derive(Debug)]
 pub struct Outbox<R> {
     set: SetId,
@@ -51,19 +51,20 @@ pub struct Outbox<R> {
     inner: Mutex<Batches<R>>,
     waiting_bytes: AtomicUsize,
     applied: AtomicU64,
-    /// How far the pipe was applied when all last went again for a gap.
+    /// The applied sequence number at the last resend that a gap caused.
     gap: AtomicU64,
-    /// The command with which the pipe last began anew.
-    begun: AtomicU64,
+    /// The sequence number of the command that last reopened the pipe.
+    reopened_seq: AtomicU64,
     in_flight: AtomicUsize,
     resend: AtomicBool,
-    /// See [`crate::run::presence`]: lapses the set has been asked about, and those a question is under way about.
+    /// The number of presence lapses that have been checked with the broker set, and the number for which a check is in progress. See
+    /// [`crate::run::presence`].
     lapses: AtomicU64,
-    lapses_asked: AtomicU64,
-    /// Something waits, or a batch was applied, or leadership changed.
+    lapses_checking: AtomicU64,
+    /// Notified when commands are pending, a batch was applied, or leadership changed.
     pub(super) kick: Notify,
-    /// A batch was applied and none is left in flight.
-    pub(super) quiet: Notify,
+    /// Notified when the last batch in flight has been applied.
+    pub(super) idle: Notify,
     room: Notify,
 }
 
@@ -78,41 +79,41 @@ impl<R> Outbox<R> {
             waiting_bytes: AtomicUsize::new(0),
             applied: AtomicU64::new(0),
             gap: AtomicU64::new(u64::MAX),
-            begun: AtomicU64::new(0),
+            reopened_seq: AtomicU64::new(0),
             in_flight: AtomicUsize::new(0),
             resend: AtomicBool::new(false),
             lapses: AtomicU64::new(0),
-            lapses_asked: AtomicU64::new(0),
+            lapses_checking: AtomicU64::new(0),
             kick: Notify::new(),
-            quiet: Notify::new(),
+            idle: Notify::new(),
             room: Notify::new(),
         }
     }
 
-    /// Lapses of the node's presence after which the set has been asked.
+    /// Returns the number of this node's presence lapses that have been checked with the broker set.
     #[must_use]
-    pub fn known_lapses(&self) -> u64 {
+    pub fn checked_lapses(&self) -> u64 {
         self.lapses.load(Ordering::Acquire)
     }
 
-    /// The set has been asked after this many lapses, or its pipe began after them.
-    pub fn knows_lapses(&self, lapses: u64) {
+    /// Records that the broker set was checked, or the pipe was opened, after this many lapses.
+    pub fn mark_lapses_checked(&self, lapses: u64) {
         self.lapses.fetch_max(lapses, Ordering::AcqRel);
-        self.lapses_asked.fetch_max(lapses, Ordering::AcqRel);
+        self.lapses_checking.fetch_max(lapses, Ordering::AcqRel);
     }
 
-    /// Whether a question after this many lapses is not under way yet; it is from now on.
-    pub(crate) fn ask_begins(&self, lapses: u64) -> bool {
-        self.lapses_asked.swap(lapses, Ordering::AcqRel) != lapses
+    /// Marks a check for this many lapses as in progress. Returns false if it already was.
+    pub(crate) fn begin_lapse_check(&self, lapses: u64) -> bool {
+        self.lapses_checking.swap(lapses, Ordering::AcqRel) != lapses
     }
 
-    /// The question under way got no answer.
-    pub(crate) fn ask_failed(&self) {
+    /// Records that the check in progress got no reply, so that it can be retried.
+    pub(crate) fn lapse_check_failed(&self) {
         let known = self.lapses.load(Ordering::Acquire);
-        self.lapses_asked.store(known, Ordering::Release);
+        self.lapses_checking.store(known, Ordering::Release);
     }
 
-    /// The set at its end.
+    /// Returns the broker set that the pipe leads to.
     #[must_use]
     pub fn set(&self) -> SetId {
         self.set
@@ -124,7 +125,7 @@ impl<R> Outbox<R> {
         self.pipe
     }
 
-    /// Appends a publish for a connection. The proposer is not woken: [`Self::kick`] follows.
+    /// Appends a publish from a connection. The caller must wake the proposer with [`Self::kick`].
     pub fn publish(
         &self,
         from: &Arc<Mailbox>,
@@ -135,14 +136,14 @@ impl<R> Outbox<R> {
         self.publishing(from)(queues, options, parts)
     }
 
-    /// As [`Self::publish`], for many. The pipe is locked until this is dropped.
+    /// Like [`Self::publish`], for many messages. The pipe stays locked until the returned closure is dropped.
     pub fn publishing<Part: AsRef<[u8]>>(
         &self,
         from: &Arc<Mailbox>,
     ) -> impl FnMut(&[QueueId], PublishOptions, &MessageParts<'_, Part>) -> Pushed {
         let mut inner = self.inner.lock();
         move |queues, options, parts| {
-            if inner.builder.ends_before(parts) {
+            if inner.builder.should_close_before(parts) {
                 inner.close(self.pipe);
             }
             inner.builder.publish(queues, options, parts);
@@ -150,61 +151,65 @@ impl<R> Outbox<R> {
         }
     }
 
-    /// Appends a command nobody waits for. The proposer is not woken.
+    /// Appends a command that needs no reply, without waking the proposer.
     pub fn push(&self, command: &Command) -> Pushed {
         let mut inner = self.inner.lock();
         inner.builder.command(command);
         self.pushed(&mut inner, None)
     }
 
-    /// As [`Self::push`]; it stays until another command comes, or [`Self::kick`].
-    pub fn push_unhurried(&self, command: &Command) -> Pushed {
+    /// Like [`Self::push`], but the command is not sent until another command follows or [`Self::kick`] is called.
+    pub fn push_deferred(&self, command: &Command) -> Pushed {
         let mut inner = self.inner.lock();
         inner.builder.command(command);
-        inner.unhurried += 1;
+        inner.deferred += 1;
         self.pushed(&mut inner, None)
     }
 
-    /// As [`Self::push`], for a connection that hears how far the pipe is applied, and whether the command was refused.
+    /// Like [`Self::push`], but notifies the connection when the command is applied or rejected.
     pub fn push_from(&self, from: &Arc<Mailbox>, command: &Command) -> Pushed {
         let mut inner = self.inner.lock();
         inner.builder.command(command);
         self.pushed(&mut inner, Some(from))
     }
 
-    /// Appends a command and wakes the proposer; the answer comes when this node's replica has applied it.
-    pub fn ask(&self, command: &Command) -> oneshot::Receiver<R> {
-        let answer = self.ask_later(command);
+    /// Appends a command and wakes the proposer. The reply arrives when this node's replica has applied the command.
+    pub fn request(&self, command: &Command) -> oneshot::Receiver<R> {
+        let reply = self.enqueue_request(command);
         self.kick();
-        answer
+        reply
     }
 
-    /// As [`Self::ask`]; [`Self::kick`] follows.
-    pub fn ask_later(&self, command: &Command) -> oneshot::Receiver<R> {
-        self.ask_numbered(command).1
+    /// Like [`Self::request`], but the caller must call [`Self::kick`] afterwards.
+    pub fn enqueue_request(&self, command: &Command) -> oneshot::Receiver<R> {
+        self.enqueue_request_with_seq(command).1
     }
 
-    /// As [`Self::ask_later`]; also returns the command's sequence number.
-    pub fn ask_numbered(&self, command: &Command) -> (u64, oneshot::Receiver<R>) {
-        self.ask_with(|builder| builder.command(command))
+    /// Like [`Self::enqueue_request`], but also returns the command's sequence number.
+    pub fn enqueue_request_with_seq(&self, command: &Command) -> (u64, oneshot::Receiver<R>) {
+        self.enqueue_request_with(|builder| builder.command(command))
     }
 
-    /// As [`Self::ask`], for another machine's command. The command is withdrawn if the future is dropped before the reply.
-    pub fn ask_opaque(
+    /// Like [`Self::request`], for an encoded command of another state machine. The command is withdrawn if the future is dropped before
+    /// the reply.
+    pub fn request_opaque(
         self: &Arc<Self>,
         bytes: &[u8],
-    ) -> impl Future<Output = Result<R, Refusal>> + use<R> {
-        let (seq, answer) = self.ask_with(|builder| builder.opaque(bytes));
+    ) -> impl Future<Output = Result<R, SetUnavailable>> + use<R> {
+        let (seq, reply) = self.enqueue_request_with(|builder| builder.opaque(bytes));
         let guard = AbandonOnDrop::new(self, seq);
         self.kick();
         async move {
-            let answer = answer.await;
+            let reply = reply.await;
             guard.disarm();
-            answer.map_err(|_| Refusal)
+            reply.map_err(|_| SetUnavailable)
         }
     }
 
-    fn ask_with(&self, write: impl FnOnce(&mut BatchBuilder)) -> (u64, oneshot::Receiver<R>) {
+    fn enqueue_request_with(
+        &self,
+        write: impl FnOnce(&mut BatchBuilder),
+    ) -> (u64, oneshot::Receiver<R>) {
         let (tx, rx) = oneshot::channel();
         let mut inner = self.inner.lock();
         write(&mut inner.builder);
@@ -221,9 +226,9 @@ impl<R> Outbox<R> {
                 .contributors
                 .last()
                 .is_some_and(|last| Arc::ptr_eq(last, from));
-            // The mark tells batches of different sets apart by their id, which is never 0 in its high half.
+            // The mark includes the set ID in its high bits, to distinguish batches of different broker sets.
             let id = u64::from(self.set.0) << 40 ^ inner.batch;
-            if !last && !from.marked(id) {
+            if !last && !from.test_and_mark(id) {
                 inner.contributors.push(Arc::clone(from));
             }
         }
@@ -236,17 +241,18 @@ impl<R> Outbox<R> {
         {
             inner.close(self.pipe);
         }
-        self.waiting_bytes.store(inner.waiting(), Ordering::Relaxed);
+        self.waiting_bytes
+            .store(inner.pending_bytes(), Ordering::Relaxed);
         if let Some(from) = from.filter(|_| !self.has_room()) {
-            from.fills(self.set);
+            from.record_full_pipe(self.set);
             self.kick.notify_one();
         }
         pushed
     }
 
-    /// Wakes the proposer if something waits.
+    /// Wakes the proposer to send all pending commands, including deferred ones.
     pub fn kick(&self) {
-        self.inner.lock().unhurried = 0;
+        self.inner.lock().deferred = 0;
         self.kick.notify_one();
     }
 
@@ -257,7 +263,7 @@ impl<R> Outbox<R> {
     }
 
     /// Completes once there may be room again.
-    pub async fn room(&self) {
+    pub async fn wait_for_room(&self) {
         let mut waiting = std::pin::pin!(self.room.notified());
         loop {
             waiting.as_mut().enable();
@@ -281,22 +287,23 @@ impl<R> Outbox<R> {
         self.in_flight.load(Ordering::Acquire)
     }
 
-    /// Seals what waits into a payload, which counts as in flight from here on. `None` if nothing waits.
+    /// Seals the next pending batch and marks it as in flight. Returns `None` if there is nothing to send.
     pub fn seal(&self, stamp: Millis) -> Option<Bytes> {
         let mut inner = self.inner.lock();
-        if !inner.has_closed() && inner.builder.commands() > inner.unhurried {
+        if !inner.has_closed() && inner.builder.commands() > inner.deferred {
             inner.close(self.pipe);
         }
         let payload = inner.send(self.set, stamp, Some(Instant::now()))?;
         self.in_flight.fetch_add(1, Ordering::AcqRel);
-        self.waiting_bytes.store(inner.waiting(), Ordering::Relaxed);
+        self.waiting_bytes
+            .store(inner.pending_bytes(), Ordering::Relaxed);
         drop(inner);
         self.room.notify_waiters();
         Some(payload)
     }
 
-    /// Payloads in flight, oldest first, to be proposed again by this node at `stamp`. What they had as their time was that of an
-    /// earlier leader, or none.
+    /// Returns the payloads in flight, oldest first, for this node to propose again. They get the timestamp `stamp`, because they had an
+    /// earlier leader's or none.
     #[must_use]
     pub fn unapplied_at(&self, stamp: Millis) -> Vec<Bytes> {
         let payloads = self.unapplied().into_iter();
@@ -306,7 +313,7 @@ impl<R> Outbox<R> {
     /// Payloads in flight, oldest first, to be sent again after a leader change.
     #[must_use]
     pub fn unapplied(&self) -> Vec<Bytes> {
-        self.inner.lock().send_again(self.set)
+        self.inner.lock().payloads_to_resend(self.set)
     }
 
     /// Asks the proposer to propose everything in flight again.
@@ -319,7 +326,7 @@ impl<R> Outbox<R> {
         self.resend.swap(false, Ordering::AcqRel)
     }
 
-    /// The answer to the command `seq`, from this node's replica.
+    /// Passes the replica's reply to the caller that waits for command `seq`.
     pub fn reply(&self, seq: u64, reply: R) {
         let waiting = self.inner.lock().take_reply(seq);
         if let Some(tx) = waiting {
@@ -328,17 +335,17 @@ impl<R> Outbox<R> {
         }
     }
 
-    /// This node's replica refused the publish `seq`: every connection of its batch is told.
-    pub fn refused(&self, seq: u64) {
-        self.tell(seq, || Event::Refused(self.set, seq));
+    /// Notifies every connection in the batch that the publish `seq` was rejected.
+    pub fn report_rejected(&self, seq: u64) {
+        self.notify_contributors(seq, || Event::Refused(self.set, seq));
     }
 
-    /// The publish `seq` was a repeat.
-    pub fn repeats(&self, seq: u64, first: First) {
-        self.tell(seq, || Event::Repeats(self.set, seq, first));
+    /// Notifies every connection in the batch that the publish `seq` was a duplicate.
+    pub fn report_duplicate(&self, seq: u64, original: OriginalPublish) {
+        self.notify_contributors(seq, || Event::Duplicate(self.set, seq, original));
     }
 
-    fn tell(&self, seq: u64, event: impl Fn() -> Event) {
+    fn notify_contributors(&self, seq: u64, event: impl Fn() -> Event) {
         let inner = self.inner.lock();
         if let Some(batch) = inner.sent.iter().find(|batch| seq <= batch.last_seq) {
             for mailbox in &batch.contributors {
@@ -347,7 +354,7 @@ impl<R> Outbox<R> {
         }
     }
 
-    /// This node's replica has applied the pipe up to `seq`.
+    /// Records that the pipe is applied up to `seq`, and notifies the connections of the completed batches.
     pub fn applied(&self, seq: u64) {
         self.applied.fetch_max(seq, Ordering::AcqRel);
         let mut done = 0;
@@ -358,8 +365,8 @@ impl<R> Outbox<R> {
             .is_some_and(|batch| batch.last_seq <= seq)
         {
             if let Some(batch) = inner.sent.pop_front() {
-                if let Some(since) = batch.since {
-                    inner.latency.took(since.elapsed());
+                if let Some(since) = batch.sent_at {
+                    inner.latency.record(since.elapsed());
                 }
                 for mailbox in batch.contributors {
                     mailbox.post(Event::Applied(self.set, batch.last_seq));
@@ -371,31 +378,32 @@ impl<R> Outbox<R> {
         drop(inner);
         if done > 0 {
             if self.in_flight.fetch_sub(done, Ordering::AcqRel) == done {
-                self.quiet.notify_one();
+                self.idle.notify_one();
             }
             self.kick.notify_one();
         }
     }
 
-    /// This node's replica was given the pipe's commands up to `sent`, and has applied them up to `applied`. If that is
-    /// less, an earlier batch is missing: [`Self::gap`]. Whether the pipe can go on.
+    /// Records that the replica received the pipe's commands up to `sent` and applied them up to `applied`. If `applied` is lower, an
+    /// earlier batch is missing: see [`Self::handle_gap`]. Returns whether the pipe can continue.
     #[must_use]
-    pub fn settled(&self, applied: u64, sent: u64) -> bool {
+    pub fn report_progress(&self, applied: u64, sent: u64) -> bool {
         if applied >= sent {
             self.applied(sent);
             return true;
         }
-        self.gap(applied)
+        self.handle_gap(applied)
     }
 
-    /// The set was given commands of this pipe and refused them, as it has applied no more than those up to `applied`: all in
-    /// flight goes again, once for each place where something is missing. If that does not help, the proposer's patience ends.
-    /// False if the set had applied more, and has lost it: nothing that is here can follow.
+    /// Handles a batch that the broker set rejected because it has only applied the pipe up to `applied`. Everything in flight is resent,
+    /// once per gap. If that does not help, the proposer times out.
+    ///
+    /// Returns false if the broker set has lost commands that it had applied, in which case no pending command can be applied.
     #[must_use]
-    pub fn gap(&self, applied: u64) -> bool {
-        if self.is_forgotten(applied) {
+    pub fn handle_gap(&self, applied: u64) -> bool {
+        if self.has_lost_commands(applied) {
             let (set, known) = (self.set, self.applied_seq());
-            tracing::warn!(%set, applied, known, "the set has lost commands that it had applied: what is under way is given up");
+            tracing::warn!(%set, applied, known, "broker set lost commands that it had applied; failing the commands in flight");
             return false;
         }
         self.applied(applied);
@@ -405,22 +413,22 @@ impl<R> Outbox<R> {
         true
     }
 
-    /// Whether a set that has applied the pipe up to `applied` had applied more. While a pipe begins anew, the set does not know
-    /// of it yet.
+    /// Returns whether a broker set that reports `applied` had previously applied more. Always false while the pipe is being reopened,
+    /// because the set has not seen the reopening yet.
     #[must_use]
-    pub fn is_forgotten(&self, applied: u64) -> bool {
+    pub fn has_lost_commands(&self, applied: u64) -> bool {
         let known = self.applied_seq();
-        applied < known && known >= self.begun.load(Ordering::Acquire)
+        applied < known && known >= self.reopened_seq.load(Ordering::Acquire)
     }
 
-    /// Nothing will be heard of commands up to `seq`: publishes count as refused, answers never come. What was sent later
-    /// goes again.
-    pub fn give_up(&self, seq: u64) {
-        self.give_up_in(self.inner.lock(), seq);
+    /// Fails the commands up to `seq`, whose results will never be reported: publishes count as rejected and requests get no reply. Later
+    /// commands are resent.
+    pub fn fail_up_to(&self, seq: u64) {
+        self.fail_up_to_locked(self.inner.lock(), seq);
     }
 
-    /// Nothing of all that was appended so far will ever be applied. The pipe begins anew, with what comes from now on.
-    pub fn begin_anew(&self) {
+    /// Fails all commands appended so far, because they can never be applied, and reopens the pipe for later ones.
+    pub fn reopen(&self) {
         let mut inner = self.inner.lock();
         if inner.builder.commands() > 0 {
             inner.close(self.pipe);
@@ -431,28 +439,29 @@ impl<R> Outbox<R> {
         let last = inner.next_seq - 1;
         inner.builder.command(&Command::OpenPipe);
         let pushed = self.pushed(&mut inner, None);
-        self.begun.store(pushed.seq, Ordering::Release);
-        self.give_up_in(inner, last);
+        self.reopened_seq.store(pushed.seq, Ordering::Release);
+        self.fail_up_to_locked(inner, last);
     }
 
-    fn give_up_in(&self, mut inner: MutexGuard<'_, Batches<R>>, seq: u64) {
-        inner.replies.retain(|(asked, _)| *asked > seq);
-        let gone = |batch: &SentBatch| batch.last_seq <= seq;
-        let last = inner.sent.iter().rfind(|batch| gone(batch));
+    fn fail_up_to_locked(&self, mut inner: MutexGuard<'_, Batches<R>>, seq: u64) {
+        inner.replies.retain(|(request_seq, _)| *request_seq > seq);
+        let is_failed = |batch: &SentBatch| batch.last_seq <= seq;
+        let last = inner.sent.iter().rfind(|batch| is_failed(batch));
         let last = last.map_or(0, |batch| batch.last_seq);
-        for batch in inner.sent.iter().filter(|batch| gone(batch)) {
+        for batch in inner.sent.iter().filter(|batch| is_failed(batch)) {
             for mailbox in &batch.contributors {
-                mailbox.push(Event::GivenUp(self.set, batch.last_seq));
+                mailbox.push(Event::OutcomeUnknown(self.set, batch.last_seq));
             }
         }
-        self.waiting_bytes.store(inner.waiting(), Ordering::Relaxed);
+        self.waiting_bytes
+            .store(inner.pending_bytes(), Ordering::Relaxed);
         drop(inner);
         self.applied(last);
         self.room.notify_waiters();
         self.resend();
     }
 
-    /// Whether anything waits or is under way.
+    /// Returns whether any command is pending or in flight.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         self.in_flight() > 0 || self.depth().0 > 0

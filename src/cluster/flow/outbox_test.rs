@@ -13,7 +13,7 @@ fn publish(outbox: &Outbox<()>, from: &Arc<Mailbox>, size: usize) -> Pushed {
         flags: MessageFlags::default(),
         exchange: b"",
         routing_key: b"q",
-        blind_keys: &[],
+        bcc_keys: &[],
         properties: &[],
         body: &body,
     };
@@ -47,14 +47,14 @@ fn many_large_messages_at_once_become_several_entries() {
     assert_eq!(seqs, [(1, 2), (3, 2), (5, 1)]);
     assert!(outbox.has_room());
     outbox.applied(3);
-    assert_eq!(applied(&from), [2], "only whole batches are told");
+    assert_eq!(applied(&from), [2], "only complete batches are reported");
     outbox.applied(5);
     assert_eq!(applied(&from), [4, 5]);
     assert_eq!(outbox.depth(), (0, 0), "an idle pipe holds nothing");
 }
 
 #[test]
-fn a_batch_has_the_time_at_which_it_goes_however_long_it_waited() {
+fn batch_is_timestamped_when_it_is_sent() {
     let outbox = Outbox::<()>::new(SetId(1), PIPE);
     let from = Arc::new(Mailbox::default());
     publish(&outbox, &from, 1);
@@ -66,35 +66,35 @@ fn a_batch_has_the_time_at_which_it_goes_however_long_it_waited() {
         payloads.iter().map(|payload| stamp(payload)).collect()
     };
     assert_eq!(stamps(&later), [Some(Millis(20)), Some(Millis(30))]);
-    // Again, after another led.
+    // Propose them again after a leader change.
     let again = outbox.unapplied_at(Millis(99));
     assert_eq!(stamps(&again), [Some(Millis(99)); 3]);
     assert_eq!(again[0].len(), first.len());
 }
 
 #[test]
-fn a_full_pipe_holds_back_who_filled_it_and_nobody_else() {
+fn full_pipe_blocks_only_the_connection_that_filled_it() {
     let outbox = Outbox::<()>::new(SetId(1), PIPE);
-    let (quiet, loud) = (Arc::new(Mailbox::default()), Arc::new(Mailbox::default()));
-    publish(&outbox, &quiet, 1);
-    publish(&outbox, &loud, limits::OUTBOX_BYTES_MAX);
-    let still = |set| (!outbox.has_room()).then_some(set);
-    assert_eq!(quiet.filled(still), None);
-    assert_eq!(loud.filled(still), Some(SetId(1)));
+    let (light, heavy) = (Arc::new(Mailbox::default()), Arc::new(Mailbox::default()));
+    publish(&outbox, &light, 1);
+    publish(&outbox, &heavy, limits::OUTBOX_BYTES_MAX);
+    let if_full = |set| (!outbox.has_room()).then_some(set);
+    assert_eq!(light.find_full_pipe(if_full), None);
+    assert_eq!(heavy.find_full_pipe(if_full), Some(SetId(1)));
     while outbox.seal(Millis(1)).is_some() {}
-    assert_eq!(loud.filled(still), None);
+    assert_eq!(heavy.find_full_pipe(if_full), None);
 }
 
 #[test]
-fn what_was_not_applied_is_proposed_again_and_an_answer_comes_once() {
+fn unapplied_batch_is_resent_and_replied_to_once() {
     let outbox = Outbox::<u8>::new(SetId(1), PIPE);
-    let mut answer = outbox.ask(&Command::Tick);
+    let mut reply = outbox.request(&Command::Tick);
     let payload = outbox.seal(Millis(1)).unwrap();
     assert_eq!(outbox.unapplied(), [payload]);
     outbox.reply(1, 9);
     outbox.reply(1, 8);
     outbox.applied(1);
-    assert_eq!(answer.try_recv(), Ok(9));
+    assert_eq!(reply.try_recv(), Ok(9));
     assert!(outbox.unapplied().is_empty());
 }
 
@@ -106,7 +106,7 @@ fn a_refusal_reaches_every_connection_of_the_batch() {
     publish(&outbox, &two, 1);
     publish(&outbox, &one, 1);
     drop(outbox.seal(Millis(1)));
-    outbox.refused(2);
+    outbox.report_rejected(2);
     for mailbox in [one, two] {
         let mut events = Vec::new();
         mailbox.take(&mut events);
@@ -118,17 +118,20 @@ fn a_refusal_reaches_every_connection_of_the_batch() {
 }
 
 #[test]
-fn what_is_in_no_hurry_goes_with_another_command_or_when_it_is_told_to() {
+fn deferred_command_is_sent_with_the_next_command_or_kick() {
     let outbox = Outbox::<()>::new(SetId(1), PIPE);
-    let goes = || outbox.seal(Millis(1)).is_some();
-    outbox.push_unhurried(&Command::Tick);
-    assert!(!goes());
+    let seals = || outbox.seal(Millis(1)).is_some();
+    outbox.push_deferred(&Command::Tick);
+    assert!(!seals());
     outbox.push(&Command::Tick);
-    outbox.push_unhurried(&Command::Tick);
-    assert!(goes());
-    outbox.push_unhurried(&Command::Tick);
+    outbox.push_deferred(&Command::Tick);
+    assert!(seals());
+    outbox.push_deferred(&Command::Tick);
     outbox.applied(3);
-    assert!(!goes(), "the end of a batch is no reason for the next");
+    assert!(
+        !seals(),
+        "an applied batch does not flush deferred commands"
+    );
     outbox.kick();
-    assert!(goes() && !goes());
+    assert!(seals() && !seals());
 }

@@ -1,5 +1,5 @@
-//! A set's cold index pages, in files beside its log, shared by the machine (which writes and reads them) and the
-//! snapshot (which makes them durable, and ships them to a replica that is behind).
+//! A broker set's cold index pages, stored in files beside its log. The state machine writes and reads them. A snapshot makes them durable
+//! and transfers them to a lagging replica.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,42 +11,42 @@ use leveret_log::{Log, PageFiles};
 use leveret_queue::set::{PageError, Pages};
 use leveret_raft::{self as raft, PageStore, SnapshotPages};
 
-/// See the module's head. Clones share the files.
+/// A handle to a broker set's index page files. Clones share the files.
 #[derive(Clone)]
 pub struct SetPages(Arc<PageFiles>);
 
 impl SetPages {
-    /// Over opened page files.
+    /// Wraps page files that are already open.
     #[must_use]
     pub fn new(files: PageFiles) -> Self {
         Self(Arc::new(files))
     }
 
-    /// From here on a failed sync of a page stops the set's log too, and the other way round.
+    /// Links the pages to the log, so that a failed sync of either stops both.
     pub fn bind(&self, log: &Log) {
         self.0.bind(log);
     }
 
-    /// Has the next start replace the whole replica: a page is lost.
-    pub fn give_up_replica(&self) {
+    /// Marks the replica as corrupt after a page was lost, so that the next start rebuilds it.
+    pub fn mark_replica_corrupt(&self) {
         let (disk, dir) = self.0.place_on_disk();
         let dir = dir.parent().unwrap_or(dir);
         if let Err(error) = raft::give_up(disk, dir) {
-            tracing::error!(%error, "the replica cannot be marked as damaged");
+            tracing::error!(%error, "failed to mark the replica as corrupt");
         }
     }
 
-    /// What the snapshot just taken leans on.
+    /// Returns the pages that the snapshot just taken depends on.
     #[must_use]
     pub fn snapshot(&self) -> Box<dyn SnapshotPages> {
         self.0.snapshot_begin();
         Box::new(Snapshot(self.clone()))
     }
 
-    /// Removes all pages but these, which the state just restored names.
+    /// Removes all pages except `ids`, which the restored state refers to.
     pub fn retain(&self, ids: &BTreeSet<u64>) {
         if let Err(error) = self.0.retain(ids) {
-            tracing::warn!(%error, "index pages no longer needed stay on disk");
+            tracing::warn!(%error, "failed to delete unused index pages");
         }
     }
 }
@@ -66,7 +66,7 @@ impl PageStore for SetPages {
 
     fn unstage(&self) {
         if let Err(error) = self.0.unstage() {
-            tracing::warn!(%error, "index pages of a broken transfer stay on disk");
+            tracing::warn!(%error, "failed to delete the index pages of an interrupted snapshot transfer");
         }
     }
 }
@@ -74,8 +74,8 @@ impl PageStore for SetPages {
 impl Pages for SetPages {
     fn write(&mut self, id: u64, bytes: &[u8]) {
         if let Err(error) = self.0.write(id, bytes) {
-            // The machine cannot go on without the page it just gave away.
-            tracing::error!(page = id, %error, "an index page cannot be written");
+            // The state machine has already evicted the page from memory and cannot continue without it.
+            tracing::error!(page = id, %error, "failed to write an index page; aborting");
             std::process::abort();
         }
     }
@@ -85,7 +85,7 @@ impl Pages for SetPages {
             .read(id)
             .map(|bytes| bytes.to_vec())
             .map_err(|error| {
-                tracing::error!(page = id, %error, "an index page cannot be read");
+                tracing::error!(page = id, %error, "failed to read an index page");
                 PageError::Damaged { id }
             })
     }
@@ -108,7 +108,7 @@ impl SnapshotPages for Snapshot {
 
     fn published(self: Box<Self>) {
         if let Err(error) = self.0.0.snapshot_done() {
-            tracing::warn!(%error, "index pages no longer needed stay on disk");
+            tracing::warn!(%error, "failed to delete unused index pages");
         }
     }
 }

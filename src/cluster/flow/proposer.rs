@@ -1,12 +1,13 @@
-//! Brings what waits in a set's outbox to the set's leader: proposes it here, or sends it to the node that leads.
+//! Moves the commands in a broker set's outbox to its leader, by proposing them locally or by forwarding them.
 //!
-//! Takes all that waits, never waits for more, and never for a timer: while the allowed entries are in flight the next
-//! batch grows by itself. An idle leader proposes a tick when the machine's next deadline passes.
-//! After a change of leader, or of the connection to it, everything not yet applied here goes again; the pipe's numbers
-//! make that harmless.
-//! And if nothing of what is in flight is applied for [`PATIENCE`]: whatever lost it, the pipe does not stand still for ever.
-//! Invariant: in each tenure of a leader the pipe's batches are proposed without a gap, from the first that is not applied
-//! on: a sequence begun in one, here or on a stream from a peer, never goes on in another.
+//! The proposer takes everything that is pending, and never waits for more or for a timer. While the maximum number of entries is in
+//! flight, the next batch grows. An idle leader proposes a tick when the state machine's next deadline passes.
+//!
+//! Everything that is not yet applied is resent after a leader change, after a broken connection, or if no batch is applied for
+//! [`RESEND_TIMEOUT`]. The pipe's sequence numbers make duplicates harmless.
+//!
+//! Invariant: within one tenure of a leader, the pipe's batches are proposed without a gap, starting at the first unapplied one. A sequence
+//! that began in one tenure, locally or on a peer's stream, never continues in another.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,119 +23,127 @@ use leveret_queue::set::{Command, Reply};
 use leveret_raft::{Group, Leadership};
 use leveret_runtime::Supervisor;
 
-use super::clock::Stamp;
+use super::clock::SharedLeaderClock;
 use super::outbox::Outbox;
-use super::peer::Links;
+use super::peer::PeerLinks;
 use super::replica::Deadline;
 
 /// Pause before a leader that cannot be reached is tried again.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Longest time that batches are in flight without one of them being applied, before all go again. Doubles while that
-/// does not help: the set may have no majority, or more than it can do.
-const PATIENCE: Duration = Duration::from_secs(3);
-const PATIENCE_MAX: Duration = Duration::from_secs(48);
+/// If no batch in flight is applied for this long, all are resent. The timeout doubles while that does not help, because the broker set may
+/// have no quorum or be overloaded.
+const RESEND_TIMEOUT: Duration = Duration::from_secs(3);
+const RESEND_TIMEOUT_MAX: Duration = Duration::from_secs(48);
 
-/// When to lose patience with a pipe.
+/// Decides when to resend the batches of a pipe that makes no progress.
 pub struct ResendTimer {
     applied: u64,
-    limit: Duration,
-    ends: Instant,
+    timeout: Duration,
+    deadline: Instant,
 }
 
 impl ResendTimer {
-    /// From now on.
+    /// Creates a timer that starts at `now`.
     #[must_use]
     pub fn new(now: Instant) -> Self {
         Self {
             applied: 0,
-            limit: PATIENCE,
-            ends: now + PATIENCE,
+            timeout: RESEND_TIMEOUT,
+            deadline: now + RESEND_TIMEOUT,
         }
     }
 
-    /// Called before anything is sent; until when there is patience.
-    fn look<R>(&mut self, outbox: &Outbox<R>, now: Instant) -> Instant {
+    /// Restarts the timer if the pipe has advanced or is idle, and returns the resend deadline. Called before each send.
+    fn refresh<R>(&mut self, outbox: &Outbox<R>, now: Instant) -> Instant {
         let applied = outbox.applied_seq();
         if applied != self.applied || outbox.in_flight() == 0 {
-            (self.applied, self.limit) = (applied, PATIENCE);
-            self.ends = now + PATIENCE;
+            (self.applied, self.timeout) = (applied, RESEND_TIMEOUT);
+            self.deadline = now + RESEND_TIMEOUT;
         }
-        self.ends
+        self.deadline
     }
 
-    /// All in flight goes again.
-    fn lost<R>(&mut self, outbox: &Outbox<R>, now: Instant) {
+    /// Requests a resend of everything in flight, and doubles the timeout.
+    fn on_timeout<R>(&mut self, outbox: &Outbox<R>, now: Instant) {
         let (set, batches) = (outbox.set(), outbox.in_flight());
         if batches == 0 {
             return;
         }
-        tracing::info!(%set, batches, waited = ?self.limit, "batches are not applied: they go again");
-        self.limit = (self.limit * 2).min(PATIENCE_MAX);
-        self.ends = now + self.limit;
+        tracing::info!(%set, batches, waited = ?self.timeout, "batches were not applied in time; resending them");
+        self.timeout = (self.timeout * 2).min(RESEND_TIMEOUT_MAX);
+        self.deadline = now + self.timeout;
         outbox.resend();
     }
 }
 
-/// What brings one outbox to one set's leader.
+/// The task that moves one outbox's commands to the broker set's leader.
 pub struct Proposer<R> {
     /// The pipe.
     pub outbox: Arc<Outbox<R>>,
     /// This node's replica of the set.
     pub group: Group,
     /// The leader's clock, while this node leads.
-    pub stamp: Arc<Stamp>,
-    /// The machine's next deadline.
+    pub clock: Arc<SharedLeaderClock>,
+    /// The state machine's next deadline.
     pub deadline: Arc<Deadline>,
-    /// Appends a tick; nothing for a machine without deadlines.
+    /// Appends a tick. Does nothing for a state machine without deadlines.
     pub tick: fn(&Outbox<R>),
-    /// Ways to other nodes.
-    pub links: Links,
+    /// Connections to other nodes.
+    pub links: PeerLinks,
     /// This node.
     pub node: NodeId,
 }
 
 impl<R: Send + 'static> Proposer<R> {
-    /// Runs until the node stops or the replica has stopped. `last_stamp` reads the machine's clock.
+    /// Runs until the node or the replica stops. `last_stamp` reads the state machine's clock.
     pub async fn run(
         self,
         last_stamp: impl Fn() -> Millis + Send + 'static,
         supervisor: Supervisor,
     ) {
         let mut leadership = self.group.leadership();
-        let mut patience = ResendTimer::new(Instant::now());
+        let mut resend_timer = ResendTimer::new(Instant::now());
         loop {
             let state = *leadership.borrow_and_update();
             if state.stopped {
                 return;
             }
             let leader = state.leader.filter(|leader| *leader != self.node);
-            let go_on = if state.leading {
-                self.stamp.lead(Some(last_stamp()));
-                let go_on = self.lead(&mut leadership, &mut patience, &supervisor).await;
-                self.stamp.lead(None);
-                go_on
+            let keep_running = if state.leading {
+                self.clock.set_leadership(Some(last_stamp()));
+                let keep_running = self
+                    .run_as_leader(&mut leadership, &mut resend_timer, &supervisor)
+                    .await;
+                self.clock.set_leadership(None);
+                keep_running
             } else if let Some(leader) = leader {
-                self.forward(leader, state, &mut leadership, &mut patience, &supervisor)
-                    .await
+                self.forward(
+                    leader,
+                    state,
+                    &mut leadership,
+                    &mut resend_timer,
+                    &supervisor,
+                )
+                .await
             } else {
-                self.wait(&mut leadership, &supervisor).await
+                self.wait_for_leader(&mut leadership, &supervisor).await
             };
-            if !go_on {
+            if !keep_running {
                 return;
             }
         }
     }
 
-    fn idle(&self) -> bool {
+    fn is_idle(&self) -> bool {
         !self.outbox.is_busy()
     }
 
-    /// While this node leads; whether to go on after it.
-    async fn lead(
+    /// Proposes batches while this node is the leader. Returns whether the proposer should keep running.
+    async fn run_as_leader(
         &self,
         leadership: &mut watch::Receiver<Leadership>,
-        patience: &mut ResendTimer,
+        resend_timer: &mut ResendTimer,
         supervisor: &Supervisor,
     ) -> bool {
         let outbox = &*self.outbox;
@@ -145,9 +154,9 @@ impl<R: Send + 'static> Proposer<R> {
             if !current.leading || current.stopped || current.tenure() != tenure {
                 return !current.stopped;
             }
-            let patient = patience.look(outbox, Instant::now());
+            let resend_at = resend_timer.refresh(outbox, Instant::now());
             self.propose(tenure.term);
-            let Some(now) = self.stamp.now() else {
+            let Some(now) = self.clock.now() else {
                 return true;
             };
             let due = self.deadline.get();
@@ -160,17 +169,18 @@ impl<R: Send + 'static> Proposer<R> {
                 () = outbox.kick.notified() => {}
                 () = sleep(wait) => {}
                 () = self.deadline.earlier() => {}
-                () = sleep_until(patient), if outbox.in_flight() > 0 => patience.lost(outbox, Instant::now()),
+                () = sleep_until(resend_at), if outbox.in_flight() > 0 => resend_timer.on_timeout(outbox, Instant::now()),
                 changed = leadership.changed() => if changed.is_err() { return false },
-                () = supervisor.stopping(), if self.idle() => return false,
+                () = supervisor.stopping(), if self.is_idle() => return false,
             }
         }
     }
 
-    /// Proposes what waits, in `term` and no other: what follows a batch that fell with its term would come without it.
+    /// Proposes the pending batches in `term` only. In a later term, they could be committed without an earlier batch that was lost with
+    /// this one.
     fn propose(&self, term: u64) {
         let outbox = &*self.outbox;
-        let Some(now) = self.stamp.now() else {
+        let Some(now) = self.clock.now() else {
             return;
         };
         if outbox.take_resend() {
@@ -182,7 +192,7 @@ impl<R: Send + 'static> Proposer<R> {
             }
         }
         while outbox.in_flight() < ENTRIES_IN_FLIGHT_MAX
-            && let Some(now) = self.stamp.now()
+            && let Some(now) = self.clock.now()
             && let Some(payload) = outbox.seal(now)
         {
             if self.group.propose_in(term, payload).is_err() {
@@ -192,13 +202,13 @@ impl<R: Send + 'static> Proposer<R> {
         }
     }
 
-    /// While `leader` leads; whether to go on after it.
+    /// Forwards batches while `leader` is the leader. Returns whether the proposer should keep running.
     async fn forward(
         &self,
         leader: NodeId,
         state: Leadership,
         leadership: &mut watch::Receiver<Leadership>,
-        patience: &mut ResendTimer,
+        resend_timer: &mut ResendTimer,
         supervisor: &Supervisor,
     ) -> bool {
         let changed = async {
@@ -213,21 +223,21 @@ impl<R: Send + 'static> Proposer<R> {
             }
         };
         tokio::select! {
-            () = forward(&self.outbox, &self.links, leader, changed, patience) => true,
+            () = forward(&self.outbox, &self.links, leader, changed, resend_timer) => true,
             () = self.stopping(supervisor) => false,
         }
     }
 
-    /// Completes when the node stops and nothing is under way any more.
+    /// Completes when the node is stopping and the outbox is empty.
     async fn stopping(&self, supervisor: &Supervisor) {
         supervisor.stopping().await;
-        while !self.idle() {
-            self.outbox.quiet.notified().await;
+        while !self.is_idle() {
+            self.outbox.idle.notified().await;
         }
     }
 
-    /// While nobody leads.
-    async fn wait(
+    /// Waits for a leadership change while there is no leader. Returns whether the proposer should keep running.
+    async fn wait_for_leader(
         &self,
         leadership: &mut watch::Receiver<Leadership>,
         supervisor: &Supervisor,
@@ -239,22 +249,22 @@ impl<R: Send + 'static> Proposer<R> {
     }
 }
 
-/// Sends what waits to `leader` until the pipe to it breaks or `changed` completes, then pauses for a moment.
+/// Streams the pending batches to `leader` until `changed` completes. If the stream breaks or stalls first, returns after a short delay.
 pub async fn forward<R>(
     outbox: &Outbox<R>,
-    links: &Links,
+    links: &PeerLinks,
     leader: NodeId,
     changed: impl Future<Output = ()>,
-    patience: &mut ResendTimer,
+    resend_timer: &mut ResendTimer,
 ) {
-    // Holds no more than is in flight, which is bounded.
+    // The channel is bounded in effect, because it only holds batches that are in flight.
     let (batches, out) = mpsc::unbounded_channel();
     let out = UnboundedReceiverStream::new(out);
     let mut pipe = std::pin::pin!(links.pipe(leader, outbox.set(), out));
     let mut changed = std::pin::pin!(changed);
     outbox.resend();
     loop {
-        let patient = patience.look(outbox, Instant::now());
+        let resend_at = resend_timer.refresh(outbox, Instant::now());
         send(outbox, &batches);
         tokio::select! {
             ended = &mut pipe => {
@@ -262,15 +272,15 @@ pub async fn forward<R>(
                 break;
             }
             () = outbox.kick.notified() => {}
-            () = sleep_until(patient), if outbox.in_flight() > 0 => {
-                patience.lost(outbox, Instant::now());
+            () = sleep_until(resend_at), if outbox.in_flight() > 0 => {
+                resend_timer.on_timeout(outbox, Instant::now());
                 break;
             }
             () = &mut changed => return,
         }
     }
     tokio::select! {
-        () = tokio::time::sleep(RETRY) => {}
+        () = tokio::time::sleep(RETRY_DELAY) => {}
         () = changed => {}
     }
 }
@@ -282,7 +292,7 @@ fn send<R>(outbox: &Outbox<R>, batches: &mpsc::UnboundedSender<Bytes>) {
             sent &= batches.send(payload).is_ok();
         }
     }
-    // The leader puts its own clock in.
+    // The leader sets the timestamp.
     while sent
         && outbox.in_flight() < ENTRIES_IN_FLIGHT_MAX
         && let Some(payload) = outbox.seal(Millis(0))
@@ -291,8 +301,8 @@ fn send<R>(outbox: &Outbox<R>, batches: &mpsc::UnboundedSender<Bytes>) {
     }
 }
 
-/// The tick of a broker set.
-pub fn set_tick(outbox: &Outbox<Reply>) {
+/// Appends a tick to a broker set's outbox.
+pub fn push_tick(outbox: &Outbox<Reply>) {
     outbox.push(&Command::Tick);
 }
 
@@ -309,32 +319,32 @@ mod test {
     use leveret_base::{PipeId, SetId};
 
     #[test]
-    fn what_is_not_applied_goes_again_in_doubling_times_until_something_is() {
+    fn resend_timeout_doubles_until_a_batch_is_applied() {
         let pipe = PipeId {
             node: NodeId(1),
             incarnation: 1,
         };
         let outbox = Outbox::<()>::new(SetId(1), pipe);
         let begin = Instant::now();
-        let mut patience = ResendTimer::new(begin);
-        let mut now = begin + PATIENCE * 9;
-        let ends = patience.look(&outbox, now);
-        assert_eq!(ends, now + PATIENCE, "nothing is in flight");
+        let mut resend_timer = ResendTimer::new(begin);
+        let mut now = begin + RESEND_TIMEOUT * 9;
+        let deadline = resend_timer.refresh(&outbox, now);
+        assert_eq!(deadline, now + RESEND_TIMEOUT, "nothing is in flight");
         for _ in 0..2 {
             outbox.push(&Command::Tick);
             outbox.seal(Millis(1)).unwrap();
         }
-        let mut limit = PATIENCE;
+        let mut timeout = RESEND_TIMEOUT;
         for _ in 0..6 {
-            assert_eq!(patience.look(&outbox, now), now + limit);
-            now += limit;
+            assert_eq!(resend_timer.refresh(&outbox, now), now + timeout);
+            now += timeout;
             assert!(!outbox.take_resend());
-            patience.lost(&outbox, now);
+            resend_timer.on_timeout(&outbox, now);
             assert!(outbox.take_resend());
-            limit = (limit * 2).min(PATIENCE_MAX);
+            timeout = (timeout * 2).min(RESEND_TIMEOUT_MAX);
         }
-        assert_eq!(limit, PATIENCE_MAX);
+        assert_eq!(timeout, RESEND_TIMEOUT_MAX);
         outbox.applied(1);
-        assert_eq!(patience.look(&outbox, now), now + PATIENCE);
+        assert_eq!(resend_timer.refresh(&outbox, now), now + RESEND_TIMEOUT);
     }
 }

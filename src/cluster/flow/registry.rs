@@ -1,4 +1,4 @@
-//! Which connection a consumer of this node belongs to.
+//! Maps this node's consumers to the mailboxes of their connections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +9,7 @@ use leveret_base::{ConsumerId, HashMap, NodeId, PipeId, SessionId};
 
 use super::mailbox::Mailbox;
 
-/// Consumers to mailboxes, and the ids this node mints.
+/// The mailbox of each consumer, and the generator of this node's consumer and session IDs.
 #[derive(Debug)]
 pub struct Registry {
     consumers: RwLock<HashMap<ConsumerId, Arc<Mailbox>>>,
@@ -17,18 +17,18 @@ pub struct Registry {
     next: AtomicU64,
 }
 
-/// 10 bits of node, 20 of incarnation, 34 of count.
+/// An ID has 10 bits for the node, 20 for the incarnation and 34 for a counter.
 const COUNT_BITS: u32 = 34;
 const INCARNATION_BITS: u32 = 20;
 
-/// The node that minted a consumer's id.
+/// Returns the node that generated a consumer's ID.
 #[must_use]
 pub fn node_of(consumer: ConsumerId) -> NodeId {
     NodeId(consumer.0 >> (COUNT_BITS + INCARNATION_BITS))
 }
 
 impl Registry {
-    /// For one incarnation of a node.
+    /// Creates the registry for one incarnation of a node.
     #[must_use]
     pub fn new(pipe: PipeId) -> Self {
         let incarnation = pipe.incarnation & ((1 << INCARNATION_BITS) - 1);
@@ -40,30 +40,30 @@ impl Registry {
         }
     }
 
-    fn mint(&self) -> u64 {
+    fn next_id(&self) -> u64 {
         self.prefix | self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A new consumer whose deliveries go to `mailbox`.
-    pub fn consumer(&self, mailbox: &Arc<Mailbox>) -> ConsumerId {
-        let id = ConsumerId(self.mint());
+    /// Registers a new consumer whose deliveries go to `mailbox`.
+    pub fn register_consumer(&self, mailbox: &Arc<Mailbox>) -> ConsumerId {
+        let id = ConsumerId(self.next_id());
         self.consumers.write().insert(id, Arc::clone(mailbox));
         id
     }
 
-    /// What concerns this consumer, whose id is none of this node's, goes to `mailbox`.
+    /// Sends the events of a consumer whose ID this node did not generate to `mailbox`.
     pub fn attach(&self, consumer: ConsumerId, mailbox: &Arc<Mailbox>) {
         self.consumers.write().insert(consumer, Arc::clone(mailbox));
     }
 
     /// A new session id.
     #[must_use]
-    pub fn session(&self) -> SessionId {
-        SessionId(self.mint())
+    pub fn new_session_id(&self) -> SessionId {
+        SessionId(self.next_id())
     }
 
-    /// Forgets a consumer: deliveries to it are dropped from here on.
-    pub fn forget(&self, consumer: ConsumerId) {
+    /// Unregisters a consumer. Later deliveries to it are dropped.
+    pub fn unregister(&self, consumer: ConsumerId) {
         self.consumers.write().remove(&consumer);
     }
 
@@ -77,7 +77,7 @@ impl Registry {
         all
     }
 
-    /// Where a consumer's deliveries go.
+    /// Returns the mailbox that receives a consumer's deliveries.
     #[must_use]
     pub fn mailbox(&self, consumer: ConsumerId) -> Option<Arc<Mailbox>> {
         self.consumers.read().get(&consumer).cloned()

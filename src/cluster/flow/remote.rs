@@ -1,10 +1,11 @@
-//! A set of which this node holds no replica: another node's own set, or a broker set elsewhere.
+//! Access to a set that has no replica on this node: another node's local set, or a broker set on other nodes. [`super::replica`] handles
+//! sets with a replica here.
 //!
-//! Shape: two tasks. One watches the set at its owner or at any member, and does with what it hears what a replica here
-//! would do: confirms, answers, deliveries. The other brings the outbox to whoever leads.
-//! Invariants: a watch that breaks goes on where it was, at the same or another member; only where that is not possible
-//! (a node's own set ended with the node, or too much was missed) is everything under way given up, and told.
-//! Not here: sets with a replica here ([`super::replica`]).
+//! One task watches the set on its owner or on any member, and turns the events into confirms, replies and deliveries, as a local replica
+//! would. A second task forwards the outbox to the leader.
+//!
+//! A broken watch resumes where it stopped, on the same member or another. If that is impossible, because a local set ended with its node
+//! or too many events were missed, the commands in flight are failed and the connections are notified.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -21,7 +22,7 @@ use leveret_runtime::Supervisor;
 
 use super::mailbox::Event;
 use super::outbox::Outbox;
-use super::peer::{Bodies, Head, Links, Messages, PipeEvents, WatchRequest};
+use super::peer::{Messages, PeerLinks, PipeEvents, RunBodies, WatchHeader, WatchRequest};
 use super::proposer::{self, ResendTimer};
 use super::registry::Registry;
 use super::ring::PipeEvent;
@@ -29,135 +30,137 @@ use super::set_handle::SetHandle;
 
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_millis(500);
-/// Commands for another node's own set are given up after this long without the node.
-const OWNER_AWAY_MAX: Duration = Duration::from_secs(10);
+/// Commands for another node's local set are failed after that node has been unreachable for this long.
+const OWNER_UNREACHABLE_MAX: Duration = Duration::from_secs(10);
 
-/// See the module's head.
-pub struct Remote {
+/// The client side of a set whose state is on other nodes.
+pub struct RemoteSet {
     outbox: Arc<Outbox<Reply>>,
     registry: Arc<Registry>,
-    links: Links,
-    /// Messages of basic.get on their way to who asked.
-    got: Mutex<HashMap<Position, Bytes>>,
+    links: PeerLinks,
+    /// Message bodies that arrived with a reply, such as for `basic.get`, until the caller takes them.
+    fetched_bodies: Mutex<HashMap<Position, Bytes>>,
     leader: watch::Sender<Option<NodeId>>,
-    /// The entry of which all has been heard.
-    heard: AtomicU64,
-    /// Whether a member tells of the set now.
-    watches: AtomicBool,
-    /// A replica that is coming to be here, and whether it has taken over.
-    coming: OnceLock<SetHandle>,
-    here: AtomicBool,
+    /// The last entry whose events have all been received.
+    last_received: AtomicU64,
+    /// Whether a watch is open.
+    is_watching: AtomicBool,
+    /// The replica that is starting on this node, and whether it has taken over.
+    pending_replica: OnceLock<SetHandle>,
+    taken_over: AtomicBool,
     handover: watch::Sender<Handover>,
 }
 
-/// How far the two tasks have left the set to a replica here. It only goes on.
+/// The progress of the handover from the two tasks to a replica on this node. It only moves forward.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Handover {
     NotBegun,
-    /// The replica brings the outbox to the leader.
-    FeedEnds,
-    /// It has caught up.
-    WatchEnds,
-    /// Nothing more is heard from elsewhere.
-    WatchEnded,
+    /// The replica's proposer now sends the outbox to the leader.
+    StopForwarding,
+    /// The replica has caught up, so the watch must stop.
+    StopWatching,
+    /// The watch has stopped, and delivers no more events.
+    WatchStopped,
 }
 
-/// Where a watch stands.
-struct Progress {
+/// The position of a watch, from which it can resume.
+struct WatchProgress {
     after: Option<u64>,
     owner: u64,
-    heard: Instant,
+    last_received: Instant,
 }
 
-impl Remote {
-    /// A set at the end of `outbox`; [`Self::run`] and [`Self::feed`] do the work.
+impl RemoteSet {
+    /// Creates a remote set for `outbox`. The caller must spawn [`Self::run`] and [`Self::forward_outbox`].
     #[must_use]
-    pub fn new(outbox: Arc<Outbox<Reply>>, registry: Arc<Registry>, links: Links) -> Self {
+    pub fn new(outbox: Arc<Outbox<Reply>>, registry: Arc<Registry>, links: PeerLinks) -> Self {
         Self {
             outbox,
             registry,
             links,
-            got: Mutex::default(),
+            fetched_bodies: Mutex::default(),
             leader: watch::Sender::new(None),
-            heard: AtomicU64::new(0),
-            watches: AtomicBool::new(false),
-            coming: OnceLock::new(),
-            here: AtomicBool::new(false),
+            last_received: AtomicU64::new(0),
+            is_watching: AtomicBool::new(false),
+            pending_replica: OnceLock::new(),
+            taken_over: AtomicBool::new(false),
             handover: watch::Sender::new(Handover::NotBegun),
         }
     }
 
-    fn reach(&self, step: Handover) {
+    fn advance_handover(&self, step: Handover) {
         self.handover.send_modify(|now| *now = step.max(*now));
     }
 
-    async fn reached(&self, step: Handover) {
-        // The sender is this one's own, so it is there.
+    async fn wait_for_handover(&self, step: Handover) {
+        // Waiting cannot fail, because `self` owns the sender.
         drop(self.handover.subscribe().wait_for(|now| *now >= step).await);
     }
 
-    /// The message of a get, once.
+    /// Removes and returns a body that arrived with a reply.
     #[must_use]
-    pub fn take_got(&self, position: Position) -> Option<Bytes> {
-        self.got.lock().remove(&position)
+    pub fn take_fetched_body(&self, position: Position) -> Option<Bytes> {
+        self.fetched_bodies.lock().remove(&position)
     }
 
-    /// The replica here that has taken over, if one has.
+    /// Returns the replica on this node, once it has taken over.
     #[must_use]
-    pub fn here(&self) -> Option<&SetHandle> {
-        self.coming
+    pub fn local_replica(&self) -> Option<&SetHandle> {
+        self.pending_replica
             .get()
-            .filter(|_| self.here.load(Ordering::Acquire))
+            .filter(|_| self.taken_over.load(Ordering::Acquire))
     }
 
-    /// The replica that is coming to be here, or is here.
+    /// Returns the replica on this node, whether or not it has taken over.
     #[must_use]
-    pub fn coming(&self) -> Option<&SetHandle> {
-        self.coming.get()
+    pub fn pending_replica(&self) -> Option<&SetHandle> {
+        self.pending_replica.get()
     }
 
-    /// Whether there is one.
+    /// Returns whether a replica has been attached.
     #[must_use]
     pub fn has_replica(&self) -> bool {
-        self.coming.get().is_some()
+        self.pending_replica.get().is_some()
     }
 
-    /// A replica comes to be here: it brings the outbox to the leader from now on, and catches up.
-    pub fn replica_comes(&self, handle: SetHandle) {
-        self.reach(Handover::FeedEnds);
-        // The first stays; there is one caller.
-        drop(self.coming.set(handle));
+    /// Attaches a new replica on this node. It sends the outbox to the leader from now on, while it catches up.
+    pub fn attach_replica(&self, handle: SetHandle) {
+        self.advance_handover(Handover::StopForwarding);
+        // There is only one caller, and a second value would be ignored.
+        drop(self.pending_replica.set(handle));
     }
 
-    /// Lets the replica take over if it knows all that was heard from elsewhere; whether it has.
+    /// Hands over to the local replica if it has caught up with the watch. Returns whether it has taken over.
     pub async fn take_over(&self) -> bool {
-        let Some(handle) = self.coming.get() else {
+        let Some(handle) = self.pending_replica.get() else {
             return false;
         };
         let SetHandle::Replica { replica, .. } = handle else {
             return false;
         };
-        if self.here.load(Ordering::Acquire) {
+        if self.taken_over.load(Ordering::Acquire) {
             return true;
         }
-        // Of what was never heard of elsewhere, the replica knows all.
-        let heard = self.heard.load(Ordering::Acquire);
-        if heard > 0 {
+        // If the watch has received nothing, the replica has nothing to catch up with.
+        let last_received = self.last_received.load(Ordering::Acquire);
+        if last_received > 0 {
             let replica = replica.lock();
-            // What a snapshot skipped may still be heard; not where the others know already that a replica is here.
-            let told = !self.watches.load(Ordering::Acquire) || replica.knows_own(heard);
-            if !told || replica.machine().applied_index() < heard {
+            // An open watch may still deliver events that the replica skipped with a snapshot. Once the members know of this replica, they
+            // no longer serve the watch.
+            let has_own_events = !self.is_watching.load(Ordering::Acquire)
+                || replica.has_own_events_after(last_received);
+            if !has_own_events || replica.machine().applied_index() < last_received {
                 return false;
             }
         }
-        self.reach(Handover::WatchEnds);
-        self.reached(Handover::WatchEnded).await;
-        // What is delivered from here on is read from this node's log.
-        self.here.store(true, Ordering::Release);
-        let heard = self.heard.load(Ordering::Acquire);
+        self.advance_handover(Handover::StopWatching);
+        self.wait_for_handover(Handover::WatchStopped).await;
+        // From here on, deliveries are read from this node's log.
+        self.taken_over.store(true, Ordering::Release);
+        let last_received = self.last_received.load(Ordering::Acquire);
         let mut replica = replica.lock();
-        for event in replica.speak(heard) {
-            self.take(event, None);
+        for event in replica.unmute(last_received) {
+            self.handle_event(event, None);
         }
         true
     }
@@ -170,46 +173,46 @@ impl Remote {
         self.outbox.pipe()
     }
 
-    /// Watches until the node stops. `members` says who may be asked.
+    /// Watches the set until the node stops or a local replica takes over. `members` returns the nodes to try.
     pub async fn run(
         self: Arc<Self>,
         members: impl Fn() -> Vec<NodeId> + Send,
         supervisor: Supervisor,
     ) {
-        let mut progress = Progress {
+        let mut progress = WatchProgress {
             after: None,
             owner: 0,
-            heard: Instant::now(),
+            last_received: Instant::now(),
         };
-        let (mut turn, mut pause) = (0, RETRY_MIN);
+        let (mut attempt, mut pause) = (0, RETRY_MIN);
         loop {
-            let ask = members();
-            if let Some(node) = ask.get(turn % ask.len().max(1)) {
+            let candidates = members();
+            if let Some(node) = candidates.get(attempt % candidates.len().max(1)) {
                 let watched = self.watch(*node, &mut progress);
                 tokio::select! {
-                    heard = watched => if heard { pause = RETRY_MIN },
-                    () = self.reached(Handover::WatchEnds) => return self.reach(Handover::WatchEnded),
+                    established = watched => if established { pause = RETRY_MIN },
+                    () = self.wait_for_handover(Handover::StopWatching) => return self.advance_handover(Handover::WatchStopped),
                     () = supervisor.stopping() => return,
                 }
             }
-            turn += 1;
+            attempt += 1;
             self.leader.send_replace(None);
-            let away = progress.heard.elapsed() >= OWNER_AWAY_MAX;
-            if self.set().is_local() && away && self.outbox.is_busy() {
-                self.begin_anew();
+            let owner_unreachable = progress.last_received.elapsed() >= OWNER_UNREACHABLE_MAX;
+            if self.set().is_local() && owner_unreachable && self.outbox.is_busy() {
+                self.reopen_pipe();
                 progress.after = None;
-                progress.heard = Instant::now();
+                progress.last_received = Instant::now();
             }
             tokio::select! {
                 () = tokio::time::sleep(pause) => pause = (pause * 2).min(RETRY_MAX),
-                () = self.reached(Handover::WatchEnds) => return self.reach(Handover::WatchEnded),
+                () = self.wait_for_handover(Handover::StopWatching) => return self.advance_handover(Handover::WatchStopped),
                 () = supervisor.stopping() => return,
             }
         }
     }
 
-    /// Watches at one node until that ends; whether anything was heard.
-    async fn watch(&self, node: NodeId, progress: &mut Progress) -> bool {
+    /// Watches the set on one node until the stream ends. Returns whether the watch was established.
+    async fn watch(&self, node: NodeId, progress: &mut WatchProgress) -> bool {
         let request = WatchRequest {
             pipe: self.pipe(),
             after: progress.after,
@@ -225,51 +228,51 @@ impl Remote {
         };
         let Some(head) = next(&mut messages)
             .await
-            .and_then(|bytes| Head::decode(&bytes).ok())
+            .and_then(|bytes| WatchHeader::decode(&bytes).ok())
         else {
             return false;
         };
-        // The replica here may have brought commands to the leader before this watch began, and is told of them.
+        // The local replica may have sent commands to the leader before this first watch began. Only the replica has their results.
         if progress.after.is_none() && self.has_replica() {
             return false;
         }
-        self.begin(head, progress);
-        self.watches.store(true, Ordering::Release);
+        self.handle_watch_header(head, progress);
+        self.is_watching.store(true, Ordering::Release);
         while let Some(message) = next(&mut messages).await {
             let Ok(events) = PipeEvents::decode(&message) else {
-                tracing::warn!(set = %self.set(), %node, "what a peer says cannot be read");
+                tracing::warn!(set = %self.set(), %node, "failed to decode watch events from a peer");
                 break;
             };
-            self.lead(events.leader);
+            self.set_leader(events.leader);
             for (event, body) in events.events {
-                self.take(event, Some(body));
+                self.handle_event(event, Some(body));
             }
-            self.heard.store(events.index, Ordering::Release);
+            self.last_received.store(events.index, Ordering::Release);
             progress.after = Some(events.index);
-            progress.heard = Instant::now();
+            progress.last_received = Instant::now();
         }
-        self.watches.store(false, Ordering::Release);
-        progress.heard = Instant::now();
+        self.is_watching.store(false, Ordering::Release);
+        progress.last_received = Instant::now();
         true
     }
 
-    fn begin(&self, head: Head, progress: &mut Progress) {
+    fn handle_watch_header(&self, head: WatchHeader, progress: &mut WatchProgress) {
         if !head.resumed && progress.after.is_some() {
             let new_owner = progress.owner != 0 && head.owner != progress.owner;
-            tracing::info!(set = %self.set(), new_owner, "a watch begins anew");
-            match new_owner || self.outbox.is_forgotten(head.applied) {
-                true => self.begin_anew(),
-                false => self.give_up(head.applied),
+            tracing::info!(set = %self.set(), new_owner, "watch could not be resumed; restarting it");
+            match new_owner || self.outbox.has_lost_commands(head.applied) {
+                true => self.reopen_pipe(),
+                false => self.fail_up_to(head.applied),
             }
         }
-        self.heard.store(head.index, Ordering::Release);
+        self.last_received.store(head.index, Ordering::Release);
         progress.after = Some(head.index);
         progress.owner = head.owner;
-        progress.heard = Instant::now();
-        self.lead(head.leader);
+        progress.last_received = Instant::now();
+        self.set_leader(head.leader);
     }
 
-    fn lead(&self, leader: Option<NodeId>) {
+    fn set_leader(&self, leader: Option<NodeId>) {
         self.leader.send_if_modified(|now| {
             let changed = *now != leader;
             *now = leader;
@@ -277,40 +280,40 @@ impl Remote {
         });
     }
 
-    /// Nothing will be heard of commands up to `seq`, nor of what consumers held.
-    fn give_up(&self, seq: u64) {
-        self.outbox.give_up(seq);
-        self.tell_lost();
+    /// Fails the commands up to `seq`, whose results are lost, and notifies the connections that their consumers are lost.
+    fn fail_up_to(&self, seq: u64) {
+        self.outbox.fail_up_to(seq);
+        self.notify_consumers_lost();
     }
 
-    /// The set knows nothing of this node's pipe.
-    fn begin_anew(&self) {
-        self.outbox.begin_anew();
-        self.tell_lost();
+    /// Reopens the pipe after the set has lost all record of it.
+    fn reopen_pipe(&self) {
+        self.outbox.reopen();
+        self.notify_consumers_lost();
     }
 
-    fn tell_lost(&self) {
+    fn notify_consumers_lost(&self) {
         for mailbox in self.registry.mailboxes() {
             mailbox.post(Event::Lost(self.set()));
         }
-        self.got.lock().clear();
+        self.fetched_bodies.lock().clear();
     }
 
-    /// Does with an event what a replica here would do; `body` only if it is not in this node's log.
-    fn take(&self, event: PipeEvent, body: Option<Bytes>) {
+    /// Handles an event as a local replica would. `body` is `None` if the messages are in this node's log.
+    fn handle_event(&self, event: PipeEvent, body: Option<Bytes>) {
         match event {
             PipeEvent::Applied(seq) => self.outbox.applied(seq),
             PipeEvent::Gap(applied) => {
-                if !self.outbox.gap(applied) {
-                    self.begin_anew();
+                if !self.outbox.handle_gap(applied) {
+                    self.reopen_pipe();
                 }
             }
             PipeEvent::Fenced(epoch) => self.outbox.fenced(epoch),
-            PipeEvent::Refused(seq) => self.outbox.refused(seq),
-            PipeEvent::Repeats(seq, first) => self.outbox.repeats(seq, first),
+            PipeEvent::Refused(seq) => self.outbox.report_rejected(seq),
+            PipeEvent::Duplicate(seq, first) => self.outbox.report_duplicate(seq, first),
             PipeEvent::Reply(seq, reply) => {
                 if let Some(body) = body.filter(|_| self.outbox.is_awaited(seq)) {
-                    self.keep_got(&reply, body);
+                    self.store_fetched_bodies(&reply, body);
                 }
                 self.outbox.reply(seq, reply);
             }
@@ -334,60 +337,61 @@ impl Remote {
                     mailbox.post(Event::Recalled(consumer));
                 }
             }
-            PipeEvent::Redeemed(consumer, no) => {
+            PipeEvent::SettledByReceipt(consumer, no) => {
                 if let Some(mailbox) = self.registry.mailbox(consumer) {
-                    mailbox.post(Event::Redeemed(consumer, no));
+                    mailbox.post(Event::SettledByReceipt(consumer, no));
                 }
             }
-            PipeEvent::TimedOut(late) => {
-                if let Some(mailbox) = self.registry.mailbox(late.consumer) {
-                    mailbox.post(Event::TimedOut(late));
+            PipeEvent::TimedOut(timed_out) => {
+                if let Some(mailbox) = self.registry.mailbox(timed_out.consumer) {
+                    mailbox.post(Event::TimedOut(timed_out));
                 }
             }
         }
     }
 
-    /// Keeps the messages that came with an answer until who asked takes them.
-    fn keep_got(&self, reply: &Reply, body: Bytes) {
+    /// Stores the bodies that arrived with a reply until the caller takes them.
+    fn store_fetched_bodies(&self, reply: &Reply, body: Bytes) {
         match reply {
             Reply::Got { delivery, .. } => {
-                self.got.lock().insert(delivery.first, body);
+                self.fetched_bodies.lock().insert(delivery.first, body);
             }
             Reply::Received { runs, .. } => {
-                let mut got = self.got.lock();
-                for (run, body) in runs.iter().zip(Bodies(body)) {
-                    got.insert(run.delivery.first, body);
+                let mut fetched_bodies = self.fetched_bodies.lock();
+                for (run, body) in runs.iter().zip(RunBodies(body)) {
+                    fetched_bodies.insert(run.delivery.first, body);
                 }
             }
             Reply::Picked(picked) => {
-                let mut got = self.got.lock();
-                for (delivery, body) in picked.iter().zip(Bodies(body)) {
-                    got.insert(delivery.first, body);
+                let mut fetched_bodies = self.fetched_bodies.lock();
+                for (delivery, body) in picked.iter().zip(RunBodies(body)) {
+                    fetched_bodies.insert(delivery.first, body);
                 }
             }
             _ => {}
         }
     }
 
-    /// Brings the outbox to whoever leads, until the node stops.
-    pub async fn feed(self: Arc<Self>, supervisor: Supervisor) {
+    /// Forwards the outbox to the current leader, until the node stops or a local replica is attached.
+    pub async fn forward_outbox(self: Arc<Self>, supervisor: Supervisor) {
         let mut leader = self.leader.subscribe();
-        let mut patience = ResendTimer::new(Instant::now());
+        let mut resend_timer = ResendTimer::new(Instant::now());
         loop {
             let now = *leader.borrow_and_update();
-            let fed = async {
+            let forwarding = async {
                 match now {
                     Some(node) => {
                         let changed = async { drop(leader.changed().await) };
                         let outbox = &self.outbox;
-                        proposer::forward(outbox, &self.links, node, changed, &mut patience).await;
+                        proposer::forward(outbox, &self.links, node, changed, &mut resend_timer)
+                            .await;
                     }
                     None => drop(leader.changed().await),
                 }
             };
             tokio::select! {
-                () = fed => {}
-                () = self.reached(Handover::FeedEnds) => return,
+                () = forwarding => {}
+                () = self.wait_for_handover(Handover::StopForwarding) => return,
                 () = supervisor.stopping() => return,
             }
         }

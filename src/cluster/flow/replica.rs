@@ -1,8 +1,7 @@
-//! A set's machine behind the raft floor: entries in; confirms, deliveries and answers out to this node's connections.
+//! Connects a set's state machine to Raft. It applies entries, and passes confirms, deliveries and replies to this node's connections.
 //!
-//! Runs inside the apply of the set's replica, so it only pushes to mailboxes and bounded channels, and never waits.
-//! A payload that cannot be read here was committed by a majority: the replica must not go on without it, so the
-//! process ends.
+//! This code runs inside Raft's apply step, so it only pushes to mailboxes and bounded channels, and never waits. If a committed payload
+//! cannot be parsed, the process aborts, because the replica must not continue without it.
 
 mod effects;
 
@@ -16,30 +15,30 @@ use tokio::sync::{Notify, mpsc};
 
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SetId};
 use leveret_queue::Meta;
-use leveret_queue::batch::{self, Batch, BatchError, Item, PublishItem};
+use leveret_queue::batch::{self, Batch, BatchError, BatchItem, PublishItem};
 use leveret_queue::set::{
     Applied, Command, DeadLetter, Delivery, Effect, Effects, Enqueue, MemoryPages, Pages, Reply,
     SetMachine, Source, receiver_of,
 };
 use leveret_raft::{LiveEntry, Machine, MachineError, PageStore, SnapshotPages};
 
-use super::local_set::Entries;
-use super::mailbox::{Event, Mailbox, Skipped};
+use super::local_set::LocalEntries;
+use super::mailbox::{Event, Mailbox, SkippedEntries};
 use super::outbox::Outbox;
 use super::pages::SetPages;
 use super::registry::{Registry, node_of};
-use super::ring::{PipeEvent, Ring};
+use super::ring::{EventRing, PipeEvent};
 
-/// What a set's leader must do, told to the node's worker.
+/// A task that a set's leader passes to the node's worker.
 #[derive(Debug)]
 pub enum SetEffect {
     /// Route and publish this dead letter.
     DeadLetter(SetId, DeadLetter),
-    /// Forget this queue in the topology.
+    /// Delete this queue from the topology.
     QueueGone(QueueId),
 }
 
-/// The leader's side of a set's effects. Full: the worker asks the machine for what it missed.
+/// The sender of a leader's effects. If the channel is full, the worker later reads the missed effects from the state machine.
 #[derive(Clone, Debug)]
 pub struct SetEffects {
     tx: mpsc::Sender<SetEffect>,
@@ -73,7 +72,7 @@ impl SetEffects {
     }
 }
 
-/// When the machine next needs an entry although nobody sends one.
+/// The time at which the state machine needs a tick, if no other entry arrives first.
 #[derive(Debug)]
 pub struct Deadline {
     at: AtomicU64,
@@ -104,7 +103,7 @@ impl Deadline {
         (at != u64::MAX).then_some(Millis(at))
     }
 
-    /// Completes when the time moved forward.
+    /// Completes when the deadline has moved to an earlier time.
     pub async fn earlier(&self) {
         self.earlier.notified().await;
     }
@@ -116,39 +115,39 @@ pub struct SetReplica {
     machine: SetMachine,
     outbox: Arc<Outbox<Reply>>,
     registry: Arc<Registry>,
-    leader: SetEffects,
+    leader_effects: SetEffects,
     leading: bool,
     deadline: Arc<Deadline>,
     effects: Effects,
     last_mailbox: Option<(ConsumerId, Arc<Mailbox>)>,
     pages: Option<SetPages>,
-    /// The entries themselves, if they are kept in memory and may be gone when a delivery is read.
-    entries: Option<Arc<Entries>>,
-    ring: Arc<Ring>,
-    /// Where nodes' pipes stood when a refusal was told last.
+    /// The entries of an in-memory set. Deliveries carry their entry, because it may be swept before they are read.
+    entries: Option<Arc<LocalEntries>>,
+    ring: Arc<EventRing>,
+    /// Each node's pipe position (incarnation, sequence number) when a gap was last logged.
     gaps: BTreeMap<NodeId, (u64, u64)>,
-    /// This node's own pipe and consumers hear of the set from elsewhere: nothing is told to them here.
-    mute: bool,
+    /// While set, this node gets its results from a watch, and the replica does not report them.
+    is_muted: bool,
 }
 
 impl SetReplica {
-    /// A replica whose machine is empty or about to be restored.
+    /// Creates a replica whose state machine is empty or about to be restored.
     pub fn new(
         machine: SetMachine,
         outbox: Arc<Outbox<Reply>>,
         registry: Arc<Registry>,
-        leader: SetEffects,
-        ring: Arc<Ring>,
+        leader_effects: SetEffects,
+        ring: Arc<EventRing>,
     ) -> Self {
         Self {
             ring,
             gaps: BTreeMap::new(),
-            mute: false,
+            is_muted: false,
             set: outbox.set(),
             machine,
             outbox,
             registry,
-            leader,
+            leader_effects,
             leading: false,
             deadline: Arc::default(),
             effects: Effects::new(),
@@ -158,91 +157,94 @@ impl SetReplica {
         }
     }
 
-    /// With the files its machine keeps cold pages in.
+    /// Sets the files in which the state machine stores its cold index pages.
     #[must_use]
     pub fn with_pages(mut self, pages: SetPages) -> Self {
         self.pages = Some(pages);
         self
     }
 
-    /// With the entries of a set that keeps them in memory.
+    /// Sets the entry store of an in-memory set.
     #[must_use]
-    pub fn with_entries(mut self, entries: Arc<Entries>) -> Self {
+    pub fn with_entries(mut self, entries: Arc<LocalEntries>) -> Self {
         self.entries = Some(entries);
         self
     }
 
-    /// A replica that is to take over from what this node hears from elsewhere: it keeps what concerns this node, and
-    /// tells nobody until [`Self::speak`].
+    /// Mutes a replica that will take over from a watch. It buffers this node's events, and reports none until [`Self::unmute`].
     #[must_use]
     pub fn muted(mut self) -> Self {
-        self.mute = true;
-        self.ring.keep_own(true);
+        self.is_muted = true;
+        self.ring.set_buffer_own(true);
         self
     }
 
-    /// Whether everything that concerns this node after entry `heard` is known here.
+    /// Returns whether the replica has reached entry `received_index`, and has buffered all of this node's events after it.
     #[must_use]
-    pub fn knows_own(&self, heard: u64) -> bool {
+    pub fn has_own_events_after(&self, received_index: u64) -> bool {
         let pipe = self.outbox.pipe();
-        self.machine.applied_index() >= heard && self.ring.read(pipe, heard, 0).is_some()
+        self.machine.applied_index() >= received_index
+            && self.ring.read(pipe, received_index, 0).is_some()
     }
 
-    /// Tells what concerns this node from here on; what was kept of it after entry `heard`. If a snapshot took the place of
-    /// some of that, it tells what stands instead.
-    pub fn speak(&mut self, heard: u64) -> Vec<PipeEvent> {
-        self.mute = false;
-        let missed = self.ring.read(self.outbox.pipe(), heard, usize::MAX);
-        self.ring.keep_own(false);
+    /// Starts reporting this node's events, and returns those buffered after entry `received_index`. If a snapshot replaced some of them,
+    /// reports the current state instead.
+    pub fn unmute(&mut self, received_index: u64) -> Vec<PipeEvent> {
+        self.is_muted = false;
+        let missed = self
+            .ring
+            .read(self.outbox.pipe(), received_index, usize::MAX);
+        self.ring.set_buffer_own(false);
         let Some((events, _)) = missed else {
-            self.tell_skipped();
+            self.report_skipped();
             return Vec::new();
         };
         events
     }
 
-    /// Whether this node's own pipe is told here what became of it.
-    fn tells(&self, pipe: PipeId) -> bool {
-        !self.mute && pipe == self.outbox.pipe()
+    /// Returns whether the results of `pipe` go directly to this node's outbox.
+    fn reports_to(&self, pipe: PipeId) -> bool {
+        !self.is_muted && pipe == self.outbox.pipe()
     }
 
-    /// Whether the set's effects are this node's to see to.
+    /// Returns whether this node leads the set, and therefore runs its effects.
     #[must_use]
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.leading
     }
 
-    /// The machine.
+    /// Returns the state machine.
     #[must_use]
     pub fn machine(&self) -> &SetMachine {
         &self.machine
     }
 
-    /// Its next deadline, shared.
+    /// Returns a shared handle to the state machine's next deadline.
     #[must_use]
     pub fn deadline(&self) -> Arc<Deadline> {
         Arc::clone(&self.deadline)
     }
 
-    /// Begins or ends leading: a new leader finds the set's unfinished effects in the state.
-    pub fn lead(&mut self, leading: bool) {
+    /// Records a leadership change. A new leader resumes the unfinished effects that it finds in the state.
+    pub fn set_leadership(&mut self, leading: bool) {
         self.leading = leading;
         if leading {
             for letter in self.machine.pending_dead_letters() {
-                self.leader.send(SetEffect::DeadLetter(self.set, letter));
+                self.leader_effects
+                    .send(SetEffect::DeadLetter(self.set, letter));
             }
         }
         self.deadline.set(self.machine.next_deadline());
     }
 
-    /// Whether an entry can be applied: what a peer sent is looked through before it counts.
+    /// Returns whether an entry is well-formed. A peer's batch is validated before it is applied.
     #[must_use]
     pub fn check_entry(&self, payload: &Bytes) -> bool {
         let read = || -> Result<(), BatchError> {
             let mut batch = Batch::new(payload)?;
             while let Some((_, mut items)) = batch.next_chunk()? {
                 while let Some(item) = items.next_item()? {
-                    if matches!(item, Item::Opaque(_)) {
+                    if matches!(item, BatchItem::Opaque(_)) {
                         return Err(BatchError::Unknown);
                     }
                 }
@@ -252,7 +254,7 @@ impl SetReplica {
         match read() {
             Ok(()) => true,
             Err(error) => {
-                tracing::warn!(set = %self.set, %error, "a peer's batch cannot be read");
+                tracing::warn!(set = %self.set, %error, "failed to parse a peer's batch");
                 false
             }
         }
@@ -293,24 +295,24 @@ impl SetReplica {
                 } else {
                     self.flush(&mut run);
                     match items.next_item()? {
-                        Some(Item::Command(command)) => self.step(source, command),
+                        Some(BatchItem::Command(command)) => self.apply_command(source, command),
                         Some(_) => return Err(BatchError::Unknown),
                         None => break,
                     }
                 }
                 seq += 1;
             }
-            // What was refused for a gap is not applied: it must come again, behind what is missing.
-            if self.tells(chunk.pipe) {
+            // Commands after a gap were not applied, and must be resent after the missing ones.
+            if self.reports_to(chunk.pipe) {
                 self.run_effects(index);
                 let applied = self.machine.last_seq(chunk.pipe);
-                if !self.outbox.settled(applied, seq - 1) {
-                    self.outbox.begin_anew();
+                if !self.outbox.report_progress(applied, seq - 1) {
+                    self.outbox.reopen();
                     for mailbox in self.registry.mailboxes() {
                         mailbox.post(Event::Lost(self.set));
                     }
                 }
-            } else if self.ring.keeps(chunk.pipe.node) {
+            } else if self.ring.buffers_for(chunk.pipe.node) {
                 self.run_effects(index);
                 let (pipe, last) = (chunk.pipe, self.machine.last_seq(chunk.pipe));
                 self.ring
@@ -328,10 +330,10 @@ impl SetReplica {
 
     /// Notifies a pipe's node that its batch was not applied, because the pipe has reached `epoch` since it was sent.
     fn report_fenced(&self, index: u64, pipe: PipeId, epoch: u64) {
-        if self.tells(pipe) {
+        if self.reports_to(pipe) {
             self.outbox.fenced(epoch);
         } else {
-            self.keep_for(pipe, index, PipeEvent::Fenced(epoch));
+            self.buffer_for_pipe(pipe, index, PipeEvent::Fenced(epoch));
         }
     }
 
@@ -388,62 +390,62 @@ impl SetReplica {
 
     fn flush(&mut self, run: &mut Option<(Source, Enqueue)>) {
         if let Some((source, enqueue)) = run.take() {
-            self.step(source, Command::Enqueue(enqueue));
+            self.apply_command(source, Command::Enqueue(enqueue));
         }
     }
 
-    fn step(&mut self, source: Source, command: Command) {
+    fn apply_command(&mut self, source: Source, command: Command) {
         let applied = self.machine.apply(source, command, &mut self.effects);
         if applied == Applied::Gap {
-            self.tell_gap(source);
+            self.log_gap(source);
         }
     }
 
-    /// Says that a pipe's commands are refused: once, until one is applied again.
-    fn tell_gap(&mut self, Source { pipe, seq }: Source) {
-        let place = (pipe.incarnation, self.machine.last_seq(pipe));
-        if self.gaps.insert(pipe.node, place) != Some(place) {
-            let (set, node, applied) = (self.set, pipe.node, place.1);
-            tracing::warn!(%set, %node, seq, applied, "a node's commands are refused: earlier ones are missing, or it started again since");
+    /// Logs that a pipe's commands are rejected because of a gap, once until the pipe advances.
+    fn log_gap(&mut self, Source { pipe, seq }: Source) {
+        let position = (pipe.incarnation, self.machine.last_seq(pipe));
+        if self.gaps.insert(pipe.node, position) != Some(position) {
+            let (set, node, applied) = (self.set, pipe.node, position.1);
+            tracing::warn!(%set, %node, seq, applied, "rejecting a node's commands: earlier ones are missing, or the node has restarted");
         }
     }
 
-    /// Entries were skipped: what they did for this node is in the state, but nobody here was told. What was under way is
-    /// given up, and the connections are told what their consumers hold; at the start there is nothing of either.
-    fn tell_skipped(&self) {
+    /// Handles entries that were skipped: their effects are in the state, but were never reported to this node. Fails the commands in
+    /// flight, and sends each connection its consumers' current leases. Does nothing at startup.
+    fn report_skipped(&self) {
         let pipe = self.outbox.pipe();
         let applied = self.machine.last_seq(pipe);
-        if !self.tells(pipe) || applied == 0 {
+        if !self.reports_to(pipe) || applied == 0 {
             return;
         }
-        self.outbox.give_up(applied);
+        self.outbox.fail_up_to(applied);
         let held = self.machine.held(pipe);
-        let skipped = Arc::new(Skipped { applied, held });
+        let skipped = Arc::new(SkippedEntries { applied, held });
         for mailbox in self.registry.mailboxes() {
-            mailbox.post(Event::Skipped(self.set, Arc::clone(&skipped)));
+            mailbox.post(Event::SkippedEntries(self.set, Arc::clone(&skipped)));
         }
     }
 
     fn mailbox(&self, consumer: ConsumerId) -> Option<Arc<Mailbox>> {
-        match self.mute {
+        match self.is_muted {
             true => None,
             false => self.registry.mailbox(consumer),
         }
     }
 
-    fn keep_for(&self, pipe: PipeId, index: u64, event: PipeEvent) {
-        if self.ring.keeps(pipe.node) {
+    fn buffer_for_pipe(&self, pipe: PipeId, index: u64, event: PipeEvent) {
+        if self.ring.buffers_for(pipe.node) {
             self.ring.push_for(pipe, index, event);
         }
     }
 
-    fn keep(&self, node: NodeId, index: u64, event: PipeEvent) {
-        if self.ring.keeps(node) {
+    fn buffer_for_node(&self, node: NodeId, index: u64, event: PipeEvent) {
+        if self.ring.buffers_for(node) {
             self.ring.push(node, index, event);
         }
     }
 
-    /// Neighbouring deliveries mostly go to the same connection: it is looked up and woken once.
+    /// Posts a delivery. Consecutive deliveries usually go to the same connection, which is then looked up and woken only once.
     fn deliver(&mut self, index: u64, delivery: Delivery) {
         let known = self
             .last_mailbox
@@ -468,7 +470,7 @@ impl SetReplica {
             mailbox.push(Event::Deliver(self.set, delivery, entry));
         } else {
             let node = node_of(delivery.consumer);
-            self.keep(node, index, PipeEvent::Deliver(delivery));
+            self.buffer_for_node(node, index, PipeEvent::Deliver(delivery));
         }
     }
 }
@@ -502,8 +504,8 @@ impl Machine for SetReplica {
         };
         self.machine = SetMachine::restore(bytes, pages)
             .map_err(|error| MachineError::new(error.to_string()))?;
-        self.ring.restart(self.machine.applied_index());
-        self.tell_skipped();
+        self.ring.reset(self.machine.applied_index());
+        self.report_skipped();
         if let Some(pages) = &self.pages {
             pages.retain(&self.machine.page_ids().collect());
         }
@@ -534,12 +536,12 @@ impl Machine for SetReplica {
         if live.is_empty() {
             return None;
         }
-        let kept = batch::survivors(payload, live.iter().cloned().flatten());
-        // What cannot be taken apart stays whole.
+        let kept = batch::compact_entry(payload, live.iter().cloned().flatten());
+        // A payload that cannot be parsed is kept unchanged.
         Some(kept.unwrap_or_else(|| payload.clone()))
     }
 
     fn leadership(&mut self, leading: bool, _term: u64) {
-        self.lead(leading);
+        self.set_leadership(leading);
     }
 }

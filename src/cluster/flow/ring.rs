@@ -1,9 +1,10 @@
-//! What a set did for nodes that hold no replica of it, kept for them until they have read it.
+//! Buffers a set's results for nodes that have no replica of it.
 //!
-//! Need: such a node gets confirms, answers and deliveries from any member, and goes on with another when that one is
-//! lost. Every member applies the same entries, so each keeps the same list, told apart by the entry's index.
-//! Limits: [`EVENTS_MAX`] per node; who fell further behind must begin anew.
-//! Not here: sending ([`super::peer`]), bodies.
+//! Such a node reads its confirms, replies and deliveries from any member, and switches to another if that one fails. Every member applies
+//! the same entries, so all buffer the same events, identified by entry index. At most [`EVENTS_MAX`] events are kept per node. A node that
+//! falls further behind must restart its watch.
+//!
+//! [`super::peer`] adds the message bodies and sends the events.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,219 +15,221 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use leveret_base::{ConsumerId, HashSet, NodeId, PipeId, QueueId};
-use leveret_queue::set::{Delivery, First, Reply, TimedOut};
+use leveret_queue::set::{Delivery, OriginalPublish, Reply, TimedOut};
 
 /// Events kept for one node.
 const EVENTS_MAX: usize = 64 * 1024;
 
-/// One thing a set did for a pipe.
+/// A result of a set for one node's pipe or consumers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PipeEvent {
     /// The pipe is applied up to this sequence number.
     Applied(u64),
-    /// Something that followed this sequence number came without what is between: it is to be sent again from there.
+    /// Commands are missing after this sequence number, so the node must resend from there.
     Gap(u64),
     /// A batch was not applied, because it was sent before the pipe reached this epoch.
     Fenced(u64),
     /// The publish at this sequence number was refused.
     Refused(u64),
-    /// The publish at this sequence number was a repeat, of this.
-    Repeats(u64, First),
-    /// The answer to the command at this sequence number.
+    /// The publish with this sequence number was a duplicate of the given original.
+    Duplicate(u64, OriginalPublish),
+    /// The reply to the command with this sequence number.
     Reply(u64, Reply),
     /// Messages leased to a consumer of the node.
     Deliver(Delivery),
-    /// A consumer was ended.
+    /// A consumer was cancelled.
     Cancelled(ConsumerId),
-    /// A consumer was ended because it was too slow.
+    /// A consumer was cancelled because it timed out.
     TimedOut(TimedOut),
-    /// A lease of a consumer was ended by somebody with its receipt.
-    Redeemed(ConsumerId, u64),
-    /// What it was leased and not sent was taken back.
+    /// A consumer's lease was settled by receipt.
+    SettledByReceipt(ConsumerId, u64),
+    /// A consumer's unsent leases were recalled.
     Recalled(ConsumerId),
-    /// The node waits for messages of this queue, and there are some.
+    /// A queue that the node waits on has messages.
     Available(QueueId),
 }
 
-/// An event, the entry it came from, and the incarnation whose commands it tells of; 0 if it tells of a consumer.
-type Kept = (u64, u64, PipeEvent);
+/// The entry index, the incarnation whose command caused the event (0 for consumer events), and the event.
+type BufferedEvent = (u64, u64, PipeEvent);
 
 #[derive(Debug)]
-struct Kind {
-    events: VecDeque<Kept>,
-    /// Events of entries up to here are not all kept.
-    floor: u64,
-    /// Index of the last entry that gave an event.
+struct NodeBuffer {
+    events: VecDeque<BufferedEvent>,
+    /// Events of entries up to this index may be missing.
+    dropped_through: u64,
+    /// The index of the last applied entry that produced an event.
     last: watch::Sender<u64>,
 }
 
-/// Which nodes events are kept for.
+/// The nodes for which events are buffered.
 #[derive(Debug)]
-enum Foreign {
+enum RemoteNodes {
     All,
     Only(HashSet<NodeId>),
 }
 
-/// See the module's head.
+/// The event buffers of one set, one for each node without a replica.
 #[derive(Debug)]
-pub struct Ring {
+pub struct EventRing {
     own: NodeId,
-    foreign: ArcSwap<Foreign>,
-    /// What concerns this node is kept too: it still hears of it from elsewhere.
-    keeps_own: AtomicBool,
-    nodes: Mutex<BTreeMap<NodeId, Kind>>,
+    remote_nodes: ArcSwap<RemoteNodes>,
+    /// Whether this node's events are buffered too, because it still gets them from a watch.
+    buffers_own: AtomicBool,
+    nodes: Mutex<BTreeMap<NodeId, NodeBuffer>>,
 }
 
-impl Ring {
-    /// Keeps nothing yet: all nodes of a replicated set are thought to hold a replica until told otherwise.
+impl EventRing {
+    /// Creates a ring that buffers nothing. Every node is assumed to have a replica until [`Self::set_remote_nodes`] is called.
     #[must_use]
     pub fn new(own: NodeId) -> Self {
         Self {
             own,
-            keeps_own: AtomicBool::new(false),
-            foreign: ArcSwap::from_pointee(Foreign::Only(HashSet::default())),
+            buffers_own: AtomicBool::new(false),
+            remote_nodes: ArcSwap::from_pointee(RemoteNodes::Only(HashSet::default())),
             nodes: Mutex::default(),
         }
     }
 
-    /// Keeps what concerns any other node.
+    /// Creates a ring that buffers events for every other node.
     #[must_use]
     pub fn for_all(own: NodeId) -> Self {
         let ring = Self::new(own);
-        ring.foreign.store(Arc::new(Foreign::All));
+        ring.remote_nodes.store(Arc::new(RemoteNodes::All));
         ring
     }
 
-    /// Keeps what concerns this node, too, or no longer.
-    pub fn keep_own(&self, keep: bool) {
-        self.keeps_own.store(keep, Ordering::Release);
+    /// Starts or stops buffering this node's own events.
+    pub fn set_buffer_own(&self, keep: bool) {
+        self.buffers_own.store(keep, Ordering::Release);
         if keep {
             let mut nodes = self.nodes.lock();
-            nodes.entry(self.own).or_insert_with(|| Kind::new(0));
+            nodes.entry(self.own).or_insert_with(|| NodeBuffer::new(0));
         } else {
             self.nodes.lock().remove(&self.own);
         }
     }
 
-    /// From now on these nodes hold no replica; `applied` is the last entry applied here.
-    pub fn set_foreign(&self, nodes: HashSet<NodeId>, applied: u64) {
-        if let Foreign::Only(now) = &**self.foreign.load()
-            && *now == nodes
+    /// Sets the nodes that have no replica. `applied` is the last entry applied here.
+    pub fn set_remote_nodes(&self, nodes: HashSet<NodeId>, applied: u64) {
+        if let RemoteNodes::Only(current) = &**self.remote_nodes.load()
+            && *current == nodes
         {
             return;
         }
-        let mut kept = self.nodes.lock();
-        kept.retain(|node, _| nodes.contains(node) || *node == self.own);
+        let mut buffers = self.nodes.lock();
+        buffers.retain(|node, _| nodes.contains(node) || *node == self.own);
         for node in &nodes {
-            kept.entry(*node).or_insert_with(|| Kind::new(applied));
+            buffers
+                .entry(*node)
+                .or_insert_with(|| NodeBuffer::new(applied));
         }
-        self.foreign.store(Arc::new(Foreign::Only(nodes)));
+        self.remote_nodes.store(Arc::new(RemoteNodes::Only(nodes)));
     }
 
-    /// Whether what concerns `node` is kept.
+    /// Returns whether events for `node` are buffered.
     #[must_use]
-    pub fn keeps(&self, node: NodeId) -> bool {
+    pub fn buffers_for(&self, node: NodeId) -> bool {
         if node == self.own {
-            return self.keeps_own.load(Ordering::Acquire);
+            return self.buffers_own.load(Ordering::Acquire);
         }
-        match &**self.foreign.load() {
-            Foreign::All => true,
-            Foreign::Only(nodes) => nodes.contains(&node),
+        match &**self.remote_nodes.load() {
+            RemoteNodes::All => true,
+            RemoteNodes::Only(nodes) => nodes.contains(&node),
         }
     }
 
-    /// Keeps an event of the entry at `index` that concerns a consumer of `node`.
+    /// Buffers an event of the entry at `index` for a consumer on `node`.
     pub fn push(&self, node: NodeId, index: u64, event: PipeEvent) {
         let incarnation = 0;
         self.push_for(PipeId { node, incarnation }, index, event);
     }
 
-    /// As [`Self::push`], of what became of a command: another incarnation of the node numbers its own anew, and is not to
-    /// take it for one of them.
+    /// Like [`Self::push`], for the result of a command. Only the pipe's incarnation receives it, because other incarnations reuse the
+    /// sequence numbers.
     pub fn push_for(&self, pipe: PipeId, index: u64, event: PipeEvent) {
-        let (node, of) = (pipe.node, pipe.incarnation);
+        let (node, event_incarnation) = (pipe.node, pipe.incarnation);
         let mut nodes = self.nodes.lock();
-        // It may have got a replica since it was looked up.
-        if !self.keeps(node) {
+        // The node may have gained a replica since the caller checked.
+        if !self.buffers_for(node) {
             return;
         }
-        let kept = nodes.entry(node).or_insert_with(|| Kind::new(0));
-        // Neighbouring progress of one entry is one event.
-        if let (PipeEvent::Applied(seq), Some((at, whose, PipeEvent::Applied(last)))) =
-            (&event, kept.events.back_mut())
-            && (*at, *whose) == (index, of)
+        let buffer = nodes.entry(node).or_insert_with(|| NodeBuffer::new(0));
+        // Merge consecutive `Applied` events of one entry.
+        if let (PipeEvent::Applied(seq), Some((at, last_incarnation, PipeEvent::Applied(last)))) =
+            (&event, buffer.events.back_mut())
+            && (*at, *last_incarnation) == (index, event_incarnation)
         {
             *last = *seq;
             return;
         }
-        kept.events.push_back((index, of, event));
-        if kept.events.len() > EVENTS_MAX
-            && let Some((dropped, ..)) = kept.events.pop_front()
+        buffer.events.push_back((index, event_incarnation, event));
+        if buffer.events.len() > EVENTS_MAX
+            && let Some((dropped, ..)) = buffer.events.pop_front()
         {
-            kept.floor = dropped;
+            buffer.dropped_through = dropped;
         }
     }
 
-    /// The entry at `index` is applied: wakes those who read.
+    /// Marks the entry at `index` as applied, and wakes the readers of its events.
     pub fn applied(&self, index: u64) {
-        for kept in self.nodes.lock().values() {
-            if kept.events.back().is_some_and(|(at, ..)| *at == index) {
-                kept.last.send_replace(index);
+        for buffer in self.nodes.lock().values() {
+            if buffer.events.back().is_some_and(|(at, ..)| *at == index) {
+                buffer.last.send_replace(index);
             }
         }
     }
 
-    /// The machine was replaced: nothing before `index` is known.
-    pub fn restart(&self, index: u64) {
-        for kept in self.nodes.lock().values_mut() {
-            kept.events.clear();
-            kept.floor = index;
-            kept.last.send_replace(index);
+    /// Drops all events after the state machine was restored from a snapshot at `index`.
+    pub fn reset(&self, index: u64) {
+        for buffer in self.nodes.lock().values_mut() {
+            buffer.events.clear();
+            buffer.dropped_through = index;
+            buffer.last.send_replace(index);
         }
     }
 
-    /// At most `limit` events of `pipe`'s node after entry `after`, by whole entries, and where they end; `None` if some
-    /// are no longer kept.
+    /// Returns the events for `pipe` after entry `after`, and the index of the last entry read. Stops at the first entry boundary after
+    /// `limit` events. Returns `None` if some of the events have been dropped.
     #[must_use]
     pub fn read(&self, pipe: PipeId, after: u64, limit: usize) -> Option<(Vec<PipeEvent>, u64)> {
         let nodes = self.nodes.lock();
-        let Some(kept) = nodes.get(&pipe.node) else {
+        let Some(buffer) = nodes.get(&pipe.node) else {
             return Some((Vec::new(), after));
         };
-        if after < kept.floor {
+        if after < buffer.dropped_through {
             return None;
         }
-        let done = *kept.last.borrow();
-        let from = kept.events.partition_point(|(index, ..)| *index <= after);
+        let done = *buffer.last.borrow();
+        let from = buffer.events.partition_point(|(index, ..)| *index <= after);
         let mut end = after;
         let mut events = Vec::new();
-        for (index, of, event) in kept.events.range(from..) {
+        for (index, event_incarnation, event) in buffer.events.range(from..) {
             if *index > done || (events.len() >= limit && *index != end) {
                 break;
             }
             end = *index;
-            if *of == 0 || *of == pipe.incarnation {
+            if *event_incarnation == 0 || *event_incarnation == pipe.incarnation {
                 events.push(event.clone());
             }
         }
         Some((events, end))
     }
 
-    /// Tells of new events for `node`.
+    /// Returns a receiver that is notified of new events for `node`.
     #[must_use]
     pub fn watch(&self, node: NodeId) -> watch::Receiver<u64> {
         let mut nodes = self.nodes.lock();
-        let kept = nodes.entry(node).or_insert_with(|| Kind::new(0));
-        kept.last.subscribe()
+        let buffer = nodes.entry(node).or_insert_with(|| NodeBuffer::new(0));
+        buffer.last.subscribe()
     }
 }
 
-impl Kind {
-    fn new(floor: u64) -> Self {
+impl NodeBuffer {
+    fn new(dropped_through: u64) -> Self {
         Self {
             events: VecDeque::new(),
-            floor,
-            last: watch::Sender::new(floor),
+            dropped_through,
+            last: watch::Sender::new(dropped_through),
         }
     }
 }
@@ -240,33 +243,33 @@ mod test {
         incarnation: 1,
     };
 
-    fn ring() -> Ring {
-        let ring = Ring::new(NodeId(1));
-        ring.set_foreign([NodeId(9)].into_iter().collect(), 10);
+    fn ring() -> EventRing {
+        let ring = EventRing::new(NodeId(1));
+        ring.set_remote_nodes([NodeId(9)].into_iter().collect(), 10);
         ring
     }
 
     #[test]
-    fn only_nodes_without_a_replica_are_kept_for() {
+    fn events_are_buffered_only_for_nodes_without_a_replica() {
         let ring = ring();
-        assert!(ring.keeps(NodeId(9)));
-        assert!(!ring.keeps(NodeId(1)) && !ring.keeps(NodeId(2)));
-        let all = Ring::for_all(NodeId(1));
-        assert!(all.keeps(NodeId(2)) && !all.keeps(NodeId(1)));
+        assert!(ring.buffers_for(NodeId(9)));
+        assert!(!ring.buffers_for(NodeId(1)) && !ring.buffers_for(NodeId(2)));
+        let all = EventRing::for_all(NodeId(1));
+        assert!(all.buffers_for(NodeId(2)) && !all.buffers_for(NodeId(1)));
     }
 
     #[test]
-    fn what_comes_late_for_a_node_that_has_a_replica_now_is_not_kept_as_if_it_were_all() {
+    fn late_event_for_a_node_with_a_new_replica_is_dropped() {
         let ring = ring();
         ring.push(NodeId(9), 11, PipeEvent::Refused(1));
-        ring.set_foreign(HashSet::default(), 11);
+        ring.set_remote_nodes(HashSet::default(), 11);
         ring.push(NodeId(9), 12, PipeEvent::Refused(2));
         ring.applied(12);
         assert_eq!(ring.read(PIPE, 10, 9), Some((vec![], 10)));
     }
 
     #[test]
-    fn events_are_read_by_whole_entries_and_only_once_the_entry_is_applied() {
+    fn events_are_read_per_entry_after_it_is_applied() {
         let ring = ring();
         for seq in 1..=3 {
             ring.push(NodeId(9), 11, PipeEvent::Refused(seq));
@@ -286,7 +289,7 @@ mod test {
     }
 
     #[test]
-    fn an_incarnation_hears_nothing_of_the_commands_of_another() {
+    fn incarnation_receives_only_its_own_command_results() {
         let ring = ring();
         let before = PipeId {
             incarnation: 7,
@@ -296,12 +299,12 @@ mod test {
         ring.push_for(PIPE, 11, PipeEvent::Applied(1));
         ring.push(NodeId(9), 11, PipeEvent::Cancelled(ConsumerId(1)));
         ring.applied(11);
-        let heard = vec![PipeEvent::Applied(1), PipeEvent::Cancelled(ConsumerId(1))];
-        assert_eq!(ring.read(PIPE, 10, 9), Some((heard, 11)));
+        let expected = vec![PipeEvent::Applied(1), PipeEvent::Cancelled(ConsumerId(1))];
+        assert_eq!(ring.read(PIPE, 10, 9), Some((expected, 11)));
     }
 
     #[test]
-    fn who_fell_behind_what_is_kept_is_told_so() {
+    fn reading_dropped_events_fails() {
         let ring = ring();
         assert_eq!(ring.read(PIPE, 9, 1), None, "before keeping began");
         for index in 11..=(11 + EVENTS_MAX as u64) {

@@ -1,4 +1,4 @@
-//! One set as this node uses it: publish, command, ask, read; the same for a replica and for the local set.
+//! A uniform handle for publishing to, sending commands to and reading a set, whether it is a replica, the local set or remote.
 
 use std::sync::Arc;
 
@@ -10,29 +10,29 @@ use leveret_base::limits::READ_AHEAD_BYTES;
 use leveret_base::{Position, QueueId};
 use leveret_log::{Log, LogError};
 use leveret_queue::batch::{MessageParts, PublishOptions};
-use leveret_queue::set::{Command, Flow, QueueStats, Reply};
+use leveret_queue::set::{Command, QueueCounters, QueueStats, Reply};
 use leveret_raft::Group;
 
 use super::local_set::LocalSet;
 use super::mailbox::Mailbox;
-use super::others::Others;
-use super::outbox::{AbandonOnDrop, Outbox, Pushed, Refusal};
-use super::remote::Remote;
+use super::outbox::{AbandonOnDrop, Outbox, Pushed, SetUnavailable};
+use super::peer_replicas::PeerReplicas;
+use super::remote::RemoteSet;
 use super::replica::SetReplica;
 
-/// Queues whose figures are read at a time: the machine's lock is held for no longer.
-const FIGURES_AT_ONCE: usize = 512;
+/// The number of queues whose statistics are read under one hold of the state machine's lock.
+const STATS_CHUNK_SIZE: usize = 512;
 
-/// Why a message's bytes cannot be had.
+/// An error reading a message's bytes.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The log cannot give the entry.
+    /// The entry could not be read from the log.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// The local set has dropped it, or the set elsewhere could not read it.
+    /// The local set has dropped the message, or the remote set could not read it.
     #[error("the message is gone")]
     Gone,
-    /// The reading task ended early: the node stops.
+    /// The read task ended early because the node is stopping.
     #[error("the node stops")]
     Stopping,
 }
@@ -42,30 +42,30 @@ pub enum ReadError {
 pub enum SetHandle {
     /// A replica of a broker set.
     Replica {
-        /// Who else holds one.
-        others: Others,
+        /// The replicas on other nodes.
+        peers: PeerReplicas,
         /// The node's pipe to it.
         outbox: Arc<Outbox<Reply>>,
         /// Its log.
         log: Log,
         /// Its Raft group.
         group: Group,
-        /// The machine.
+        /// The state machine.
         replica: Arc<Mutex<SetReplica>>,
     },
-    /// The node's own set.
+    /// The node's local set.
     Local {
         /// The pipe to it.
         outbox: Arc<Outbox<Reply>>,
         /// The set.
         set: Arc<LocalSet>,
     },
-    /// A set of which this node holds nothing.
+    /// A set without a replica on this node.
     Remote {
         /// The node's pipe to it.
         outbox: Arc<Outbox<Reply>>,
-        /// What it says.
-        remote: Arc<Remote>,
+        /// The client that receives its results.
+        remote: Arc<RemoteSet>,
     },
 }
 
@@ -73,35 +73,37 @@ pub enum SetHandle {
 pub struct PendingReply {
     handle: SetHandle,
     command: Command,
-    answer: oneshot::Receiver<Reply>,
+    reply: oneshot::Receiver<Reply>,
     guard: Option<AbandonOnDrop<Reply>>,
 }
 
 impl PendingReply {
-    /// Its answer. A replica that skipped the entry with the command knows that it is done, and not what was answered: it
-    /// is asked again, so the command must be one that may come twice.
+    /// Waits for the reply. If the replica skipped the command's entry, the reply is lost and the command is sent again, so it must be
+    /// idempotent.
     ///
     /// # Errors
-    /// [`Refusal`] if the set is elsewhere and can be heard no more.
-    pub async fn answer(mut self) -> Result<Reply, Refusal> {
+    /// Returns [`SetUnavailable`] if the set is remote and the reply is lost.
+    pub async fn reply(mut self) -> Result<Reply, SetUnavailable> {
         loop {
-            match self.answered().await {
-                Err(Refusal) if self.handle.is_here() => self = self.handle.asking(&self.command),
-                answer => return answer,
+            match self.recv().await {
+                Err(SetUnavailable) if self.handle.is_on_this_node() => {
+                    self = self.handle.send_request(&self.command)
+                }
+                reply => return reply,
             }
         }
     }
 
-    /// As [`Self::answer_once`], for who may stop waiting and go on later. Not to be asked again after it answered.
+    /// Like [`Self::reply_without_retry`], but cancel-safe. Must not be called again after it has returned.
     ///
     /// # Errors
-    /// As there.
-    pub async fn answered(&mut self) -> Result<Reply, Refusal> {
-        let answer = (&mut self.answer).await;
+    /// Returns [`SetUnavailable`] if the reply is lost.
+    pub async fn recv(&mut self) -> Result<Reply, SetUnavailable> {
+        let reply = (&mut self.reply).await;
         if let Some(guard) = self.guard.take() {
             guard.disarm();
         }
-        answer.map_err(|_| Refusal)
+        reply.map_err(|_| SetUnavailable)
     }
 
     /// Withdraws the command, and keeps listening: a copy that was already sent may still be applied and answered.
@@ -109,20 +111,20 @@ impl PendingReply {
         self.guard = None;
     }
 
-    /// As [`Self::answer`], for a command that must not come twice.
+    /// Like [`Self::reply`], for a command that must not be applied twice.
     ///
     /// # Errors
-    /// [`Refusal`] also if the answer was skipped.
-    pub async fn answer_once(mut self) -> Result<Reply, Refusal> {
-        self.answered().await
+    /// Returns [`SetUnavailable`] if the reply is lost, including when the replica skipped its entry.
+    pub async fn reply_without_retry(mut self) -> Result<Reply, SetUnavailable> {
+        self.recv().await
     }
 }
 
 impl SetHandle {
-    /// What stands for the set now: a set that was elsewhere may have come here.
-    fn now(&self) -> &Self {
+    /// Returns the handle that is in effect: a remote set may have been taken over by a replica on this node.
+    fn current(&self) -> &Self {
         match self {
-            Self::Remote { remote, .. } => remote.here().unwrap_or(self),
+            Self::Remote { remote, .. } => remote.local_replica().unwrap_or(self),
             _ => self,
         }
     }
@@ -140,7 +142,7 @@ impl SetHandle {
     /// The Raft group of a replicated set.
     #[must_use]
     pub fn group(&self) -> Option<&Group> {
-        match self.now() {
+        match self.current() {
             Self::Replica { group, .. } => Some(group),
             Self::Local { .. } | Self::Remote { .. } => None,
         }
@@ -150,15 +152,15 @@ impl SetHandle {
     #[must_use]
     pub fn any_group(&self) -> Option<&Group> {
         match self {
-            Self::Remote { remote, .. } => remote.coming().and_then(Self::group),
+            Self::Remote { remote, .. } => remote.pending_replica().and_then(Self::group),
             _ => self.group(),
         }
     }
 
     /// Whether the set's state is on this node.
     #[must_use]
-    pub fn is_here(&self) -> bool {
-        matches!(self.now(), Self::Replica { .. } | Self::Local { .. })
+    pub fn is_on_this_node(&self) -> bool {
+        matches!(self.current(), Self::Replica { .. } | Self::Local { .. })
     }
 
     /// Appends a publish; [`Self::kick`] follows.
@@ -172,12 +174,12 @@ impl SetHandle {
         self.outbox().publish(from, queues, options, parts)
     }
 
-    /// Appends a command nobody waits for; [`Self::kick`] follows.
+    /// Appends a command that needs no reply. The caller must call [`Self::kick`] afterwards.
     pub fn push(&self, command: &Command) -> Pushed {
         self.outbox().push(command)
     }
 
-    /// Sends what was appended on its way.
+    /// Sends the appended commands.
     pub fn kick(&self) {
         match self {
             Self::Replica { outbox, .. } | Self::Remote { outbox, .. } => outbox.kick(),
@@ -185,17 +187,17 @@ impl SetHandle {
         }
     }
 
-    /// Appends a command and waits until it is applied here.
+    /// Appends a command and waits for its reply.
     ///
     /// # Errors
-    /// [`Refusal`] if the set is elsewhere and can be heard no more.
-    pub async fn ask(&self, command: &Command) -> Result<Reply, Refusal> {
-        self.asking(command).answer().await
+    /// Returns [`SetUnavailable`] if the set is remote and the reply is lost.
+    pub async fn request(&self, command: &Command) -> Result<Reply, SetUnavailable> {
+        self.send_request(command).reply().await
     }
 
-    /// As [`Self::ask`], with the command appended before this returns.
-    pub fn asking(&self, command: &Command) -> PendingReply {
-        let (seq, answer) = self.outbox().ask_numbered(command);
+    /// Like [`Self::request`], but appends the command before returning.
+    pub fn send_request(&self, command: &Command) -> PendingReply {
+        let (seq, reply) = self.outbox().enqueue_request_with_seq(command);
         let guard = command
             .is_withdrawable()
             .then(|| AbandonOnDrop::new(self.outbox(), seq));
@@ -203,7 +205,7 @@ impl SetHandle {
         PendingReply {
             handle: self.clone(),
             command: command.clone(),
-            answer,
+            reply,
             guard,
         }
     }
@@ -211,7 +213,7 @@ impl SetHandle {
     /// An entry's payload if it is in memory.
     #[must_use]
     pub fn cached(&self, index: u64) -> Option<Bytes> {
-        match self.now() {
+        match self.current() {
             Self::Replica { log, .. } => log
                 .cached(index)
                 .or_else(|| log.read_cached(index))
@@ -225,11 +227,11 @@ impl SetHandle {
     ///
     /// # Errors
     /// [`ReadError`].
-    pub async fn load_here(&self, index: u64) -> Result<Bytes, ReadError> {
+    pub async fn load_from_this_node(&self, index: u64) -> Result<Bytes, ReadError> {
         if let Some(payload) = self.cached(index) {
             return Ok(payload);
         }
-        let Self::Replica { log, .. } = self.now() else {
+        let Self::Replica { log, .. } = self.current() else {
             return Err(ReadError::Gone);
         };
         let log = log.clone();
@@ -250,66 +252,71 @@ impl SetHandle {
         Ok(read.await.map_err(|_| ReadError::Stopping)??)
     }
 
-    /// An entry's payload, from the disk if need be; reads ahead, because what follows is mostly wanted next.
+    /// Returns an entry's payload from memory, from disk, or else from another replica. Disk reads include read-ahead, because the
+    /// following entries are usually needed next.
     ///
     /// # Errors
     /// [`ReadError`].
     pub async fn load(&self, position: Position) -> Result<Bytes, ReadError> {
         let index = position.index();
-        if let Self::Remote { remote, .. } = self.now() {
-            let got = remote.take_got(position).filter(|got| !got.is_empty());
-            return got.ok_or(ReadError::Gone);
+        if let Self::Remote { remote, .. } = self.current() {
+            let body = remote
+                .take_fetched_body(position)
+                .filter(|body| !body.is_empty());
+            return body.ok_or(ReadError::Gone);
         }
-        let here = self.load_here(index).await;
+        let local_result = self.load_from_this_node(index).await;
         let (
             Err(error),
             Self::Replica {
-                others,
+                peers,
                 outbox,
                 group,
                 ..
             },
-        ) = (&here, self.now())
+        ) = (&local_result, self.current())
         else {
-            return here;
+            return local_result;
         };
         if matches!(error, ReadError::Log(LogError::Damaged { .. })) {
             group.damaged(index);
         }
-        // Same index, same bytes: a committed entry is what it is on every replica.
-        match others.entry(outbox.set(), position).await {
+        // A committed entry has the same bytes on every replica.
+        match peers.entry(outbox.set(), position).await {
             Some(payload) => {
                 tracing::warn!(set = %outbox.set(), index, %error, "an entry was read from another replica");
                 Ok(payload)
             }
-            None => here,
+            None => local_result,
         }
     }
 
-    /// The message at `position` that an answer brought is not wanted.
-    pub fn forget_got(&self, position: Position) {
-        if let Self::Remote { remote, .. } = self.now() {
-            drop(remote.take_got(position));
+    /// Discards the body at `position` that arrived with a reply from a remote set.
+    pub fn discard_fetched_body(&self, position: Position) {
+        if let Self::Remote { remote, .. } = self.current() {
+            drop(remote.take_fetched_body(position));
         }
     }
 
-    /// Figures of every queue that is here, by id, in portions; the machine's lock is free between them. Nothing if the
-    /// set is elsewhere.
-    pub fn figures(&self) -> impl Iterator<Item = Vec<(QueueId, QueueStats, Flow)>> + '_ {
+    /// Returns the statistics of every queue in ID order, in chunks, and releases the state machine's lock between chunks. Yields nothing
+    /// for a remote set.
+    pub fn queue_stats(
+        &self,
+    ) -> impl Iterator<Item = Vec<(QueueId, QueueStats, QueueCounters)>> + '_ {
         let mut after = None;
         std::iter::from_fn(move || {
-            let some = self.with(|replica| {
-                let figures = replica.machine().figures_after(after);
-                figures.take(FIGURES_AT_ONCE).collect::<Vec<_>>()
+            let chunk = self.with(|replica| {
+                let queue_stats = replica.machine().stats_after(after);
+                queue_stats.take(STATS_CHUNK_SIZE).collect::<Vec<_>>()
             })?;
-            after = Some(some.last()?.0);
-            Some(some)
+            after = Some(chunk.last()?.0);
+            Some(chunk)
         })
     }
 
-    /// Reads the machine under its lock: short, and not on a hot path. `None` if it is elsewhere.
+    /// Calls `read` under the state machine's lock. It must be short, and not on a hot path. Returns `None` for a remote set.
     pub fn with<T>(&self, read: impl FnOnce(&SetReplica) -> T) -> Option<T> {
-        match self.now() {
+        match self.current() {
             Self::Replica { replica, .. } => Some(read(&replica.lock())),
             Self::Local { set, .. } => Some(set.with(read)),
             Self::Remote { .. } => None,

@@ -14,15 +14,15 @@ use leveret_topology::SetRecord;
 
 use super::mailbox::Mailbox;
 use super::outbox::Outbox;
-use super::remote::Remote;
+use super::remote::RemoteSet;
 use super::set_handle::SetHandle;
 use crate::run::start::Cluster;
 
-/// See the module's head.
+/// The handles of all sets that this node uses, indexed by set ID.
 pub struct SetTable {
     broker: Box<[OnceLock<SetHandle>]>,
     local: Box<[OnceLock<SetHandle>]>,
-    /// Sets with a replica here, and this node's own, in the order they came.
+    /// The sets with a replica on this node, and its local set, in the order in which they were added.
     list: ArcSwap<Vec<SetId>>,
     adding: Mutex<()>,
 }
@@ -52,17 +52,17 @@ impl SetTable {
         self.slot(set)?.get()
     }
 
-    /// Adds a set; the first of an id stays.
+    /// Adds a set, unless one with this ID is already present.
     pub fn insert(&self, set: SetId, handle: SetHandle) {
-        let here = handle.is_here();
-        if self.slot(set).is_some_and(|slot| slot.set(handle).is_ok()) && here {
-            self.came_here(set);
+        let is_hosted = handle.is_on_this_node();
+        if self.slot(set).is_some_and(|slot| slot.set(handle).is_ok()) && is_hosted {
+            self.mark_hosted(set);
         }
     }
 
-    /// A set is on this node from now on.
-    pub fn came_here(&self, set: SetId) {
-        let _one = self.adding.lock();
+    /// Records that the set's state is now on this node.
+    pub fn mark_hosted(&self, set: SetId) {
+        let _guard = self.adding.lock();
         let mut list = Vec::clone(&self.list.load());
         if !list.contains(&set) {
             list.push(set);
@@ -70,7 +70,7 @@ impl SetTable {
         }
     }
 
-    /// A set, made now if it was not added yet.
+    /// Returns a set, and creates it with `make` if it is missing.
     pub fn insert_with(&self, set: SetId, make: impl FnOnce() -> SetHandle) -> Option<&SetHandle> {
         Some(self.slot(set)?.get_or_init(make))
     }
@@ -81,7 +81,7 @@ impl SetTable {
         used.map(|handle| (handle.outbox().set(), handle.outbox()))
     }
 
-    /// Sets with a replica here, and this node's own.
+    /// Returns the sets with a replica on this node, and its local set.
     pub fn iter(&self) -> impl Iterator<Item = (SetId, &SetHandle)> {
         let list = self.list.load_full();
         (0..list.len()).filter_map(move |at| {
@@ -92,20 +92,20 @@ impl SetTable {
 }
 
 impl Cluster {
-    /// A set as this node uses it: every set that exists. The first to mention one opens the pipe to it; what is sent
-    /// waits there while the set's replica here starts, or until somebody elsewhere leads it.
+    /// Returns the handle of any set that exists. The first use opens the pipe to it. Commands wait there until the local replica has
+    /// started or the leader is known.
     #[must_use]
     pub fn set(&self, set: SetId) -> Option<&SetHandle> {
-        self.table.get(set).or_else(|| self.reach(set))
+        self.table.get(set).or_else(|| self.open_remote(set))
     }
 
-    fn reach(&self, set: SetId) -> Option<&SetHandle> {
-        let (own, serves) = (self.pipe.node, self.serves.load(Ordering::Acquire));
+    fn open_remote(&self, set: SetId) -> Option<&SetHandle> {
+        let (own, serves) = (self.pipe.node, self.is_serving.load(Ordering::Acquire));
         let exists = match set.local_node() {
             Some(node) => node != own,
             None => self.topology.read(|topology| {
                 let record = topology.set(set);
-                // Before the node serves anybody, it starts its replicas, each with its own pipe.
+                // Until the node serves clients, startup opens the pipes of its own replicas.
                 record.is_some_and(|record| serves || !record.members.contains(&own))
             }),
         };
@@ -113,10 +113,10 @@ impl Cluster {
             return None;
         }
         self.table.insert_with(set, || {
-            let outbox = self.pipe_to(set);
+            let outbox = self.open_pipe(set);
             let registry = Arc::clone(&self.registry);
             let links = self.options.links.clone();
-            let remote = Arc::new(Remote::new(Arc::clone(&outbox), registry, links));
+            let remote = Arc::new(RemoteSet::new(Arc::clone(&outbox), registry, links));
             let topology = Arc::clone(&self.topology);
             let members = move || match set.local_node() {
                 Some(node) => vec![node],
@@ -127,16 +127,17 @@ impl Cluster {
             };
             let run = Arc::clone(&remote).run(members, self.supervisor.clone());
             self.supervisor.spawn("watch", run);
-            let feed = Arc::clone(&remote).feed(self.supervisor.clone());
+            let feed = Arc::clone(&remote).forward_outbox(self.supervisor.clone());
             self.supervisor.spawn("feed", feed);
             SetHandle::Remote { outbox, remote }
         })
     }
 
-    /// A pipe that a connection has filled: until it has room, that connection is not read. Nobody else is held back by it.
+    /// Returns a pipe that this connection has filled. The connection is not read until the pipe has room. Other connections are not
+    /// affected.
     #[must_use]
     pub fn full_outbox(&self, connection: &Mailbox) -> Option<Arc<Outbox<Reply>>> {
-        connection.filled(|set| {
+        connection.find_full_pipe(|set| {
             let outbox = self.table.get(set)?.outbox();
             (!outbox.has_room()).then(|| Arc::clone(outbox))
         })

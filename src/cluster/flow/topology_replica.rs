@@ -1,5 +1,5 @@
-//! The topology's machine behind the raft floor. Everyone on the node reads the same copy under a read lock; route
-//! caches compare its version without one.
+//! Connects the topology's state machine to Raft. All tasks on the node read one copy under a read lock. Route caches compare its version
+//! without locking.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ClusterLevel, Millis, NodeId, PipeId, SetId};
 use leveret_queue::Meta;
-use leveret_queue::batch::{Batch, BatchError, Item};
+use leveret_queue::batch::{Batch, BatchError, BatchItem};
 use leveret_raft::{Machine, MachineError};
 use leveret_topology::{MembersCommand, Topology, TopologyCommand, TopologyReply};
 
@@ -22,7 +22,7 @@ use super::outbox::Outbox;
 /// Longest time that a thread blocks at once while it waits for publishers.
 const PUBLISHERS_WAIT: Duration = Duration::from_millis(20);
 
-/// A copy of the topology to read from.
+/// The node's shared copy of the topology.
 #[derive(Debug, Default)]
 pub struct SharedTopology {
     topology: RwLock<Topology>,
@@ -68,31 +68,31 @@ impl SharedTopology {
         while self.version() == version && changes.changed().await.is_ok() {}
     }
 
-    /// Tells of every change; a slow reader hears of the newest only.
+    /// Subscribes to version changes. A slow receiver sees only the latest.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    /// Changes whenever a queue comes to live elsewhere.
+    /// Changes whenever a queue's placement changes.
     #[must_use]
     pub fn parts_version(&self) -> u64 {
         self.parts_version.load(Ordering::Acquire)
     }
 
-    /// Changes whenever policies may mean something else for queues that exist.
+    /// Changes whenever the effective policy of an existing queue may have changed.
     #[must_use]
     pub fn policies_version(&self) -> u64 {
         self.policies_version.load(Ordering::Acquire)
     }
 
-    /// Changes whenever a user or a vhost goes.
+    /// Changes whenever a user or a vhost is deleted.
     #[must_use]
     pub fn access_version(&self) -> u64 {
         self.access_version.load(Ordering::Acquire)
     }
 
-    /// Publishes what of `topology` is read without its lock.
+    /// Updates the version counters that are read without the lock.
     fn publish(&self, topology: &Topology) {
         let pairs = [
             (&self.parts_version, topology.parts_version()),
@@ -153,7 +153,7 @@ fn get_by_node(reader: &mut Reader<'_>) -> Result<BTreeMap<NodeId, (u64, u64)>, 
 }
 
 /// The value that `by_node` has for this incarnation of a node, or 0.
-fn of_pipe(by_node: &BTreeMap<NodeId, (u64, u64)>, pipe: PipeId) -> u64 {
+fn value_for_pipe(by_node: &BTreeMap<NodeId, (u64, u64)>, pipe: PipeId) -> u64 {
     match by_node.get(&pipe.node) {
         Some((incarnation, value)) if *incarnation == pipe.incarnation => *value,
         _ => 0,
@@ -173,7 +173,7 @@ impl TopologyReplica {
         }
     }
 
-    /// The machine's clock.
+    /// Returns the state machine's clock.
     #[must_use]
     pub fn last_stamp(&self) -> Millis {
         self.last
@@ -190,7 +190,7 @@ impl TopologyReplica {
         let sent_in = batch.epoch;
         while let Some((chunk, mut items)) = batch.next_chunk()? {
             let pipe = chunk.pipe;
-            let epoch = of_pipe(&self.epochs, pipe);
+            let epoch = value_for_pipe(&self.epochs, pipe);
             if sent_in < epoch {
                 if pipe == self.outbox.pipe() {
                     self.outbox.fenced(epoch);
@@ -199,7 +199,7 @@ impl TopologyReplica {
             }
             let mut seq = chunk.first_seq;
             while let Some(item) = items.next_item()? {
-                let Item::Opaque(bytes) = item else {
+                let BatchItem::Opaque(bytes) = item else {
                     return Err(BatchError::Unknown);
                 };
                 if self.is_next(pipe, seq) {
@@ -227,9 +227,9 @@ impl TopologyReplica {
             }
             if pipe == self.outbox.pipe() {
                 let applied = self.last_seq(pipe);
-                if !self.outbox.settled(applied, seq - 1) {
+                if !self.outbox.report_progress(applied, seq - 1) {
                     tracing::error!(
-                        "the topology does not know this start of the node any more: restart it"
+                        "the topology no longer knows this incarnation of the node; restart the node"
                     );
                 }
             }
@@ -239,7 +239,7 @@ impl TopologyReplica {
 
     /// Last applied sequence number of the pipe; 0 if none of this incarnation was.
     fn last_seq(&self, pipe: PipeId) -> u64 {
-        of_pipe(&self.pipes, pipe)
+        value_for_pipe(&self.pipes, pipe)
     }
 
     fn has_epochs(&self) -> bool {
@@ -248,13 +248,13 @@ impl TopologyReplica {
 
     fn advance_epoch(&mut self, pipe: PipeId) {
         if self.has_epochs() {
-            let next = (pipe.incarnation, of_pipe(&self.epochs, pipe) + 1);
+            let next = (pipe.incarnation, value_for_pipe(&self.epochs, pipe) + 1);
             let epoch = self.epochs.entry(pipe.node).or_default();
             *epoch = next.max(*epoch);
         }
     }
 
-    /// Neither a repeat, nor of a past incarnation, nor one before which another is missing.
+    /// Returns whether `seq` is the pipe's next command: not a duplicate, not from an earlier incarnation, and not after a gap.
     fn is_next(&self, pipe: PipeId, seq: u64) -> bool {
         let known = self.pipes.get(&pipe.node).map_or(0, |known| known.0);
         pipe.incarnation >= known && seq == self.last_seq(pipe) + 1
@@ -286,17 +286,18 @@ impl TopologyReplica {
             version.fetch_add(1 << 32, Ordering::AcqRel);
         }
         self.shared.set_version(version);
-        // Answers of entries that were skipped never come.
+        // Replies to commands in skipped entries will never arrive.
         let applied = self.last_seq(self.outbox.pipe());
         if applied > 0 {
-            self.outbox.give_up(applied);
+            self.outbox.fail_up_to(applied);
         }
         Ok(())
     }
 }
 
-/// The state of a backup as that of another cluster, which one new node founds with all there is; the node.
-pub(crate) fn found_anew(
+/// Converts a backup's topology snapshot into that of a new cluster, with one founding node and all definitions. Returns the snapshot and
+/// that node's ID.
+pub(crate) fn snapshot_for_new_cluster(
     state: &[u8],
     cluster: u64,
     (name, address, token): (&str, &str, u64),
@@ -310,7 +311,7 @@ pub(crate) fn found_anew(
     let founded = shared
         .topology
         .write()
-        .found_anew(cluster, name, address, token);
+        .found_from_backup(cluster, name, address, token);
     let founder = founded.map_err(|error| MachineError::new(error.text))?;
     Ok((replica.snapshot(), founder))
 }

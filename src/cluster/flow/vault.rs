@@ -1,63 +1,68 @@
-//! Seals the secrets of access keys, which the topology keeps and nobody is to read there.
+//! Encrypts the secrets of access keys, so that they cannot be read from the topology.
 //!
-//! Shape: ChaCha20-Poly1305 under a key that HKDF makes of the cluster's secret, with the access key's id bound in, so that no
-//! record can take another's secret. What was sealed with the secret before this one, or without any, is still opened.
-//! Limits: without a secret the key is the same everywhere: who reads the data folder reads the secrets.
+//! The cipher is ChaCha20-Poly1305, with a key that HKDF derives from the cluster's secret. The access key's ID is the associated data, so
+//! a secret cannot be moved to another record. Secrets encrypted under the previous cluster secret, or under none, can still be decrypted.
+//!
+//! Without a cluster secret the key is the same everywhere, so anyone who can read the data directory can read the secrets.
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 
-/// First byte of what is sealed.
+/// The first byte of an encrypted secret.
 const VERSION: u8 = 1;
 const PURPOSE: &[&[u8]] = &[b"seal"];
 
-/// See the module's head.
+/// The keys that encrypt and decrypt the secrets of access keys.
 #[derive(Clone, Debug)]
 pub(crate) struct Vault {
-    /// The first seals.
+    /// The first key encrypts. All are tried for decryption.
     keys: Vec<LessSafeKey>,
 }
 
-/// A secret that was opened.
-pub(crate) struct Opened {
+/// A decrypted secret.
+pub(crate) struct DecryptedSecret {
     pub secret: String,
-    /// It is sealed as it would be now.
+    /// Whether it was encrypted with the current key.
     pub current: bool,
 }
 
-fn key(secret: &str) -> Option<LessSafeKey> {
+fn derive_key(secret: &str) -> Option<LessSafeKey> {
     let salt = Salt::new(HKDF_SHA256, b"leveret access keys");
-    let made = salt.extract(secret.as_bytes());
-    let made = made.expand(PURPOSE, &CHACHA20_POLY1305).ok()?;
-    Some(LessSafeKey::new(UnboundKey::from(made)))
+    let key_material = salt.extract(secret.as_bytes());
+    let key_material = key_material.expand(PURPOSE, &CHACHA20_POLY1305).ok()?;
+    Some(LessSafeKey::new(UnboundKey::from(key_material)))
 }
 
 impl Vault {
-    /// Of what all nodes share, which may be empty.
+    /// Creates a vault from the cluster's shared secret, which may be empty.
     pub fn new(secret: &str) -> Self {
         let mut vault = Self {
-            keys: key(secret).into_iter().collect(),
+            keys: derive_key(secret).into_iter().collect(),
         };
-        // A node that was alone without a secret may be given one.
+        // A single node that ran without a secret may be given one later.
         if !secret.is_empty() {
-            vault.know("");
+            vault.add_previous_secret("");
         }
         vault
     }
 
-    /// Opens what was sealed with this secret too.
-    pub fn know(&mut self, former: &str) {
-        self.keys.extend(key(former));
+    /// Adds a previous cluster secret for decryption.
+    pub fn add_previous_secret(&mut self, previous: &str) {
+        self.keys.extend(derive_key(previous));
     }
 
-    /// The secret of the access key `id`, sealed; twice is never the same. `None` if there is no way to.
+    /// Encrypts the secret of the access key `id` with a random nonce. Returns `None` if encryption fails.
     pub fn seal(&self, id: &str, secret: &str) -> Option<Vec<u8>> {
         let nonce: [u8; NONCE_LEN] = rand::random();
         let mut sealed = secret.as_bytes().to_vec();
-        let about = Aad::from(id.as_bytes());
+        let associated_data = Aad::from(id.as_bytes());
         let key = self.keys.first()?;
-        key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), about, &mut sealed)
-            .ok()?;
+        key.seal_in_place_append_tag(
+            Nonce::assume_unique_for_key(nonce),
+            associated_data,
+            &mut sealed,
+        )
+        .ok()?;
         let mut out = Vec::with_capacity(1 + NONCE_LEN + sealed.len());
         out.push(VERSION);
         out.extend_from_slice(&nonce);
@@ -65,8 +70,8 @@ impl Vault {
         Some(out)
     }
 
-    /// What [`Self::seal`] made of the secret of `id`; `None` if it was sealed elsewhere, or is damaged.
-    pub fn open(&self, id: &str, sealed: &[u8]) -> Option<Opened> {
+    /// Decrypts the output of [`Self::seal`] for `id`. Returns `None` if it was encrypted with an unknown key, or is corrupt.
+    pub fn open(&self, id: &str, sealed: &[u8]) -> Option<DecryptedSecret> {
         let (version, rest) = sealed.split_first()?;
         let (nonce, sealed) = rest.split_first_chunk::<NONCE_LEN>()?;
         if *version != VERSION || sealed.len() < MAX_TAG_LEN {
@@ -78,7 +83,7 @@ impl Vault {
             let opened = key.open_in_place(nonce, Aad::from(id.as_bytes()), &mut bytes);
             let secret = String::from_utf8(opened.ok()?.to_vec()).ok()?;
             let current = at == 0;
-            Some(Opened { secret, current })
+            Some(DecryptedSecret { secret, current })
         })
     }
 }
@@ -93,7 +98,7 @@ mod test {
     }
 
     #[test]
-    fn a_secret_opens_for_its_id_and_the_cluster_it_was_sealed_in() {
+    fn secret_decrypts_only_with_its_id_and_cluster_secret() {
         let vault = Vault::new("hares");
         let sealed = vault.seal("AKID1", "sécret").unwrap();
         assert!(!sealed.windows(3).any(|part| part == b"cre"));
@@ -111,12 +116,12 @@ mod test {
     }
 
     #[test]
-    fn what_was_sealed_before_the_secret_changed_is_opened_and_known_as_such() {
+    fn secret_encrypted_with_a_previous_key_decrypts_as_not_current() {
         let without = Vault::new("").seal("a", "s").unwrap();
         let with = Vault::new("old").seal("a", "s").unwrap();
         let mut now = Vault::new("new");
         assert_eq!(opened(&now, "a", &with), None);
-        now.know("old");
+        now.add_previous_secret("old");
         for sealed in [&without, &with] {
             assert_eq!(opened(&now, "a", sealed), Some(("s".to_owned(), false)));
         }

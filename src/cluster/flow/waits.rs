@@ -1,8 +1,7 @@
-//! Says what a start waits for, if that takes long.
+//! Logs what startup is waiting for, if it takes long.
 //!
-//! Need: a node that waits for others tells its operator nothing, and one that waits for what never comes looks the same.
-//! Shape: [`tell`] is put around whatever may take long. Quick waits are silent.
-//! Not here: whether to give up; a node waits until it is stopped.
+//! Otherwise an operator could not distinguish a normal wait for peers from one that will never end. [`log_slow_wait`] wraps each step that
+//! may be slow. It never times out: a node waits until it is stopped.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -12,52 +11,52 @@ use tokio::time::{Instant, timeout};
 use super::outbox::Outbox;
 use leveret_raft::Group;
 
-/// Silence before the first line, and the longest between two.
-const FIRST: Duration = Duration::from_secs(5);
-const SELDOM: Duration = Duration::from_secs(40);
+/// The delay before the first log line, and the longest interval between two.
+const FIRST_LOG_AFTER: Duration = Duration::from_secs(5);
+const LOG_INTERVAL_MAX: Duration = Duration::from_secs(40);
 
-/// Completes with `wait`. Past [`FIRST`] a line says what is waited for, by `what`, and again in doubling times. The first is no
-/// warning yet: nodes that are started one after the other wait for each other.
-pub async fn tell<T>(what: impl Fn() -> String, wait: impl Future<Output = T>) -> T {
-    tell_after(FIRST, what, wait).await
+/// Awaits `wait`. After [`FIRST_LOG_AFTER`], logs the description from `what`, and repeats it at doubling intervals. The first line is not
+/// a warning, because nodes that are started in sequence normally wait for each other.
+pub async fn log_slow_wait<T>(what: impl Fn() -> String, wait: impl Future<Output = T>) -> T {
+    log_slow_wait_after(FIRST_LOG_AFTER, what, wait).await
 }
 
-async fn tell_after<T>(
+async fn log_slow_wait_after<T>(
     first: Duration,
     what: impl Fn() -> String,
     wait: impl Future<Output = T>,
 ) -> T {
     let mut wait = pin!(wait);
-    let (begin, mut pause, mut told) = (Instant::now(), first, false);
+    let (begin, mut pause, mut logged) = (Instant::now(), first, false);
     loop {
         if let Ok(done) = timeout(pause, &mut wait).await {
-            if told {
+            if logged {
                 tracing::info!(seconds = begin.elapsed().as_secs(), "startup continues");
             }
             return done;
         }
         let (seconds, what) = (begin.elapsed().as_secs(), what());
-        match told {
+        match logged {
             true => tracing::warn!(seconds, "startup is waiting: {what}"),
             false => tracing::info!(seconds, "startup is waiting: {what}"),
         }
-        told = true;
-        pause = (pause * 2).min(SELDOM);
+        logged = true;
+        pause = (pause * 2).min(LOG_INTERVAL_MAX);
     }
 }
 
-/// Where a set stands whose leader's answer is waited for.
-pub fn set_state<R>(group: Option<&Group>, outbox: &Outbox<R>) -> String {
-    let (set, (bytes, flights)) = (outbox.set(), outbox.depth());
-    let pipe = format!("{flights} batches in flight, {bytes} bytes to send");
+/// Describes a set and the pipe to it, while the node waits for a reply from its leader.
+pub fn describe_set<R>(group: Option<&Group>, outbox: &Outbox<R>) -> String {
+    let (set, (bytes, in_flight)) = (outbox.set(), outbox.depth());
+    let pipe = format!("{in_flight} batches in flight, {bytes} bytes to send");
     match group {
-        Some(group) => format!("set {set}: {}; {pipe}", group_state(group)),
+        Some(group) => format!("set {set}: {}; {pipe}", describe_group(group)),
         None => format!("set {set}: no replica on this node; {pipe}"),
     }
 }
 
-/// Where a replica stands.
-pub fn group_state(group: &Group) -> String {
+/// Describes a replica's Raft state.
+pub fn describe_group(group: &Group) -> String {
     let metrics = group.metrics();
     let index = |index: Option<u64>| index.unwrap_or(0);
     let leader = match metrics.leader {
@@ -80,19 +79,19 @@ mod test {
     use tokio::sync::Notify;
 
     #[tokio::test]
-    async fn a_long_wait_is_told_again_and_again_and_a_short_one_not() {
-        let (told, thrice) = (Cell::new(0), Notify::new());
+    async fn long_wait_is_logged_repeatedly_and_short_wait_is_not() {
+        let (logged, thrice) = (Cell::new(0), Notify::new());
         let what = || {
-            told.set(told.get() + 1);
-            if told.get() == 3 {
+            logged.set(logged.get() + 1);
+            if logged.get() == 3 {
                 thrice.notify_one();
             }
             "a test".to_owned()
         };
-        let long = tell_after(Duration::from_millis(1), what, thrice.notified());
+        let long = log_slow_wait_after(Duration::from_millis(1), what, thrice.notified());
         long.await;
-        assert_eq!(told.get(), 3);
-        assert_eq!(tell(what, std::future::ready(7)).await, 7);
-        assert_eq!(told.get(), 3);
+        assert_eq!(logged.get(), 3);
+        assert_eq!(log_slow_wait(what, std::future::ready(7)).await, 7);
+        assert_eq!(logged.get(), 3);
     }
 }

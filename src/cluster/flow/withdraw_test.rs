@@ -9,7 +9,7 @@ use super::mailbox::{Event, Mailbox};
 use super::outbox::{AbandonOnDrop, Outbox};
 use super::registry::Registry;
 use super::replica::{SetEffects, SetReplica};
-use super::ring::{PipeEvent, Ring};
+use super::ring::{EventRing, PipeEvent};
 use super::topology_replica::{SharedTopology, TopologyReplica};
 use leveret_base::{ClusterLevel, Millis, NodeId, PipeId, QueueId, SetId};
 use leveret_queue::batch::{self, MessageFlags, MessageParts, PublishOptions};
@@ -30,7 +30,7 @@ const OTHER: PipeId = PipeId {
 /// A replica of a set with one queue, and the pipes of its own node and of another.
 struct TestSet {
     replica: SetReplica,
-    ring: Arc<Ring>,
+    ring: Arc<EventRing>,
     own: Arc<Outbox<Reply>>,
     other: Arc<Outbox<Reply>>,
     index: u64,
@@ -39,7 +39,7 @@ struct TestSet {
 impl TestSet {
     fn new() -> Self {
         let [own, other] = [OWN, OTHER].map(|pipe| Arc::new(Outbox::new(SetId(1), pipe)));
-        let ring = Arc::new(Ring::for_all(OWN.node));
+        let ring = Arc::new(EventRing::for_all(OWN.node));
         let replica = SetReplica::new(
             SetMachine::new(Box::new(MemoryPages::default())),
             Arc::clone(&own),
@@ -57,7 +57,7 @@ impl TestSet {
         set.other.push(&Command::OpenPipe);
         set.own.push(&Command::OpenPipe);
         let (queue, level) = (QUEUE, ClusterLevel::SIXTH);
-        set.own.push(&Command::Raise { level });
+        set.own.push(&Command::EnableLevel { level });
         let config = Box::default();
         set.own.push(&Command::Create { queue, config });
         set.commit(OWN);
@@ -86,7 +86,7 @@ fn publish(outbox: &Outbox<Reply>, from: &Arc<Mailbox>, body: &'static [u8]) -> 
         flags: MessageFlags::default(),
         exchange: b"",
         routing_key: b"q",
-        blind_keys: &[],
+        bcc_keys: &[],
         properties: &[],
         body: &[Bytes::from_static(body)],
     };
@@ -94,7 +94,7 @@ fn publish(outbox: &Outbox<Reply>, from: &Arc<Mailbox>, body: &'static [u8]) -> 
     outbox.publish(from, &[QUEUE], options, &parts).seq
 }
 
-fn give_up(pipe: PipeId) -> Command {
+fn close_node(pipe: PipeId) -> Command {
     Command::CloseNode {
         node: pipe.node,
         incarnation: pipe.incarnation,
@@ -107,7 +107,9 @@ fn a_batch_is_sent_without_its_abandoned_commands() {
     let (mut set, from) = (TestSet::new(), Arc::default());
     publish(&set.own, &from, b"first");
     let abandoned = publish(&set.own, &from, b"abandoned");
-    let (seq, purged) = set.own.ask_numbered(&Command::Purge { queue: QUEUE });
+    let (seq, purged) = set
+        .own
+        .enqueue_request_with_seq(&Command::Purge { queue: QUEUE });
     publish(&set.own, &from, b"last");
     set.own.abandon([abandoned]);
     drop(AbandonOnDrop::new(&set.own, seq));
@@ -122,14 +124,16 @@ fn a_batch_is_sent_without_its_abandoned_commands() {
 #[test]
 fn a_purge_that_was_on_the_wire_is_fenced_and_live_publishes_follow() {
     let (mut set, from) = (TestSet::new(), Arc::<Mailbox>::default());
-    let (purge, _) = set.own.ask_numbered(&Command::Purge { queue: QUEUE });
+    let (purge, _) = set
+        .own
+        .enqueue_request_with_seq(&Command::Purge { queue: QUEUE });
     let orphaned = publish(&set.own, &Arc::default(), b"its connection ended");
     let live = publish(&set.own, &from, b"its client waits");
     let on_the_wire = set.own.seal(Millis(1)).unwrap();
     set.own.abandon([purge]);
     set.own.abandon_if_fenced([orphaned]);
 
-    set.other.push(&give_up(OWN));
+    set.other.push(&close_node(OWN));
     publish(&set.other, &Arc::default(), b"confirmed later");
     set.commit(OTHER);
     set.apply(&on_the_wire);
@@ -148,7 +152,7 @@ fn a_purge_that_was_on_the_wire_is_fenced_and_live_publishes_follow() {
 #[test]
 fn a_node_without_a_replica_learns_that_it_was_fenced() {
     let mut set = TestSet::new();
-    set.own.push(&give_up(OTHER));
+    set.own.push(&close_node(OTHER));
     set.commit(OWN);
     let before = set.index;
     set.other.push(&Command::Tick);
@@ -169,7 +173,7 @@ fn an_abandoned_change_of_the_topology_is_fenced_and_withdrawn() {
     };
     let add = |name: &str| {
         let (name, default_queue_type) = (name.to_owned(), String::new());
-        own.ask_opaque(&encoded(TopologyCommand::AddVhost {
+        own.request_opaque(&encoded(TopologyCommand::AddVhost {
             name,
             default_queue_type,
         }))
@@ -180,10 +184,10 @@ fn an_abandoned_change_of_the_topology_is_fenced_and_withdrawn() {
 
     let (PipeId { node, incarnation }, level) = (OWN, ClusterLevel::SIXTH);
     let _pending = [
-        MembersCommand::Raise { level },
+        MembersCommand::EnableLevel { level },
         MembersCommand::CloseNode { node, incarnation },
     ]
-    .map(|command| other.ask_opaque(&encoded(TopologyCommand::Members(command))));
+    .map(|command| other.request_opaque(&encoded(TopologyCommand::Members(command))));
     replica.apply(1, 1, &other.seal(Millis(1)).unwrap());
     let snapshot = replica.snapshot();
     replica.restore(&snapshot).unwrap();

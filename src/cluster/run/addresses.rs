@@ -1,19 +1,18 @@
-//! Where the other nodes are.
+//! Keeps the addresses of the other nodes up to date.
 //!
-//! Need: a node that starts must reach nodes that joined after it did, before anybody has told it anything new. Shape: what
-//! it was told when it became a member, then what its replica of the topology's group says of its members, then the records
-//! of the topology themselves, from the moment a first copy of them is there, and with every change.
-//! Not here: nodes that belong to no cluster yet ([`super::formation`]).
+//! A starting node must reach nodes that joined after it, before it has received any update. It first uses the addresses that it got when
+//! it joined, then those in the Raft membership of its topology replica, and finally the topology's node records, which it follows from
+//! then on. [`super::formation`] handles nodes that are not yet in a cluster.
 
 use std::sync::Arc;
 
-use crate::flow::peer::Links;
+use crate::flow::peer::PeerLinks;
 use crate::flow::topology_replica::SharedTopology;
 use leveret_raft::Group;
 use leveret_runtime::Supervisor;
 
-/// Adds what a group's membership says of nodes that nobody has named yet.
-pub(super) fn from_group(group: &Group, links: &Links) {
+/// Adds the addresses from a Raft membership for nodes that have no known address yet.
+pub(super) fn add_from_membership(group: &Group, links: &PeerLinks) {
     let members = group.members();
     for (node, address) in members.voters.iter().chain(&members.learners) {
         if links.address(*node).is_none() {
@@ -22,23 +21,27 @@ pub(super) fn from_group(group: &Group, links: &Links) {
     }
 }
 
-/// Follows the records until the node stops.
-pub(super) async fn follow(topology: Arc<SharedTopology>, links: Links, supervisor: Supervisor) {
+/// Applies address changes from the topology until the node stops.
+pub(super) async fn follow_topology(
+    topology: Arc<SharedTopology>,
+    links: PeerLinks,
+    supervisor: Supervisor,
+) {
     let mut changed = topology.changes();
-    // What moved before this start is no news.
-    let mut known = false;
+    // Do not log address changes that happened before this start.
+    let mut initialized = false;
     loop {
         changed.borrow_and_update();
         topology.read(|topology| {
             for node in topology.nodes() {
-                let before = links.address(node.id).filter(|_| known);
+                let before = links.address(node.id).filter(|_| initialized);
                 if let Some(before) = before.filter(|before| *before != node.address) {
                     let (node, now) = (&node.name, &node.address);
                     tracing::info!(node, before, now, "a node's address has changed");
                 }
                 links.set_address(node.id, &node.address);
             }
-            known |= topology.nodes().next().is_some();
+            initialized |= topology.nodes().next().is_some();
         });
         tokio::select! {
             seen = changed.changed() => if seen.is_err() { return },

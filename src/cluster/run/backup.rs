@@ -74,10 +74,10 @@ const READER_WAIT_MAX: Duration = Duration::from_secs(300);
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 const CATCH_UP_POLL: Duration = Duration::from_millis(5);
 
-type Out = mpsc::Sender<io::Result<Bytes>>;
+type BackupSender = mpsc::Sender<io::Result<Bytes>>;
 
-/// The reason why a backup is incomplete.
-enum Broken {
+/// The reason that a backup failed.
+enum BackupError {
     /// The reader has left, or has stopped reading.
     ReaderGone,
     /// A set could not be captured or sent.
@@ -87,17 +87,22 @@ enum Broken {
 /// A set, and its backup on the leader. There is none if the leader's release cannot pause.
 type Source = (SetId, Option<SetBackup>);
 
-fn of_set(set: SetId) -> impl Fn(String) -> String {
+fn with_set_context(set: SetId) -> impl Fn(String) -> String {
     move |why| format!("set {set}: {why}")
 }
 
-async fn write(out: &Out, bytes: Bytes) -> Result<(), Broken> {
+async fn write(out: &BackupSender, bytes: Bytes) -> Result<(), BackupError> {
     let sent = out.send_timeout(Ok(bytes), READER_WAIT_MAX).await;
-    sent.map_err(|_| Broken::ReaderGone)
+    sent.map_err(|_| BackupError::ReaderGone)
 }
 
-async fn write_head(out: &Out, kind: u8, set: SetId, length: usize) -> Result<(), Broken> {
-    let length = u32::try_from(length).map_err(|error| Broken::Set(error.to_string()))?;
+async fn write_head(
+    out: &BackupSender,
+    kind: u8,
+    set: SetId,
+    length: usize,
+) -> Result<(), BackupError> {
+    let length = u32::try_from(length).map_err(|error| BackupError::Set(error.to_string()))?;
     let mut head = BytesMut::with_capacity(HEAD_BYTES);
     head.put_u8(kind);
     head.put_u32_le(set.0);
@@ -105,7 +110,7 @@ async fn write_head(out: &Out, kind: u8, set: SetId, length: usize) -> Result<()
     write(out, head.freeze()).await
 }
 
-fn received(messages: Messages) -> BackupFrames {
+fn into_backup_frames(messages: Messages) -> BackupFrames {
     Box::pin(messages.into_stream().map(|frame| match frame {
         Ok(bytes) => Ok(vec![bytes]),
         Err(status) => Err(status.to_string()),
@@ -113,17 +118,17 @@ fn received(messages: Messages) -> BackupFrames {
 }
 
 impl Cluster {
-    /// Takes a backup, as the module's head describes. The stream ends with an error if a set cannot be saved.
+    /// Streams a consistent backup of the whole cluster. The stream ends with an error if a set cannot be saved.
     pub fn backup(self: &Arc<Self>) -> BoxStream<io::Result<Bytes>> {
         let (out, parts) = mpsc::channel(PARTS_AHEAD);
         let cluster = Arc::clone(self);
         self.supervisor.spawn("backup", async move {
             match cluster.save(&out).await {
                 Ok(()) => tracing::info!("backup completed"),
-                Err(Broken::ReaderGone) => {
+                Err(BackupError::ReaderGone) => {
                     tracing::warn!("backup cancelled: the client disconnected or stopped reading");
                 }
-                Err(Broken::Set(reason)) => {
+                Err(BackupError::Set(reason)) => {
                     tracing::error!(reason, "backup failed");
                     let failure = Err(io::Error::other(reason));
                     drop(out.send_timeout(failure, READER_WAIT_MAX).await);
@@ -135,7 +140,7 @@ impl Cluster {
         }))
     }
 
-    async fn save(&self, out: &Out) -> Result<(), Broken> {
+    async fn save(&self, out: &BackupSender) -> Result<(), BackupError> {
         let level = || self.topology.read(|topology| topology.level());
         let mut sources = self.capture_with_retries().await?;
         let written_level = level();
@@ -146,7 +151,7 @@ impl Cluster {
         let mut restarts = 0;
         loop {
             match self.send_sets(sources, out).await {
-                Err(Broken::Set(reason)) if restarts < RESTARTS_MAX => {
+                Err(BackupError::Set(reason)) if restarts < RESTARTS_MAX => {
                     tracing::warn!(reason, "a set could not be sent; the backup starts again");
                 }
                 result => return result,
@@ -156,27 +161,27 @@ impl Cluster {
             sources = self.capture_with_retries().await?;
             if level() != written_level {
                 let reason = "the cluster's feature level was raised during the backup";
-                return Err(Broken::Set(reason.to_owned()));
+                return Err(BackupError::Set(reason.to_owned()));
             }
             write_head(out, RESTART, SetId(0), 0).await?;
         }
     }
 
-    async fn capture_with_retries(&self) -> Result<Vec<Source>, Broken> {
+    async fn capture_with_retries(&self) -> Result<Vec<Source>, BackupError> {
         let deadline = Instant::now() + CAPTURE_MAX;
         loop {
             let sets = self.sets_to_save();
             let prepared = try_join_all(sets.iter().map(|set| self.prepare_with_retries(*set)));
-            let sources = prepared.await.map_err(Broken::Set)?;
-            let begun = Instant::now();
+            let sources = prepared.await.map_err(BackupError::Set)?;
+            let started_at = Instant::now();
             let reason = match self.capture_sets(&sets, sources).await {
                 Ok(sources) => return Ok(sources),
                 Err(reason) => reason,
             };
             // Attempts that fail slowly must leave at least half of the time to the publishers.
-            let retry_after = RETRY_AFTER + begun.elapsed();
+            let retry_after = RETRY_AFTER + started_at.elapsed();
             if Instant::now() + retry_after > deadline {
-                return Err(Broken::Set(reason));
+                return Err(BackupError::Set(reason));
             }
             tracing::info!(
                 reason,
@@ -203,7 +208,7 @@ impl Cluster {
         try_join_all(sources.iter_mut().map(resume)).await?;
         // The list of sets came from this node's topology, which may have been behind the captured one.
         let captured = indexes.first().copied().flatten();
-        let topology = self.group_here(SetId::TOPOLOGY);
+        let topology = self.hosted_group(SetId::TOPOLOGY);
         let caught_up = async {
             while topology.as_ref().and_then(|group| group.metrics().applied) < captured {
                 sleep(CATCH_UP_POLL).await;
@@ -217,13 +222,13 @@ impl Cluster {
         }
     }
 
-    fn group_here(&self, set: SetId) -> Option<Group> {
+    fn hosted_group(&self, set: SetId) -> Option<Group> {
         self.options.hub.hosted(set)?.group
     }
 
     /// The nodes that may lead a set, the most likely one first. A node without a replica knows only the members.
     fn possible_leaders(&self, set: SetId) -> Vec<NodeId> {
-        if let Some(leader) = self.group_here(set).and_then(|group| group.leader()) {
+        if let Some(leader) = self.hosted_group(set).and_then(|group| group.leader()) {
             return vec![leader];
         }
         self.topology.read(|topology| {
@@ -247,15 +252,15 @@ impl Cluster {
     }
 
     async fn prepare_set(&self, set: SetId) -> Result<Source, String> {
-        if let Some(group) = self.group_here(set).filter(Group::is_leader) {
+        if let Some(group) = self.hosted_group(set).filter(Group::is_leader) {
             let backup = SetBackup::prepare(|steps| ready(Ok(group.answer_backup(steps)))).await;
-            return Ok((set, Some(backup.map_err(of_set(set))?)));
+            return Ok((set, Some(backup.map_err(with_set_context(set))?)));
         }
         let mut result = Err(format!("set {set} has no leader"));
         for node in self.possible_leaders(set) {
             let connect = |steps| async move {
                 let answers = self.options.links.backup_steps(node, set, steps).await;
-                answers.map(received).map_err(|error| error.0)
+                answers.map(into_backup_frames).map_err(|error| error.0)
             };
             match SetBackup::prepare(connect).await {
                 Ok(backup) => return Ok((set, Some(backup))),
@@ -276,7 +281,7 @@ impl Cluster {
         let mut why = "it has no leader".to_owned();
         for node in self.possible_leaders(set) {
             match timeout(FRAME_WAIT_MAX, self.options.links.backup(node, set)).await {
-                Ok(Ok(messages)) => return Ok(received(messages)),
+                Ok(Ok(messages)) => return Ok(into_backup_frames(messages)),
                 Ok(Err(error)) => why = format!("node {node}: {error}"),
                 Err(_) => why = format!("node {node} did not answer"),
             }
@@ -284,9 +289,9 @@ impl Cluster {
         Err(why)
     }
 
-    async fn send_sets(&self, sources: Vec<Source>, out: &Out) -> Result<(), Broken> {
+    async fn send_sets(&self, sources: Vec<Source>, out: &BackupSender) -> Result<(), BackupError> {
         for (set, backup) in sources {
-            let failed = |why| Broken::Set(of_set(set)(why));
+            let failed = |why| BackupError::Set(with_set_context(set)(why));
             let frames = match backup {
                 Some(backup) => backup.frames(),
                 None => self.unpaused_frames(set).await,
@@ -312,14 +317,18 @@ impl Cluster {
 
 async fn capture((set, backup): &mut Source) -> Result<Option<u64>, String> {
     match backup {
-        Some(backup) => backup.capture().await.map(Some).map_err(of_set(*set)),
+        Some(backup) => backup
+            .capture()
+            .await
+            .map(Some)
+            .map_err(with_set_context(*set)),
         None => Ok(None),
     }
 }
 
 async fn resume((set, backup): &mut Source) -> Result<(), String> {
     match backup {
-        Some(backup) => backup.resume().await.map_err(of_set(*set)),
+        Some(backup) => backup.resume().await.map_err(with_set_context(*set)),
         None => Ok(()),
     }
 }

@@ -1,4 +1,4 @@
-//! Answers to questions about the cluster, by any member: join, status, drain, forget, where queues live.
+//! Handles control requests on any member: join, status, drain, forget and queue placement.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,70 +13,72 @@ use leveret_topology::{
 
 use super::planner::voters_needed;
 use super::start::Cluster;
-use crate::flow::outbox::Refusal;
-use crate::flow::peer::control::{Ask, Told};
+use crate::flow::outbox::SetUnavailable;
+use crate::flow::peer::control::{PeerRequest, PeerResponse};
 
 /// Time limit of one attempt to reach a node that wants to join.
-const HELLO_LIMIT: Duration = Duration::from_secs(2);
-/// A node that wants to join is looked for where it says it is for this long.
-const FIND_LIMIT: Duration = Duration::from_secs(5);
-const FIND_EVERY: Duration = Duration::from_millis(200);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+/// A joining node must become reachable at its advertised address within this time.
+const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(5);
+const REACHABILITY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Cluster {
-    /// Answers peers and operators from now on.
-    pub(super) fn answer_control(self: &Arc<Self>) {
+    /// Installs the handler for control requests from peers and operators.
+    pub(super) fn install_control_handler(self: &Arc<Self>) {
         let cluster = Arc::clone(self);
         self.options
             .hub
-            .answer_control(Arc::new(move |bytes: Bytes| {
+            .set_control_handler(Arc::new(move |bytes: Bytes| {
                 let cluster = Arc::clone(&cluster);
                 Box::pin(async move {
-                    let told = match Ask::decode(&bytes) {
-                        Ok(ask) => cluster.told(ask).await,
-                        Err(_) => Told::Refused(
+                    let response = match PeerRequest::decode(&bytes) {
+                        Ok(request) => cluster.handle_request(request).await,
+                        Err(_) => PeerResponse::Refused(
                             "this node's release does not support the request".to_owned(),
                         ),
                     };
-                    told.encode()
+                    response.encode()
                 })
             }));
     }
 
-    /// The answer to a question of a peer or an operator.
-    pub async fn told(&self, ask: Ask) -> Told {
-        let answered = match ask {
-            Ask::Hello => Ok(Told::Hello {
+    /// Handles a control request from a peer or an operator.
+    pub async fn handle_request(&self, request: PeerRequest) -> PeerResponse {
+        let result = match request {
+            PeerRequest::Hello => Ok(PeerResponse::Hello {
                 name: self.options.name.clone(),
                 token: self.options.token,
                 peers: Vec::new(),
                 formed: Some(self.formation()),
             }),
-            Ask::Join {
+            PeerRequest::Join {
                 name,
                 address,
                 token,
-            } => self.take_node(name, address, token).await,
-            Ask::Status => Ok(Told::Text(self.status().await)),
-            Ask::Report => Ok(Told::Text(self.report())),
-            Ask::JoinOther { member } => Ok(self.join_other(member).await),
-            Ask::Here { node } => Ok(self.note_presence(node)),
-            Ask::Follow { set, node } => Ok(self.note_follower(set, node)),
-            Ask::Level => Ok(Told::Level(self.options.upgrades.knows)),
-            Ask::Seen { node } => Ok(self.seen_of(node)),
-            Ask::Meet(card) => Ok(self.neighbours.meet(&card)),
-            Ask::Drain { node, drain } => {
+            } => self.admit_node(name, address, token).await,
+            PeerRequest::Status => Ok(PeerResponse::Text(self.status().await)),
+            PeerRequest::Report => Ok(PeerResponse::Text(self.report())),
+            PeerRequest::JoinOther { member } => Ok(self.join_other(member).await),
+            PeerRequest::CheckIn { node } => Ok(self.handle_check_in(node)),
+            PeerRequest::Follow { set, node } => Ok(self.handle_follow(set, node)),
+            PeerRequest::Level => Ok(PeerResponse::Level(self.options.upgrades.supported)),
+            PeerRequest::LastSeen { node } => Ok(self.last_seen(node)),
+            PeerRequest::Identify(card) => Ok(self.neighbours.handle_identify(&card)),
+            PeerRequest::Drain { node, drain } => {
                 let state = match drain {
                     true => NodeState::Draining,
                     false => NodeState::Active,
                 };
-                self.set_state(&node, state).await
+                self.set_node_state(&node, state).await
             }
-            Ask::Forget { node } => self.set_state(&node, NodeState::Leaving).await,
-            Ask::Place { .. } => Ok(self.place_queue(ask).await),
-            Ask::Flush { set } => self.flush(set).await.map(|()| Told::Noted),
-            Ask::Figures(question) => Ok(self.figures.told(question).await),
+            PeerRequest::Forget { node } => self.set_node_state(&node, NodeState::Leaving).await,
+            PeerRequest::Place { .. } => Ok(self.place_queue(request).await),
+            PeerRequest::Flush { set } => {
+                self.flush(set).await.map(|()| PeerResponse::Acknowledged)
+            }
+            PeerRequest::Stats(question) => Ok(self.stats_service.handle_request(question).await),
         };
-        answered.unwrap_or_else(|error| Told::Refused(error.to_string()))
+        result.unwrap_or_else(|error| PeerResponse::Refused(error.to_string()))
     }
 
     fn formation(&self) -> Formation {
@@ -86,20 +88,29 @@ impl Cluster {
         })
     }
 
-    async fn change_members(&self, command: MembersCommand) -> Result<TopologyReply, Refusal> {
-        self.ask_topology(&TopologyCommand::Members(command)).await
+    async fn change_members(
+        &self,
+        command: MembersCommand,
+    ) -> Result<TopologyReply, SetUnavailable> {
+        self.submit_topology_command(&TopologyCommand::Members(command))
+            .await
     }
 
-    /// Whether the node that says it is at `address` is found there from here: a member that others cannot reach would
-    /// never learn what it is a member of.
-    async fn finds(&self, address: &str, token: u64) -> Result<(), String> {
-        let end = Instant::now() + FIND_LIMIT;
+    /// Checks that the joining node is reachable from here at its advertised address. A member that the others cannot reach would never
+    /// receive the topology.
+    async fn check_reachable(&self, address: &str, token: u64) -> Result<(), String> {
+        let end = Instant::now() + REACHABILITY_TIMEOUT;
         loop {
-            let asked = self.options.links.control(address, Ask::Hello.encode());
-            let why = match tokio::time::timeout(HELLO_LIMIT, asked).await {
-                Ok(Ok(answer)) => match Told::decode(&answer) {
-                    Ok(Told::Hello { token: theirs, .. }) if theirs == token => return Ok(()),
-                    Ok(Told::Hello { name, .. }) => {
+            let request = self
+                .options
+                .links
+                .control(address, PeerRequest::Hello.encode());
+            let reason = match tokio::time::timeout(HELLO_TIMEOUT, request).await {
+                Ok(Ok(response)) => match PeerResponse::decode(&response) {
+                    Ok(PeerResponse::Hello { token: theirs, .. }) if theirs == token => {
+                        return Ok(());
+                    }
+                    Ok(PeerResponse::Hello { name, .. }) => {
                         return Err(format!(
                             "its address {address} belongs to another node, {name}"
                         ));
@@ -111,26 +122,31 @@ impl Cluster {
             };
             if Instant::now() >= end {
                 let own = &self.options.name;
-                return Err(format!("{own} cannot reach it at {address}: {why}"));
+                return Err(format!("{own} cannot reach it at {address}: {reason}"));
             }
-            tokio::time::sleep(FIND_EVERY).await;
+            tokio::time::sleep(REACHABILITY_RETRY_DELAY).await;
         }
     }
 
-    async fn take_node(&self, name: String, address: String, token: u64) -> Result<Told, Refusal> {
-        let mut found = self.finds(&address, token).await;
+    async fn admit_node(
+        &self,
+        name: String,
+        address: String,
+        token: u64,
+    ) -> Result<PeerResponse, SetUnavailable> {
+        let mut admissible = self.check_reachable(&address, token).await;
         let level = self.topology.read(|topology| topology.level());
-        if found.is_ok() && level > ClusterLevel::FIRST {
+        if admissible.is_ok() && level > ClusterLevel::FIRST {
             let theirs = self.level_at(&address).await;
             if theirs.is_none_or(|theirs| theirs < level) {
-                found = Err(format!(
+                admissible = Err(format!(
                     "the cluster is at feature level {level}, which the joining node does not support; upgrade that node first"
                 ));
             }
         }
-        if let Err(why) = found {
-            tracing::warn!(name, why, "refused a node's request to join");
-            return Ok(Told::Refused(why));
+        if let Err(reason) = admissible {
+            tracing::warn!(name, reason, "refused a node's request to join");
+            return Ok(PeerResponse::Refused(reason));
         }
         let command = MembersCommand::AddNode {
             name: name.clone(),
@@ -140,20 +156,24 @@ impl Cluster {
         Ok(match self.change_members(command).await? {
             TopologyReply::Node(node) => {
                 tracing::info!(name, %node, "a node has joined the cluster");
-                Told::Joined(node, self.formation())
+                PeerResponse::Joined(node, self.formation())
             }
-            TopologyReply::Failed(error) => Told::Refused(error.text.to_string()),
-            _ => Told::Refused("unexpected reply from the topology".to_owned()),
+            TopologyReply::Failed(error) => PeerResponse::Refused(error.text.to_string()),
+            _ => PeerResponse::Refused("unexpected reply from the topology".to_owned()),
         })
     }
 
-    async fn set_state(&self, name: &str, state: NodeState) -> Result<Told, Refusal> {
+    async fn set_node_state(
+        &self,
+        name: &str,
+        state: NodeState,
+    ) -> Result<PeerResponse, SetUnavailable> {
         let node = self.topology.read(|topology| {
             let named = topology.nodes().filter(|node| node.name == name);
             named.map(|node| node.id).last()
         });
         let Some(node) = node else {
-            return Ok(Told::Refused(format!(
+            return Ok(PeerResponse::Refused(format!(
                 "the cluster has no node named {name}; `leveret cluster status` lists the nodes"
             )));
         };
@@ -162,18 +182,20 @@ impl Cluster {
                 .change_members(MembersCommand::SetState { node, state })
                 .await?
             {
-                TopologyReply::Failed(error) => Told::Refused(error.text.to_string()),
+                TopologyReply::Failed(error) => PeerResponse::Refused(error.text.to_string()),
                 _ => {
-                    let note = self.drain_note().filter(|_| state == NodeState::Draining);
+                    let note = self
+                        .drain_warning()
+                        .filter(|_| state == NodeState::Draining);
                     let (state, note) = (state_name(state), note.unwrap_or_default());
-                    Told::Text(format!("node {name} is now {state}{note}"))
+                    PeerResponse::Text(format!("node {name} is now {state}{note}"))
                 }
             },
         )
     }
 
     /// Returns a warning for the operator if there are too few active nodes to take over the votes of the draining ones.
-    fn drain_note(&self) -> Option<String> {
+    fn drain_warning(&self) -> Option<String> {
         let (nodes, _) = self.records();
         let staying = || nodes.iter().filter(|node| !node.is_leaving());
         let active = staying().filter(|node| node.state == NodeState::Active);
@@ -189,7 +211,7 @@ impl Cluster {
         ))
     }
 
-    /// Every node's report, and a line for each that gives none.
+    /// Returns the cluster's status: its nodes, broker sets and partitioned queues, followed by the report of each reachable node.
     async fn status(&self) -> String {
         let nodes: Vec<_> = self
             .topology
@@ -198,10 +220,10 @@ impl Cluster {
         let reports = futures_util::future::join_all(reports).await;
         let mut text = String::new();
         for (node, report) in nodes.iter().zip(&reports) {
-            let here = if report.is_some() { "up" } else { "away" };
+            let availability = if report.is_some() { "up" } else { "away" };
             let state = state_name(node.state);
             text += &format!(
-                "node\t{}\t{}\t{}\t{state}\t{here}\n",
+                "node\t{}\t{}\t{}\t{state}\t{availability}\n",
                 node.id, node.name, node.address
             );
         }

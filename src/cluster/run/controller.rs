@@ -1,7 +1,7 @@
-//! The controller: ends the leases of silent nodes, and changes the records as [`super::planner`] decides.
+//! The controller ends the leases of unreachable nodes, and changes the records as [`super::planner`] decides.
 //!
-//! Its tasks run on every node and act only on the topology's leader, so there is one controller at a time. Its changes
-//! are ordinary commands, so a change of leader loses nothing. [`super::reconcile`] applies the records to the Raft groups.
+//! Its tasks run on every node but act only on the topology's leader, so there is one controller at a time. Its changes are ordinary
+//! commands, so a leader change loses nothing. [`super::reconcile`] applies the records to the Raft groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,23 +20,23 @@ use super::planner::{self, NodeHealth};
 use super::report::GroupStatus;
 use super::start::Cluster;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-const PLAN_EVERY: Duration = Duration::from_millis(500);
-/// A node that has answered no heartbeat for this long is silent.
-pub(super) const SILENT_AFTER: Duration = Duration::from_secs(3);
-/// Sets whose new members one log line lists.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const PLAN_INTERVAL: Duration = Duration::from_millis(500);
+/// A node that has not responded to a heartbeat for this long is unreachable.
+pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
+/// The maximum number of broker sets whose new members are listed in one log line.
 const LISTED_MAX: usize = 6;
 
-/// The times for which a silent node keeps its leases and its replicas.
+/// The times for which an unreachable node keeps its leases and its replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Patience {
+pub struct FailureTimeouts {
     /// Time until its clients' leases end.
     pub leases: Duration,
     /// Time until other nodes take its replicas.
     pub replicas: Duration,
 }
 
-impl Default for Patience {
+impl Default for FailureTimeouts {
     fn default() -> Self {
         Self {
             leases: Duration::from_secs(60),
@@ -45,10 +45,10 @@ impl Default for Patience {
     }
 }
 
-/// The progress of ending a silent node's leases in one set.
+/// The progress of ending an unreachable node's leases in one broker set.
 enum Closing {
-    /// The command is on its way.
-    Asked(JoinHandle<Option<Option<Reply>>>),
+    /// The command was sent, and its reply is pending.
+    Pending(JoinHandle<Option<Option<Reply>>>),
     /// The node has renewed its presence in the set `returns` times, and may rely on the last renewal until `until`.
     Renewed {
         returns: u64,
@@ -59,69 +59,69 @@ enum Closing {
 
 /// The controller's observations since it last started to lead or was interrupted.
 #[derive(Default)]
-struct Seen {
+struct Observations {
     /// The time at which each node was last heard from, or first missed.
-    heard: BTreeMap<NodeId, Instant>,
-    /// The last time at which more than a third of the nodes were silent.
+    last_heard: BTreeMap<NodeId, Instant>,
+    /// The last time at which more than a third of the nodes were unreachable.
     outage: Option<Instant>,
     /// Incarnations that were closed in the topology.
     closed: BTreeSet<(NodeId, u64)>,
     /// Incarnations that are being closed in the sets.
     closing: BTreeMap<(NodeId, u64, SetId), Closing>,
-    looked: Option<Instant>,
+    last_check: Option<Instant>,
 }
 
-impl Seen {
+impl Observations {
     /// Returns true if the observations are still valid. A controller that was paused, or lost its quorum, starts afresh.
-    fn goes_on(&mut self, now: Instant, majority: Option<Duration>) -> bool {
-        let before = self.looked.replace(now);
-        let awake = before.is_none_or(|before| now - before <= LOOK_EVERY * 2);
-        let heard = majority.is_some_and(|silence| silence <= LOOK_EVERY);
-        if !(awake && heard) {
-            self.heard.clear();
+    fn begin_check(&mut self, now: Instant, majority: Option<Duration>) -> bool {
+        let before = self.last_check.replace(now);
+        let awake = before.is_none_or(|before| now - before <= CHECK_INTERVAL * 2);
+        let has_quorum = majority.is_some_and(|silence| silence <= CHECK_INTERVAL);
+        if !(awake && has_quorum) {
+            self.last_heard.clear();
             self.closed.clear();
             self.closing.clear();
         }
-        awake && heard
+        awake && has_quorum
     }
 
-    fn silent(&self, node: NodeId, now: Instant) -> Duration {
-        let heard = self.heard.get(&node);
-        heard.map_or(Duration::ZERO, |at| now.saturating_duration_since(*at))
+    fn silence(&self, node: NodeId, now: Instant) -> Duration {
+        let last_heard = self.last_heard.get(&node);
+        last_heard.map_or(Duration::ZERO, |at| now.saturating_duration_since(*at))
     }
 
-    fn silent_for(&self, limit: Duration, now: Instant) -> BTreeSet<NodeId> {
-        let nodes = self.heard.keys().copied();
-        nodes.filter(|id| self.silent(*id, now) >= limit).collect()
+    fn unreachable_for(&self, limit: Duration, now: Instant) -> BTreeSet<NodeId> {
+        let nodes = self.last_heard.keys().copied();
+        nodes.filter(|id| self.silence(*id, now) >= limit).collect()
     }
 
     /// Returns the nodes to replace. After an outage each node gets the full time again, as nodes return one by one.
     fn lost(&self, replace_after: Duration, now: Instant) -> BTreeSet<NodeId> {
         match self.outage.is_some_and(|at| now - at < replace_after) {
             true => BTreeSet::new(),
-            false => self.silent_for(replace_after, now),
+            false => self.unreachable_for(replace_after, now),
         }
     }
 }
 
-/// Tracks silent nodes and ends their leases, until the node stops.
-pub async fn watch_nodes(cluster: Arc<Cluster>, patience: Patience) {
-    let mut seen = Seen::default();
-    let set_answered = Arc::new(Notify::new());
+/// Tracks unreachable nodes and ends their leases, until the node stops.
+pub async fn watch_nodes(cluster: Arc<Cluster>, timeouts: FailureTimeouts) {
+    let mut observations = Observations::default();
+    let set_replied = Arc::new(Notify::new());
     loop {
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
-            () = set_answered.notified() => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            () = set_replied.notified() => {}
         }
         let group = cluster.topology_group();
         if !group.is_leader() {
-            seen = Seen::default();
-        } else if seen.goes_on(Instant::now(), group.heard().majority) {
+            observations = Observations::default();
+        } else if observations.begin_check(Instant::now(), group.heard().majority) {
             cluster
-                .check_nodes(patience, &mut seen, &set_answered)
+                .check_nodes(timeouts, &mut observations, &set_replied)
                 .await;
         }
-        *cluster.lost_nodes.lock() = seen.lost(patience.replicas, Instant::now());
+        *cluster.lost_nodes.lock() = observations.lost(timeouts.replicas, Instant::now());
     }
 }
 
@@ -135,7 +135,7 @@ pub async fn change_records(cluster: Arc<Cluster>) {
             cluster.apply_plan().await;
         }
         led_before = leads;
-        tokio::time::sleep(PLAN_EVERY).await;
+        tokio::time::sleep(PLAN_INTERVAL).await;
     }
 }
 
@@ -151,14 +151,14 @@ impl Cluster {
     /// Returns the nodes that miss the topology's heartbeats. Only the topology's leader knows them.
     pub(super) fn node_health(&self, nodes: &[NodeRecord]) -> NodeHealth {
         let ages = self.topology_group.heard().members;
-        let answers = |node: &NodeId| {
+        let is_reachable = |node: &NodeId| {
             let age = ages.get(node).copied().flatten();
-            *node == self.pipe.node || age.is_some_and(|age| age < SILENT_AFTER)
+            *node == self.pipe.node || age.is_some_and(|age| age < UNREACHABLE_AFTER)
         };
         let ids = nodes.iter().map(|node| node.id);
-        let silent: BTreeSet<NodeId> = ids.filter(|node| !answers(node)).collect();
-        let lost = &*self.lost_nodes.lock() & &silent;
-        NodeHealth { silent, lost }
+        let unreachable: BTreeSet<NodeId> = ids.filter(|node| !is_reachable(node)).collect();
+        let lost = &*self.lost_nodes.lock() & &unreachable;
+        NodeHealth { unreachable, lost }
     }
 
     async fn apply_plan(&self) {
@@ -184,7 +184,7 @@ impl Cluster {
         tracing::info!("the controller changes the cluster: {described}");
         for change in changes {
             let change = TopologyCommand::Members(change);
-            if self.ask_topology(&change).await.is_err() {
+            if self.submit_topology_command(&change).await.is_err() {
                 return;
             }
         }
@@ -215,7 +215,7 @@ impl Cluster {
             }
         }
         if !other_sets.is_empty() {
-            let sets = elections::shown(&other_sets);
+            let sets = elections::format_sets(&other_sets);
             parts.push(format!("sets {sets} are also reassigned"));
         }
         if other_new > 0 {
@@ -224,7 +224,12 @@ impl Cluster {
         parts.join("; ")
     }
 
-    async fn check_nodes(&self, patience: Patience, seen: &mut Seen, set_answered: &Arc<Notify>) {
+    async fn check_nodes(
+        &self,
+        timeouts: FailureTimeouts,
+        observations: &mut Observations,
+        set_replied: &Arc<Notify>,
+    ) {
         let (nodes, sets) = self.records();
         let now = Instant::now();
         let ages = self.topology_group().heard().members;
@@ -234,41 +239,47 @@ impl Cluster {
                 true => Some(now),
                 false => age.and_then(|age| now.checked_sub(age)),
             };
-            let at = at.max(self.presence.noted(node.id));
-            let known = seen.heard.entry(node.id).or_insert(now);
+            let at = at.max(self.presence.last_check_in(node.id));
+            let known = observations.last_heard.entry(node.id).or_insert(now);
             *known = at.unwrap_or(*known).max(*known);
         }
         if self.node_health(&nodes).is_outage(&nodes) {
-            seen.outage = Some(now);
+            observations.outage = Some(now);
         }
-        let expired = seen.silent_for(patience.leases, now);
+        let expired = observations.unreachable_for(timeouts.leases, now);
         for node in &nodes {
             if node.incarnation > 0 && expired.contains(&node.id) {
-                self.close_node(node, &sets, seen, set_answered).await;
+                self.close_node(node, &sets, observations, set_replied)
+                    .await;
             }
         }
-        seen.closed.retain(|(id, _)| expired.contains(id));
-        seen.closing.retain(|(id, ..), _| expired.contains(id));
+        observations.closed.retain(|(id, _)| expired.contains(id));
+        observations
+            .closing
+            .retain(|(id, ..), _| expired.contains(id));
     }
 
-    /// Ends the leases of a silent node: first in the topology, and on later calls in each set that has a leader.
+    /// Ends the leases of an unreachable node: first in the topology, and on later calls in each broker set that has a leader.
     ///
-    /// The command carries the number of times that the node has renewed its presence in the set ([`super::presence`]).
-    /// If the node has renewed it since, the set changes nothing and replies with the new number. The controller then
-    /// waits until that renewal has expired and tries again.
+    /// The command carries the number of times that the node has renewed its presence in the set ([`super::presence`]). If the node has
+    /// renewed it since, the set changes nothing and replies with the new number. The controller then waits until that renewal has expired
+    /// and tries again.
     async fn close_node(
         &self,
         record: &NodeRecord,
         sets: &[SetRecord],
-        seen: &mut Seen,
-        set_answered: &Arc<Notify>,
+        observations: &mut Observations,
+        set_replied: &Arc<Notify>,
     ) {
         let (node, incarnation) = (record.id, record.incarnation);
-        if seen.closed.insert((node, incarnation)) {
+        if observations.closed.insert((node, incarnation)) {
             tracing::info!(%node, incarnation, name = record.name, "a node is silent; its leases end");
             let close = MembersCommand::CloseNode { node, incarnation };
             // This fails only when the node stops.
-            drop(self.ask_topology(&TopologyCommand::Members(close)).await);
+            drop(
+                self.submit_topology_command(&TopologyCommand::Members(close))
+                    .await,
+            );
             return;
         }
         for set in sets.iter().map(|set| set.id) {
@@ -277,8 +288,8 @@ impl Cluster {
             };
             let key = (node, incarnation, set);
             let now = Instant::now();
-            let progress = match seen.closing.remove(&key) {
-                Some(Closing::Asked(answer)) if answer.is_finished() => match answer.await {
+            let progress = match observations.closing.remove(&key) {
+                Some(Closing::Pending(reply)) if reply.is_finished() => match reply.await {
                     Ok(Some(Some(Reply::Returned(returns)))) => Some(Closing::Renewed {
                         returns,
                         until: now + self.presence.validity(),
@@ -293,26 +304,26 @@ impl Cluster {
                 None => 0,
                 Some(Closing::Renewed { returns, until }) if until <= now => returns,
                 Some(waiting) => {
-                    seen.closing.insert(key, waiting);
+                    observations.closing.insert(key, waiting);
                     continue;
                 }
             };
             let leaderless = handle.group().is_some_and(|group| group.leader().is_none());
-            if leaderless || self.is_below(handle) {
+            if leaderless || self.set_level_lags(handle) {
                 continue;
             }
-            let asked = handle.asking(&Command::CloseNode {
+            let pending = handle.send_request(&Command::CloseNode {
                 node,
                 incarnation,
                 returns,
             });
-            let set_answered = Arc::clone(set_answered);
-            let answer = self.supervisor.spawn_chore("close node", async move {
-                let answer = asked.answer_once().await.ok();
-                set_answered.notify_one();
-                answer
+            let set_replied = Arc::clone(set_replied);
+            let reply = self.supervisor.spawn_cancellable("close node", async move {
+                let reply = pending.reply_without_retry().await.ok();
+                set_replied.notify_one();
+                reply
             });
-            seen.closing.insert(key, Closing::Asked(answer));
+            observations.closing.insert(key, Closing::Pending(reply));
         }
     }
 }
@@ -322,34 +333,41 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_controller_that_was_paused_or_lost_its_quorum_counts_no_node_as_silent() {
+    fn controller_resets_its_observations_after_a_pause_or_quorum_loss() {
         let begin = Instant::now();
         let fresh = Some(Duration::from_millis(100));
-        let mut seen = Seen::default();
-        assert!(seen.goes_on(begin, fresh));
-        seen.heard.insert(NodeId(2), begin);
-        assert!(seen.goes_on(begin + LOOK_EVERY, fresh));
-        assert_eq!(seen.silent(NodeId(2), begin + LOOK_EVERY), LOOK_EVERY);
-        let after_pause = begin + LOOK_EVERY * 5;
-        assert!(!seen.goes_on(after_pause, fresh));
-        assert_eq!(seen.silent(NodeId(2), after_pause), Duration::ZERO);
-        assert!(seen.goes_on(begin + LOOK_EVERY * 6, fresh));
-        seen.heard.insert(NodeId(2), begin);
-        let cut_off = Some(LOOK_EVERY * 2);
-        assert!(!seen.goes_on(begin + LOOK_EVERY * 7, cut_off));
-        assert!(seen.heard.is_empty());
-        assert!(!seen.goes_on(begin + LOOK_EVERY * 8, None));
+        let mut observations = Observations::default();
+        assert!(observations.begin_check(begin, fresh));
+        observations.last_heard.insert(NodeId(2), begin);
+        assert!(observations.begin_check(begin + CHECK_INTERVAL, fresh));
+        assert_eq!(
+            observations.silence(NodeId(2), begin + CHECK_INTERVAL),
+            CHECK_INTERVAL
+        );
+        let after_pause = begin + CHECK_INTERVAL * 5;
+        assert!(!observations.begin_check(after_pause, fresh));
+        assert_eq!(observations.silence(NodeId(2), after_pause), Duration::ZERO);
+        assert!(observations.begin_check(begin + CHECK_INTERVAL * 6, fresh));
+        observations.last_heard.insert(NodeId(2), begin);
+        let cut_off = Some(CHECK_INTERVAL * 2);
+        assert!(!observations.begin_check(begin + CHECK_INTERVAL * 7, cut_off));
+        assert!(observations.last_heard.is_empty());
+        assert!(!observations.begin_check(begin + CHECK_INTERVAL * 8, None));
     }
 
     #[test]
     fn after_an_outage_a_node_has_the_full_time_to_return() {
         let (begin, limit) = (Instant::now(), Duration::from_secs(10));
-        let mut seen = Seen::default();
-        seen.heard.insert(NodeId(2), begin);
+        let mut observations = Observations::default();
+        observations.last_heard.insert(NodeId(2), begin);
         let lost = BTreeSet::from([NodeId(2)]);
-        assert_eq!(seen.lost(limit, begin + limit), lost);
-        seen.outage = Some(begin + limit * 5);
-        assert!(seen.lost(limit, begin + limit * 5 + LOOK_EVERY).is_empty());
-        assert_eq!(seen.lost(limit, begin + limit * 6), lost);
+        assert_eq!(observations.lost(limit, begin + limit), lost);
+        observations.outage = Some(begin + limit * 5);
+        assert!(
+            observations
+                .lost(limit, begin + limit * 5 + CHECK_INTERVAL)
+                .is_empty()
+        );
+        assert_eq!(observations.lost(limit, begin + limit * 6), lost);
     }
 }

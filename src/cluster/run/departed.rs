@@ -1,10 +1,11 @@
-//! What nodes held that are members no more, and what sets remember of queues that are gone.
+//! Ends the leases of nodes that have left the cluster, and prunes the broker sets' records of deleted queues.
 //!
-//! Need: a node that was forgotten, or came back with an empty folder and so as another node, can give nothing back itself,
-//! and the controller no longer knows it. Shape: whoever leads a set compares the nodes that hold something there with the
-//! records; what a stranger holds is ended once it has been one for `consumer_disconnected_timeout`, so that a node that
-//! was taken out while it was cut off no longer believes in its leases ([`super::presence`]).
-//! Not here: members that are silent ([`super::controller`]).
+//! A node that was forgotten, or that rejoined with an empty data directory and a new ID, cannot return its messages, and the controller no
+//! longer tracks it. So each broker set's leader compares its lease holders with the topology. It ends a former member's leases after
+//! `consumer_disconnected_timeout`, by which time a node that was removed during a network partition no longer relies on them
+//! ([`super::presence`]).
+//!
+//! [`super::controller`] handles members that are unreachable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,29 +17,29 @@ use leveret_base::{ClusterLevel, HashMap, NodeId, SetId};
 use leveret_queue::set::Command;
 use leveret_topology::Topology;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-const FORGET_EVERY: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Since when a node that is no member is seen to hold something in a set that is led here.
-type Strangers = HashMap<(SetId, NodeId), Instant>;
+/// The time since which each former member has been seen holding leases in a broker set that this node leads.
+type DepartedHolders = HashMap<(SetId, NodeId), Instant>;
 
 /// Runs until the node stops.
-pub async fn run(cluster: Arc<Cluster>, patience: Duration) {
-    let mut strangers = Strangers::default();
-    let mut forgot = Instant::now();
+pub async fn run(cluster: Arc<Cluster>, lease_timeout: Duration) {
+    let mut departed = DepartedHolders::default();
+    let mut last_prune = Instant::now();
     loop {
-        cluster.end_departed(&mut strangers, patience);
-        if forgot.elapsed() >= FORGET_EVERY {
-            forgot = Instant::now();
-            cluster.forget_moved();
+        cluster.end_departed_leases(&mut departed, lease_timeout);
+        if last_prune.elapsed() >= PRUNE_INTERVAL {
+            last_prune = Instant::now();
+            cluster.prune_moved_queues();
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 impl Cluster {
-    /// What was moved from a set and deleted since need not be known there any more.
-    fn forget_moved(&self) {
+    /// Removes a broker set's record of queues that were moved away from it and have since been deleted.
+    fn prune_moved_queues(&self) {
         for (_, handle) in self.sets() {
             if !handle.group().is_some_and(|group| group.is_leader()) {
                 continue;
@@ -62,11 +63,11 @@ impl Cluster {
         }
     }
 
-    fn end_departed(&self, strangers: &mut Strangers, patience: Duration) {
-        let mut seen = Vec::new();
+    fn end_departed_leases(&self, departed: &mut DepartedHolders, lease_timeout: Duration) {
+        let mut current = Vec::new();
         for (set, handle) in self.sets() {
             let leads = handle.group().is_some_and(|group| group.is_leader());
-            if !leads || self.is_below(handle) {
+            if !leads || self.set_level_lags(handle) {
                 continue;
             }
             let holders = handle.with(|replica| replica.machine().holders());
@@ -75,21 +76,21 @@ impl Cluster {
                 if !gone {
                     continue;
                 }
-                seen.push((set, node));
-                let since = strangers.entry((set, node)).or_insert_with(Instant::now);
-                if since.elapsed() < patience {
+                current.push((set, node));
+                let since = departed.entry((set, node)).or_insert_with(Instant::now);
+                if since.elapsed() < lease_timeout {
                     continue;
                 }
                 tracing::info!(%set, %node, "requeueing the messages that a removed node held");
                 handle.push(&Command::CloseNode {
                     node,
                     incarnation,
-                    // However often it came back: it is out.
+                    // The node has been removed, so its presence renewals do not count.
                     returns: u64::MAX,
                 });
                 handle.kick();
             }
         }
-        strangers.retain(|key, _| seen.contains(key));
+        departed.retain(|key, _| current.contains(key));
     }
 }

@@ -1,9 +1,9 @@
-//! Who leads which set, told when it changes; and sets that nobody leads.
+//! Logs leader changes and broker sets without a leader.
 //!
-//! Need: when a node is lost, an operator sees where its work went, and which queues stand still. Shape: each node looks at the
-//! replicas it holds. What changes within [`GATHER`] is one line, however many sets there are: a node that goes takes hundreds of
-//! leaderships with it.
-//! Not here: who should lead ([`super::controller`]), who is there ([`super::neighbours`]).
+//! When a node is lost, an operator can see which nodes took over and which queues are unavailable. Each node observes its own replicas.
+//! Changes within [`COALESCE_MAX`] are combined into one line, because a node can lead hundreds of broker sets.
+//!
+//! [`super::controller`] chooses the preferred leaders, and [`super::neighbours`] logs unreachable nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,91 +15,92 @@ use super::start::Cluster;
 use leveret_base::{NodeId, SetId};
 use leveret_raft::Group;
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Longest time that changes are gathered while more of them come.
-const GATHER: Duration = Duration::from_secs(3);
-/// An election takes less.
-const HEADLESS: Duration = Duration::from_secs(5);
-/// Sets that one line names.
-const NAMED_MAX: usize = 20;
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest time for which changes are collected while more keep coming.
+const COALESCE_MAX: Duration = Duration::from_secs(3);
+/// A broker set without a leader is logged after this time. A normal election is faster.
+const LEADERLESS_AFTER: Duration = Duration::from_secs(5);
+/// The maximum number of broker sets listed in one line.
+const LISTED_MAX: usize = 20;
 
-/// What a node has seen of the sets it holds.
+/// The observed and the logged leaders of the broker sets with a replica on this node.
 #[derive(Default)]
-struct Watch {
-    /// Who led each when it was last told.
-    told: BTreeMap<SetId, NodeId>,
-    /// Who leads each now, or did last.
+struct LeaderTracker {
+    /// The leader of each broker set as last logged.
+    logged: BTreeMap<SetId, NodeId>,
+    /// The current or most recent leader of each broker set.
     last: BTreeMap<SetId, NodeId>,
-    /// Since when `last` differs from `told`.
-    changed: Option<Instant>,
-    /// Since when nobody leads a set, and whether that was told.
-    headless: BTreeMap<SetId, (Instant, bool)>,
+    /// The time since which `last` has differed from `logged`.
+    changed_since: Option<Instant>,
+    /// The time since which each broker set has had no leader, and whether that was logged.
+    leaderless: BTreeMap<SetId, (Instant, bool)>,
 }
 
-/// What is worth a line.
+/// The changes to log.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct News {
-    /// New leaders, and of what.
-    led: BTreeMap<NodeId, Vec<SetId>>,
-    headless: Vec<SetId>,
+struct LeaderChanges {
+    /// The new leaders, with the broker sets that each now leads.
+    new_leaders: BTreeMap<NodeId, Vec<SetId>>,
+    leaderless: Vec<SetId>,
 }
 
-impl Watch {
-    fn look(&mut self, now: Instant, sets: &BTreeMap<SetId, Option<NodeId>>) -> News {
-        let mut news = News::default();
-        self.told.retain(|set, _| sets.contains_key(set));
+impl LeaderTracker {
+    fn observe(&mut self, now: Instant, sets: &BTreeMap<SetId, Option<NodeId>>) -> LeaderChanges {
+        let mut to_log = LeaderChanges::default();
+        self.logged.retain(|set, _| sets.contains_key(set));
         self.last.retain(|set, _| sets.contains_key(set));
-        self.headless.retain(|set, _| sets.get(set) == Some(&None));
-        let mut moves = false;
+        self.leaderless
+            .retain(|set, _| sets.get(set) == Some(&None));
+        let mut still_changing = false;
         for (set, leader) in sets {
             let Some(leader) = *leader else {
-                let (since, told) = self.headless.entry(*set).or_insert((now, false));
-                if !*told && now - *since >= HEADLESS {
-                    *told = true;
-                    news.headless.push(*set);
-                    // Whoever leads it next is news, even the same.
-                    self.told.remove(set);
+                let (since, logged) = self.leaderless.entry(*set).or_insert((now, false));
+                if !*logged && now - *since >= LEADERLESS_AFTER {
+                    *logged = true;
+                    to_log.leaderless.push(*set);
+                    // Log its next leader, even if that is the same node as before.
+                    self.logged.remove(set);
                 }
                 continue;
             };
-            moves |= self.last.insert(*set, leader) != Some(leader);
+            still_changing |= self.last.insert(*set, leader) != Some(leader);
         }
-        let unknown = |(set, _): &(&SetId, &NodeId)| !self.headless.contains_key(*set);
-        let differs = |(set, leader): &(&SetId, &NodeId)| self.told.get(*set) != Some(*leader);
+        let has_leader = |(set, _): &(&SetId, &NodeId)| !self.leaderless.contains_key(*set);
+        let differs = |(set, leader): &(&SetId, &NodeId)| self.logged.get(*set) != Some(*leader);
         let changes: Vec<(SetId, NodeId)> = self
             .last
             .iter()
-            .filter(unknown)
+            .filter(has_leader)
             .filter(differs)
             .map(|(set, leader)| (*set, *leader))
             .collect();
         if changes.is_empty() {
-            self.changed = None;
-            return news;
+            self.changed_since = None;
+            return to_log;
         }
-        let since = *self.changed.get_or_insert(now);
-        if !moves || now - since >= GATHER {
-            self.changed = None;
+        let since = *self.changed_since.get_or_insert(now);
+        if !still_changing || now - since >= COALESCE_MAX {
+            self.changed_since = None;
             for (set, leader) in changes {
-                self.told.insert(set, leader);
-                news.led.entry(leader).or_default().push(set);
+                self.logged.insert(set, leader);
+                to_log.new_leaders.entry(leader).or_default().push(set);
             }
         }
-        news
+        to_log
     }
 }
 
-/// Set numbers for people.
-pub(super) fn shown(sets: &[SetId]) -> String {
+/// Formats a list of broker sets for a log line, truncated to [`LISTED_MAX`].
+pub(super) fn format_sets(sets: &[SetId]) -> String {
     let names = sets
         .iter()
-        .take(NAMED_MAX)
+        .take(LISTED_MAX)
         .map(|set| match *set == SetId::TOPOLOGY {
             true => format!("{set} (the topology)"),
             false => set.to_string(),
         });
     let names = names.collect::<Vec<_>>().join(", ");
-    match sets.len().checked_sub(NAMED_MAX) {
+    match sets.len().checked_sub(LISTED_MAX) {
         Some(more @ 1..) => format!("{names} and {more} more"),
         _ => names,
     }
@@ -107,16 +108,16 @@ pub(super) fn shown(sets: &[SetId]) -> String {
 
 /// Runs until the node stops.
 pub async fn run(cluster: Arc<Cluster>) {
-    let mut watch = Watch::default();
+    let mut tracker = LeaderTracker::default();
     loop {
-        let news = watch.look(Instant::now(), &cluster.leaders());
-        cluster.tell_elections(&news);
-        tokio::time::sleep(LOOK_EVERY).await;
+        let to_log = tracker.observe(Instant::now(), &cluster.leaders());
+        cluster.log_elections(&to_log);
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 impl Cluster {
-    /// Who leads each set of which a replica is here; nobody, if that is this node and it is not heard.
+    /// Returns the leader of each broker set with a replica here. This node counts as the leader only while it has a quorum.
     pub(super) fn leaders(&self) -> BTreeMap<SetId, Option<NodeId>> {
         let leader = |group: &Group| {
             let leader = group.leader();
@@ -129,24 +130,29 @@ impl Cluster {
             .collect()
     }
 
-    fn tell_elections(&self, news: &News) {
-        if !news.led.is_empty() {
-            let led = news.led.iter();
-            let led: Vec<String> = led
-                .map(|(node, sets)| format!("{} leads sets {}", self.name_of(*node), shown(sets)))
+    fn log_elections(&self, to_log: &LeaderChanges) {
+        if !to_log.new_leaders.is_empty() {
+            let new_leaders = to_log.new_leaders.iter();
+            let new_leaders: Vec<String> = new_leaders
+                .map(|(node, sets)| {
+                    format!("{} leads sets {}", self.name_of(*node), format_sets(sets))
+                })
                 .collect();
-            tracing::info!("new leaders: {}", led.join("; "));
+            tracing::info!("new leaders: {}", new_leaders.join("; "));
         }
-        if !news.headless.is_empty() {
+        if !to_log.leaderless.is_empty() {
             let members: BTreeSet<NodeId> = self.topology.read(|topology| {
-                let sets = news.headless.iter().filter_map(|set| topology.set(*set));
+                let sets = to_log
+                    .leaderless
+                    .iter()
+                    .filter_map(|set| topology.set(*set));
                 sets.flat_map(|set| set.members.clone()).collect()
             });
             tracing::warn!(
                 "sets {} have no leader and are unavailable until a majority of their members can reach each other ({}){}",
-                shown(&news.headless),
+                format_sets(&to_log.leaderless),
                 self.names_of(&members),
-                self.neighbours.silent_shown()
+                self.neighbours.unreachable_suffix()
             );
         }
     }
@@ -163,18 +169,21 @@ mod test {
         (0..).map(SetId).zip(leaders).collect()
     }
 
-    /// New leaders as node and sets; sets without one as node 0.
-    fn told(news: News) -> Vec<(u64, Vec<u32>)> {
+    /// Returns (leader, sets) pairs. Sets without a leader are listed under node 0.
+    fn summarize(to_log: LeaderChanges) -> Vec<(u64, Vec<u32>)> {
         let ids = |sets: Vec<SetId>| sets.into_iter().map(|set| set.0).collect::<Vec<_>>();
-        let led = news.led.into_iter().map(|(node, sets)| (node.0, ids(sets)));
-        let headless = Some((0, ids(news.headless))).filter(|(_, sets)| !sets.is_empty());
-        led.chain(headless).collect()
+        let new_leaders = to_log
+            .new_leaders
+            .into_iter()
+            .map(|(node, sets)| (node.0, ids(sets)));
+        let leaderless = Some((0, ids(to_log.leaderless))).filter(|(_, sets)| !sets.is_empty());
+        new_leaders.chain(leaderless).collect()
     }
 
     #[test]
-    fn elections_that_follow_each_other_are_one_line_and_short_ones_without_change_are_none() {
-        let (mut watch, begin) = (Watch::default(), Instant::now());
-        let looks: [(u64, &[u64], &[(u64, &[u32])]); 9] = [
+    fn consecutive_elections_are_logged_together_and_quick_reelections_are_not_logged() {
+        let (mut tracker, begin) = (LeaderTracker::default(), Instant::now());
+        let cases: [(u64, &[u64], &[(u64, &[u32])]); 9] = [
             (0, &[1, 1, 2], &[]),
             (500, &[1, 1, 2], &[(1, &[0, 1]), (2, &[2])]),
             (1_000, &[0, 0, 2], &[]),
@@ -185,39 +194,41 @@ mod test {
             (3_500, &[2, 3, 2], &[]),
             (4_000, &[2, 3, 2], &[]),
         ];
-        for (at, leaders, want) in looks {
-            let news = watch.look(begin + Duration::from_millis(at), &sets(leaders));
+        for (at, leaders, want) in cases {
+            let to_log = tracker.observe(begin + Duration::from_millis(at), &sets(leaders));
             let want: Vec<_> = want
                 .iter()
                 .map(|(node, sets)| (*node, sets.to_vec()))
                 .collect();
-            assert_eq!(told(news), want, "at {at}");
+            assert_eq!(summarize(to_log), want, "at {at}");
         }
     }
 
     #[test]
-    fn a_set_that_nobody_leads_for_long_is_told_once_and_so_is_its_next_leader() {
-        let (mut watch, begin) = (Watch::default(), Instant::now());
-        let mut look =
-            |at, leaders: &[u64]| told(watch.look(begin + Duration::from_secs(at), &sets(leaders)));
-        assert_eq!(look(0, &[1]), []);
-        assert_eq!(look(1, &[1]), [(1, vec![0])]);
-        assert_eq!(look(2, &[0]), []);
-        assert_eq!(look(6, &[0]), []);
-        assert_eq!(look(7, &[0]), [(0, vec![0])]);
-        assert_eq!(look(20, &[0]), []);
-        assert_eq!(look(21, &[1]), [(1, vec![0])]);
+    fn leaderless_set_and_its_next_leader_are_logged_once() {
+        let (mut tracker, begin) = (LeaderTracker::default(), Instant::now());
+        let mut observe = |at, leaders: &[u64]| {
+            summarize(tracker.observe(begin + Duration::from_secs(at), &sets(leaders)))
+        };
+        assert_eq!(observe(0, &[1]), []);
+        assert_eq!(observe(1, &[1]), [(1, vec![0])]);
+        assert_eq!(observe(2, &[0]), []);
+        assert_eq!(observe(6, &[0]), []);
+        assert_eq!(observe(7, &[0]), [(0, vec![0])]);
+        assert_eq!(observe(20, &[0]), []);
+        assert_eq!(observe(21, &[1]), [(1, vec![0])]);
     }
 
     #[test]
-    fn changes_that_never_end_are_told_in_between_and_a_line_names_so_many_sets() {
-        let (mut watch, begin) = (Watch::default(), Instant::now());
+    fn continuous_changes_are_logged_periodically_with_a_bounded_list() {
+        let (mut tracker, begin) = (LeaderTracker::default(), Instant::now());
         let lines = (0..14).filter(|at| {
-            let news = watch.look(begin + LOOK_EVERY * *at, &sets(&[u64::from(*at) + 1]));
-            !news.led.is_empty()
+            let to_log =
+                tracker.observe(begin + CHECK_INTERVAL * *at, &sets(&[u64::from(*at) + 1]));
+            !to_log.new_leaders.is_empty()
         });
         assert_eq!(lines.count(), 2);
         let all: Vec<SetId> = (1..=22).map(SetId).collect();
-        assert!(shown(&all).ends_with("19, 20 and 2 more"));
+        assert!(format_sets(&all).ends_with("19, 20 and 2 more"));
     }
 }

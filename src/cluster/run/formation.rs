@@ -1,17 +1,17 @@
-//! How a node becomes a member: it finds a cluster and joins it, or forms one with the peers it was told of, once.
+//! Cluster formation: a new node joins an existing cluster, or forms one with its configured peers.
 //!
-//! | found | done |
+//! | Situation | Action |
 //! | --- | --- |
-//! | no peers named | a cluster of its own |
-//! | a peer that belongs to a cluster which lists this data folder | it is a member already |
-//! | a peer that belongs to a cluster | it asks to be taken in |
-//! | every peer named, none in a cluster, all told of the same peers | a cluster of all of them, each once however many addresses it has |
-//! | the same, but by a name that stands for other nodes at one of them | ask again, and look the name up again |
-//! | anything else | ask again |
+//! | No peers are configured | Form a single-node cluster |
+//! | A peer's cluster lists this data directory | The node is already a member |
+//! | A peer belongs to a cluster | Request to join it |
+//! | All peers respond, none has a cluster, and all have the same peer list | Form a cluster of all of them, counting each node once |
+//! | The same, but the DNS name resolves differently on some peer | Resolve it again and retry |
+//! | Anything else | Retry |
 //!
-//! Invariants: a cluster is formed only by nodes that all saw each other before any had formed it, so each computes the
-//! same members and the same cluster id from what all said. A node that lost its data folder has another token, so it is
-//! taken in as a new member and never counts as the one that voted before.
+//! A cluster is formed only by nodes that all saw each other before any of them had formed it, so each computes the same members and
+//! cluster ID. A node that lost its data directory has a new token. It therefore joins as a new member, and is never mistaken for the node
+//! that voted before.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,32 +21,32 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::neighbours::advice;
-use crate::flow::peer::control::{Ask, Told};
-use crate::flow::peer::{Hub, Links};
+use crate::flow::peer::control::{PeerRequest, PeerResponse};
+use crate::flow::peer::{PeerHub, PeerLinks};
 use leveret_base::{ClusterLevel, Digest, HashMap, HashSet, NodeId};
 use leveret_runtime::Supervisor;
 use leveret_topology::{Formation, NodeRecord, NodeState};
 
-const ASK_EVERY: Duration = Duration::from_millis(200);
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-const TELL_EVERY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A node that looks for its cluster.
+/// A node that is not yet a member of a cluster.
 #[derive(Clone, Debug)]
 pub struct Candidate {
     /// Its name.
     pub name: String,
-    /// Where its peers reach it.
+    /// The address at which its peers reach it.
     pub address: String,
-    /// Names its data folder.
+    /// The token that identifies its data directory.
     pub token: u64,
-    /// Addresses of those it forms a cluster with, itself among them; without itself it only joins.
+    /// The addresses of the nodes to form a cluster with. If the node itself is not among them, it only joins.
     pub peers: Vec<String>,
-    /// A name, `host:port`, that stands for these addresses instead and may come to stand for others.
+    /// A DNS name, as `host:port`, that replaces `peers`. It is resolved again for each attempt.
     pub dns: Option<String>,
 }
 
-/// What a node must never forget.
+/// A node's cluster membership, which it must store durably.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Membership {
     /// Its id.
@@ -55,26 +55,26 @@ pub struct Membership {
     pub formation: Formation,
 }
 
-/// Why a node is no member.
+/// An error forming or joining a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum FormationError {
-    /// A member said no.
+    /// A member rejected the join request.
     #[error("the cluster refused to let this node join: {0}")]
     Refused(String),
-    /// The peers were told of others.
+    /// A peer is configured with a different peer list.
     #[error(
         "{peer} is configured to form a cluster with {theirs:?}, but this node with {ours:?}; \
              configure the same list on every node"
     )]
     OtherPeers {
-        /// Whose list differs.
+        /// The peer whose list differs.
         peer: String,
         /// Its list.
         theirs: Vec<String>,
-        /// Ours.
+        /// This node's list.
         ours: Vec<String>,
     },
-    /// Two of the peers have one name.
+    /// Two peers have the same name.
     #[error("two nodes have the name {0}; give each node its own RABBITMQ_NODENAME")]
     SameName(String),
     /// The node was stopped first.
@@ -82,8 +82,8 @@ pub enum FormationError {
     Stopping,
 }
 
-/// What one peer said.
-struct Heard {
+/// One peer's response to `Hello`.
+struct PeerHello {
     address: String,
     name: String,
     token: u64,
@@ -93,7 +93,7 @@ struct Heard {
 
 /// A cluster of one.
 #[must_use]
-pub fn alone(candidate: &Candidate, cluster: u64) -> Membership {
+pub fn single_node_cluster(candidate: &Candidate, cluster: u64) -> Membership {
     let formation = Formation {
         cluster,
         nodes: vec![record(
@@ -120,45 +120,45 @@ fn record(id: u64, name: String, address: String, token: u64) -> NodeRecord {
     }
 }
 
-/// Asks the peers until this node is a member.
+/// Polls the peers until this node has joined or formed a cluster.
 ///
 /// # Errors
 /// [`FormationError`].
-pub async fn find(
+pub async fn form_or_join(
     mut candidate: Candidate,
-    links: &Links,
-    hub: &Hub,
+    links: &PeerLinks,
+    hub: &PeerHub,
     supervisor: &Supervisor,
 ) -> Result<Membership, FormationError> {
     candidate.peers.sort();
     candidate.peers.dedup();
     let formed: Arc<Mutex<Option<Formation>>> = Arc::default();
     let known: Arc<Mutex<Vec<String>>> = Arc::new(Mutex::new(candidate.peers.clone()));
-    answer_hello(
+    install_hello_handler(
         hub,
         candidate.clone(),
         Arc::clone(&known),
         Arc::clone(&formed),
     );
-    let mut told = Instant::now();
-    let mut silent = HashMap::default();
+    let mut last_logged = Instant::now();
+    let mut logged_errors = HashMap::default();
     loop {
         if let Some(name) = &candidate.dns {
-            candidate.peers = look_up(name, &mut silent).await;
+            candidate.peers = resolve_peers(name, &mut logged_errors).await;
             known.lock().clone_from(&candidate.peers);
         }
-        let heard = ask_all(links, &candidate.peers, &mut silent).await;
-        if let Some(membership) = join(&candidate, links, &heard).await? {
+        let hellos = greet_peers(links, &candidate.peers, &mut logged_errors).await;
+        if let Some(membership) = join(&candidate, links, &hellos).await? {
             return Ok(membership);
         }
-        if let Some(membership) = form(&candidate, &heard)? {
+        if let Some(membership) = form(&candidate, &hellos)? {
             *formed.lock() = Some(membership.formation.clone());
             return Ok(membership);
         }
-        if told.elapsed() >= TELL_EVERY {
-            told = Instant::now();
-            let is_here = |peer: &&String| heard.iter().any(|one| one.address == **peer);
-            let missing = candidate.peers.iter().filter(|peer| !is_here(peer));
+        if last_logged.elapsed() >= LOG_INTERVAL {
+            last_logged = Instant::now();
+            let responded = |peer: &&String| hellos.iter().any(|one| one.address == **peer);
+            let missing = candidate.peers.iter().filter(|peer| !responded(peer));
             let missing: Vec<&str> = missing.map(String::as_str).collect();
             tracing::info!(
                 peers = ?candidate.peers,
@@ -167,17 +167,17 @@ pub async fn find(
             );
         }
         tokio::select! {
-            () = tokio::time::sleep(ASK_EVERY) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
             () = supervisor.stopping() => return Err(FormationError::Stopping),
         }
     }
 }
 
-/// What a name stands for now. One that cannot be resolved is told, and stands for nobody.
-async fn look_up(name: &str, silent: &mut HashMap<String, String>) -> Vec<String> {
+/// Resolves a DNS name to peer addresses. On failure, logs each new error once and returns none.
+async fn resolve_peers(name: &str, logged_errors: &mut HashMap<String, String>) -> Vec<String> {
     match tokio::net::lookup_host(name).await {
         Ok(found) => {
-            silent.remove(name);
+            logged_errors.remove(name);
             let mut peers: Vec<String> = found.map(|address| address.to_string()).collect();
             peers.sort();
             peers.dedup();
@@ -185,56 +185,56 @@ async fn look_up(name: &str, silent: &mut HashMap<String, String>) -> Vec<String
         }
         Err(error) => {
             let reason = error.to_string();
-            if silent.get(name) != Some(&reason) {
+            if logged_errors.get(name) != Some(&reason) {
                 tracing::warn!(name, %error, "cannot resolve the DNS name of the cluster's peers");
-                silent.insert(name.to_owned(), reason);
+                logged_errors.insert(name.to_owned(), reason);
             }
             Vec::new()
         }
     }
 }
 
-fn answer_hello(
-    hub: &Hub,
+fn install_hello_handler(
+    hub: &PeerHub,
     candidate: Candidate,
     known: Arc<Mutex<Vec<String>>>,
     formed: Arc<Mutex<Option<Formation>>>,
 ) {
-    hub.answer_control(Arc::new(move |bytes: Bytes| {
-        let told = match Ask::decode(&bytes) {
-            Ok(Ask::Hello) => Told::Hello {
+    hub.set_control_handler(Arc::new(move |bytes: Bytes| {
+        let response = match PeerRequest::decode(&bytes) {
+            Ok(PeerRequest::Hello) => PeerResponse::Hello {
                 name: candidate.name.clone(),
                 token: candidate.token,
                 peers: known.lock().clone(),
                 formed: formed.lock().clone(),
             },
-            Ok(Ask::Level) => Told::Level(ClusterLevel::NEWEST),
-            _ => Told::Refused("the node is not a member of a cluster yet".to_owned()),
+            Ok(PeerRequest::Level) => PeerResponse::Level(ClusterLevel::NEWEST),
+            _ => PeerResponse::Refused("the node is not a member of a cluster yet".to_owned()),
         };
-        Box::pin(async move { told.encode() })
+        Box::pin(async move { response.encode() })
     }));
 }
 
-/// Says why a peer is not heard, once for each reason.
-async fn ask_all(
-    links: &Links,
+/// Sends `Hello` to all peers and returns the responses. Logs an unreachable peer whenever the reason changes.
+async fn greet_peers(
+    links: &PeerLinks,
     peers: &[String],
-    silent: &mut HashMap<String, String>,
-) -> Vec<Heard> {
-    let asks = peers.iter().map(|address| async move {
-        let answer = links.control(address, Ask::Hello.encode());
-        let told = match tokio::time::timeout(ANSWER_LIMIT, answer).await {
-            Ok(Ok(bytes)) => Told::decode(&bytes),
+    logged_errors: &mut HashMap<String, String>,
+) -> Vec<PeerHello> {
+    let requests = peers.iter().map(|address| async move {
+        let result = links.control(address, PeerRequest::Hello.encode());
+        let response = match tokio::time::timeout(RESPONSE_TIMEOUT, result).await {
+            Ok(Ok(bytes)) => PeerResponse::decode(&bytes),
             Ok(Err(error)) => return Err((address, error.to_string())),
             Err(_) => return Err((address, "timed out".to_owned())),
         };
-        match told {
-            Ok(Told::Hello {
+        match response {
+            Ok(PeerResponse::Hello {
                 name,
                 token,
                 peers,
                 formed,
-            }) => Ok(Heard {
+            }) => Ok(PeerHello {
                 address: address.clone(),
                 name,
                 token,
@@ -244,33 +244,33 @@ async fn ask_all(
             _ => Err((address, "unexpected response".to_owned())),
         }
     });
-    let mut heard = Vec::new();
-    for answer in futures_util::future::join_all(asks).await {
-        match answer {
-            Ok(one) => heard.push(one),
+    let mut hellos = Vec::new();
+    for result in futures_util::future::join_all(requests).await {
+        match result {
+            Ok(one) => hellos.push(one),
             Err((address, reason)) => {
-                if silent.get(address) != Some(&reason) {
+                if logged_errors.get(address) != Some(&reason) {
                     match advice(&reason) {
                         Some(advice) => {
                             tracing::warn!(address, reason, "cannot reach a peer: {advice}");
                         }
                         None => tracing::info!(address, reason, "cannot reach a peer"),
                     }
-                    silent.insert(address.clone(), reason);
+                    logged_errors.insert(address.clone(), reason);
                 }
             }
         }
     }
-    heard
+    hellos
 }
 
-/// Membership in the cluster of a peer that has one.
+/// Joins the cluster of the first peer that has one.
 async fn join(
     candidate: &Candidate,
-    links: &Links,
-    heard: &[Heard],
+    links: &PeerLinks,
+    hellos: &[PeerHello],
 ) -> Result<Option<Membership>, FormationError> {
-    let members = heard.iter().filter(|one| one.token != candidate.token);
+    let members = hellos.iter().filter(|one| one.token != candidate.token);
     for peer in members {
         let Some(formation) = &peer.formed else {
             continue;
@@ -285,33 +285,35 @@ async fn join(
                 formation: formation.clone(),
             }));
         }
-        let ask = Ask::Join {
+        let request = PeerRequest::Join {
             name: candidate.name.clone(),
             address: candidate.address.clone(),
             token: candidate.token,
         };
-        let Ok(answer) = links.control(&peer.address, ask.encode()).await else {
+        let Ok(result) = links.control(&peer.address, request.encode()).await else {
             continue;
         };
-        match Told::decode(&answer) {
-            Ok(Told::Joined(node, formation)) => return Ok(Some(Membership { node, formation })),
-            Ok(Told::Refused(why)) => return Err(FormationError::Refused(why)),
+        match PeerResponse::decode(&result) {
+            Ok(PeerResponse::Joined(node, formation)) => {
+                return Ok(Some(Membership { node, formation }));
+            }
+            Ok(PeerResponse::Refused(reason)) => return Err(FormationError::Refused(reason)),
             _ => {}
         }
     }
     Ok(None)
 }
 
-/// A new cluster, if all are here and none has one.
-fn form(candidate: &Candidate, heard: &[Heard]) -> Result<Option<Membership>, FormationError> {
-    let own = heard.iter().any(|one| one.token == candidate.token);
-    let all = heard.len() == candidate.peers.len();
-    if !own || !all || heard.iter().any(|one| one.formed.is_some()) {
+/// Forms a new cluster if all peers have responded and none has a cluster.
+fn form(candidate: &Candidate, hellos: &[PeerHello]) -> Result<Option<Membership>, FormationError> {
+    let own = hellos.iter().any(|one| one.token == candidate.token);
+    let all = hellos.len() == candidate.peers.len();
+    if !own || !all || hellos.iter().any(|one| one.formed.is_some()) {
         return Ok(None);
     }
-    if let Some(other) = heard.iter().find(|one| one.peers != candidate.peers) {
+    if let Some(other) = hellos.iter().find(|one| one.peers != candidate.peers) {
         if candidate.dns.is_some() {
-            // The name does not stand for the same nodes everywhere yet.
+            // The DNS name does not resolve to the same nodes everywhere yet.
             return Ok(None);
         }
         return Err(FormationError::OtherPeers {
@@ -320,9 +322,9 @@ fn form(candidate: &Candidate, heard: &[Heard]) -> Result<Option<Membership>, Fo
             ours: candidate.peers.clone(),
         });
     }
-    // A node that was heard at several of its addresses is one, at the first of them: all heard the same.
+    // A node that responded at several addresses counts once, at the first of them. All peers see the same order.
     let mut seen = HashSet::default();
-    let mut nodes: Vec<&Heard> = heard.iter().filter(|one| seen.insert(one.token)).collect();
+    let mut nodes: Vec<&PeerHello> = hellos.iter().filter(|one| seen.insert(one.token)).collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     if let Some(pair) = nodes.windows(2).find(|pair| pair[0].name == pair[1].name) {
         return Err(FormationError::SameName(pair[0].name.clone()));
@@ -335,41 +337,41 @@ fn form(candidate: &Candidate, heard: &[Heard]) -> Result<Option<Membership>, Fo
     let mine = records.iter().find(|node| node.token == candidate.token);
     Ok(mine.map(|mine| mine.id).map(|node| Membership {
         node,
-        formation: first(records),
+        formation: initial_formation(records),
     }))
 }
 
 /// The cluster that these nodes form.
 #[must_use]
-pub fn first(nodes: Vec<NodeRecord>) -> Formation {
+pub fn initial_formation(nodes: Vec<NodeRecord>) -> Formation {
     Formation {
-        cluster: cluster_of(&nodes),
+        cluster: derive_cluster_id(&nodes),
         nodes,
     }
 }
 
 /// The id of the cluster that these nodes form.
-fn cluster_of(first: &[NodeRecord]) -> u64 {
+fn derive_cluster_id(founders: &[NodeRecord]) -> u64 {
     let mut digest = Digest::default();
-    for node in first {
+    for node in founders {
         digest.bytes(node.name.as_bytes());
         digest.bytes(&node.token.to_le_bytes());
     }
     digest.value().max(1)
 }
 
-/// Whether these are the nodes that formed the cluster, and not those it had when another one joined.
+/// Returns whether the formation lists the cluster's founders, and not its members at the time of a later join.
 #[must_use]
-pub fn is_first(formation: &Formation) -> bool {
-    formation.nodes.len() == 1 || formation.cluster == cluster_of(&formation.nodes)
+pub fn is_initial_formation(formation: &Formation) -> bool {
+    formation.nodes.len() == 1 || formation.cluster == derive_cluster_id(&formation.nodes)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn heard(address: &str, name: &str, token: u64, peers: &[&str]) -> Heard {
-        Heard {
+    fn hello(address: &str, name: &str, token: u64, peers: &[&str]) -> PeerHello {
+        PeerHello {
             address: address.to_owned(),
             name: name.to_owned(),
             token,
@@ -382,9 +384,9 @@ mod tests {
     fn a_node_with_two_addresses_is_one_member_and_finds_itself_by_either() {
         let peers = ["10.0.0.1:1", "10.0.0.2:1", "10.1.0.1:1"];
         let all = [
-            heard(peers[0], "rabbit@a", 7, &peers),
-            heard(peers[1], "rabbit@b", 8, &peers),
-            heard(peers[2], "rabbit@a", 7, &peers),
+            hello(peers[0], "rabbit@a", 7, &peers),
+            hello(peers[1], "rabbit@b", 8, &peers),
+            hello(peers[2], "rabbit@a", 7, &peers),
         ];
         for (token, address, id) in [(7, peers[2], 1), (8, peers[1], 2)] {
             let candidate = Candidate {

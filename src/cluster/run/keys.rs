@@ -1,44 +1,45 @@
-//! Access keys with their secrets: for who checks the signatures of requests, and for who makes keys.
+//! Access keys with their decrypted secrets, for verifying request signatures and for creating keys.
 //!
-//! Shape: the topology's record, opened by the `vault` at each call: who keeps a secret watches the topology's version.
-//! When a node starts, it seals anew what was sealed with another secret than the present.
+//! Each call decrypts the topology's record with the `vault`. A caller that caches a secret must watch the topology's version. At startup,
+//! a node re-encrypts the secrets that were encrypted with a previous cluster secret.
 
 use std::sync::Arc;
 
 use super::start::Cluster;
 use leveret_topology::{AccessKey, KeyCommand, TopologyCommand};
 
-/// An access key whose secret is known: not to be shown or logged.
+/// An access key with its secret in plain text. It must not be displayed or logged.
 #[derive(Clone, PartialEq, Eq)]
-pub struct OpenKey {
-    /// Whose rights it has.
+pub struct DecryptedAccessKey {
+    /// The user whose permissions it has.
     pub user: String,
-    /// Where.
+    /// The vhost that it gives access to.
     pub vhost: String,
-    /// What requests are signed with.
+    /// The secret with which requests are signed.
     pub secret: String,
 }
 
 impl Cluster {
-    /// The access key of this id. `None` if there is none, or its secret cannot be opened here.
+    /// Returns the access key `id`, or `None` if it does not exist or this node cannot decrypt its secret.
     #[must_use]
-    pub fn access_key(&self, id: &str) -> Option<OpenKey> {
+    pub fn access_key(&self, id: &str) -> Option<DecryptedAccessKey> {
         let key = self.topology.read(|topology| topology.key(id).cloned())?;
         let secret = self.options.links.vault().open(id, &key.sealed)?.secret;
-        Some(OpenKey {
+        Some(DecryptedAccessKey {
             user: key.user,
             vhost: key.vhost,
             secret,
         })
     }
 
-    /// What the record of the access key `id` is to keep of its secret; `None` if it cannot be sealed.
+    /// Encrypts a secret for the record of the access key `id`. Returns `None` if encryption fails.
     #[must_use]
     pub fn seal_secret(&self, id: &str, secret: &str) -> Option<Vec<u8>> {
         self.options.links.vault().seal(id, secret)
     }
 
-    /// What [`Self::seal_secret`] sealed under this id; `None` if that was done elsewhere, or with a secret nobody knows here.
+    /// Decrypts the output of [`Self::seal_secret`] for `id`. Returns `None` if it was encrypted with a cluster secret that this node does
+    /// not have.
     #[must_use]
     pub fn open_secret(&self, id: &str, sealed: &[u8]) -> Option<String> {
         let opened = self.options.links.vault().open(id, sealed);
@@ -46,13 +47,13 @@ impl Cluster {
     }
 }
 
-/// Seals with the present secret what was sealed with the one before; says which keys nobody can use.
+/// Re-encrypts access keys with the current cluster secret, and logs those that cannot be decrypted.
 pub(super) async fn reseal(cluster: Arc<Cluster>) {
     let keys: Vec<AccessKey> = cluster
         .topology
         .read(|topology| topology.keys().cloned().collect());
     let vault = cluster.options.links.vault();
-    let (mut renewed, mut lost) = (0_usize, Vec::new());
+    let (mut renewed, mut unusable) = (0_usize, Vec::new());
     for key in keys {
         let to = match vault.open(&key.id, &key.sealed) {
             Some(opened) if opened.current => continue,
@@ -60,7 +61,7 @@ pub(super) async fn reseal(cluster: Arc<Cluster>) {
             None => None,
         };
         let Some(to) = to else {
-            lost.push(key.id);
+            unusable.push(key.id);
             continue;
         };
         let command = TopologyCommand::Keys(KeyCommand::Reseal {
@@ -68,7 +69,7 @@ pub(super) async fn reseal(cluster: Arc<Cluster>) {
             from: key.sealed,
             to,
         });
-        if cluster.ask_topology(&command).await.is_err() {
+        if cluster.submit_topology_command(&command).await.is_err() {
             return;
         }
         renewed += 1;
@@ -79,9 +80,9 @@ pub(super) async fn reseal(cluster: Arc<Cluster>) {
             "access keys were encrypted again with the current leveret.cluster.secret"
         );
     }
-    if let Some(first) = lost.first() {
+    if let Some(first) = unusable.first() {
         tracing::warn!(
-            keys = lost.len(),
+            keys = unusable.len(),
             first,
             "access keys cannot be used: they were encrypted with another leveret.cluster.secret. Start a node with that one as \
              leveret.cluster.former_secret, or import them again"

@@ -15,29 +15,29 @@ use super::report::GroupStatus;
 use super::start::Cluster;
 use leveret_base::{NodeId, SetId};
 
-const CHECK_EVERY: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The sets that have a directory on this node and no running replica.
 #[derive(Debug, Default)]
 pub(super) struct Leftovers {
     /// The result of the last check of each set.
-    sets: BTreeMap<SetId, Option<Verdict>>,
+    sets: BTreeMap<SetId, Option<LeftoverAction>>,
     checked: Option<Instant>,
 }
 
 /// The action to take for a replica that does not run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum LeftoverAction {
     Start,
     Keep,
     Delete,
 }
 
-fn verdict(group: Option<&GroupStatus>, own: NodeId) -> Verdict {
+fn choose_action(group: Option<&GroupStatus>, own: NodeId) -> LeftoverAction {
     match group.filter(|group| group.has_leader && group.committed) {
-        Some(group) if group.learners.contains(&own) => Verdict::Keep,
-        Some(group) if !group.voters.contains(&own) => Verdict::Delete,
-        _ => Verdict::Start,
+        Some(group) if group.learners.contains(&own) => LeftoverAction::Keep,
+        Some(group) if !group.voters.contains(&own) => LeftoverAction::Delete,
+        _ => LeftoverAction::Start,
     }
 }
 
@@ -63,7 +63,7 @@ impl Cluster {
             .retain(|set, _| self.group_of(*set).is_none());
         let recently = leftovers
             .checked
-            .is_some_and(|at| at.elapsed() < CHECK_EVERY);
+            .is_some_and(|at| at.elapsed() < CHECK_INTERVAL);
         if leftovers.sets.is_empty() || recently {
             return;
         }
@@ -75,16 +75,16 @@ impl Cluster {
             let Some(record) = record.filter(|record| !record.members.contains(&own)) else {
                 continue;
             };
-            let now = verdict(groups.get(&set), own);
-            leftovers.sets.insert(set, Some(now));
-            match now {
-                // One check is not enough: it may have met an election.
-                Verdict::Start if before == Some(Verdict::Start) => {
+            let action = choose_action(groups.get(&set), own);
+            leftovers.sets.insert(set, Some(action));
+            match action {
+                // One check is not enough, because it may have coincided with an election.
+                LeftoverAction::Start if before == Some(LeftoverAction::Start) => {
                     tracing::info!(%set, "starting a reassigned replica, because its set may still need its vote");
                     self.start_replica(&record).await;
                 }
-                Verdict::Start | Verdict::Keep => {}
-                Verdict::Delete => {
+                LeftoverAction::Start | LeftoverAction::Keep => {}
+                LeftoverAction::Delete => {
                     let path = self.options.set_dir(set);
                     let directory = path.display();
                     match remove(path.clone()).await {
@@ -119,11 +119,15 @@ mod test {
             voters: [1, 2, 3].map(NodeId).into(),
             learners: [NodeId(4)].into(),
         };
-        let of = |group: GroupStatus| [3, 4, 5].map(|own| verdict(Some(&group), NodeId(own)));
-        let released = [Verdict::Start, Verdict::Keep, Verdict::Delete];
+        let of = |group: GroupStatus| [3, 4, 5].map(|own| choose_action(Some(&group), NodeId(own)));
+        let released = [
+            LeftoverAction::Start,
+            LeftoverAction::Keep,
+            LeftoverAction::Delete,
+        ];
         assert_eq!(of(group(true, true)), released);
-        assert_eq!(of(group(false, true)), [Verdict::Start; 3]);
-        assert_eq!(of(group(true, false)), [Verdict::Start; 3]);
-        assert_eq!(verdict(None, NodeId(5)), Verdict::Start);
+        assert_eq!(of(group(false, true)), [LeftoverAction::Start; 3]);
+        assert_eq!(of(group(true, false)), [LeftoverAction::Start; 3]);
+        assert_eq!(choose_action(None, NodeId(5)), LeftoverAction::Start);
     }
 }

@@ -1,9 +1,10 @@
-//! Raises the cluster to what all its members know, and its sets after it.
+//! Raises the cluster's feature level ([`ClusterLevel`]) to the highest that all members support, and then raises each set.
 //!
-//! Need: see [`ClusterLevel`]. Shape: whoever leads the topology asks every member what it knows; once all have answered for
-//! [`SETTLED`], and none knows less, the topology is raised, and whoever leads a set raises that. Until then any member may go
-//! back to the release it came from. A cluster of which no member ever started twice was never upgraded: it need not wait.
-//! Invariant: no member is left out, be it away or about to leave: it might come back and find what it does not know.
+//! The topology's leader asks every member for its supported level. Once all have supported a higher level for [`UPGRADE_DELAY`], it raises
+//! the topology, and each broker set's leader then raises its set. Until then, any member can be rolled back to its previous release. A
+//! cluster in which no member has restarted was never upgraded, and does not wait.
+//!
+//! Every member must respond, even one that is unreachable or leaving, because it could come back and find entries that it cannot apply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,35 +13,35 @@ use tokio::time::Instant;
 
 use super::reconcile::LeadingSince;
 use super::start::Cluster;
-use crate::flow::outbox::Refusal;
-use crate::flow::peer::control::{Ask, Told};
+use crate::flow::outbox::SetUnavailable;
+use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use crate::flow::set_handle::SetHandle;
 use leveret_base::ClusterLevel;
 use leveret_queue::set::Command;
 use leveret_topology::{MembersCommand, NodeRecord, TopologyCommand};
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node of a new cluster waits this long for the other members to report their levels.
-const FORMATION_LIMIT: Duration = Duration::from_secs(30);
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// See [`Upgrades::settled`].
-const SETTLED: Duration = Duration::from_secs(60);
+/// The default of [`UpgradeOptions::delay`].
+const UPGRADE_DELAY: Duration = Duration::from_secs(60);
 
-/// What a node knows, and how careful it is when it leads.
+/// The feature level that a node supports, and the delay before it raises the cluster's.
 #[derive(Clone, Copy, Debug)]
-pub struct Upgrades {
-    /// The highest level it can follow.
-    pub knows: ClusterLevel,
-    /// How long all members must have known more than the cluster does.
-    pub settled: Duration,
+pub struct UpgradeOptions {
+    /// The highest feature level that this node supports.
+    pub supported: ClusterLevel,
+    /// The time for which all members must have supported a higher level before the cluster is raised.
+    pub delay: Duration,
 }
 
-impl Default for Upgrades {
+impl Default for UpgradeOptions {
     fn default() -> Self {
         Self {
-            knows: ClusterLevel::NEWEST,
-            settled: SETTLED,
+            supported: ClusterLevel::NEWEST,
+            delay: UPGRADE_DELAY,
         }
     }
 }
@@ -48,32 +49,32 @@ impl Default for Upgrades {
 /// Runs until the node stops.
 pub async fn run(cluster: Arc<Cluster>) {
     let mut since = None;
-    let knows = cluster.options.upgrades.knows;
+    let supported = cluster.options.upgrades.supported;
     loop {
         let level = cluster.topology.read(|topology| topology.level());
-        if level >= knows || !cluster.topology_group().is_leader() {
+        if level >= supported || !cluster.topology_group().is_leader() {
             since = None;
         } else {
-            cluster.agree(level, &mut since).await;
+            cluster.raise_if_supported(level, &mut since).await;
         }
         cluster.raise_sets();
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
-fn told(level: ClusterLevel) {
+fn log_level_raised(level: ClusterLevel) {
     tracing::info!(%level, "the cluster's feature level was increased; older releases can no longer join");
 }
 
 impl Cluster {
     /// Raises a new cluster to the highest level that all its members support. A node calls this before it serves clients.
-    pub(super) async fn raise_new_cluster(&self) -> Result<(), Refusal> {
-        let deadline = Instant::now() + FORMATION_LIMIT;
+    pub(super) async fn raise_new_cluster(&self) -> Result<(), SetUnavailable> {
+        let deadline = Instant::now() + FORMATION_TIMEOUT;
         let is_first = || self.topology.read(|topology| topology.level()) == ClusterLevel::FIRST;
-        while is_first() && self.is_new() && self.options.upgrades.knows > ClusterLevel::FIRST {
-            match self.least_known(&self.members()).await {
+        while is_first() && self.is_new() && self.options.upgrades.supported > ClusterLevel::FIRST {
+            match self.lowest_supported_level(&self.members()).await {
                 Ok((ClusterLevel::FIRST, _)) => break,
-                Ok((known, _)) => return self.raise_to(known).await,
+                Ok((supported, _)) => return self.raise_to(supported).await,
                 Err(reason) if Instant::now() >= deadline => {
                     tracing::warn!(
                         "the new cluster starts at feature level 1, because {reason}; newer features are off until all nodes answer"
@@ -91,103 +92,114 @@ impl Cluster {
         Ok(())
     }
 
-    async fn agree(&self, level: ClusterLevel, since: &mut Option<Instant>) {
+    async fn raise_if_supported(&self, level: ClusterLevel, since: &mut Option<Instant>) {
         let members = self.members();
-        let next = match self.least_known(&members).await {
-            Ok((known, _)) if known > level => known,
+        let next = match self.lowest_supported_level(&members).await {
+            Ok((supported, _)) if supported > level => supported,
             _ => {
                 *since = None;
                 return;
             }
         };
-        let begun = *since.get_or_insert_with(Instant::now);
+        let supported_since = *since.get_or_insert_with(Instant::now);
         if self.is_new() {
-            // It begins where others are raised to: nothing has happened.
+            // A new cluster starts at this level, so there is no upgrade to log.
             let _stopping = self.raise_to(next).await;
-        } else if begun.elapsed() >= self.options.upgrades.settled
+        } else if supported_since.elapsed() >= self.options.upgrades.delay
             && self.raise_to(next).await.is_ok()
         {
-            told(next);
+            log_level_raised(next);
         }
     }
 
-    /// Whether no member ever started twice: then it was never upgraded.
+    /// Returns whether no member has ever restarted, which means that the cluster was never upgraded.
     #[must_use]
     pub fn is_new(&self) -> bool {
         self.topology
             .read(|topology| topology.nodes().all(|node| node.incarnation <= 1))
     }
 
-    /// Raises the cluster now, for an operator who knows that no member goes back to its old release.
+    /// Raises the feature level at once, for an operator who knows that no member will be rolled back.
     ///
     /// # Errors
-    /// Which member is in the way, or that this node stops.
+    /// Fails if a member is unreachable or runs an older release, or if this node is stopping.
     pub async fn raise_now(&self, level: ClusterLevel) -> Result<(), String> {
         if self.topology.read(|topology| topology.level()) >= level {
             return Ok(());
         }
-        let (known, node) = self.least_known(&self.members()).await?;
-        if known < level {
+        let (supported, node) = self.lowest_supported_level(&self.members()).await?;
+        if supported < level {
             return Err(format!(
                 "node {node} runs an older release: upgrade it first"
             ));
         }
         let raised = self.raise_to(level).await;
         raised
-            .map(|()| told(level))
-            .map_err(|refusal| refusal.to_string())
+            .map(|()| log_level_raised(level))
+            .map_err(|error| error.to_string())
     }
 
-    async fn raise_to(&self, level: ClusterLevel) -> Result<(), Refusal> {
-        let raise = TopologyCommand::Members(MembersCommand::Raise { level });
-        self.ask_topology(&raise).await.map(drop)
+    async fn raise_to(&self, level: ClusterLevel) -> Result<(), SetUnavailable> {
+        let raise = TopologyCommand::Members(MembersCommand::EnableLevel { level });
+        self.submit_topology_command(&raise).await.map(drop)
     }
 
     fn members(&self) -> Vec<NodeRecord> {
         self.records().0
     }
 
-    /// What every member knows, and the name of one that knows no more.
-    async fn least_known(&self, members: &[NodeRecord]) -> Result<(ClusterLevel, String), String> {
-        let known = members.iter().map(|node| async {
-            let known = match node.id == self.pipe.node {
-                true => Some(self.options.upgrades.knows),
+    /// Returns the highest level that all members support, and the name of a member that supports no higher one.
+    async fn lowest_supported_level(
+        &self,
+        members: &[NodeRecord],
+    ) -> Result<(ClusterLevel, String), String> {
+        let supported = members.iter().map(|node| async {
+            let supported = match node.id == self.pipe.node {
+                true => Some(self.options.upgrades.supported),
                 false => self.level_at(&node.address).await,
             };
-            let silent = || format!("node {} is unreachable", node.name);
-            known
-                .map(|known| (known, node.name.clone()))
-                .ok_or_else(silent)
+            let unreachable = || format!("node {} is unreachable", node.name);
+            supported
+                .map(|supported| (supported, node.name.clone()))
+                .ok_or_else(unreachable)
         });
-        let known = futures_util::future::try_join_all(known).await?;
-        let least = known.into_iter().min();
+        let supported = futures_util::future::try_join_all(supported).await?;
+        let least = supported.into_iter().min();
         least.ok_or_else(|| "the cluster has no members yet".to_owned())
     }
 
-    /// What the node there knows; `None` if it gives no answer. One of the first release does not know the question.
+    /// Returns the level that the node at `address` supports, or `None` if it does not respond. The first release rejects the request,
+    /// which means level 1.
     pub(super) async fn level_at(&self, address: &str) -> Option<ClusterLevel> {
-        let asked = self.options.links.control(address, Ask::Level.encode());
-        let answer = tokio::time::timeout(ANSWER_LIMIT, asked).await.ok()?.ok()?;
-        match Told::decode(&answer) {
-            Ok(Told::Level(level)) => Some(level),
+        let request = self
+            .options
+            .links
+            .control(address, PeerRequest::Level.encode());
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, request)
+            .await
+            .ok()?
+            .ok()?;
+        match PeerResponse::decode(&response) {
+            Ok(PeerResponse::Level(level)) => Some(level),
             _ => Some(ClusterLevel::FIRST),
         }
     }
 
-    /// Whether a set that is led here does not follow the topology's rules yet: what ends there soon should end by them.
-    pub(super) fn is_below(&self, handle: &SetHandle) -> bool {
+    /// Returns whether a set's feature level is still below the topology's. Callers then postpone ending leases, so that the new level's
+    /// rules apply.
+    pub(super) fn set_level_lags(&self, handle: &SetHandle) -> bool {
         let level = self.topology.read(|topology| topology.level());
         handle.with(|replica| replica.machine().level() < level) == Some(true)
     }
 
-    /// Raises the sets that are led here to the level of the topology.
+    /// Raises the sets that this node leads to the topology's feature level.
     fn raise_sets(&self) {
         let level = self.topology.read(|topology| topology.level());
         for (_, handle) in self.sets() {
             // The local set has no group.
             let leads = handle.group().is_none_or(|group| group.is_leader());
-            if leads && self.is_below(handle) {
-                handle.push(&Command::Raise { level });
+            if leads && self.set_level_lags(handle) {
+                handle.push(&Command::EnableLevel { level });
                 handle.kick();
             }
         }

@@ -1,17 +1,14 @@
-//! The running of the cluster: which nodes there are, which sets each has a replica of, who leads, and where queues live.
+//! The control plane: cluster membership, replica placement, leadership and queue placement.
 //!
 //! The `controller` changes the records as the `planner` decides, and `reconcile` makes this node match them. `formation`, `rejoin` and
-//! `departed` add and remove nodes. `presence` limits how long a silent node trusts its leases.
-//! Not here: the path of a message ([`super::flow`]).
+//! `departed` add and remove nodes. `presence` limits how long an unreachable node trusts its leases. The data path is in [`super::flow`].
 
 pub(super) mod addresses;
 pub(super) mod backup;
 pub(super) mod control;
 pub(super) mod controller;
-pub(super) mod copies;
 pub(super) mod departed;
 pub(super) mod elections;
-pub(super) mod figures;
 pub(super) mod formation;
 pub(super) mod keys;
 pub(super) mod leftovers;
@@ -31,5 +28,7 @@ pub(super) mod rejoin;
 pub(super) mod replicas;
 pub(super) mod report;
 pub(super) mod restore;
+pub(super) mod stale_data;
 pub(super) mod start;
+pub(super) mod stats;
 pub(super) mod stop;

@@ -30,31 +30,31 @@ use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, PartStatus, Reply};
 use leveret_topology::{MembersCommand, Part, QueueRecord, TopologyCommand, TopologyReply};
 
-const CHECK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time limit for one command to a broker set or the topology.
-const STEP_LIMIT: Duration = Duration::from_secs(10);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Lock = Arc<tokio::sync::Mutex<()>>;
 
-/// One lock for each queue whose parts this node is changing.
+/// One lock for each queue whose partitions this node is changing.
 #[derive(Default)]
-pub(super) struct Moves(Mutex<HashMap<QueueId, Lock>>);
+pub(super) struct MoveLocks(Mutex<HashMap<QueueId, Lock>>);
 
-impl Moves {
+impl MoveLocks {
     fn lock(&self, queue: QueueId) -> Lock {
         let mut locks = self.0.lock();
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         Arc::clone(locks.entry(queue).or_default())
     }
 
-    /// Waits until no other task changes the queue's parts.
+    /// Waits until no other task is changing the queue's partitions, and locks them.
     async fn begin(&self, queue: QueueId) -> OwnedMutexGuard<()> {
         self.lock(queue).lock_owned().await
     }
 }
 
-/// Wakes the connections that have consumers whenever the parts of a queue change, so that the consumers attach to new parts.
-pub async fn tell(cluster: Arc<Cluster>) {
+/// Wakes the connections that have consumers whenever a queue's partitions change, so that the consumers attach to new ones.
+pub async fn wake_consumers_on_placement_change(cluster: Arc<Cluster>) {
     let topology = &cluster.topology;
     let mut changed = topology.changes();
     let mut known = topology.parts_version();
@@ -74,34 +74,34 @@ pub async fn run(cluster: Arc<Cluster>) {
         let mut drains = HashMap::default();
         loop {
             cluster.retire_drained(&mut drains).await;
-            tokio::time::sleep(CHECK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     };
     tokio::join!(retire, release::run(&cluster));
 }
 
 /// A queue's record, and the epoch for the changes that are based on it.
-struct Snapshot {
+struct QueueSnapshot {
     record: QueueRecord,
     epoch: u64,
 }
 
 impl Cluster {
-    /// Whether all members know how to seal and hold parts.
-    fn moves_in_order(&self) -> bool {
+    /// Returns whether the feature level supports sealing and holding partitions.
+    fn supports_ordered_moves(&self) -> bool {
         self.topology.read(|topology| topology.level()) >= ClusterLevel::SIXTH
     }
 
-    fn queue_snapshot(&self, queue: QueueId) -> Result<Snapshot, MoveError> {
+    fn queue_snapshot(&self, queue: QueueId) -> Result<QueueSnapshot, MoveError> {
         let (record, epoch) = self
             .topology
             .read_with_epoch(|topology| topology.queue_by_id(queue).cloned());
         let record = record.ok_or(MoveError::Deleted)?;
-        Ok(Snapshot { record, epoch })
+        Ok(QueueSnapshot { record, epoch })
     }
 
     async fn catch_up_topology(&self) -> Result<(), MoveError> {
-        let barrier = tokio::time::timeout(STEP_LIMIT, self.topology_barrier()).await;
+        let barrier = tokio::time::timeout(STEP_TIMEOUT, self.topology_barrier()).await;
         barrier
             .ok()
             .and_then(Result::ok)
@@ -110,14 +110,14 @@ impl Cluster {
 
     async fn command_set(&self, set: SetId, command: &Command) -> Result<Reply, MoveError> {
         let handle = self.set(set).ok_or(MoveError::NoSuchSet(set))?;
-        let reply = tokio::time::timeout(STEP_LIMIT, handle.ask(command)).await;
+        let reply = tokio::time::timeout(STEP_TIMEOUT, handle.request(command)).await;
         reply
             .ok()
             .and_then(Result::ok)
             .ok_or(MoveError::SetUnavailable(set))
     }
 
-    /// Returns the state of a queue's part, or `None` if the set does not have the queue.
+    /// Returns the state of a queue's partition, or `None` if the broker set does not have the queue.
     async fn inspect_part(
         &self,
         set: SetId,
@@ -136,14 +136,14 @@ impl Cluster {
 
     async fn change_part(
         &self,
-        queue: &Snapshot,
+        queue: &QueueSnapshot,
         set: SetId,
         change: PartChange,
     ) -> Result<PartStatus, MoveError> {
         if let Some(handle) = self.set(set) {
-            // The set's own leader may not have raised it yet.
+            // The broker set's leader may not have raised its feature level yet.
             let level = ClusterLevel::SIXTH;
-            handle.push(&Command::Raise { level });
+            handle.push(&Command::EnableLevel { level });
         }
         let command = Command::ChangePart {
             queue: queue.record.id,
@@ -158,10 +158,10 @@ impl Cluster {
         }
     }
 
-    /// Replaces the parts of a queue, if they are still those of `record`.
+    /// Replaces a queue's partitions, if they are still those of `record`.
     async fn replace_parts(&self, record: &QueueRecord, parts: Vec<Part>) -> Result<(), MoveError> {
         let queue = record.id;
-        let command = if self.moves_in_order() {
+        let command = if self.supports_ordered_moves() {
             let expected = record.parts.clone();
             MembersCommand::ReplaceParts {
                 queue,
@@ -172,7 +172,7 @@ impl Cluster {
             MembersCommand::SetParts { queue, parts }
         };
         let command = TopologyCommand::Members(command);
-        match tokio::time::timeout(STEP_LIMIT, self.ask_topology(&command)).await {
+        match tokio::time::timeout(STEP_TIMEOUT, self.submit_topology_command(&command)).await {
             Ok(Ok(TopologyReply::Failed(error))) => {
                 Err(MoveError::Topology(error.text.to_string()))
             }
@@ -188,7 +188,7 @@ mod test {
 
     #[tokio::test]
     async fn one_task_at_a_time_changes_a_queue() {
-        let moves = Moves::default();
+        let moves = MoveLocks::default();
         let one = moves.begin(QueueId(1)).await;
         assert!(moves.lock(QueueId(1)).try_lock_owned().is_err());
         assert!(moves.lock(QueueId(2)).try_lock_owned().is_ok());

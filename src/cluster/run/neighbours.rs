@@ -1,12 +1,14 @@
-//! Which of the other members are there, told by name on every node, from the beginning of a start on.
+//! Monitors the other members from the beginning of startup, and logs by name which become unreachable or come back. The log also shows an
+//! operator why a start is waiting.
 //!
-//! Need: whoever reads a log at night wants to know which node is lost, and when it is back; and why a start waits: for whom, or
-//! because this node cannot be a member as it is. Shape: each node says to each other, once a second, who it is
-//! ([`Ask::Meet`]). The one that is asked compares that with the records, so both know what is wrong with a node that was taken
-//! out, or was started with an old copy of its folder, and both log it. A node that stops says so, and is not missed.
-//! Invariants: nothing is told of a single look, which may have met a node half-way. A change is told once.
-//! Limits: a release that does not know the question only shows that it is there.
-//! Not here: what follows from silence ([`super::controller`]), who leads ([`super::elections`]).
+//! Once a second, each node sends its identity to every other ([`PeerRequest::Identify`]). The recipient compares it with the topology. If
+//! the sender was removed from the cluster or has a stale data directory, both nodes log that. A node announces its shutdown, so that it is
+//! not reported as lost.
+//!
+//! A problem is logged only after two consecutive probes have found it, because a single probe may catch a node in transition. Each change
+//! is logged once. With an older release that does not support the request, a probe only shows that the node is reachable.
+//!
+//! [`super::controller`] acts on unreachable nodes, and [`super::elections`] logs leader changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,21 +18,21 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::start::ClusterOptions;
-use crate::flow::peer::control::{Ask, Told};
-use crate::flow::peer::{Links, STARTS};
+use crate::flow::peer::control::{PeerRequest, PeerResponse};
+use crate::flow::peer::{NODE_STARTING, PeerLinks};
 use crate::flow::topology_replica::SharedTopology;
 use leveret_base::{NodeId, PipeId};
 use leveret_runtime::Supervisor;
 use leveret_topology::{NodeRecord, Topology};
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Until a second look at somebody who gave no answer.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-/// A node that stops does not wait for longer until the others know.
-const PART_LIMIT: Duration = Duration::from_millis(300);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay before probing a node again that did not respond.
+const REPROBE_DELAY: Duration = Duration::from_millis(200);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest time that a stopping node spends announcing its shutdown.
+const SHUTDOWN_NOTICE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Parts of errors that somebody must do something about, and what.
+/// Substrings of errors that need an operator's action, each with the advice to log.
 const ADVICE: &[(&str, &str)] = &[
     (
         "shared secret",
@@ -46,127 +48,133 @@ const ADVICE: &[(&str, &str)] = &[
     ),
 ];
 
-/// What to do about an error, if it does not go away by itself.
+/// Returns advice for an error that will not resolve by itself.
 pub(super) fn advice(reason: &str) -> Option<&'static str> {
     let known = ADVICE.iter().find(|(part, _)| reason.contains(part));
     known.map(|(_, advice)| *advice)
 }
 
-/// Who this node says it is.
+/// The identity that a node presents to the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Card {
+pub struct NodeIdentity {
     /// Its id.
     pub node: NodeId,
     /// Its name.
     pub name: String,
-    /// Counts the starts of its data folder.
+    /// The number of starts with this data directory.
     pub incarnation: u64,
-    /// The cluster may know of this start.
-    pub entered: bool,
-    /// It stops.
-    pub leaves: bool,
+    /// Whether the topology may already have recorded this incarnation.
+    pub announced: bool,
+    /// Whether the node is shutting down.
+    pub stopping: bool,
 }
 
-/// How one look at a member ended.
+/// The result of one probe of a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-enum Seen {
+enum ProbeResult {
     #[default]
-    Nothing,
-    Here,
-    /// No answer, and what can be done about it.
-    Silent(Option<&'static str>),
-    /// It says that this node cannot be a member as it is.
-    Complains(String),
+    Unknown,
+    Reachable,
+    /// The member did not respond. Includes advice for the operator, if there is any.
+    Unreachable(Option<&'static str>),
+    /// The member reports that this node cannot be a member, for this reason.
+    Rejected(String),
 }
 
-/// What is worth a line.
+/// A change in a member's status that is logged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum News {
-    /// It has not answered since this node started.
+enum StatusChange {
+    /// The member has not responded since this node started.
     Missing,
     Lost,
-    Back,
-    Complains(String),
+    Recovered,
+    Rejected(String),
 }
 
 #[derive(Debug, Default)]
 struct Neighbour {
     name: String,
-    seen: Seen,
-    told: Seen,
-    /// The start that said that it ends.
-    left: Option<u64>,
+    last_result: ProbeResult,
+    reported: ProbeResult,
+    /// The incarnation that announced its shutdown.
+    stopped_incarnation: Option<u64>,
 }
 
 impl Neighbour {
-    fn look(&mut self, now: Seen) -> Option<News> {
-        let twice = std::mem::replace(&mut self.seen, now.clone()) == now;
-        let news = match (&now, &self.told) {
-            (Seen::Here, Seen::Silent(_)) => Some(News::Back),
-            (Seen::Here, _) => None,
-            _ if !twice || now == self.told => return None,
-            // Another way to be silent.
-            (Seen::Silent(None), Seen::Silent(_)) => return None,
-            (Seen::Silent(None), _) if self.left.is_some() => None,
-            (Seen::Silent(_), Seen::Nothing | Seen::Silent(_)) => Some(News::Missing),
-            (Seen::Silent(_), _) => Some(News::Lost),
-            (Seen::Complains(what), _) => Some(News::Complains(what.clone())),
-            (Seen::Nothing, _) => None,
-        };
-        if news == Some(News::Back) {
-            self.left = None;
-        }
-        self.told = now;
-        news
-    }
-
-    /// Whether a second look is to say if it is lost.
-    const fn doubts(&self) -> bool {
-        matches!(self.seen, Seen::Silent(_)) && !matches!(self.told, Seen::Silent(_))
-    }
-
-    /// It says who it is: whether it has stopped, or is back, since it was last heard of.
-    fn meet(&mut self, card: &Card) -> Option<News> {
-        match self.left {
-            None if card.leaves => {
-                self.left = Some(card.incarnation);
-                Some(News::Lost)
+    fn record_probe(&mut self, result: ProbeResult) -> Option<StatusChange> {
+        let confirmed = std::mem::replace(&mut self.last_result, result.clone()) == result;
+        let change = match (&result, &self.reported) {
+            (ProbeResult::Reachable, ProbeResult::Unreachable(_)) => Some(StatusChange::Recovered),
+            (ProbeResult::Reachable, _) => None,
+            _ if !confirmed || result == self.reported => return None,
+            // Still unreachable, and the new reason needs no action.
+            (ProbeResult::Unreachable(None), ProbeResult::Unreachable(_)) => return None,
+            (ProbeResult::Unreachable(None), _) if self.stopped_incarnation.is_some() => None,
+            (ProbeResult::Unreachable(_), ProbeResult::Unknown | ProbeResult::Unreachable(_)) => {
+                Some(StatusChange::Missing)
             }
-            Some(left) if card.incarnation > left => {
-                self.left = None;
-                // It may have been away for too short a time to be missed.
-                self.told = Seen::Here;
-                Some(News::Back)
+            (ProbeResult::Unreachable(_), _) => Some(StatusChange::Lost),
+            (ProbeResult::Rejected(problem), _) => Some(StatusChange::Rejected(problem.clone())),
+            (ProbeResult::Unknown, _) => None,
+        };
+        if change == Some(StatusChange::Recovered) {
+            self.stopped_incarnation = None;
+        }
+        self.reported = result;
+        change
+    }
+
+    /// Returns whether a second probe is needed to confirm that the member is lost.
+    const fn needs_reprobe(&self) -> bool {
+        matches!(self.last_result, ProbeResult::Unreachable(_))
+            && !matches!(self.reported, ProbeResult::Unreachable(_))
+    }
+
+    /// Records an identity that the member sent. Returns a change if it is shutting down or has restarted.
+    fn record_identity(&mut self, identity: &NodeIdentity) -> Option<StatusChange> {
+        match self.stopped_incarnation {
+            None if identity.stopping => {
+                self.stopped_incarnation = Some(identity.incarnation);
+                Some(StatusChange::Lost)
+            }
+            Some(stopped_incarnation) if identity.incarnation > stopped_incarnation => {
+                self.stopped_incarnation = None;
+                // The restart may have been too fast for the probes to notice.
+                self.reported = ProbeResult::Reachable;
+                Some(StatusChange::Recovered)
             }
             _ => None,
         }
     }
 }
 
-/// Why a node cannot be a member as it is, by what the records say, and what to do.
-fn fault(topology: &Topology, card: &Card) -> Option<String> {
+/// Checks an identity against the topology. If the node cannot be a member, returns the reason and the remedy.
+fn membership_problem(topology: &Topology, identity: &NodeIdentity) -> Option<String> {
     let remedy =
         "stop it, empty its data directory and start it again, so that it joins as a new member";
-    if topology.has_left(card.node) {
+    if topology.has_left(identity.node) {
         return Some(format!("it was removed from the cluster; {remedy}"));
     }
-    let (known, own) = (topology.node(card.node)?.incarnation, card.incarnation);
-    let old = known > own || (known == own && !card.entered);
+    let (known, own) = (
+        topology.node(identity.node)?.incarnation,
+        identity.incarnation,
+    );
+    let old = known > own || (known == own && !identity.announced);
     old.then(|| format!("its data directory is an outdated copy; {remedy}"))
 }
 
-/// See the module's head.
+/// The reachability of the other members, as seen by this node.
 pub struct Neighbours {
     own: PipeId,
     name: String,
-    links: Links,
+    links: PeerLinks,
     topology: Arc<SharedTopology>,
-    /// The members as they were when this node became one.
+    /// The members at the time this node joined.
     first: Vec<NodeRecord>,
-    entered: AtomicBool,
+    announced: AtomicBool,
     known: Mutex<BTreeMap<NodeId, Neighbour>>,
-    /// What was wrong with who asked last, and whether it was told. No more than were ever members.
-    wrong: Mutex<BTreeMap<NodeId, (String, bool)>>,
+    /// The last problem found with each sender, and whether it was logged. Bounded by the number of nodes that were ever members.
+    problems: Mutex<BTreeMap<NodeId, (String, bool)>>,
 }
 
 impl Neighbours {
@@ -177,15 +185,15 @@ impl Neighbours {
             links: options.links.clone(),
             topology,
             first: options.membership.formation.nodes.clone(),
-            entered: AtomicBool::new(false),
+            announced: AtomicBool::new(false),
             known: Mutex::default(),
-            wrong: Mutex::default(),
+            problems: Mutex::default(),
         })
     }
 
-    /// The cluster is about to hear of this start.
-    pub(super) fn enters(&self) {
-        self.entered.store(true, Ordering::Release);
+    /// Records that this incarnation is about to be registered in the topology.
+    pub(super) fn mark_announced(&self) {
+        self.announced.store(true, Ordering::Release);
     }
 
     fn others(&self) -> Vec<NodeRecord> {
@@ -199,148 +207,164 @@ impl Neighbours {
         }
     }
 
-    /// Names of the members that give no answer.
+    /// Returns the names of the unreachable members.
     #[must_use]
-    pub fn silent(&self) -> Vec<String> {
-        let silent = self.silent_nodes();
+    pub fn unreachable_names(&self) -> Vec<String> {
+        let unreachable_names = self.unreachable_ids();
         let others = self.others().into_iter();
-        let others = others.filter(|node| silent.contains(&node.id));
+        let others = others.filter(|node| unreachable_names.contains(&node.id));
         others.map(|node| node.name).collect()
     }
 
-    /// The members that give no answer.
-    pub(super) fn silent_nodes(&self) -> BTreeSet<NodeId> {
+    /// Returns the IDs of the unreachable members.
+    pub(super) fn unreachable_ids(&self) -> BTreeSet<NodeId> {
         let known = self.known.lock();
-        let silent = known
+        let unreachable = known
             .iter()
-            .filter(|(_, neighbour)| matches!(neighbour.told, Seen::Silent(_)));
-        silent.map(|(node, _)| *node).collect()
+            .filter(|(_, neighbour)| matches!(neighbour.reported, ProbeResult::Unreachable(_)));
+        unreachable.map(|(node, _)| *node).collect()
     }
 
-    /// The same, as the end of a sentence.
-    pub(super) fn silent_shown(&self) -> String {
-        match self.silent() {
-            silent if silent.is_empty() => String::new(),
-            silent => format!("; unreachable nodes: {}", silent.join(", ")),
+    /// Formats the unreachable members as a suffix for a log line. Empty if there are none.
+    pub(super) fn unreachable_suffix(&self) -> String {
+        match self.unreachable_names() {
+            unreachable if unreachable.is_empty() => String::new(),
+            unreachable => format!("; unreachable nodes: {}", unreachable.join(", ")),
         }
     }
 
-    /// Looks until the node stops, and says then that it does.
+    /// Probes the other members until the node stops, and then announces the shutdown to them.
     pub(super) async fn run(self: Arc<Self>, supervisor: Supervisor) {
         loop {
-            let look = async { tokio::time::sleep(self.look().await).await };
+            let probe_round = async { tokio::time::sleep(self.probe_all().await).await };
             tokio::select! {
-                () = look => {}
+                () = probe_round => {}
                 () = supervisor.stopping() => break,
             }
         }
         let others = self.others();
-        let parting = others.iter().map(|node| self.ask(node, true));
-        let parting = futures_util::future::join_all(parting);
-        // Whoever does not hear it will miss this node.
-        drop(tokio::time::timeout(PART_LIMIT, parting).await);
+        let notices = others.iter().map(|node| self.probe(node, true));
+        let notices = futures_util::future::join_all(notices);
+        // A member that misses the announcement will report this node as lost.
+        drop(tokio::time::timeout(SHUTDOWN_NOTICE_TIMEOUT, notices).await);
     }
 
-    async fn ask(&self, node: &NodeRecord, leaves: bool) -> (Seen, String) {
-        let card = Card {
+    async fn probe(&self, node: &NodeRecord, stopping: bool) -> (ProbeResult, String) {
+        let identity = NodeIdentity {
             node: self.own.node,
             name: self.name.clone(),
             incarnation: self.own.incarnation,
-            entered: self.entered.load(Ordering::Acquire),
-            leaves,
+            announced: self.announced.load(Ordering::Acquire),
+            stopping,
         };
         let address = self.links.address(node.id);
         let address = address.as_deref().unwrap_or(&node.address);
-        let asked = self.links.control(address, Ask::Meet(card).encode());
-        let reason = match tokio::time::timeout(ANSWER_LIMIT, asked).await {
-            Ok(Ok(answer)) => {
-                let seen = match Told::decode(&answer) {
-                    Ok(Told::Text(complaint)) => Seen::Complains(complaint),
-                    _ => Seen::Here,
+        let request = self
+            .links
+            .control(address, PeerRequest::Identify(identity).encode());
+        let reason = match tokio::time::timeout(RESPONSE_TIMEOUT, request).await {
+            Ok(Ok(response)) => {
+                let last_result = match PeerResponse::decode(&response) {
+                    Ok(PeerResponse::Text(problem)) => ProbeResult::Rejected(problem),
+                    _ => ProbeResult::Reachable,
                 };
-                return (seen, String::new());
+                return (last_result, String::new());
             }
-            Ok(Err(error)) if error.0.contains(STARTS) => return (Seen::Here, String::new()),
+            Ok(Err(error)) if error.0.contains(NODE_STARTING) => {
+                return (ProbeResult::Reachable, String::new());
+            }
             Ok(Err(error)) => error.0,
             Err(_) => "timed out".to_owned(),
         };
-        (Seen::Silent(advice(&reason)), reason)
+        (ProbeResult::Unreachable(advice(&reason)), reason)
     }
 
-    /// Looks at every other member; how soon to look again.
-    pub(super) async fn look(&self) -> Duration {
+    /// Probes every other member, and returns the delay until the next round.
+    pub(super) async fn probe_all(&self) -> Duration {
         let others = self.others();
-        let asked = others.iter().map(|node| self.ask(node, false));
-        let answers = futures_util::future::join_all(asked).await;
+        let request = others.iter().map(|node| self.probe(node, false));
+        let responses = futures_util::future::join_all(request).await;
         let mut known = self.known.lock();
         known.retain(|id, neighbour| {
             let stays = others.iter().any(|node| node.id == *id);
-            // One that lost its data comes back under its name.
+            // A node that lost its data rejoins with a new ID and the same name.
             let named = others.iter().any(|node| node.name == neighbour.name);
             if !stays && !named && !neighbour.name.is_empty() {
                 tracing::info!(node = neighbour.name, "a node has left the cluster");
             }
             stays
         });
-        let mut again = LOOK_EVERY;
-        for (node, (seen, reason)) in others.iter().zip(answers) {
+        let mut next_delay = PROBE_INTERVAL;
+        for (node, (result, reason)) in others.iter().zip(responses) {
             let neighbour = known.entry(node.id).or_default();
             neighbour.name.clone_from(&node.name);
-            let advice = match seen {
-                Seen::Silent(advice) => advice,
+            let advice = match result {
+                ProbeResult::Unreachable(advice) => advice,
                 _ => None,
             };
-            if let Some(news) = neighbour.look(seen) {
-                tell(&node.name, &news, &reason, advice);
+            if let Some(change) = neighbour.record_probe(result) {
+                log_status_change(&node.name, &change, &reason, advice);
             }
-            if neighbour.doubts() {
-                again = LOOK_AGAIN;
+            if neighbour.needs_reprobe() {
+                next_delay = REPROBE_DELAY;
             }
         }
-        again
+        next_delay
     }
 
-    /// Answers [`Ask::Meet`].
-    pub(super) fn meet(&self, card: &Card) -> Told {
-        let name = &card.name;
-        if card.node == self.own.node {
-            return Told::Noted;
+    /// Handles [`PeerRequest::Identify`].
+    pub(super) fn handle_identify(&self, identity: &NodeIdentity) -> PeerResponse {
+        let name = &identity.name;
+        if identity.node == self.own.node {
+            return PeerResponse::Acknowledged;
         }
-        let Some(fault) = self.topology.read(|topology| fault(topology, card)) else {
-            self.wrong.lock().remove(&card.node);
-            let news = self.known.lock().entry(card.node).or_default().meet(card);
-            match news {
-                Some(News::Back) => tracing::info!(node = name, "a node is reachable again"),
+        let Some(problem) = self
+            .topology
+            .read(|topology| membership_problem(topology, identity))
+        else {
+            self.problems.lock().remove(&identity.node);
+            let change = self
+                .known
+                .lock()
+                .entry(identity.node)
+                .or_default()
+                .record_identity(identity);
+            match change {
+                Some(StatusChange::Recovered) => {
+                    tracing::info!(node = name, "a node is reachable again")
+                }
                 Some(_) => tracing::info!(node = name, "a node is shutting down"),
                 None => {}
             }
-            return Told::Noted;
+            return PeerResponse::Acknowledged;
         };
-        let mut wrong = self.wrong.lock();
-        let last = wrong.entry(card.node).or_default();
-        if last.0 != fault {
-            *last = (fault.clone(), false);
+        let mut problems = self.problems.lock();
+        let last = problems.entry(identity.node).or_default();
+        if last.0 != problem {
+            *last = (problem.clone(), false);
         } else if !last.1 {
             last.1 = true;
-            tracing::error!(node = name, "a node cannot rejoin the cluster: {fault}");
+            tracing::error!(node = name, "a node cannot rejoin the cluster: {problem}");
         }
-        Told::Text(fault)
+        PeerResponse::Text(problem)
     }
 }
 
-fn tell(node: &str, news: &News, reason: &str, advice: Option<&str>) {
-    match (news, advice) {
-        (News::Back, _) => tracing::info!(node, "a node is reachable again"),
-        (News::Missing, None) => tracing::info!(node, reason, "a node is not reachable yet"),
-        (News::Missing, Some(advice)) => {
+fn log_status_change(node: &str, change: &StatusChange, reason: &str, advice: Option<&str>) {
+    match (change, advice) {
+        (StatusChange::Recovered, _) => tracing::info!(node, "a node is reachable again"),
+        (StatusChange::Missing, None) => {
+            tracing::info!(node, reason, "a node is not reachable yet")
+        }
+        (StatusChange::Missing, Some(advice)) => {
             tracing::warn!(node, reason, "a node cannot be reached: {advice}");
         }
-        (News::Lost, _) => {
+        (StatusChange::Lost, _) => {
             let advice = advice.map_or_else(String::new, |advice| format!(": {advice}"));
             tracing::warn!(node, reason, "a node has become unreachable{advice}");
         }
-        (News::Complains(what), _) => {
-            tracing::error!(by = node, "this node cannot rejoin the cluster: {what}");
+        (StatusChange::Rejected(problem), _) => {
+            tracing::error!(by = node, "this node cannot rejoin the cluster: {problem}");
         }
     }
 }
@@ -349,64 +373,91 @@ fn tell(node: &str, news: &News, reason: &str, advice: Option<&str>) {
 mod test {
     use super::*;
 
-    const SILENT: Seen = Seen::Silent(None);
+    const UNREACHABLE: ProbeResult = ProbeResult::Unreachable(None);
 
-    fn card(incarnation: u64, leaves: bool) -> Card {
-        Card {
+    fn test_identity(incarnation: u64, stopping: bool) -> NodeIdentity {
+        NodeIdentity {
             node: NodeId(2),
             name: "rabbit@b".to_owned(),
             incarnation,
-            entered: true,
-            leaves,
+            announced: true,
+            stopping,
         }
     }
 
     #[test]
-    fn a_node_is_lost_after_two_looks_and_back_after_one() {
+    fn node_is_lost_after_two_probes_and_recovers_after_one() {
         let mut node = Neighbour::default();
-        let looks = [
-            (Seen::Here, None),
-            (SILENT, None),
-            (Seen::Here, None),
-            (SILENT, None),
-            (SILENT, Some(News::Lost)),
-            (SILENT, None),
-            (Seen::Here, Some(News::Back)),
-            (Seen::Here, None),
+        let probes = [
+            (ProbeResult::Reachable, None),
+            (UNREACHABLE, None),
+            (ProbeResult::Reachable, None),
+            (UNREACHABLE, None),
+            (UNREACHABLE, Some(StatusChange::Lost)),
+            (UNREACHABLE, None),
+            (ProbeResult::Reachable, Some(StatusChange::Recovered)),
+            (ProbeResult::Reachable, None),
         ];
-        for (at, (seen, want)) in looks.into_iter().enumerate() {
-            assert_eq!(node.look(seen), want, "look {at}");
+        for (at, (last_result, want)) in probes.into_iter().enumerate() {
+            assert_eq!(node.record_probe(last_result), want, "probe {at}");
         }
     }
 
     #[test]
-    fn a_node_that_said_that_it_stops_is_not_missed_and_its_next_start_is_told_once() {
+    fn announced_shutdown_is_not_a_loss_and_the_restart_is_reported_once() {
         let mut node = Neighbour::default();
-        assert_eq!(node.look(Seen::Here), None);
-        assert_eq!(node.meet(&card(3, true)), Some(News::Lost));
-        // It answers until it has ended.
-        assert_eq!(node.look(Seen::Here), None);
-        assert_eq!([node.look(SILENT), node.look(SILENT)], [None, None]);
-        assert_eq!(node.meet(&card(4, false)), Some(News::Back));
-        assert_eq!(node.look(Seen::Here), None);
+        assert_eq!(node.record_probe(ProbeResult::Reachable), None);
         assert_eq!(
-            [node.look(SILENT), node.look(SILENT)],
-            [None, Some(News::Lost)]
+            node.record_identity(&test_identity(3, true)),
+            Some(StatusChange::Lost)
+        );
+        // The node keeps responding until it has exited.
+        assert_eq!(node.record_probe(ProbeResult::Reachable), None);
+        assert_eq!(
+            [
+                node.record_probe(UNREACHABLE),
+                node.record_probe(UNREACHABLE)
+            ],
+            [None, None]
+        );
+        assert_eq!(
+            node.record_identity(&test_identity(4, false)),
+            Some(StatusChange::Recovered)
+        );
+        assert_eq!(node.record_probe(ProbeResult::Reachable), None);
+        assert_eq!(
+            [
+                node.record_probe(UNREACHABLE),
+                node.record_probe(UNREACHABLE)
+            ],
+            [None, Some(StatusChange::Lost)]
         );
     }
 
     #[test]
-    fn why_a_node_is_silent_is_told_when_somebody_can_do_something_about_it() {
+    fn unreachable_node_is_reported_again_when_the_error_has_advice() {
         let mut node = Neighbour::default();
         assert_eq!(
-            [node.look(SILENT), node.look(SILENT)],
-            [None, Some(News::Missing)]
+            [
+                node.record_probe(UNREACHABLE),
+                node.record_probe(UNREACHABLE)
+            ],
+            [None, Some(StatusChange::Missing)]
         );
-        let secret = Seen::Silent(advice("the shared secret is not this cluster's"));
-        assert_ne!(secret, SILENT);
-        let looks = [secret.clone(), secret].map(|seen| node.look(seen));
-        assert_eq!(looks, [None, Some(News::Missing)]);
-        assert_eq!([node.look(SILENT), node.look(SILENT)], [None, None]);
-        assert_eq!(node.look(Seen::Here), Some(News::Back));
+        let secret = ProbeResult::Unreachable(advice("the shared secret is not this cluster's"));
+        assert_ne!(secret, UNREACHABLE);
+        let probes = [secret.clone(), secret].map(|last_result| node.record_probe(last_result));
+        assert_eq!(probes, [None, Some(StatusChange::Missing)]);
+        assert_eq!(
+            [
+                node.record_probe(UNREACHABLE),
+                node.record_probe(UNREACHABLE)
+            ],
+            [None, None]
+        );
+        assert_eq!(
+            node.record_probe(ProbeResult::Reachable),
+            Some(StatusChange::Recovered)
+        );
     }
 }

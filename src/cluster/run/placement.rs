@@ -16,7 +16,7 @@ use leveret_base::{NodeId, SetId};
 use leveret_topology::SetRecord;
 
 /// A declaration that waits this long for a set is placed in another one.
-const PROBE_LIMIT: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A set that answered this recently is not probed again.
 const PROBE_VALID: Duration = Duration::from_millis(250);
 /// A set that failed a probe is avoided for this long.
@@ -27,8 +27,8 @@ const ROUNDS_MAX: usize = 3;
 /// The state that this node keeps between declarations.
 #[derive(Debug)]
 pub(super) struct Placement {
-    /// Counts placements, so that sets with equally many queues take turns.
-    turn: AtomicUsize,
+    /// Counts placements, to rotate among broker sets with equally many queues.
+    rotation: AtomicUsize,
     /// The time and the success of the last probe of each set.
     probes: Mutex<BTreeMap<SetId, (Instant, bool)>>,
 }
@@ -36,42 +36,42 @@ pub(super) struct Placement {
 impl Placement {
     pub(super) fn new(node: NodeId) -> Self {
         Self {
-            turn: AtomicUsize::new(node.0 as usize),
+            rotation: AtomicUsize::new(node.0 as usize),
             probes: Mutex::default(),
         }
     }
 
-    fn probed_within(&self, set: SetId, limit: Duration, answered: bool) -> bool {
+    fn probed_within(&self, set: SetId, limit: Duration, succeeded: bool) -> bool {
         let last = self.probes.lock().get(&set).copied();
-        last.is_some_and(|(at, result)| result == answered && at.elapsed() < limit)
+        last.is_some_and(|(at, result)| result == succeeded && at.elapsed() < limit)
     }
 }
 
-/// Returns true if a majority of `voters` is not silent.
-pub(super) fn has_quorum(voters: &[NodeId], silent: &BTreeSet<NodeId>) -> bool {
-    let answering = voters.iter().filter(|node| !silent.contains(node));
-    answering.count() * 2 > voters.len()
+/// Returns true if a majority of `voters` is reachable.
+pub(super) fn has_quorum(voters: &[NodeId], unreachable: &BTreeSet<NodeId>) -> bool {
+    let reachable = voters.iter().filter(|node| !unreachable.contains(node));
+    reachable.count() * 2 > voters.len()
 }
 
 impl Cluster {
     /// Chooses up to `parts` sets for a new queue from what this node knows already. [`Self::place_new`] also probes them.
     #[must_use]
     pub fn place(&self, parts: usize) -> Vec<SetId> {
-        let silent = self.neighbours.silent_nodes();
+        let unreachable = self.neighbours.unreachable_ids();
         let sets = self.topology.read(|topology| {
             let sets = topology.sets().map(|set| Choice {
                 set: set.id,
                 queues: topology.queues_in(set.id),
-                available: has_quorum(&set.members, &silent)
+                available: has_quorum(&set.members, &unreachable)
                     && !self.placement.probed_within(set.id, AVOID_FOR, false),
             });
             sets.collect()
         });
-        let turn = self.placement.turn.fetch_add(1, Ordering::Relaxed);
-        least_loaded(sets, parts, turn)
+        let rotation = self.placement.rotation.fetch_add(1, Ordering::Relaxed);
+        least_loaded(sets, parts, rotation)
     }
 
-    /// Chooses up to `parts` sets that answer for the queue `name`. No set is probed if the queue exists already.
+    /// Chooses up to `parts` responsive broker sets for the queue `name`. No set is probed if the queue already exists.
     pub async fn place_new(&self, vhost: &str, name: &str, parts: usize) -> Vec<SetId> {
         let needs_probe = self.topology.read(|topology| {
             topology.nodes().count() > SetRecord::REPLICAS && topology.queue(vhost, name).is_none()
@@ -90,19 +90,19 @@ impl Cluster {
         sets
     }
 
-    /// Returns true if a set commits a command within [`PROBE_LIMIT`].
+    /// Returns true if a broker set commits a command within [`PROBE_TIMEOUT`].
     async fn probe(&self, set: SetId) -> bool {
         if self.placement.probed_within(set, PROBE_VALID, true) {
             return true;
         }
-        let answer = timeout(PROBE_LIMIT, self.round_trip(set)).await;
-        let answered = matches!(answer, Ok(Ok(())));
-        if !answered {
+        let result = timeout(PROBE_TIMEOUT, self.round_trip(set)).await;
+        let succeeded = matches!(result, Ok(Ok(())));
+        if !succeeded {
             tracing::warn!(%set, "a broker set does not answer, so new queues are placed in other sets");
         }
         let mut probes = self.placement.probes.lock();
-        probes.insert(set, (Instant::now(), answered));
-        answered
+        probes.insert(set, (Instant::now(), succeeded));
+        succeeded
     }
 }
 
@@ -115,12 +115,12 @@ struct Choice {
 }
 
 /// Returns the `count` available sets with the fewest queues, and at least one set. Equal sets take turns.
-fn least_loaded(mut sets: Vec<Choice>, count: usize, turn: usize) -> Vec<SetId> {
+fn least_loaded(mut sets: Vec<Choice>, count: usize, rotation: usize) -> Vec<SetId> {
     if sets.iter().any(|choice| choice.available) {
         sets.retain(|choice| choice.available);
     }
     let length = sets.len().max(1);
-    sets.rotate_left(turn % length);
+    sets.rotate_left(rotation % length);
     sets.sort_by_key(|choice| choice.queues);
     let chosen = sets.into_iter().take(count.max(1));
     chosen.map(|choice| choice.set).collect()
@@ -131,19 +131,20 @@ mod test {
     use super::*;
 
     /// Places a queue among sets 1, 2, … with these numbers of queues, of which those in `down` are unavailable.
-    fn place(queues: &[u64], down: &[u32], count: usize, turn: usize) -> Vec<u32> {
+    fn place(queues: &[u64], down: &[u32], count: usize, rotation: usize) -> Vec<u32> {
         let sets = (1..).zip(queues).map(|(id, queues)| Choice {
             set: SetId(id),
             queues: *queues,
             available: !down.contains(&id),
         });
-        let chosen = least_loaded(sets.collect(), count, turn);
+        let chosen = least_loaded(sets.collect(), count, rotation);
         chosen.iter().map(|set| set.0).collect()
     }
 
     #[test]
     fn a_queue_goes_to_the_set_with_the_fewest_queues_and_equal_sets_take_turns() {
-        let turns = |queues: &[u64]| [0, 1, 2, 3].map(|turn| place(queues, &[], 1, turn)[0]);
+        let turns =
+            |queues: &[u64]| [0, 1, 2, 3].map(|rotation| place(queues, &[], 1, rotation)[0]);
         assert_eq!(turns(&[0, 0, 0]), [1, 2, 3, 1]);
         assert_eq!(turns(&[5, 4, 9]), [2; 4]);
         assert_eq!(place(&[1, 0, 1], &[], 2, 2), [2, 3]);
@@ -160,9 +161,9 @@ mod test {
 
     #[test]
     fn a_quorum_is_more_than_half_of_the_voters() {
-        let quorum = |voters: &[u64], silent: &[u64]| {
+        let quorum = |voters: &[u64], unreachable: &[u64]| {
             let voters: Vec<_> = voters.iter().copied().map(NodeId).collect();
-            has_quorum(&voters, &silent.iter().copied().map(NodeId).collect())
+            has_quorum(&voters, &unreachable.iter().copied().map(NodeId).collect())
         };
         assert!(quorum(&[1], &[2, 3]));
         assert!(quorum(&[1, 2, 3], &[3, 4]));

@@ -6,9 +6,9 @@
 //! Rules:
 //! - A set's record changes only while the set has a leader, because only a leader can change a Raft group.
 //! - A set starts no membership change until its last one is complete, unless that one names a lost or forgotten node.
-//! - Only a node that answers receives a replica or a leadership.
+//! - Only a reachable node receives a replica or a leadership.
 //! - A lost or draining node keeps its vote while no other node can take it.
-//! - While more than a third of the nodes are silent, no node counts as lost and nothing is rebalanced.
+//! - While more than a third of the nodes are unreachable, no node counts as lost and nothing is rebalanced.
 //! - A forgotten node is removed once it votes in no group.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,18 +23,18 @@ pub const TOPOLOGY_VOTERS_MAX: usize = 5;
 /// The nodes that the topology's leader does not hear from.
 #[derive(Clone, Debug, Default)]
 pub(super) struct NodeHealth {
-    /// Nodes that do not answer at present.
-    pub silent: BTreeSet<NodeId>,
-    /// The silent nodes that have not answered for `leveret.cluster.replace_after`.
+    /// Nodes that currently do not respond.
+    pub unreachable: BTreeSet<NodeId>,
+    /// The nodes that have been unreachable for `leveret.cluster.replace_after`.
     pub lost: BTreeSet<NodeId>,
 }
 
 impl NodeHealth {
-    /// Returns true if more than a third of the nodes are silent. Forgotten nodes are not counted.
+    /// Returns true if more than a third of the nodes are unreachable. Forgotten nodes are not counted.
     pub fn is_outage(&self, nodes: &[NodeRecord]) -> bool {
         let members = || nodes.iter().filter(|node| !node.is_leaving());
-        let silent = members().filter(|node| self.silent.contains(&node.id));
-        silent.count() * 3 > members().count()
+        let unreachable = members().filter(|node| self.unreachable.contains(&node.id));
+        unreachable.count() * 3 > members().count()
     }
 }
 
@@ -120,7 +120,7 @@ enum Fitness {
 /// The nodes, and the number of replicas and leaderships that the records give to each.
 struct Planner<'a> {
     fitness: BTreeMap<NodeId, Fitness>,
-    silent: &'a BTreeSet<NodeId>,
+    unreachable: &'a BTreeSet<NodeId>,
     replicas: BTreeMap<NodeId, usize>,
     leaderships: BTreeMap<NodeId, usize>,
 }
@@ -140,7 +140,7 @@ impl<'a> Planner<'a> {
         };
         let mut planner = Self {
             fitness: nodes.iter().map(|node| (node.id, fitness(node))).collect(),
-            silent: &health.silent,
+            unreachable: &health.unreachable,
             replicas: BTreeMap::new(),
             leaderships: BTreeMap::new(),
         };
@@ -162,26 +162,26 @@ impl<'a> Planner<'a> {
         add(&mut self.leaderships, set.leader);
     }
 
-    fn is(&self, node: NodeId, fitness: Fitness) -> bool {
+    fn has_fitness(&self, node: NodeId, fitness: Fitness) -> bool {
         self.fitness.get(&node) == Some(&fitness)
     }
 
     /// Returns true if a node is a member that is neither lost nor forgotten.
     fn is_usable(&self, node: NodeId) -> bool {
-        self.is(node, Fitness::Active) || self.is(node, Fitness::Draining)
+        self.has_fitness(node, Fitness::Active) || self.has_fitness(node, Fitness::Draining)
     }
 
-    fn answers(&self, node: NodeId) -> bool {
-        !self.silent.contains(&node)
+    fn is_reachable(&self, node: NodeId) -> bool {
+        !self.unreachable.contains(&node)
     }
 
     fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.fitness.keys().copied()
     }
 
-    /// Returns the nodes of this fitness that answer, those with the fewest replicas first.
+    /// Returns the reachable nodes of this fitness, those with the fewest replicas first.
     fn candidates(&self, fitness: Fitness) -> Vec<NodeId> {
-        let fit = |node: &NodeId| self.is(*node, fitness) && self.answers(*node);
+        let fit = |node: &NodeId| self.has_fitness(*node, fitness) && self.is_reachable(*node);
         let mut nodes: Vec<NodeId> = self.nodes().filter(fit).collect();
         nodes.sort_by_key(|node| count_of(&self.replicas, *node));
         nodes
@@ -191,15 +191,17 @@ impl<'a> Planner<'a> {
     fn choose_voters(&self, set: SetId, current: &[NodeId]) -> Vec<NodeId> {
         let current_that_are = |fitness| -> Vec<NodeId> {
             let nodes = current.iter().copied();
-            nodes.filter(|node| self.is(*node, fitness)).collect()
+            nodes
+                .filter(|node| self.has_fitness(*node, fitness))
+                .collect()
         };
         let staying = self
             .nodes()
-            .filter(|node| !self.is(*node, Fitness::Leaving));
+            .filter(|node| !self.has_fitness(*node, Fitness::Leaving));
         let needed = voters_needed(set, staying.count());
         let usable = self.nodes().filter(|node| self.is_usable(*node)).count();
         let mut leaving = current_that_are(Fitness::Leaving);
-        leaving.retain(|node| self.answers(*node));
+        leaving.retain(|node| self.is_reachable(*node));
         // Nodes in the order of preference, each with the size up to which it may fill the group.
         let preferences = [
             (current_that_are(Fitness::Active), voters_max(set)),
@@ -207,7 +209,7 @@ impl<'a> Planner<'a> {
             (current_that_are(Fitness::Draining), needed),
             (self.candidates(Fitness::Draining), needed),
             (current_that_are(Fitness::Lost), needed),
-            // A forgotten node that still runs waits for a successor that is silent at present.
+            // A forgotten node that still runs keeps its vote while its successor is unreachable.
             (leaving, voters_needed(set, usable)),
         ];
         let mut chosen = BTreeSet::new();
@@ -221,10 +223,11 @@ impl<'a> Planner<'a> {
         chosen.into_iter().collect()
     }
 
-    /// Returns the active member that answers and leads the fewest sets.
+    /// Returns the active, reachable member that leads the fewest sets.
     fn best_leader(&self, members: &[NodeId]) -> Option<NodeId> {
         let members = members.iter().copied();
-        let fit = members.filter(|node| self.is(*node, Fitness::Active) && self.answers(*node));
+        let fit = members
+            .filter(|node| self.has_fitness(*node, Fitness::Active) && self.is_reachable(*node));
         fit.min_by_key(|node| count_of(&self.leaderships, *node))
     }
 
@@ -240,7 +243,7 @@ impl<'a> Planner<'a> {
         let members = self.choose_voters(set.id, &current);
         let kept = Some(set.leader).filter(|leader| members.contains(leader));
         let leader = kept
-            .filter(|leader| self.is(*leader, Fitness::Active))
+            .filter(|leader| self.has_fitness(*leader, Fitness::Active))
             .or_else(|| self.best_leader(&members))
             .or(kept)
             .or_else(|| members.first().copied())?;
@@ -284,7 +287,7 @@ impl<'a> Planner<'a> {
             return None;
         }
         let movable = sets.iter().filter(|set| {
-            let healthy = set.members.iter().all(|node| self.answers(*node));
+            let healthy = set.members.iter().all(|node| self.is_reachable(*node));
             healthy && set.members.contains(&most) && !set.members.contains(&fewest)
         });
         // A follower's replica is moved in preference to a leader's.

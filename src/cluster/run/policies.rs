@@ -3,7 +3,7 @@
 //! Need: a change of policy reaches every queue, also when the node that was asked for it is gone. Shape: one task that
 //! compares records with machines whenever policies changed, or a leadership came here, and sends [`Command::Configure`]
 //! where they differ; so it needs no memory of its own and repeats are harmless. Of a few queues that were given settings it
-//! looks at these only. Limits: a queue of which the machine knows nothing yet is looked for again [`LOOKS_MAX`] times, then
+//! looks at these only. Limits: a queue of which the machine knows nothing yet is looked for again [`ATTEMPTS_MAX`] times, then
 //! left to whoever makes it.
 //! Not here: which policy applies ([`leveret_topology`]).
 
@@ -17,64 +17,64 @@ use leveret_topology::QueueRecord;
 use super::start::Cluster;
 use crate::flow::set_handle::SetHandle;
 
-/// How often leaderships are looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(1_000);
-const LOOKS_MAX: u32 = 5;
-/// Queues compared under one hold of the machine's lock.
-const RUN: usize = 256;
+/// The interval at which leadership is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(1_000);
+const ATTEMPTS_MAX: u32 = 5;
+/// The number of queues compared under one hold of the state machine's lock.
+const CHUNK_SIZE: usize = 256;
 
-/// What was done about a set.
+/// The versions with which a set was last synchronised.
 #[derive(Clone, Copy, Default)]
-struct Done {
-    /// Of the policies, and the level that the set followed.
+struct SyncState {
+    /// The version of the policies, and the set's feature level.
     version: Option<(u64, ClusterLevel)>,
-    /// The last change of a queue's settings.
-    given: u64,
-    looks: u32,
+    /// The version of the last change to a queue's settings.
+    settings_version: u64,
+    attempts: u32,
 }
 
 /// Runs until the node stops.
 pub async fn run(cluster: Arc<Cluster>) {
     let mut changed = cluster.topology.changes();
-    let mut done: HashMap<SetId, Done> = HashMap::default();
+    let mut states: HashMap<SetId, SyncState> = HashMap::default();
     loop {
         let version = cluster.topology.policies_version();
         for (set, handle) in cluster.sets() {
             let leads = set.is_local() || handle.group().is_some_and(|group| group.is_leader());
-            let entry = done.entry(set).or_default();
+            let entry = states.entry(set).or_default();
             if !leads {
-                *entry = Done::default();
+                *entry = SyncState::default();
                 continue;
             }
             let level = handle.with(|replica| replica.machine().level());
             let version = (version, level.unwrap_or_default());
-            let given = cluster
+            let settings_version = cluster
                 .topology
-                .read(|topology| topology.given_since(entry.given));
-            let (given, changed) = given;
+                .read(|topology| topology.settings_changed_since(entry.settings_version));
+            let (settings_version, changed) = settings_version;
             let changed = changed.filter(|_| entry.version == Some(version));
             if changed.as_ref().is_some_and(Vec::is_empty) {
                 continue;
             }
             let complete = configure(&cluster, set, handle, changed.as_deref()).await;
-            entry.looks += 1;
-            if complete || entry.looks >= LOOKS_MAX {
-                *entry = Done {
+            entry.attempts += 1;
+            if complete || entry.attempts >= ATTEMPTS_MAX {
+                *entry = SyncState {
                     version: Some(version),
-                    given,
-                    looks: 0,
+                    settings_version,
+                    attempts: 0,
                 };
             }
         }
         tokio::select! {
             more = changed.changed() => if more.is_err() { return },
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
 }
 
 impl Cluster {
-    /// What the machine of a queue's set is to be told of it now.
+    /// Returns the current configuration for a queue's state machine.
     #[must_use]
     pub fn config_of(&self, record: &QueueRecord) -> QueueConfig {
         let level = self.topology.read(|topology| topology.level());
@@ -82,7 +82,8 @@ impl Cluster {
     }
 }
 
-/// Whether the machine knew every queue: all of the set, or only these.
+/// Reconfigures the set's queues that differ from their records, or only those in `only`. Returns whether the state machine knew all of
+/// them.
 async fn configure(
     cluster: &Cluster,
     set: SetId,
@@ -93,7 +94,7 @@ async fn configure(
     let wanted: Vec<(QueueId, QueueConfig)> = cluster.topology.read(|topology| {
         let wanted = |queue: &QueueRecord| {
             let config = || queue.config(defaults, topology.level());
-            queue.lives_in(set).then(|| (queue.id, config()))
+            queue.has_part_in(set).then(|| (queue.id, config()))
         };
         match only {
             None => topology.queues().filter_map(wanted).collect(),
@@ -104,11 +105,11 @@ async fn configure(
         }
     });
     let mut complete = true;
-    for run in wanted.chunks(RUN) {
+    for chunk in wanted.chunks(CHUNK_SIZE) {
         let differing = handle.with(|replica| {
             let machine = replica.machine();
             let mut differing = Vec::new();
-            for (queue, config) in run {
+            for (queue, config) in chunk {
                 match machine.queue_config(*queue) {
                     Some(known) if known == config => {}
                     Some(_) => differing.push((*queue, config.clone())),
@@ -120,7 +121,7 @@ async fn configure(
         for (queue, config) in differing.unwrap_or_default() {
             let config = Box::new(config);
             let pushed = handle.push(&Command::Configure { queue, config });
-            // If this node is given up, the next leader configures the queue from newer policies.
+            // If this node is declared lost, the next leader configures the queue from newer policies.
             handle.outbox().abandon_if_fenced([pushed.seq]);
         }
         handle.kick();

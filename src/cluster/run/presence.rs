@@ -1,16 +1,16 @@
 //! Tracks until when this node may assume that its consumers still hold their leases.
 //!
-//! A node that was silent for `consumer_disconnected_timeout` has lost its leases, and other consumers have its messages.
-//! When it resumes after a pause or a partition, it may still hold deliveries for those leases. It must not send them.
+//! A node that was unreachable for `consumer_disconnected_timeout` has lost its leases, and other consumers have its messages. When it
+//! resumes after a pause or a network partition, it may still hold deliveries for those leases. It must not send them.
 //!
-//! The node therefore reports to the controller several times within that timeout. Each answer is valid for half the
-//! timeout from the moment of the request. The other half covers a former leader that answered after a new one was elected.
-//! Without a valid answer the node sends no deliveries. When the controller answers again, the node first sends
-//! [`Command::Return`] to each set. Once that is applied here, any end of its leases has been applied too.
+//! The node therefore checks in with the controller several times within that timeout. Each response is valid for half the timeout from the
+//! moment of the request. The other half covers a former leader that responded after a new one was elected. Without a valid response, which
+//! is called a lapse, the node sends no deliveries. When the controller responds again, the node first sends [`Command::NodeReturned`] to
+//! each broker set. Once that is applied here, any revocation of its leases has been applied too.
 //!
-//! While the controller does not answer, for example because the topology has no quorum, the node sends the same command
-//! to each set at intervals. Each one is valid for that set for the same time, because [`super::controller`] waits that
-//! long after it learns of one. Controllers wait from feature level 6 on.
+//! While the controller does not respond, for example because the topology has no quorum, the node sends the same command to each broker
+//! set at intervals. Each such renewal is valid in that set for the same time, because [`super::controller`] waits that long after it
+//! learns of one. Controllers wait from feature level 6 on.
 //!
 //! Deliveries that are already in a connection's output buffer are sent in any case. Local sets need no presence.
 
@@ -24,15 +24,15 @@ use tokio::time::Instant;
 
 use super::start::Cluster;
 use crate::flow::outbox::Outbox;
-use crate::flow::peer::control::{Ask, Told};
+use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::SetRecord;
 
-/// Times the controller is asked while one answer holds.
-const ASKS: u32 = 4;
-const ASK_EVERY_MAX: Duration = Duration::from_secs(5);
-const ASK_EVERY_MIN: Duration = Duration::from_millis(50);
+/// The number of check-ins within the validity period of one response.
+const CHECK_INS_PER_VALIDITY: u32 = 4;
+const CHECK_IN_INTERVAL_MAX: Duration = Duration::from_secs(5);
+const CHECK_IN_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const RENEW_CHECK_MAX: Duration = Duration::from_millis(500);
 
 /// This node's presence as one broker set has confirmed it.
@@ -43,57 +43,57 @@ struct SetPresence {
     renewing: AtomicBool,
 }
 
-/// The validity of this node's presence, and on the controller the last reports of all nodes.
+/// The validity of this node's presence, and on the controller the last check-ins of all nodes.
 #[derive(Debug)]
 pub struct Presence {
     begin: Instant,
-    holds: Duration,
-    /// Milliseconds since `begin` until which this node is sure.
-    sure_until: AtomicU64,
-    /// How often it was not.
+    validity: Duration,
+    /// Milliseconds since `begin` until which the controller's last response is valid.
+    controller_valid_until: AtomicU64,
+    /// The number of times that the validity has lapsed.
     lapses: AtomicU64,
     /// Renewals in the broker sets, indexed by set id.
     sets: Box<[SetPresence]>,
-    /// At the controller: when each node last asked.
-    noted: Mutex<BTreeMap<NodeId, Instant>>,
+    /// On the controller, the time of each node's last check-in.
+    check_ins: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl Presence {
-    /// A node that begins now; `patience`: silence after which its leases end.
+    /// Creates the presence of a node that starts now. `lease_timeout` is the time after which an unreachable node loses its leases.
     #[must_use]
-    pub fn new(patience: Duration) -> Self {
-        let holds = patience / 2;
+    pub fn new(lease_timeout: Duration) -> Self {
+        let validity = lease_timeout / 2;
         Self {
             begin: Instant::now(),
-            holds,
-            sure_until: AtomicU64::new(millis(holds)),
+            validity,
+            controller_valid_until: AtomicU64::new(millis(validity)),
             lapses: AtomicU64::new(0),
             sets: (0..=SetRecord::ID_MAX)
                 .map(|_| SetPresence::default())
                 .collect(),
-            noted: Mutex::default(),
+            check_ins: Mutex::default(),
         }
     }
 
-    /// Whether what a set gave to this node's consumers is still theirs.
+    /// Returns whether this node's consumers certainly still hold their leases in the outbox's set.
     #[must_use]
-    pub fn is_sure<R>(&self, of: &Outbox<R>) -> bool {
-        self.is_sure_at(Instant::now(), of)
+    pub fn leases_valid<R>(&self, outbox: &Outbox<R>) -> bool {
+        self.leases_valid_at(Instant::now(), outbox)
     }
 
-    fn is_sure_at<R>(&self, now: Instant, of: &Outbox<R>) -> bool {
+    fn leases_valid_at<R>(&self, now: Instant, outbox: &Outbox<R>) -> bool {
         let now = self.since_begin(now);
         let renewed = |set: &SetPresence| now < set.valid_until.load(Ordering::Acquire);
-        of.set().is_local()
-            || (now < self.sure_until.load(Ordering::Acquire)
-                && of.known_lapses() == self.lapses.load(Ordering::Acquire))
-            || self.in_set(of.set()).is_some_and(renewed)
+        outbox.set().is_local()
+            || (now < self.controller_valid_until.load(Ordering::Acquire)
+                && outbox.checked_lapses() == self.lapses.load(Ordering::Acquire))
+            || self.in_set(outbox.set()).is_some_and(renewed)
     }
 
-    /// Returns the time for which an answer of the controller, or a renewal in a set, is valid.
+    /// Returns the time for which a response of the controller, or a renewal in a broker set, is valid.
     #[must_use]
     pub const fn validity(&self) -> Duration {
-        self.holds
+        self.validity
     }
 
     fn in_set(&self, set: SetId) -> Option<&SetPresence> {
@@ -102,9 +102,9 @@ impl Presence {
 
     /// Returns true if the caller is to renew this node's presence in a set, and then to call [`Self::end_renewal`].
     fn begin_renewal(&self, set: SetId, now: Instant) -> bool {
-        let soon = self.since_begin(now + self.holds / 2);
+        let soon = self.since_begin(now + self.validity / 2);
         let expires_soon = |until: &AtomicU64| until.load(Ordering::Acquire) <= soon;
-        expires_soon(&self.sure_until)
+        expires_soon(&self.controller_valid_until)
             && self.in_set(set).is_some_and(|set| {
                 expires_soon(&set.valid_until) && !set.renewing.swap(true, Ordering::AcqRel)
             })
@@ -113,7 +113,7 @@ impl Presence {
     /// Ends a renewal. `sent` is the time at which it was sent, if the set has applied it.
     fn end_renewal(&self, set: SetId, sent: Option<Instant>) {
         if let Some(set) = self.in_set(set) {
-            let until = sent.map_or(0, |sent| self.since_begin(sent + self.holds));
+            let until = sent.map_or(0, |sent| self.since_begin(sent + self.validity));
             set.valid_until.fetch_max(until, Ordering::AcqRel);
             set.renewing.store(false, Ordering::Release);
         }
@@ -123,42 +123,44 @@ impl Presence {
         millis(now.saturating_duration_since(self.begin))
     }
 
-    /// How often this node was not sure: a pipe that begins now has nothing from before.
+    /// Returns the number of lapses so far. A pipe that is opened now is not affected by them.
     #[must_use]
     pub fn lapses(&self) -> u64 {
         self.lapses.load(Ordering::Acquire)
     }
 
-    /// The controller notes that `node` is there.
-    pub fn note(&self, node: NodeId) {
-        self.noted.lock().insert(node, Instant::now());
+    /// Records a check-in from `node` on the controller.
+    pub fn record_check_in(&self, node: NodeId) {
+        self.check_ins.lock().insert(node, Instant::now());
     }
 
-    /// When the controller, if it is here, last heard of `node` this way.
+    /// Returns the time of the last check-in that this node, as the controller, received from `node`.
     #[must_use]
-    pub fn noted(&self, node: NodeId) -> Option<Instant> {
-        self.noted.lock().get(&node).copied()
+    pub fn last_check_in(&self, node: NodeId) -> Option<Instant> {
+        self.check_ins.lock().get(&node).copied()
     }
 
-    /// A controller was known to be there at `at`, and had noted this node. Whether the node was not sure until now.
-    fn heard(&self, at: Instant, now: Instant) -> bool {
-        let waited = self.sure_until.load(Ordering::Acquire) <= self.since_begin(now);
-        let until = self.since_begin(at + self.holds);
-        let sure_at = self.since_begin(at);
-        let before = self.sure_until.load(Ordering::Acquire);
-        if before < sure_at {
-            // Before the node is sure again, so that no set counts as asked meanwhile.
+    /// Records that the controller counted this node as present at `at`. Returns whether the presence had expired by `now`.
+    fn confirm(&self, at: Instant, now: Instant) -> bool {
+        let was_expired =
+            self.controller_valid_until.load(Ordering::Acquire) <= self.since_begin(now);
+        let until = self.since_begin(at + self.validity);
+        let confirmed_at = self.since_begin(at);
+        let before = self.controller_valid_until.load(Ordering::Acquire);
+        if before < confirmed_at {
+            // Count the lapse before extending the validity, so that no broker set appears checked in between.
             let lapses = self.lapses.fetch_add(1, Ordering::AcqRel) + 1;
-            // A start that took long was no silence: nobody consumes here yet.
-            if before > millis(self.holds) {
+            // A slow startup is not worth a warning, because the node has no consumers yet.
+            if before > millis(self.validity) {
                 tracing::warn!(
                     lapses,
                     "this node lost contact with the topology's leader; it delivers from each set once that has confirmed its leases"
                 );
             }
         }
-        self.sure_until.fetch_max(until, Ordering::AcqRel);
-        waited
+        self.controller_valid_until
+            .fetch_max(until, Ordering::AcqRel);
+        was_expired
     }
 }
 
@@ -166,37 +168,37 @@ fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Keeps this node sure until it stops.
+/// Checks in with the controller periodically, until the node stops.
 pub async fn run(cluster: Arc<Cluster>) {
-    let every = cluster.presence.holds / ASKS;
-    let every = every.clamp(ASK_EVERY_MIN, ASK_EVERY_MAX);
-    let mut told = None;
+    let interval = cluster.presence.validity / CHECK_INS_PER_VALIDITY;
+    let interval = interval.clamp(CHECK_IN_INTERVAL_MIN, CHECK_IN_INTERVAL_MAX);
+    let mut logged_lapses = None;
     loop {
-        if let Some(at) = cluster.ask_controller(every * 2).await
-            && cluster.presence.heard(at, Instant::now())
+        if let Some(at) = cluster.check_in(interval * 2).await
+            && cluster.presence.confirm(at, Instant::now())
         {
-            // An answer that came late may have left no lapse, and deliveries that wait all the same.
+            // Deliveries may be waiting after a late response, even if it caused no lapse.
             cluster.resume_deliveries();
         }
         let lapses = cluster.presence.lapses();
-        let mut knows = true;
+        let mut all_checked = true;
         for (set, outbox) in cluster.table.outboxes() {
-            knows &= set.is_local() || outbox.known_lapses() == lapses;
-            cluster.ask_set(outbox);
+            all_checked &= set.is_local() || outbox.checked_lapses() == lapses;
+            cluster.check_leases_in_set(outbox);
         }
-        if knows && *told.get_or_insert(lapses) != lapses {
-            told = Some(lapses);
+        if all_checked && *logged_lapses.get_or_insert(lapses) != lapses {
+            logged_lapses = Some(lapses);
             tracing::info!(lapses, "all sets have confirmed this node's leases");
         }
-        tokio::time::sleep(every).await;
+        tokio::time::sleep(interval).await;
     }
 }
 
-/// Renews this node's presence in each set that it uses while the controller does not answer, until the node stops.
+/// Renews this node's presence in each broker set that it uses while the controller does not respond, until the node stops.
 pub async fn renew_in_sets(cluster: Arc<Cluster>) {
-    let every = cluster.presence.holds / (2 * ASKS);
+    let interval = cluster.presence.validity / (2 * CHECK_INS_PER_VALIDITY);
     loop {
-        tokio::time::sleep(every.clamp(ASK_EVERY_MIN, RENEW_CHECK_MAX)).await;
+        tokio::time::sleep(interval.clamp(CHECK_IN_INTERVAL_MIN, RENEW_CHECK_MAX)).await;
         if cluster.topology.read(|topology| topology.level()) < ClusterLevel::SIXTH {
             continue;
         }
@@ -205,12 +207,14 @@ pub async fn renew_in_sets(cluster: Arc<Cluster>) {
             if !cluster.presence.begin_renewal(set, sent) {
                 continue;
             }
-            let (answer, node) = (outbox.ask(&Command::Return), Arc::clone(&cluster));
-            cluster.supervisor.spawn_chore("presence", async move {
-                let applied = answer.await.is_ok();
-                node.presence.end_renewal(set, applied.then_some(sent));
-                node.resume_deliveries();
-            });
+            let (reply, node) = (outbox.request(&Command::NodeReturned), Arc::clone(&cluster));
+            cluster
+                .supervisor
+                .spawn_cancellable("presence", async move {
+                    let applied = reply.await.is_ok();
+                    node.presence.end_renewal(set, applied.then_some(sent));
+                    node.resume_deliveries();
+                });
         }
     }
 }
@@ -222,60 +226,62 @@ impl Cluster {
         }
     }
 
-    /// Whether what a set gave to this node's consumers is still theirs.
+    /// Returns whether this node's consumers certainly still hold their leases in `set`.
     #[must_use]
-    pub fn is_sure(&self, set: SetId) -> bool {
+    pub fn leases_valid(&self, set: SetId) -> bool {
         let handle = self.table.get(set);
-        handle.is_none_or(|handle| self.presence.is_sure(handle.outbox()))
+        handle.is_none_or(|handle| self.presence.leases_valid(handle.outbox()))
     }
 
-    /// When the controller was last known to count this node as there.
-    async fn ask_controller(&self, limit: Duration) -> Option<Instant> {
+    /// Checks in with the controller. Returns the latest time at which it is known to have counted this node as present.
+    async fn check_in(&self, limit: Duration) -> Option<Instant> {
         let now = Instant::now();
         if self.topology_group.is_leader() {
-            // Nobody else can be elected before a majority has not heard this leader for a while.
+            // No other node can be elected until a majority has not heard from this leader for an election timeout.
             let silence = self.topology_group.heard().majority?;
             return now.checked_sub(silence);
         }
         let leader = self.topology_group.leader()?;
         let address = self.options.links.address(leader)?;
         let node = self.pipe.node;
-        let asked = self
+        let request = self
             .options
             .links
-            .control(&address, Ask::Here { node }.encode());
-        let answer = tokio::time::timeout(limit, asked).await.ok()?.ok()?;
-        matches!(Told::decode(&answer), Ok(Told::Noted)).then_some(now)
+            .control(&address, PeerRequest::CheckIn { node }.encode());
+        let reply = tokio::time::timeout(limit, request).await.ok()?.ok()?;
+        matches!(PeerResponse::decode(&reply), Ok(PeerResponse::Acknowledged)).then_some(now)
     }
 
-    /// Answers [`Ask::Here`].
-    pub(super) fn note_presence(&self, node: NodeId) -> Told {
+    /// Handles [`PeerRequest::CheckIn`].
+    pub(super) fn handle_check_in(&self, node: NodeId) -> PeerResponse {
         if !self.topology_group.is_leader() {
-            return Told::Refused("this node does not lead the topology".to_owned());
+            return PeerResponse::Refused("this node does not lead the topology".to_owned());
         }
-        self.presence.note(node);
-        Told::Noted
+        self.presence.record_check_in(node);
+        PeerResponse::Acknowledged
     }
 
-    /// Asks a set whether it ended this node's leases, if the node was not sure since it last did.
-    fn ask_set(&self, outbox: &Arc<Outbox<Reply>>) {
+    /// Checks whether a broker set has revoked this node's leases, if there was a lapse since the last check.
+    fn check_leases_in_set(&self, outbox: &Arc<Outbox<Reply>>) {
         let lapses = self.presence.lapses();
-        if outbox.set().is_local() || outbox.known_lapses() == lapses || !outbox.ask_begins(lapses)
+        if outbox.set().is_local()
+            || outbox.checked_lapses() == lapses
+            || !outbox.begin_lapse_check(lapses)
         {
             return;
         }
-        let answer = outbox.ask(&Command::Return);
+        let reply = outbox.request(&Command::NodeReturned);
         let (outbox, registry) = (Arc::clone(outbox), Arc::clone(&self.registry));
-        self.supervisor.spawn_chore("presence", async move {
-            match answer.await {
+        self.supervisor.spawn_cancellable("presence", async move {
+            match reply.await {
                 Ok(_) => {
-                    outbox.knows_lapses(lapses);
-                    tracing::debug!(set = %outbox.set(), lapses, "deliveries of a set go on");
+                    outbox.mark_lapses_checked(lapses);
+                    tracing::debug!(set = %outbox.set(), lapses, "resuming deliveries from a broker set");
                     for mailbox in registry.mailboxes() {
                         mailbox.wake();
                     }
                 }
-                Err(_) => outbox.ask_failed(),
+                Err(_) => outbox.lapse_check_failed(),
             }
         });
     }
@@ -295,26 +301,32 @@ mod test {
     }
 
     #[test]
-    fn a_node_that_was_silent_is_sure_again_only_of_sets_it_asked_since() {
+    fn after_a_lapse_leases_are_valid_only_in_checked_sets() {
         let presence = Presence::new(Duration::from_secs(2));
         let after = |millis| presence.begin + Duration::from_millis(millis);
         let (one, other) = (outbox(SetId(1)), outbox(SetId(2)));
         let local = outbox(SetId::local(NodeId(1)));
-        let sure = |at, of: &Outbox<()>| presence.is_sure_at(after(at), of);
-        assert!(sure(900, &one) && sure(900, &other));
-        assert!(!presence.heard(after(900), after(901)));
-        assert!(sure(1_800, &one), "an answer holds for half the time");
-        assert!(!sure(1_900, &one) && !sure(1_900, &other));
-        assert!(sure(1_900, &local), "its owner ends with the node");
-        assert!(presence.heard(after(2_000), after(2_001)));
-        assert!(!sure(2_001, &one), "it has not been asked");
-        one.knows_lapses(presence.lapses());
-        assert!(sure(2_001, &one) && !sure(2_001, &other));
-        // An answer to a question from long ago says nothing of now, and what waits is still to wait.
-        assert!(presence.heard(after(2_500), after(5_000)));
-        assert!(!sure(5_000, &one));
-        assert!(presence.heard(after(5_001), after(5_002)));
-        assert!(!sure(5_002, &one), "the set was asked in another silence");
+        let valid = |at, of: &Outbox<()>| presence.leases_valid_at(after(at), of);
+        assert!(valid(900, &one) && valid(900, &other));
+        assert!(!presence.confirm(after(900), after(901)));
+        assert!(
+            valid(1_800, &one),
+            "a response is valid for half the timeout"
+        );
+        assert!(!valid(1_900, &one) && !valid(1_900, &other));
+        assert!(valid(1_900, &local), "its owner ends with the node");
+        assert!(presence.confirm(after(2_000), after(2_001)));
+        assert!(!valid(2_001, &one), "the set has not been checked");
+        one.mark_lapses_checked(presence.lapses());
+        assert!(valid(2_001, &one) && !valid(2_001, &other));
+        // A response to an old request does not make the presence valid now, so deliveries keep waiting.
+        assert!(presence.confirm(after(2_500), after(5_000)));
+        assert!(!valid(5_000, &one));
+        assert!(presence.confirm(after(5_001), after(5_002)));
+        assert!(
+            !valid(5_002, &one),
+            "the set was checked after an earlier lapse"
+        );
     }
 
     #[test]
@@ -322,37 +334,37 @@ mod test {
         let presence = Presence::new(Duration::from_secs(2));
         let after = |millis| presence.begin + Duration::from_millis(millis);
         let (one, other) = (outbox(SetId(1)), outbox(SetId(2)));
-        let sure = |at, of: &Outbox<()>| presence.is_sure_at(after(at), of);
+        let valid = |at, of: &Outbox<()>| presence.leases_valid_at(after(at), of);
         let begin = |at| presence.begin_renewal(SetId(1), after(at));
         assert!(!begin(400), "the controller's answer is recent");
         assert!(begin(600) && !begin(700), "one renewal at a time");
         presence.end_renewal(SetId(1), Some(after(600)));
-        assert!(sure(1_500, &one) && !sure(1_500, &other));
-        assert!(!sure(1_600, &one), "a renewal expires");
+        assert!(valid(1_500, &one) && !valid(1_500, &other));
+        assert!(!valid(1_600, &one), "a renewal expires");
         assert!(!begin(1_000) && begin(1_200));
         presence.end_renewal(SetId(1), None);
-        assert!(!sure(1_600, &one) && begin(1_600));
+        assert!(!valid(1_600, &one) && begin(1_600));
     }
 
     #[test]
-    fn an_answer_that_came_late_leaves_no_lapse() {
+    fn late_response_is_not_a_lapse() {
         let presence = Presence::new(Duration::from_secs(2));
         let after = |millis| presence.begin + Duration::from_millis(millis);
         let one = outbox(SetId(1));
-        assert!(!presence.is_sure_at(after(1_050), &one));
-        // Asked while the node was sure: the controller has counted it as there all the time.
-        assert!(presence.heard(after(950), after(1_100)));
-        assert!(presence.is_sure_at(after(1_100), &one));
+        assert!(!presence.leases_valid_at(after(1_050), &one));
+        // The request was sent while the presence was valid, so the controller counted the node as present throughout.
+        assert!(presence.confirm(after(950), after(1_100)));
+        assert!(presence.leases_valid_at(after(1_100), &one));
     }
 
     #[test]
-    fn a_question_that_got_no_answer_is_asked_again() {
+    fn failed_lapse_check_is_retried() {
         let one = outbox(SetId(1));
-        assert!(one.ask_begins(1));
-        assert!(!one.ask_begins(1), "it is under way");
-        one.ask_failed();
-        assert!(one.ask_begins(1));
-        one.knows_lapses(1);
-        assert_eq!(one.known_lapses(), 1);
+        assert!(one.begin_lapse_check(1));
+        assert!(!one.begin_lapse_check(1), "it is under way");
+        one.lapse_check_failed();
+        assert!(one.begin_lapse_check(1));
+        one.mark_lapses_checked(1);
+        assert_eq!(one.checked_lapses(), 1);
     }
 }

@@ -15,7 +15,7 @@ use leveret_queue::set::{Command, PartChange};
 use leveret_raft::Group;
 use leveret_topology::Topology;
 
-const CHECK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum QueueRepair {
@@ -23,15 +23,15 @@ pub(super) enum QueueRepair {
     Create,
     /// The set has a queue that was deleted.
     Delete,
-    /// The active part is sealed, and no switch is in progress.
+    /// The active partition is sealed, and no switch is in progress.
     Open,
-    /// The active part is held, and no older part is left.
+    /// The active partition is held, and no older partition is left.
     Release,
 }
 
 type Repairs = BTreeSet<(QueueId, QueueRepair)>;
 
-/// For each queue of a set, whether its part is sealed and whether it is held.
+/// For each queue of a set, whether its partition is sealed and whether it is held.
 type Queues = BTreeMap<QueueId, (bool, bool)>;
 
 /// Reads the queues of a set of which this node has a replica.
@@ -64,7 +64,7 @@ fn differences(topology: &Topology, set: SetId, queues: &Queues) -> Repairs {
 pub async fn run(cluster: Arc<Cluster>) {
     let mut suspected: HashMap<SetId, Repairs> = HashMap::default();
     loop {
-        tokio::time::sleep(CHECK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         for (set, handle) in cluster.sets() {
             let before = suspected.remove(&set).unwrap_or_default();
             if !handle.group().is_some_and(Group::is_leader) {
@@ -72,7 +72,7 @@ pub async fn run(cluster: Arc<Cluster>) {
             }
             if !before.is_empty() {
                 // This node's copy of the topology may be behind.
-                let barrier = tokio::time::timeout(CHECK_EVERY, cluster.topology_barrier());
+                let barrier = tokio::time::timeout(CHECK_INTERVAL, cluster.topology_barrier());
                 if !matches!(barrier.await, Ok(Ok(()))) {
                     continue;
                 }

@@ -1,11 +1,11 @@
-//! Makes this node match the topology's records: starts its replicas, and changes the members and leaders of the groups it leads.
+//! Makes this node match the topology's records: starts its replicas, and changes the members and leaders of the groups that it leads.
 //!
-//! One task compares the records with the Raft groups whenever the topology changes and every [`LOOK_EVERY`], and takes the
-//! next step for each group. A step that fails is repeated, so any leader can finish a change that another one began.
+//! One task compares the records with the Raft groups whenever the topology changes and every [`CHECK_INTERVAL`], and takes the next step
+//! for each group. A step that fails is repeated, so any leader can finish a change that another one began.
 //!
-//! A replica that was reassigned keeps serving this node's clients as a learner until the node stops. If the leader dropped
-//! it while the node was unreachable, the node asks to become a learner again ([`Ask::Follow`]).
-//! [`super::planner`] decides what the records say.
+//! A replica that was reassigned keeps serving this node's clients as a learner until the node stops. If the leader dropped it while the
+//! node was unreachable, the node asks to become a learner again ([`PeerRequest::Follow`]). [`super::planner`] decides the contents of the
+//! records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,32 +19,32 @@ use leveret_raft::{Group, RaftError};
 use leveret_runtime::Supervisor;
 use leveret_topology::{NodeRecord, NodeState, SetRecord, Topology};
 
-use super::controller::SILENT_AFTER;
+use super::controller::UNREACHABLE_AFTER;
 use super::leftovers::Leftovers;
 use super::planner;
 use super::start::{Cluster, StartError};
-use crate::flow::peer::control::{Ask, Told};
+use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use crate::flow::set_handle::SetHandle;
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A learner that is at most this many entries behind the leader may become a voter.
-const CAUGHT_UP: u64 = 256;
-/// A learner that the records do not name is dropped after this much silence.
+const CAUGHT_UP_LAG_MAX: u64 = 256;
+/// A learner that the records do not name is dropped after being unreachable for this long.
 const LEARNER_SILENCE_MAX: Duration = Duration::from_secs(10);
 /// Leadership is transferred only to a node that answered within this time.
-const RECENTLY: Duration = Duration::from_secs(1);
-/// A new leader waits this long before it yields to the preferred one, whose trouble may not be over.
+const RECENT_CONTACT: Duration = Duration::from_secs(1);
+/// A new leader waits this long before it yields to the preferred one, which may still be unhealthy.
 const YIELD_AFTER: Duration = Duration::from_secs(5);
 /// A step that takes longer is repeated later, so that one group without quorum does not delay the others.
-const STEP_LIMIT: Duration = Duration::from_secs(3);
-/// Interval and time limit of [`Ask::Follow`].
-const FOLLOW_EVERY: Duration = Duration::from_secs(2);
+const STEP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval and time limit of [`PeerRequest::Follow`].
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The time since which this node has led each group.
 pub(super) type LeadingSince = HashMap<SetId, Instant>;
 
 /// The members that a group should have.
-struct Wanted {
+struct DesiredMembership {
     voters: BTreeSet<NodeId>,
     learners: BTreeSet<NodeId>,
     leader: Option<NodeId>,
@@ -57,7 +57,7 @@ pub(super) struct FollowRequests(Mutex<BTreeMap<(SetId, NodeId), Instant>>);
 impl FollowRequests {
     fn learners_of(&self, set: &SetRecord, nodes: &[NodeRecord]) -> BTreeSet<NodeId> {
         let mut requests = self.0.lock();
-        requests.retain(|_, asked| asked.elapsed() < LEARNER_SILENCE_MAX);
+        requests.retain(|_, requested_at| requested_at.elapsed() < LEARNER_SILENCE_MAX);
         let ids = nodes.iter().map(|node| node.id);
         ids.filter(|node| requests.contains_key(&(set.id, *node)))
             .collect()
@@ -80,18 +80,18 @@ pub async fn run(cluster: Arc<Cluster>, supervisor: Supervisor) {
         cluster.reconcile(&mut leading).await;
         cluster.check_leftovers(&mut leftovers).await;
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
             seen = changed.changed() => if seen.is_err() { return },
             () = supervisor.stopping() => return,
         }
     }
 }
 
-/// Asks for entries for each replica here that was reassigned and hears from no leader, until the node stops.
+/// Requests learner status for each replica here that was reassigned and has no leader, until the node stops.
 pub async fn follow_reassigned(cluster: Arc<Cluster>) {
     let node = cluster.node();
     loop {
-        tokio::time::sleep(FOLLOW_EVERY).await;
+        tokio::time::sleep(FOLLOW_INTERVAL).await;
         let mut requests = Vec::new();
         for (set, group) in cluster.broker_groups() {
             if group.leader().is_some() {
@@ -104,24 +104,24 @@ pub async fn follow_reassigned(cluster: Arc<Cluster>) {
             let links = &cluster.options.links;
             let addresses = members.into_iter().flatten();
             for address in addresses.filter_map(|member| links.address(member)) {
-                let request = Ask::Follow { set, node }.encode();
+                let request = PeerRequest::Follow { set, node }.encode();
                 requests.push(async move { links.control(&address, request).await });
             }
         }
         // Only the leader acts on a request. One that fails is sent again in the next round.
-        drop(timeout(FOLLOW_EVERY, futures_util::future::join_all(requests)).await);
+        drop(timeout(FOLLOW_INTERVAL, futures_util::future::join_all(requests)).await);
     }
 }
 
 impl Cluster {
-    /// Answers [`Ask::Follow`].
-    pub(super) fn note_follower(&self, set: SetId, node: NodeId) -> Told {
+    /// Handles [`PeerRequest::Follow`].
+    pub(super) fn handle_follow(&self, set: SetId, node: NodeId) -> PeerResponse {
         let is_member = self.topology.read(|topology| topology.node(node).is_some());
         if is_member && self.group_of(set).is_some_and(Group::is_leader) {
             let mut requests = self.follow_requests.0.lock();
             requests.insert((set, node), Instant::now());
         }
-        Told::Noted
+        PeerResponse::Acknowledged
     }
 
     async fn reconcile(&self, leading: &mut LeadingSince) {
@@ -135,51 +135,55 @@ impl Cluster {
         for set in &sets {
             if let Some(hosted) = self.options.hub.hosted(set.id) {
                 let others = nodes.iter().map(|node| node.id);
-                let foreign = others.filter(|node| !set.members.contains(node));
+                let without_replica = others.filter(|node| !set.members.contains(node));
                 let applied = self
                     .group_of(set.id)
                     .and_then(|group| group.metrics().applied);
                 hosted
                     .ring
-                    .set_foreign(foreign.collect(), applied.unwrap_or(0));
+                    .set_remote_nodes(without_replica.collect(), applied.unwrap_or(0));
             }
         }
         for set in &sets {
             let Some(group) = self.group_of(set.id) else {
                 continue;
             };
-            let wanted = |_| Wanted {
+            let desired = |_| DesiredMembership {
                 voters: set.members.iter().copied().collect(),
                 learners: self.follow_requests.learners_of(set, &nodes),
                 leader: Some(set.leader),
             };
-            self.align(set.id, group, wanted, leading).await;
+            self.align(set.id, group, desired, leading).await;
         }
         self.align_topology(&nodes, leading).await;
     }
 
     /// Takes the next step towards the topology's wanted members, if this node leads it.
     pub(super) async fn align_topology(&self, nodes: &[NodeRecord], leading: &mut LeadingSince) {
-        let wanted = |led| self.wanted_in_topology(nodes, led);
-        self.align(SetId::TOPOLOGY, &self.topology_group, wanted, leading)
+        let desired = |led_for| self.desired_topology_membership(nodes, led_for);
+        self.align(SetId::TOPOLOGY, &self.topology_group, desired, leading)
             .await;
     }
 
-    /// Returns the members that the topology should have, when this node has led it for `led`.
-    fn wanted_in_topology(&self, nodes: &[NodeRecord], led: Duration) -> Wanted {
+    /// Returns the members that the topology should have, when this node has led it for `led_for`.
+    fn desired_topology_membership(
+        &self,
+        nodes: &[NodeRecord],
+        led_for: Duration,
+    ) -> DesiredMembership {
         let health = self.node_health(nodes);
         let current: BTreeSet<NodeId> = self.topology_group.members().voters.into_keys().collect();
         // A new leader does not know yet which nodes answer.
-        let voters = match led < RECENTLY {
+        let voters = match led_for < RECENT_CONTACT {
             true => current,
             false => planner::topology_voters(nodes, &current, &health),
         };
         let may_lead = |node: &&NodeRecord| {
-            let answers = !health.silent.contains(&node.id);
-            node.state == NodeState::Active && answers && voters.contains(&node.id)
+            let is_reachable = !health.unreachable.contains(&node.id);
+            node.state == NodeState::Active && is_reachable && voters.contains(&node.id)
         };
         let leaders = nodes.iter().filter(may_lead).map(|node| node.id);
-        Wanted {
+        DesiredMembership {
             leader: leaders.min_by_key(|node| *node != self.pipe.node),
             learners: nodes.iter().map(|node| node.id).collect(),
             voters,
@@ -202,10 +206,10 @@ impl Cluster {
     /// Lets a new replica take over the node's pipe to its set, once it has caught up.
     async fn serve_from_replica(&self, set: SetId) {
         if let Some(SetHandle::Remote { remote, .. }) = self.table.get(set)
-            && remote.here().is_none()
+            && remote.local_replica().is_none()
             && remote.take_over().await
         {
-            self.table.came_here(set);
+            self.table.mark_hosted(set);
             tracing::info!(%set, "the new replica now serves this node's clients");
         }
     }
@@ -215,20 +219,20 @@ impl Cluster {
         &self,
         set: SetId,
         group: &Group,
-        wanted: impl FnOnce(Duration) -> Wanted,
+        desired: impl FnOnce(Duration) -> DesiredMembership,
         leading: &mut LeadingSince,
     ) {
         if !group.is_leader() {
             leading.remove(&set);
             return;
         }
-        let led = leading.entry(set).or_insert_with(Instant::now).elapsed();
-        let wanted = wanted(led);
-        if wanted.voters.is_empty() {
+        let led_for = leading.entry(set).or_insert_with(Instant::now).elapsed();
+        let desired = desired(led_for);
+        if desired.voters.is_empty() {
             return;
         }
         let step = tokio::select! {
-            step = timeout(STEP_LIMIT, self.step(group, &wanted, led)) => step,
+            step = timeout(STEP_TIMEOUT, self.step(group, &desired, led_for)) => step,
             () = self.supervisor.stopping() => return,
         };
         if let Err(error) = step.unwrap_or(Err(RaftError::OutcomeUnknown)) {
@@ -236,10 +240,15 @@ impl Cluster {
         }
     }
 
-    /// Takes one step in a group that this node has led for `led`.
-    async fn step(&self, group: &Group, wanted: &Wanted, led: Duration) -> Result<(), RaftError> {
+    /// Takes one step in a group that this node has led for `led_for`.
+    async fn step(
+        &self,
+        group: &Group,
+        desired: &DesiredMembership,
+        led_for: Duration,
+    ) -> Result<(), RaftError> {
         let (own, now) = (self.pipe.node, group.members());
-        let mut members = wanted.voters.union(&wanted.learners);
+        let mut members = desired.voters.union(&desired.learners);
         let unknown_or_moved = members.find_map(|node| {
             let known = now.voters.get(node).or_else(|| now.learners.get(node));
             // The group must store current addresses: its members need them when the whole cluster restarts.
@@ -258,23 +267,23 @@ impl Cluster {
             |node: &NodeId, limit| *node == own || age(node).is_some_and(|age| age < limit);
         let caught_up = |node: &NodeId| {
             let matched = replication.get(node).copied().flatten();
-            matched.is_some_and(|matched| matched + CAUGHT_UP >= last)
+            matched.is_some_and(|matched| matched + CAUGHT_UP_LAG_MAX >= last)
         };
-        if !now.voters.keys().eq(wanted.voters.iter()) || !group.members_settled() {
-            let voters = || wanted.voters.iter();
+        if !now.voters.keys().eq(desired.voters.iter()) || !group.members_settled() {
+            let voters = || desired.voters.iter();
             let ready = voters().all(|node| now.voters.contains_key(node) || caught_up(node));
             // Without a quorum of the new voters, the change would stop a group that works.
-            let answering = voters().filter(|node| heard_within(node, SILENT_AFTER));
-            if !ready || answering.count() * 2 <= wanted.voters.len() {
+            let reachable = voters().filter(|node| heard_within(node, UNREACHABLE_AFTER));
+            if !ready || reachable.count() * 2 <= desired.voters.len() {
                 return Ok(());
             }
-            group.set_voters(wanted.voters.clone(), true).await?;
+            group.set_voters(desired.voters.clone(), true).await?;
         }
-        let can_lead = |node: &NodeId| caught_up(node) && heard_within(node, RECENTLY);
-        let preferred = wanted.leader.filter(can_lead);
-        let successor = match wanted.voters.contains(&own) {
-            true => preferred.filter(|leader| *leader != own && led >= YIELD_AFTER),
-            false => preferred.or_else(|| wanted.voters.iter().copied().find(can_lead)),
+        let can_lead = |node: &NodeId| caught_up(node) && heard_within(node, RECENT_CONTACT);
+        let preferred = desired.leader.filter(can_lead);
+        let successor = match desired.voters.contains(&own) {
+            true => preferred.filter(|leader| *leader != own && led_for >= YIELD_AFTER),
+            false => preferred.or_else(|| desired.voters.iter().copied().find(can_lead)),
         };
         if let Some(successor) = successor {
             return group.hand_over(successor).await;
@@ -282,9 +291,9 @@ impl Cluster {
         let is_obsolete = |node: &&NodeId| {
             let is_member = |topology: &Topology| topology.node(**node).is_some();
             // A new leader has heard from no node yet.
-            let silent = age(node).unwrap_or(led) >= LEARNER_SILENCE_MAX;
-            let named = wanted.voters.contains(node) || wanted.learners.contains(node);
-            **node != own && !named && (silent || !self.topology.read(is_member))
+            let unreachable = age(node).unwrap_or(led_for) >= LEARNER_SILENCE_MAX;
+            let named = desired.voters.contains(node) || desired.learners.contains(node);
+            **node != own && !named && (unreachable || !self.topology.read(is_member))
         };
         match now.learners.keys().find(is_obsolete) {
             Some(node) => group.remove_learner(*node).await,

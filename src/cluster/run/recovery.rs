@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::elections;
 use super::queue_repair::queues_of;
 use super::start::Cluster;
-use crate::flow::outbox::Refusal;
+use crate::flow::outbox::SetUnavailable;
 use crate::flow::waits;
 use leveret_base::{QueueId, SetId};
 use leveret_queue::set::Command;
@@ -24,40 +24,41 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 impl Cluster {
     /// Recovers the local set and those of `sets` that have a leader, and leaves the others to background tasks.
-    pub(super) async fn recover(self: &Arc<Self>, sets: Vec<SetId>) -> Result<(), Refusal> {
+    pub(super) async fn recover(self: &Arc<Self>, sets: Vec<SetId>) -> Result<(), SetUnavailable> {
         let status = || {
             let sets = sets.iter().map(|set| self.set_status(*set));
             let all: Vec<String> = sets.chain([self.topology_status()]).collect();
             all.join("; ")
         };
-        let recovered = waits::tell(status, self.recover_available(&sets)).await?;
+        let recovered = waits::log_slow_wait(status, self.recover_available(&sets)).await?;
         let late = sets.iter().copied().filter(|set| !recovered.contains(set));
         let late: Vec<SetId> = late.collect();
         if !late.is_empty() {
             tracing::warn!(
                 "this node starts without waiting for sets {}, which have no leader; their queues are unavailable{}",
-                elections::shown(&late),
-                self.neighbours.silent_shown()
+                elections::format_sets(&late),
+                self.neighbours.unreachable_suffix()
             );
         }
         for set in late {
             let cluster = Arc::clone(self);
-            self.supervisor.spawn_chore("recover a set", async move {
-                while cluster.round_trip(set).await.is_err()
-                    || cluster.match_records(&[set]).await.is_err()
-                {
-                    tokio::time::sleep(RETRY_AFTER).await;
-                }
-            });
+            self.supervisor
+                .spawn_cancellable("recover a set", async move {
+                    while cluster.round_trip(set).await.is_err()
+                        || cluster.match_records(&[set]).await.is_err()
+                    {
+                        tokio::time::sleep(RETRY_AFTER).await;
+                    }
+                });
         }
         Ok(())
     }
 
     /// Returns the sets that were recovered.
-    async fn recover_available(&self, sets: &[SetId]) -> Result<Vec<SetId>, Refusal> {
+    async fn recover_available(&self, sets: &[SetId]) -> Result<Vec<SetId>, SetUnavailable> {
         let caught_up = sets.iter().map(|set| async move {
             tokio::select! {
-                answer = self.round_trip(*set) => answer.is_ok().then_some(*set),
+                reply = self.round_trip(*set) => reply.is_ok().then_some(*set),
                 () = self.leaderless(*set) => None,
             }
         });
@@ -98,16 +99,20 @@ impl Cluster {
     }
 
     /// Sends a command that changes nothing, and waits until the set has applied it and everything before it.
-    pub(super) async fn round_trip(&self, set: SetId) -> Result<(), Refusal> {
+    pub(super) async fn round_trip(&self, set: SetId) -> Result<(), SetUnavailable> {
         let inspect = Command::Inspect {
             queue: QueueId(0),
             touch: false,
         };
-        self.set(set).ok_or(Refusal)?.ask(&inspect).await.map(drop)
+        self.set(set)
+            .ok_or(SetUnavailable)?
+            .request(&inspect)
+            .await
+            .map(drop)
     }
 
     /// Deletes the queues of `sets` that have no record, and creates those that have only a record.
-    async fn match_records(&self, sets: &[SetId]) -> Result<(), Refusal> {
+    async fn match_records(&self, sets: &[SetId]) -> Result<(), SetUnavailable> {
         let hosted = self.sets().filter(|(set, _)| sets.contains(set));
         let hosted: Vec<_> = hosted
             .map(|(set, handle)| (set, handle, queues_of(handle)))
@@ -118,11 +123,11 @@ impl Cluster {
         for (set, handle, queues) in hosted {
             let (repairs, epoch) = self.find_repairs(set, &queues);
             for (queue, repair) in repairs {
-                pending.push(handle.asking(&self.repair_command(queue, repair, epoch)));
+                pending.push(handle.send_request(&self.repair_command(queue, repair, epoch)));
             }
         }
-        for answer in pending {
-            answer.answer().await?;
+        for reply in pending {
+            reply.reply().await?;
         }
         Ok(())
     }
@@ -130,14 +135,14 @@ impl Cluster {
     /// Describes the state of a set for the log.
     fn set_status(&self, set: SetId) -> String {
         match self.table.get(set) {
-            Some(handle) => waits::set_state(handle.group(), handle.outbox()),
+            Some(handle) => waits::describe_set(handle.group(), handle.outbox()),
             None => format!("set {set} is unknown"),
         }
     }
 
     /// Describes the state of the topology for the log.
     pub(super) fn topology_status(&self) -> String {
-        let state = waits::set_state(Some(&self.topology_group), &self.topology_outbox);
-        state + &self.neighbours.silent_shown()
+        let state = waits::describe_set(Some(&self.topology_group), &self.topology_outbox);
+        state + &self.neighbours.unreachable_suffix()
     }
 }

@@ -1,12 +1,14 @@
-//! A node that leaves its cluster by command: to join another one, or for good.
+//! Leaving a cluster on an operator's command, permanently or to join another one.
 //!
-//! Need: `rabbitmqctl join_cluster` and `reset`, of a node that does not serve, and `leveret cluster join`, of one that
-//! does, are the same to every other node. Shape: the wish to join is a file in the data folder, `join`: the address of a
-//! member, and the token of the folder that leaves. The next start finds it: what the folder has is removed, it gets
-//! another token, and the node asks to be taken in until it is. The file goes when the node is a member.
-//! Invariants: nothing is removed but from the folder that the file names; a crash at any point is repeated from there. A
-//! node with queues, or with other members, does not leave for another cluster: what it has would be lost to its clients.
-//! A node is taken out by the others before its data goes.
+//! `rabbitmqctl join_cluster` and `reset` on a stopped node, and `leveret cluster join` on a running one, look the same to the other nodes.
+//! A join request is the file `join` in the data directory, with a member's address and the directory's current token. The next start finds
+//! it, removes the old cluster's data, takes a new token and retries the join until it succeeds. The file is deleted once the node is a
+//! member.
+//!
+//! Invariants:
+//! - Data is removed only from the directory whose token is in the file. After a crash at any point, the steps are repeated.
+//! - A node that has queues or other members does not leave for another cluster, because its clients would lose that data.
+//! - The other nodes remove a node from the cluster before its data is deleted.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,57 +17,57 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::start::Cluster;
-use crate::flow::peer::Links;
-use crate::flow::peer::control::{Ask, Told};
+use crate::flow::peer::PeerLinks;
+use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use leveret_log::directory;
 use leveret_topology::Formation;
 
-/// A member gets this long to answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
-const ASK_EVERY: Duration = Duration::from_millis(300);
+/// The longest wait for a member's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Why a node ends although nobody stopped it.
+/// The reason that a node shuts down without having been stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leaving {
-    /// The cluster has taken it out, or its place.
+pub enum LeaveReason {
+    /// The cluster has removed or replaced it.
     Removed,
-    /// It joins another cluster: it is to start again.
-    Joins,
+    /// It is joining another cluster, and must restart.
+    JoiningOther,
 }
 
-/// What a node was when it last served, by which it is decided whether it may leave; by default one without a past.
+/// A node's state when it last ran, which determines whether it may leave. The default describes a new node.
 #[derive(Clone, Debug, Default)]
-pub struct Standing {
+pub struct MembershipStatus {
     /// Its name.
     pub name: String,
-    /// Names its data folder; 0: there is none yet.
+    /// The token that identifies its data directory, or 0 if there is none yet.
     pub token: u64,
     /// Its cluster.
     pub cluster: u64,
     /// Addresses of the other members.
     pub others: Vec<String>,
-    /// Queues of the cluster.
+    /// The number of queues in the cluster.
     pub queues: u64,
 }
 
-/// A wish that is not fulfilled yet.
+/// A pending request to join another cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rejoin {
+pub struct JoinRequest {
     /// A member of the cluster to join.
     pub member: String,
-    /// Token of the data folder that leaves.
-    pub leaves: u64,
+    /// The token of the data directory whose contents are to be discarded.
+    pub old_token: u64,
 }
 
 fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("join")
 }
 
-impl Rejoin {
-    /// The wish in a data folder.
+impl JoinRequest {
+    /// Reads the join request in a data directory, if there is one.
     ///
     /// # Errors
-    /// It cannot be read, or is not one.
+    /// Fails if the file is unreadable or corrupt.
     pub fn find(data_dir: &Path) -> io::Result<Option<Self>> {
         let text = match std::fs::read_to_string(path(data_dir)) {
             Ok(text) => text,
@@ -74,11 +76,11 @@ impl Rejoin {
         };
         let mut lines = text.lines();
         let member = lines.next().map(str::to_owned);
-        let leaves = lines
+        let old_token = lines
             .next()
             .and_then(|hex| u64::from_str_radix(hex, 16).ok());
-        match (member, leaves) {
-            (Some(member), Some(leaves)) => Ok(Some(Self { member, leaves })),
+        match (member, old_token) {
+            (Some(member), Some(old_token)) => Ok(Some(Self { member, old_token })),
             _ => Err(io::Error::other(
                 "the file `join` in the data directory is corrupt; delete it and repeat the join command",
             )),
@@ -86,137 +88,148 @@ impl Rejoin {
     }
 
     fn write(&self, data_dir: &Path) -> io::Result<()> {
-        let (path, aside) = (path(data_dir), data_dir.join("join.new"));
-        std::fs::write(&aside, format!("{}\n{:016x}\n", self.member, self.leaves))?;
-        std::fs::File::open(&aside)?.sync_all()?;
-        std::fs::rename(&aside, &path)?;
+        let (path, temporary) = (path(data_dir), data_dir.join("join.new"));
+        std::fs::write(
+            &temporary,
+            format!("{}\n{:016x}\n", self.member, self.old_token),
+        )?;
+        std::fs::File::open(&temporary)?.sync_all()?;
+        std::fs::rename(&temporary, &path)?;
         std::fs::File::open(data_dir)?.sync_all()
     }
 
-    /// Removes what the cluster that is left has in the folder; may be repeated.
+    /// Removes the old cluster's data from the directory. Idempotent.
     ///
     /// # Errors
-    /// What the file system says.
-    pub fn clear(&self, data_dir: &Path) -> io::Result<()> {
+    /// Returns file system errors.
+    pub fn remove_old_data(&self, data_dir: &Path) -> io::Result<()> {
         directory::remove(&data_dir.join("sets"))
     }
 
-    /// The node is a member: the wish is fulfilled.
+    /// Deletes the join request once the node is a member.
     ///
     /// # Errors
-    /// What the file system says.
-    pub fn done(data_dir: &Path) -> io::Result<()> {
+    /// Returns file system errors.
+    pub fn complete(data_dir: &Path) -> io::Result<()> {
         directory::ignore_missing(std::fs::remove_file(path(data_dir)))?;
         directory::sync_parent(&path(data_dir))
     }
 }
 
-/// What a node says of its cluster.
-async fn formation(links: &Links, address: &str) -> Result<Formation, String> {
-    let asked = links.control(address, Ask::Hello.encode());
-    let told = match tokio::time::timeout(ANSWER_LIMIT, asked).await {
-        Ok(Ok(answer)) => Told::decode(&answer),
+/// Fetches the ID and members of the cluster that the node at `address` belongs to.
+async fn fetch_formation(links: &PeerLinks, address: &str) -> Result<Formation, String> {
+    let request = links.control(address, PeerRequest::Hello.encode());
+    let decoded = match tokio::time::timeout(RESPONSE_TIMEOUT, request).await {
+        Ok(Ok(response)) => PeerResponse::decode(&response),
         Ok(Err(error)) => return Err(format!("{address}: {error}")),
         Err(_) => return Err(format!("the request to {address} timed out")),
     };
-    match told {
-        Ok(Told::Hello { formed, .. }) => {
+    match decoded {
+        Ok(PeerResponse::Hello { formed, .. }) => {
             formed.ok_or_else(|| format!("{address} is not a member of a cluster yet"))
         }
         _ => Err(format!("{address} sent an unexpected response")),
     }
 }
 
-fn lists(formation: &Formation, token: u64) -> bool {
+fn has_member(formation: &Formation, token: u64) -> bool {
     formation.nodes.iter().any(|node| node.token == token)
 }
 
-/// Keeps the wish to join the cluster of `member` for the node's next start. `links` are a stranger's.
+/// Saves a request to join the cluster of `member` at the node's next start. `links` must have no cluster identity.
 ///
 /// # Errors
-/// Why the node may not leave, or will not be taken in.
-pub async fn wish(
-    links: &Links,
-    standing: &Standing,
+/// Returns the reason that the node may not leave, or cannot join.
+pub async fn request_join(
+    links: &PeerLinks,
+    status: &MembershipStatus,
     data_dir: &Path,
     member: String,
-) -> Result<Rejoin, String> {
-    if !standing.others.is_empty() {
-        let why = "the node is already in a cluster with other nodes; remove it from that cluster first with \
+) -> Result<JoinRequest, String> {
+    if !status.others.is_empty() {
+        let reason = "the node is already in a cluster with other nodes; remove it from that cluster first with \
                    'rabbitmqctl stop_app' and 'rabbitmqctl reset'";
-        return Err(why.to_owned());
+        return Err(reason.to_owned());
     }
-    let queues = standing.queues;
+    let queues = status.queues;
     if queues > 0 {
         return Err(format!(
             "the node has {queues} queues, which would be lost: delete them first"
         ));
     }
-    let theirs = formation(links, &member).await?;
-    if standing.token != 0 && lists(&theirs, standing.token) {
+    let theirs = fetch_formation(links, &member).await?;
+    if status.token != 0 && has_member(&theirs, status.token) {
         return Err(format!("{member} is this node's own cluster"));
     }
-    let leaves = standing.token;
-    let wish = Rejoin { member, leaves };
-    let kept = wish.write(data_dir);
-    kept.map_err(|error| format!("cannot save the join request in the data directory: {error}"))?;
-    Ok(wish)
+    let old_token = status.token;
+    let request_join = JoinRequest { member, old_token };
+    let saved = request_join.write(data_dir);
+    saved
+        .map_err(|error| format!("cannot save the join request in the data directory: {error}"))?;
+    Ok(request_join)
 }
 
-/// Lets the others take out a node that does not serve, and waits until most of them know it no more. `links` are a
-/// stranger's.
+/// Asks the other members to remove a node that is not running, and waits until a majority of them no longer lists it. `links` must have no
+/// cluster identity.
 ///
 /// # Errors
-/// They have not within `limit`, and why.
-pub async fn leave(links: &Links, standing: &Standing, limit: Duration) -> Result<(), String> {
+/// Returns the reason if that does not happen within `limit`.
+pub async fn leave(
+    links: &PeerLinks,
+    status: &MembershipStatus,
+    limit: Duration,
+) -> Result<(), String> {
     let end = Instant::now() + limit;
-    let mut taken = false;
+    let mut accepted = false;
     loop {
-        let asked = standing.others.iter().map(|other| formation(links, other));
-        let answers = futures_util::future::join_all(asked).await;
+        let request = status
+            .others
+            .iter()
+            .map(|other| fetch_formation(links, other));
+        let responses = futures_util::future::join_all(request).await;
         let (mut without, mut with) = (0, None);
-        let mut why = "the removal is still in progress".to_owned();
-        for (address, answer) in standing.others.iter().zip(answers) {
-            match answer {
-                Ok(theirs) if theirs.cluster != standing.cluster => {}
-                Ok(theirs) if lists(&theirs, standing.token) => with = Some(address),
+        let mut reason = "the removal is still in progress".to_owned();
+        for (address, response) in status.others.iter().zip(responses) {
+            match response {
+                Ok(theirs) if theirs.cluster != status.cluster => {}
+                Ok(theirs) if has_member(&theirs, status.token) => with = Some(address),
                 Ok(_) => without += 1,
-                Err(error) => why = error,
+                Err(error) => reason = error,
             }
         }
-        // One of them may be far behind; most are not.
-        if without * 2 > standing.others.len() {
+        // Require only a majority, because one member may be far behind.
+        if without * 2 > status.others.len() {
             return Ok(());
         }
-        if let Some(address) = with.filter(|_| !taken) {
-            let node = standing.name.clone();
-            let asked = links.control(address, Ask::Forget { node }.encode());
-            match tokio::time::timeout(ANSWER_LIMIT, asked).await {
-                Ok(Ok(answer)) => match Told::decode(&answer) {
-                    Ok(Told::Refused(refused)) => why = refused,
-                    _ => taken = true,
+        if let Some(address) = with.filter(|_| !accepted) {
+            let node = status.name.clone();
+            let request = links.control(address, PeerRequest::Forget { node }.encode());
+            match tokio::time::timeout(RESPONSE_TIMEOUT, request).await {
+                Ok(Ok(response)) => match PeerResponse::decode(&response) {
+                    Ok(PeerResponse::Refused(refused)) => reason = refused,
+                    _ => accepted = true,
                 },
-                Ok(Err(error)) => why = format!("{address}: {error}"),
-                Err(_) => why = format!("the request to {address} timed out"),
+                Ok(Err(error)) => reason = format!("{address}: {error}"),
+                Err(_) => reason = format!("the request to {address} timed out"),
             }
         }
         if Instant::now() >= end {
             return Err(format!(
-                "the other nodes have not removed this node from the cluster yet: {why}"
+                "the other nodes have not removed this node from the cluster yet: {reason}"
             ));
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 impl Cluster {
-    /// What this node is.
+    /// Returns this node's current membership status.
     #[must_use]
-    pub fn standing(&self) -> Standing {
+    pub fn membership_status(&self) -> MembershipStatus {
         let options = &self.options;
         self.topology.read(|topology| {
             let others = topology.nodes().filter(|node| node.id != self.pipe.node);
-            Standing {
+            MembershipStatus {
                 name: options.name.clone(),
                 token: options.token,
                 cluster: topology.cluster(),
@@ -226,30 +239,36 @@ impl Cluster {
         })
     }
 
-    /// Answers [`Ask::JoinOther`].
-    pub(super) async fn join_other(&self, member: String) -> Told {
-        let links = self.options.links.stranger();
-        let kept = wish(&links, &self.standing(), &self.options.data_dir, member).await;
-        let wish = match kept {
-            Ok(wish) => wish,
-            Err(why) => return Told::Refused(why),
+    /// Handles [`PeerRequest::JoinOther`].
+    pub(super) async fn join_other(&self, member: String) -> PeerResponse {
+        let links = self.options.links.without_identity();
+        let saved = request_join(
+            &links,
+            &self.membership_status(),
+            &self.options.data_dir,
+            member,
+        )
+        .await;
+        let join_request = match saved {
+            Ok(join_request) => join_request,
+            Err(reason) => return PeerResponse::Refused(reason),
         };
         tracing::info!(
-            member = wish.member,
+            member = join_request.member,
             "this node is restarting to join another cluster"
         );
-        self.joins.cancel();
-        let (name, member) = (&self.options.name, wish.member);
-        Told::Text(format!(
+        self.joining_other.cancel();
+        let (name, member) = (&self.options.name, join_request.member);
+        PeerResponse::Text(format!(
             "{name} is restarting to join the cluster of {member}"
         ))
     }
 
     /// Completes when this node is no member of its cluster any more, or is about to join another.
-    pub async fn leaving(&self) -> Leaving {
+    pub async fn leaving(&self) -> LeaveReason {
         tokio::select! {
-            () = self.removed.cancelled() => Leaving::Removed,
-            () = self.joins.cancelled() => Leaving::Joins,
+            () = self.removed.cancelled() => LeaveReason::Removed,
+            () = self.joining_other.cancelled() => LeaveReason::JoiningOther,
         }
     }
 }
@@ -259,23 +278,26 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_wish_outlives_the_process_until_it_is_fulfilled() {
+    fn join_request_persists_until_the_join_completes() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Rejoin::find(dir.path()).unwrap(), None);
-        let wish = Rejoin {
+        assert_eq!(JoinRequest::find(dir.path()).unwrap(), None);
+        let join_request = JoinRequest {
             member: "a:25672".to_owned(),
-            leaves: 0xabc,
+            old_token: 0xabc,
         };
-        wish.write(dir.path()).unwrap();
-        assert_eq!(Rejoin::find(dir.path()).unwrap(), Some(wish.clone()));
+        join_request.write(dir.path()).unwrap();
+        assert_eq!(
+            JoinRequest::find(dir.path()).unwrap(),
+            Some(join_request.clone())
+        );
         std::fs::create_dir_all(dir.path().join("sets/1")).unwrap();
-        wish.clear(dir.path()).unwrap();
-        wish.clear(dir.path()).unwrap();
+        join_request.remove_old_data(dir.path()).unwrap();
+        join_request.remove_old_data(dir.path()).unwrap();
         assert!(!dir.path().join("sets").exists());
-        Rejoin::done(dir.path()).unwrap();
-        Rejoin::done(dir.path()).unwrap();
-        assert_eq!(Rejoin::find(dir.path()).unwrap(), None);
+        JoinRequest::complete(dir.path()).unwrap();
+        JoinRequest::complete(dir.path()).unwrap();
+        assert_eq!(JoinRequest::find(dir.path()).unwrap(), None);
         std::fs::write(dir.path().join("join"), "a:1\n").unwrap();
-        Rejoin::find(dir.path()).unwrap_err();
+        JoinRequest::find(dir.path()).unwrap_err();
     }
 }

@@ -1,4 +1,4 @@
-//! Starting this node's replica of a broker set: pages, machine, Raft group, and the task that feeds it.
+//! Starts this node's replica of a broker set: its page files, state machine, Raft group and proposer.
 
 use std::sync::Arc;
 
@@ -11,17 +11,17 @@ use leveret_raft::Group;
 use leveret_topology::SetRecord;
 
 use super::start::{Cluster, StartError};
-use crate::flow::others::Others;
 use crate::flow::outbox::Outbox;
 use crate::flow::pages::SetPages;
-use crate::flow::peer::Hosted;
+use crate::flow::peer::HostedSet;
+use crate::flow::peer_replicas::PeerReplicas;
 use crate::flow::proposer::{self, Proposer};
 use crate::flow::replica::SetReplica;
-use crate::flow::ring::Ring;
+use crate::flow::ring::EventRing;
 use crate::flow::set_handle::SetHandle;
 
-/// Starts the replica; entries after its snapshot are applied as soon as they are known to be committed. `muted`: what it
-/// does is not told to this node's clients yet.
+/// Starts the replica. Entries after its snapshot are applied as soon as they are known to be committed. A `muted` replica does not report
+/// results to this node's clients yet.
 pub async fn start_set(
     cluster: &Cluster,
     record: &SetRecord,
@@ -32,13 +32,13 @@ pub async fn start_set(
     let options = &cluster.options;
     let dir = options.set_dir(set);
     let mut group_options = (options.group)(set, dir.clone());
-    group_options.voters = first_voters(cluster, record);
+    group_options.voters = initial_voters(cluster, record);
     group_options.peers = addresses(cluster, record);
     group_options.transport = Arc::new(options.links.clone());
     let pages = PageFiles::open(Arc::clone(&group_options.disk), dir.join(PageFiles::FOLDER))
         .map_err(|error| StartError::Pages { set, error })?;
     let pages = SetPages::new(pages);
-    let ring = Arc::new(Ring::new(cluster.pipe.node));
+    let ring = Arc::new(EventRing::new(cluster.pipe.node));
     let replica = SetReplica::new(
         SetMachine::new(Box::new(pages.clone())),
         Arc::clone(&outbox),
@@ -59,7 +59,7 @@ pub async fn start_set(
     pages.bind(group.log());
     let stamp = Arc::default();
     let handle = SetHandle::Replica {
-        others: Others::new(
+        peers: PeerReplicas::new(
             options.links.clone(),
             Arc::clone(&cluster.topology),
             cluster.pipe.node,
@@ -69,32 +69,32 @@ pub async fn start_set(
         group: group.clone(),
         replica,
     };
-    let hosted = Hosted {
-        own: cluster.pipe.node,
+    let hosted = HostedSet {
+        own_node: cluster.pipe.node,
         handle: Some(handle.clone()),
         group: Some(group.clone()),
-        stamp: Arc::clone(&stamp),
+        clock: Arc::clone(&stamp),
         ring,
     };
     options.hub.host(set, hosted);
     let proposer = Proposer {
         outbox: Arc::clone(&outbox),
         group: group.clone(),
-        stamp,
+        clock: stamp,
         deadline,
-        tick: proposer::set_tick,
+        tick: proposer::push_tick,
         links: options.links.clone(),
         node: cluster.pipe.node,
     };
-    let last_stamp = move || -> Millis { clock.lock().machine().last_now() };
+    let last_stamp = move || -> Millis { clock.lock().machine().clock() };
     let run = proposer.run(last_stamp, cluster.supervisor.clone());
     cluster.supervisor.spawn("set proposer", run);
     Ok(handle)
 }
 
-/// Members a fresh group begins with. Once they were ever changed, a replica that is empty is one that must be told by
-/// the set's leader who the members are.
-fn first_voters(cluster: &Cluster, record: &SetRecord) -> Vec<(NodeId, String)> {
+/// Returns the voters that a new Raft group starts with. If the membership has ever changed, there are none, and an empty replica learns
+/// them from the leader.
+fn initial_voters(cluster: &Cluster, record: &SetRecord) -> Vec<(NodeId, String)> {
     if record.generation > 0 {
         return Vec::new();
     }

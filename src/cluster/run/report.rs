@@ -1,14 +1,13 @@
-//! How this node's replicas are.
+//! Reports on the state of this node's replicas.
 //!
-//! Need: the command line, the doctor, the metrics and the management API say the same of a set. Shape: one reading of a
-//! replica, [`ReplicaReport`]; whoever needs all replicas of a set asks every node for its own. How far members are behind only
-//! their leader knows, in entries: it counts what each is known to have on disk.
-//! Not here: a node's own set, which has no replicas.
+//! The command line, the doctor, the metrics and the management API all use [`ReplicaReport`], so that they agree. A caller that needs all
+//! replicas of a broker set requests each node's report. Only the leader knows each member's replication lag, which it counts in entries
+//! not yet known to be on that member's disk. Local sets have no replicas and no report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::flow::peer::control::{Ask, Told};
+use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use leveret_base::{NodeId, SetId};
 use leveret_raft::Group;
 use leveret_topology::SetRecord;
@@ -16,52 +15,52 @@ use leveret_topology::SetRecord;
 use super::start::Cluster;
 
 /// A node that does not send its report within this time is left out.
-const REPORT_LIMIT: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaReport {
-    /// Of which set; [`SetId::TOPOLOGY`] too.
+    /// The replica's broker set, or [`SetId::TOPOLOGY`].
     pub set: SetId,
-    /// Whether it leads.
+    /// Whether it is the leader.
     pub leading: bool,
-    /// Who does, as far as it knows.
+    /// The leader, if it knows one.
     pub leader: Option<NodeId>,
     /// Its term.
     pub term: u64,
-    /// The last entry in its log; 0 without any.
+    /// The index of the last entry in its log, or 0 if the log is empty.
     pub last: u64,
-    /// The last that it knows to be committed.
+    /// The last index that it knows to be committed.
     pub committed: u64,
-    /// The last that it has applied.
+    /// The last index that it has applied.
     pub applied: u64,
-    /// What the records in its log take of the disk.
+    /// The disk space used by the records in its log.
     pub log_bytes: u64,
-    /// Who votes.
+    /// The voting members.
     pub voters: Vec<NodeId>,
-    /// Who receives entries and does not vote.
+    /// The members that receive entries but do not vote.
     pub learners: Vec<NodeId>,
     /// True if no membership change is under way.
     pub members_settled: bool,
-    /// How far each member is, this one included; nobody if this replica does not lead.
-    pub progress: Vec<Progress>,
+    /// The replication progress of each member, including this one. Empty unless this replica is the leader.
+    pub progress: Vec<MemberProgress>,
 }
 
-/// A member as its leader knows it.
+/// A member's replication progress, as its leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Progress {
-    /// Who.
+pub struct MemberProgress {
+    /// The member.
     pub node: NodeId,
-    /// Entries that it lacks.
+    /// The number of entries that it lacks.
     pub behind: u64,
-    /// How long ago it last answered; `None` before its first answer, and of the leader itself.
+    /// The time since its last response. `None` before its first response, and for the leader itself.
     pub silent: Option<Duration>,
 }
 
 impl ReplicaReport {
-    /// Of a replica.
+    /// Reads the current state of a replica.
     #[must_use]
-    pub fn of(set: SetId, group: &Group) -> Self {
+    pub fn from_group(set: SetId, group: &Group) -> Self {
         let metrics = group.metrics();
         let members = group.members();
         let heard = group.heard().members;
@@ -80,7 +79,7 @@ impl ReplicaReport {
             learners: members.learners.into_keys().collect(),
             members_settled: group.members_settled(),
             progress: matched
-                .map(|(node, matched)| Progress {
+                .map(|(node, matched)| MemberProgress {
                     node,
                     behind: last.saturating_sub(matched.unwrap_or(0)),
                     silent: heard.get(&node).copied().flatten(),
@@ -193,7 +192,7 @@ impl Cluster {
     pub fn replicas(&self) -> impl Iterator<Item = ReplicaReport> {
         std::iter::once((SetId::TOPOLOGY, self.topology_group()))
             .chain(self.broker_groups())
-            .map(|(set, group)| ReplicaReport::of(set, group))
+            .map(|(set, group)| ReplicaReport::from_group(set, group))
     }
 
     /// Returns a node's report, or `None` if the node does not send it in time.
@@ -203,19 +202,22 @@ impl Cluster {
         }
         let links = &self.options.links;
         let address = links.address(node)?;
-        let asked = links.control(&address, Ask::Report.encode());
-        let answer = tokio::time::timeout(REPORT_LIMIT, asked).await.ok()?.ok()?;
-        match Told::decode(&answer) {
-            Ok(Told::Text(report)) => Some(report),
+        let request = links.control(&address, PeerRequest::Report.encode());
+        let response = tokio::time::timeout(REPORT_TIMEOUT, request)
+            .await
+            .ok()?
+            .ok()?;
+        match PeerResponse::decode(&response) {
+            Ok(PeerResponse::Text(report)) => Some(report),
             _ => None,
         }
     }
 
-    /// Asks the nodes that are not known to be silent for the status of their groups.
+    /// Requests the status of their groups from all nodes that are not known to be unreachable.
     pub(super) async fn group_statuses(&self) -> BTreeMap<SetId, GroupStatus> {
-        let ((nodes, sets), silent) = (self.records(), self.neighbours.silent_nodes());
-        let asked = nodes.iter().filter(|node| !silent.contains(&node.id));
-        let reports = futures_util::future::join_all(asked.map(|node| self.report_of(node.id)));
+        let ((nodes, sets), unreachable) = (self.records(), self.neighbours.unreachable_ids());
+        let reachable = nodes.iter().filter(|node| !unreachable.contains(&node.id));
+        let reports = futures_util::future::join_all(reachable.map(|node| self.report_of(node.id)));
         let reports: Vec<String> = reports.await.into_iter().flatten().collect();
         combine(&reports, &sets)
     }

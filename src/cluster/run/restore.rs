@@ -13,9 +13,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::backup::{BEGIN, END, FRAME, HEAD_BYTES, MAGIC, RESTART, VERSION};
-use super::formation::{Candidate, Membership, alone};
+use super::formation::{Candidate, Membership, single_node_cluster};
 use crate::flow::pages::SetPages;
-use crate::flow::topology_replica::found_anew;
+use crate::flow::topology_replica::snapshot_for_new_cluster;
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_log::{self as log, OsDisk, PageFiles};
 use leveret_raft::{self as raft, GroupOptions, MachineError, PageStore};
@@ -34,25 +34,25 @@ pub struct Restored {
     pub sets: Vec<(SetId, u64)>,
 }
 
-struct Part {
+struct SectionHeader {
     kind: u8,
     set: SetId,
     length: u32,
 }
 
-/// The parts of a backup, with a look at the next one.
-struct Parts<R> {
+/// Reads the sections of a backup, with one header of lookahead.
+struct BackupReader<R> {
     input: R,
-    next: Option<Part>,
+    next: Option<SectionHeader>,
     failure: Option<io::Error>,
 }
 
-impl<R: Read> Parts<R> {
+impl<R: Read> BackupReader<R> {
     fn advance(&mut self) -> io::Result<()> {
         let mut head = [0; HEAD_BYTES];
         self.input.read_exact(&mut head)?;
         let [kind, a, b, c, d, e, f, g, h] = head;
-        self.next = Some(Part {
+        self.next = Some(SectionHeader {
             kind,
             set: SetId(u32::from_le_bytes([a, b, c, d])),
             length: u32::from_le_bytes([e, f, g, h]),
@@ -60,7 +60,7 @@ impl<R: Read> Parts<R> {
         Ok(())
     }
 
-    /// The next frame of a set, if that is what comes.
+    /// Reads the next frame of `set`. Returns `None` if something else comes next.
     fn frame(&mut self, set: SetId) -> Option<Bytes> {
         let next = self.next.as_ref()?;
         if next.kind != FRAME || next.set != set || next.length > FRAME_BYTES_MAX {
@@ -77,7 +77,7 @@ impl<R: Read> Parts<R> {
         }
     }
 
-    /// Passes over what is left of a set that began again.
+    /// Skips the remaining frames of a set.
     fn skip(&mut self, set: SetId) {
         while self.frame(set).is_some() {}
     }
@@ -123,15 +123,15 @@ pub fn restore_with(
     if version > VERSION || level > ClusterLevel::NEWEST {
         return Err("a newer release wrote this backup: restore it with that release".to_owned());
     }
-    let mut parts = Parts {
+    let mut parts = BackupReader {
         input,
         next: None,
         failure: None,
     };
-    let whole = |error: &dyn std::fmt::Display| {
+    let incomplete = |error: &dyn std::fmt::Display| {
         format!("the backup file is not whole; it was truncated or damaged: {error}")
     };
-    parts.advance().map_err(|error| whole(&error))?;
+    parts.advance().map_err(|error| incomplete(&error))?;
     let mut node = None;
     let mut done: Vec<(SetId, u64)> = Vec::new();
     loop {
@@ -142,26 +142,26 @@ pub fn restore_with(
             Some((RESTART, _)) => {
                 done.drain(..).try_for_each(|(set, _)| erase(set))?;
                 node = None;
-                parts.advance().map_err(|error| whole(&error))?;
+                parts.advance().map_err(|error| incomplete(&error))?;
                 continue;
             }
-            _ => return Err(whole(&"it contains an unexpected part")),
+            _ => return Err(incomplete(&"it contains an unexpected part")),
         };
-        parts.advance().map_err(|error| whole(&error))?;
-        let made = restore_set(&mut parts, &options(set), founder, cluster, &mut node);
+        parts.advance().map_err(|error| incomplete(&error))?;
+        let restored = restore_set(&mut parts, &options(set), founder, cluster, &mut node);
         parts.skip(set);
         if let Some(error) = parts.failure.take() {
-            return Err(whole(&error));
+            return Err(incomplete(&error));
         }
-        match made {
+        match restored {
             Ok(last) => done.push((set, last)),
             // The set could not be sent completely, and follows again.
-            Err(_) if begins_again(&parts, set) => erase(set)?,
+            Err(_) if is_resent(&parts, set) => erase(set)?,
             Err(error) => return Err(format!("set {set}: {error}")),
         }
     }
-    let mut membership = alone(founder, cluster);
-    let node = node.ok_or_else(|| whole(&"the topology is missing"))?;
+    let mut membership = single_node_cluster(founder, cluster);
+    let node = node.ok_or_else(|| incomplete(&"the topology is missing"))?;
     membership.node = node;
     for record in &mut membership.formation.nodes {
         record.id = node;
@@ -173,13 +173,13 @@ pub fn restore_with(
     })
 }
 
-fn begins_again<R>(parts: &Parts<R>, set: SetId) -> bool {
+fn is_resent<R>(parts: &BackupReader<R>, set: SetId) -> bool {
     let next = parts.next.as_ref();
     next.is_some_and(|part| part.kind == RESTART || (part.kind == BEGIN && part.set == set))
 }
 
 fn restore_set<R: Read>(
-    parts: &mut Parts<R>,
+    parts: &mut BackupReader<R>,
     options: &GroupOptions,
     founder: &Candidate,
     cluster: u64,
@@ -195,10 +195,10 @@ fn restore_set<R: Read>(
             Some(Arc::new(SetPages::new(files)) as Arc<dyn PageStore>)
         }
     };
-    let founded = |state: &[u8]| match (topology, *node) {
+    let convert_state = |state: &[u8]| match (topology, *node) {
         (true, _) => {
-            let who = (&*founder.name, &*founder.address, founder.token);
-            let (state, founder) = found_anew(state, cluster, who)?;
+            let identity = (&*founder.name, &*founder.address, founder.token);
+            let (state, founder) = snapshot_for_new_cluster(state, cluster, identity)?;
             *node = Some(founder);
             Ok((state, founder))
         }
@@ -206,6 +206,6 @@ fn restore_set<R: Read>(
         (false, None) => Err(MachineError::new("the topology did not come first")),
     };
     let frames = || parts.frame(set);
-    let last = raft::restore(options, &founder.address, pages, frames, founded);
+    let last = raft::restore(options, &founder.address, pages, frames, convert_state);
     last.map_err(|error| error.to_string())
 }

@@ -20,19 +20,18 @@ use leveret_queue::set::{Command, MemoryPages, Reply, SetMachine};
 use leveret_raft::{Group, GroupOptions, RaftError};
 use leveret_runtime::Supervisor;
 use leveret_topology::{
-    Formation, MembersCommand, NodeRecord, QueueDefaults, Seed, SetRecord, TopologyCommand,
-    TopologyReply,
+    Formation, InitialDefinitions, MembersCommand, NodeRecord, QueueDefaults, SetRecord,
+    TopologyCommand, TopologyReply,
 };
 
 use super::addresses;
-use super::controller::{self, Patience};
+use super::controller::{self, FailureTimeouts};
 use super::departed;
 use super::elections;
-use super::figures::FiguresDesk;
 use super::formation::{self, Membership};
 use super::keys;
-use super::level::{self, Upgrades};
-use super::moves::{self, Moves};
+use super::level::{self, UpgradeOptions};
+use super::moves::{self, MoveLocks};
 use super::neighbours::Neighbours;
 use super::placement::Placement;
 use super::planner::TOPOLOGY_VOTERS_MAX;
@@ -40,95 +39,96 @@ use super::policies;
 use super::presence::{self, Presence};
 use super::reconcile::{self, FollowRequests};
 use super::replicas;
+use super::stats::StatsService;
 use crate::flow::local_set::LocalSet;
-use crate::flow::outbox::{Outbox, Refusal};
-use crate::flow::peer::{Hosted, Hub, Links};
+use crate::flow::outbox::{Outbox, SetUnavailable};
+use crate::flow::peer::{HostedSet, PeerHub, PeerLinks};
 use crate::flow::proposer::Proposer;
 use crate::flow::registry::Registry;
 use crate::flow::replica::{SetEffect, SetEffects, SetReplica};
-use crate::flow::ring::Ring;
+use crate::flow::ring::EventRing;
 use crate::flow::set_handle::SetHandle;
 use crate::flow::table::SetTable;
 use crate::flow::topology_replica::{SharedTopology, TopologyReplica};
 use crate::flow::waits;
 
-/// Why a node's sets do not start.
+/// An error starting a node's sets.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A replica could not start.
     #[error("set {set}: {error}")]
     Replica {
-        /// Which.
+        /// The set.
         set: SetId,
-        /// Why.
+        /// The cause.
         error: RaftError,
     },
     /// The index pages could not be opened.
     #[error("set {set}: index pages: {error}")]
     Pages {
-        /// Which.
+        /// The set.
         set: SetId,
-        /// Why.
+        /// The cause.
         error: LogError,
     },
-    /// The node was forgotten.
+    /// The node was removed from the cluster.
     #[error(
         "this node was removed from the cluster; to rejoin as a new member, empty its data directory and start it again"
     )]
     Removed,
-    /// The first command of the node got no answer.
+    /// The node's first command got no reply.
     #[error(transparent)]
-    Silent(#[from] Refusal),
+    Unavailable(#[from] SetUnavailable),
 }
 
-/// What a node's sets are started with.
+/// The options for starting a node's sets.
 pub struct ClusterOptions {
-    /// The data folder; sets live in `sets/<id>` below it.
+    /// The data directory. Each set is stored in `sets/<id>` below it.
     pub data_dir: PathBuf,
     /// This node and incarnation.
     pub pipe: PipeId,
     /// This node's name.
     pub name: String,
-    /// Where its peers reach it; empty if they cannot.
+    /// The address at which peers reach it, or empty if they cannot.
     pub address: String,
-    /// Names its data folder.
+    /// The token that identifies its data directory.
     pub token: u64,
     /// The cluster it became a member of.
     pub membership: Membership,
-    /// Ways to other nodes.
-    pub links: Links,
-    /// What it offers them.
-    pub hub: Arc<Hub>,
+    /// Connections to other nodes.
+    pub links: PeerLinks,
+    /// The sets and handlers that this node serves to its peers.
+    pub hub: Arc<PeerHub>,
     /// Raft and log options of a set.
     pub group: Box<dyn Fn(SetId, PathBuf) -> GroupOptions + Send + Sync>,
-    /// What an empty store begins with.
-    pub seed: Option<Seed>,
-    /// What the configuration says about queues.
+    /// The default user and vhost for an empty topology.
+    pub seed: Option<InitialDefinitions>,
+    /// Queue defaults from the configuration.
     pub queue_defaults: QueueDefaults,
-    /// How long silent nodes keep what they have.
-    pub patience: Patience,
+    /// The times for which an unreachable node keeps its leases and replicas.
+    pub timeouts: FailureTimeouts,
     /// Broker sets for each node.
     pub sets_per_node: usize,
-    /// What it knows of levels.
-    pub upgrades: Upgrades,
+    /// The supported feature level, and the delay before raising the cluster's.
+    pub upgrades: UpgradeOptions,
 }
 
 /// The sets of this node, and the topology.
 pub struct Cluster {
     /// This node and incarnation.
     pub pipe: PipeId,
-    /// Ids and consumers.
+    /// The registry of consumers, which also generates IDs.
     pub registry: Arc<Registry>,
-    /// The topology, to read.
+    /// This node's readable copy of the topology.
     pub topology: Arc<SharedTopology>,
-    /// What the node's worker must do.
+    /// The channel of leader effects for the node's worker.
     pub effects: SetEffects,
-    /// Who answers for what this node can show of itself.
-    pub figures: FiguresDesk,
-    /// Which other members are there.
+    /// Serves this node's statistics to its peers.
+    pub stats_service: StatsService,
+    /// The reachability of the other members.
     pub neighbours: Arc<Neighbours>,
     pub(super) presence: Presence,
-    pub(super) moves: Moves,
+    pub(super) moves: MoveLocks,
     pub(crate) options: ClusterOptions,
     pub(super) topology_outbox: Arc<Outbox<TopologyReply>>,
     pub(super) topology_group: Group,
@@ -136,13 +136,13 @@ pub struct Cluster {
     pub(crate) supervisor: Supervisor,
     pub(super) removed: CancellationToken,
     seeded: AtomicBool,
-    /// The replicas that were here at the start run.
-    pub(crate) serves: AtomicBool,
+    /// Set once the replicas that this node had at startup are running.
+    pub(crate) is_serving: AtomicBool,
     pub(super) placement: Placement,
     /// The nodes that the controller may replace. Empty unless this node leads the topology.
     pub(super) lost_nodes: Mutex<BTreeSet<NodeId>>,
     pub(super) follow_requests: FollowRequests,
-    pub(super) joins: CancellationToken,
+    pub(super) joining_other: CancellationToken,
 }
 
 impl Cluster {
@@ -152,14 +152,14 @@ impl Cluster {
         &self.options.name
     }
 
-    /// What only a member of this cluster can have made of these bytes.
+    /// Returns a message authentication code for `bytes` that only members of this cluster can compute.
     #[must_use]
     pub fn seal(&self, bytes: &[u8]) -> [u8; 16] {
         self.options.links.seal(bytes)
     }
 
-    /// Whether this start found an empty store and had something to begin it with. Several nodes that start at once may
-    /// all say so.
+    /// Returns whether this start found an empty topology and had defaults to seed it with. Several nodes that start at the same time may
+    /// all return true.
     #[must_use]
     pub fn seeded(&self) -> bool {
         self.seeded.load(Ordering::Acquire)
@@ -198,10 +198,10 @@ impl Cluster {
             registry,
             topology,
             effects,
-            figures: FiguresDesk::default(),
+            stats_service: StatsService::default(),
             neighbours,
-            presence: Presence::new(options.patience.leases),
-            moves: Moves::default(),
+            presence: Presence::new(options.timeouts.leases),
+            moves: MoveLocks::default(),
             options,
             topology_outbox,
             topology_group,
@@ -209,16 +209,16 @@ impl Cluster {
             supervisor: supervisor.clone(),
             removed: CancellationToken::new(),
             seeded: AtomicBool::new(false),
-            serves: AtomicBool::new(false),
+            is_serving: AtomicBool::new(false),
             placement: Placement::new(pipe.node),
             lost_nodes: Mutex::default(),
             follow_requests: FollowRequests::default(),
-            joins: CancellationToken::new(),
+            joining_other: CancellationToken::new(),
         });
-        cluster.answer_control();
+        cluster.install_control_handler();
         let topology = || cluster.topology_status();
-        waits::tell(topology, cluster.enter()).await?;
-        waits::tell(topology, cluster.raise_new_cluster()).await?;
+        waits::log_slow_wait(topology, cluster.register()).await?;
+        waits::log_slow_wait(topology, cluster.raise_new_cluster()).await?;
         cluster.start_local().await?;
         let sets: Vec<SetRecord> = cluster.topology.read(|topology| {
             let own = |set: &&SetRecord| set.members.contains(&pipe.node);
@@ -226,36 +226,40 @@ impl Cluster {
         });
         for set in &sets {
             let replica = || format!("the replica of set {} is being opened", set.id);
-            waits::tell(replica, cluster.host(set)).await?;
+            waits::log_slow_wait(replica, cluster.host(set)).await?;
         }
-        let (patience, it) = (cluster.options.patience, || Arc::clone(&cluster));
+        let (timeouts, shared) = (cluster.options.timeouts, || Arc::clone(&cluster));
         // These run before the wait below: other nodes may need this one to add them to a set before they can start.
-        supervisor.spawn("reconcile", reconcile::run(it(), supervisor.clone()));
-        supervisor.spawn_chore("follow", reconcile::follow_reassigned(it()));
+        supervisor.spawn("reconcile", reconcile::run(shared(), supervisor.clone()));
+        supervisor.spawn_cancellable("follow", reconcile::follow_reassigned(shared()));
         let sets = sets.iter().map(|set| set.id).collect();
         cluster.recover(sets).await?;
-        cluster.serves.store(true, Ordering::Release);
-        supervisor.spawn_chore("moves", moves::run(it()));
-        supervisor.spawn_chore("tell of moves", moves::tell(it()));
-        supervisor.spawn_chore("queue repair", super::queue_repair::run(it()));
-        supervisor.spawn_chore("policies", policies::run(it()));
-        supervisor.spawn_chore("access keys", keys::reseal(it()));
-        supervisor.spawn_chore("watch nodes", controller::watch_nodes(it(), patience));
-        supervisor.spawn_chore("controller", controller::change_records(it()));
-        supervisor.spawn_chore("presence", presence::run(it()));
-        supervisor.spawn_chore("presence in sets", presence::renew_in_sets(it()));
-        supervisor.spawn_chore("elections", elections::run(it()));
-        supervisor.spawn_chore("departed", departed::run(it(), patience.leases));
-        supervisor.spawn_chore("level", level::run(it()));
+        cluster.is_serving.store(true, Ordering::Release);
+        supervisor.spawn_cancellable("moves", moves::run(shared()));
+        supervisor.spawn_cancellable(
+            "tell of moves",
+            moves::wake_consumers_on_placement_change(shared()),
+        );
+        supervisor.spawn_cancellable("queue repair", super::queue_repair::run(shared()));
+        supervisor.spawn_cancellable("policies", policies::run(shared()));
+        supervisor.spawn_cancellable("access keys", keys::reseal(shared()));
+        supervisor.spawn_cancellable("watch nodes", controller::watch_nodes(shared(), timeouts));
+        supervisor.spawn_cancellable("controller", controller::change_records(shared()));
+        supervisor.spawn_cancellable("presence", presence::run(shared()));
+        supervisor.spawn_cancellable("presence in sets", presence::renew_in_sets(shared()));
+        supervisor.spawn_cancellable("elections", elections::run(shared()));
+        supervisor.spawn_cancellable("departed", departed::run(shared(), timeouts.leases));
+        supervisor.spawn_cancellable("level", level::run(shared()));
         Ok((cluster, receiver))
     }
 
-    /// Tells the topology that this node is here, and where.
-    async fn enter(&self) -> Result<(), StartError> {
+    /// Registers this incarnation and its address in the topology.
+    async fn register(&self) -> Result<(), StartError> {
         let PipeId { node, incarnation } = self.pipe;
         let options = &self.options;
         let form = MembersCommand::Form(options.membership.formation.clone());
-        self.ask_topology(&TopologyCommand::Members(form)).await?;
+        self.submit_topology_command(&TopologyCommand::Members(form))
+            .await?;
         let (has_left, record) = self
             .topology
             .read(|topology| (topology.has_left(node), topology.node(node).cloned()));
@@ -264,12 +268,13 @@ impl Cluster {
         }
         // Sent only when needed: for a node that was removed just now, this command would create a new member.
         if record.is_none_or(|known| known.address != options.address) {
-            let here = MembersCommand::AddNode {
+            let add_node = MembersCommand::AddNode {
                 name: options.name.clone(),
                 address: options.address.clone(),
                 token: options.token,
             };
-            self.ask_topology(&TopologyCommand::Members(here)).await?;
+            self.submit_topology_command(&TopologyCommand::Members(add_node))
+                .await?;
         }
         let empty = self
             .topology
@@ -281,15 +286,15 @@ impl Cluster {
             incarnation,
             first: options.seed.clone(),
         };
-        self.neighbours.enters();
-        self.ask_topology(&open).await?;
+        self.neighbours.mark_announced();
+        self.submit_topology_command(&open).await?;
         Ok(())
     }
 
-    async fn start_local(&self) -> Result<(), Refusal> {
+    async fn start_local(&self) -> Result<(), SetUnavailable> {
         let own = SetId::local(self.pipe.node);
-        let outbox = self.pipe_to(own);
-        let ring = Arc::new(Ring::for_all(self.pipe.node));
+        let outbox = self.open_pipe(own);
+        let ring = Arc::new(EventRing::for_all(self.pipe.node));
         let replica = SetReplica::new(
             SetMachine::new(Box::new(MemoryPages::default())),
             Arc::clone(&outbox),
@@ -301,11 +306,11 @@ impl Cluster {
         let run = Arc::clone(&set).run(self.supervisor.clone());
         self.supervisor.spawn("local set", run);
         let handle = SetHandle::Local { outbox, set };
-        let hosted = Hosted {
-            own: self.pipe.node,
+        let hosted = HostedSet {
+            own_node: self.pipe.node,
             handle: Some(handle.clone()),
             group: None,
-            stamp: Arc::default(),
+            clock: Arc::default(),
             ring,
         };
         self.options.hub.host(own, hosted);
@@ -318,13 +323,13 @@ impl Cluster {
         match self.table.get(record.id) {
             Some(SetHandle::Remote { outbox, remote }) if !remote.has_replica() => {
                 let handle = replicas::start_set(self, record, Arc::clone(outbox), true).await?;
-                remote.replica_comes(handle);
+                remote.attach_replica(handle);
                 return Ok(());
             }
             Some(_) => return Ok(()),
             None => {}
         }
-        let outbox = self.pipe_to(record.id);
+        let outbox = self.open_pipe(record.id);
         let handle = replicas::start_set(self, record, outbox, false).await?;
         self.table.insert(record.id, handle);
         Ok(())
@@ -332,13 +337,13 @@ impl Cluster {
 
     /// Creates this node's pipe to a set. Its first commands open it and raise the set to the topology's feature level,
     /// so that no client's command meets the rules of an earlier level in a new set.
-    pub(crate) fn pipe_to(&self, set: SetId) -> Arc<Outbox<Reply>> {
+    pub(crate) fn open_pipe(&self, set: SetId) -> Arc<Outbox<Reply>> {
         let outbox = Outbox::new(set, self.pipe);
-        outbox.knows_lapses(self.presence.lapses());
+        outbox.mark_lapses_checked(self.presence.lapses());
         outbox.push(&Command::OpenPipe);
         let level = self.topology.read(|topology| topology.level());
         if level > ClusterLevel::FIRST {
-            outbox.push(&Command::Raise { level });
+            outbox.push(&Command::EnableLevel { level });
         }
         Arc::new(outbox)
     }
@@ -354,12 +359,12 @@ impl Cluster {
         sets.filter_map(|(set, _)| Some((set, self.group_of(set)?)))
     }
 
-    /// The sets of which this node holds a replica, and its own.
+    /// Returns the broker sets with a replica on this node, and its local set.
     pub fn sets(&self) -> impl Iterator<Item = (SetId, &SetHandle)> {
         self.table.iter()
     }
 
-    /// This node's own set.
+    /// Returns the ID of this node's local set.
     #[must_use]
     pub fn local(&self) -> SetId {
         SetId::local(self.pipe.node)
@@ -371,16 +376,19 @@ impl Cluster {
         self.pipe.node
     }
 
-    /// Changes the topology; the answer comes when this node's copy has changed.
+    /// Submits a command to the topology, and returns the reply once this node's copy has applied it.
     ///
     /// # Errors
-    /// None today: it waits for as long as the topology has no leader. Callers treat it as any other set.
-    pub async fn ask_topology(&self, command: &TopologyCommand) -> Result<TopologyReply, Refusal> {
+    /// Currently never fails: it waits for as long as the topology has no leader. Callers handle errors as for any other set.
+    pub async fn submit_topology_command(
+        &self,
+        command: &TopologyCommand,
+    ) -> Result<TopologyReply, SetUnavailable> {
         let mut bytes = BytesMut::new();
         command.encode(&mut bytes);
         loop {
-            // A copy that skipped the entry knows what it did, and not the answer. Commands of the topology may come twice.
-            if let Ok(reply) = self.topology_outbox.ask_opaque(&bytes).await {
+            // If this replica skipped the entry, the reply is lost. Topology commands are idempotent, so the command is sent again.
+            if let Ok(reply) = self.topology_outbox.request_opaque(&bytes).await {
                 return Ok(reply);
             }
         }
@@ -389,15 +397,15 @@ impl Cluster {
     /// Completes when this node's copy has everything that was committed before the call.
     ///
     /// # Errors
-    /// [`Refusal`] if the node stops first.
-    pub async fn topology_barrier(&self) -> Result<(), Refusal> {
+    /// [`SetUnavailable`] if the node stops first.
+    pub async fn topology_barrier(&self) -> Result<(), SetUnavailable> {
         // A formation without nodes changes nothing, in every release.
-        let nothing = MembersCommand::Form(Formation {
+        let no_op = MembersCommand::Form(Formation {
             cluster: 0,
             nodes: Vec::new(),
         });
-        let command = TopologyCommand::Members(nothing);
-        self.ask_topology(&command).await.map(drop)
+        let command = TopologyCommand::Members(no_op);
+        self.submit_topology_command(&command).await.map(drop)
     }
 
     /// The topology's Raft group.
@@ -406,8 +414,8 @@ impl Cluster {
         &self.topology_group
     }
 
-    /// Has each replica let go, one after the other, of what nobody needs any more: the disk is short.
-    pub async fn make_room(&self) {
+    /// Compacts each replica's log in turn, to free disk space.
+    pub async fn reclaim_disk_space(&self) {
         let groups = self.sets().filter_map(|(_, handle)| handle.group());
         for group in groups.chain([&self.topology_group]) {
             if let Err(error) = group.make_room().await {
@@ -431,36 +439,36 @@ async fn start_topology(
     let formation = &options.membership.formation;
     let first = formation.nodes.iter().take(TOPOLOGY_VOTERS_MAX);
     group_options.peers = first.map(|node| (node.id, node.address.clone())).collect();
-    // Who joined is told by the leader who votes: two that join would else be a majority of their own.
-    group_options.voters = match formation::is_first(formation) {
+    // A node that joined later learns the voters from the leader. Otherwise two joining nodes could form a quorum of their own.
+    group_options.voters = match formation::is_initial_formation(formation) {
         true => group_options.peers.clone(),
         false => Vec::new(),
     };
     group_options.transport = Arc::new(options.links.clone());
     let replica = || "the topology's replica is being opened".to_owned();
     let started = Group::start(group_options, Arc::clone(&machine));
-    let started = waits::tell(replica, started).await;
+    let started = waits::log_slow_wait(replica, started).await;
     let group = started.map_err(|error| StartError::Replica { set, error })?;
-    addresses::from_group(&group, &options.links);
-    let follow = addresses::follow(
+    addresses::add_from_membership(&group, &options.links);
+    let follow = addresses::follow_topology(
         Arc::clone(shared),
         options.links.clone(),
         supervisor.clone(),
     );
     supervisor.spawn("addresses", follow);
     let stamp = Arc::default();
-    let hosted = Hosted {
-        own: options.pipe.node,
+    let hosted = HostedSet {
+        own_node: options.pipe.node,
         handle: None,
         group: Some(group.clone()),
-        stamp: Arc::clone(&stamp),
-        ring: Arc::new(Ring::new(options.pipe.node)),
+        clock: Arc::clone(&stamp),
+        ring: Arc::new(EventRing::new(options.pipe.node)),
     };
     options.hub.host(set, hosted);
     let proposer = Proposer {
         outbox: Arc::clone(outbox),
         group: group.clone(),
-        stamp,
+        clock: stamp,
         deadline: Arc::default(),
         tick: |_| (),
         links: options.links.clone(),
@@ -470,17 +478,20 @@ async fn start_topology(
     let run = proposer.run(last_stamp, supervisor.clone());
     supervisor.spawn("topology proposer", run);
     let state = || {
-        let (group, silent) = (waits::group_state(&group), neighbours.silent_shown());
-        format!("the topology: {group}{silent}")
+        let (group, unreachable) = (
+            waits::describe_group(&group),
+            neighbours.unreachable_suffix(),
+        );
+        format!("the topology: {group}{unreachable}")
     };
-    waits::tell(state, group.ready())
+    waits::log_slow_wait(state, group.ready())
         .await
         .map_err(|error| StartError::Replica { set, error })?;
     Ok(group)
 }
 
 impl ClusterOptions {
-    /// Where a set's replica lives.
+    /// Returns the directory of a set's replica.
     pub(super) fn set_dir(&self, set: SetId) -> PathBuf {
         self.data_dir.join("sets").join(set.to_string())
     }

@@ -1,10 +1,11 @@
-//! How a node's sets stop, and when there is nothing left to wait for.
+//! Stops a node's sets, and detects when waiting for pending commands is pointless.
 //!
-//! Need: what is under way ends once a majority has it. When all nodes of a cluster are stopped at once, the last ones would wait
-//! for those that have ended for as long as they have patience. Shape: while a node stops it goes on looking who is there, and is
-//! forsaken when nobody leads the sets that it sent something to, and half of their members give no answer.
-//! Invariant: only what was never confirmed is given up; it may still be done if it reached a log.
-//! Not here: what stops in which order (the node), who is there ([`super::neighbours`]).
+//! A pending command completes once a quorum has it. If all nodes are stopped at once, the last ones would wait for the others until the
+//! shutdown timeout. So a stopping node keeps probing its peers, and stops waiting when every set with pending commands has neither a
+//! reachable leader nor a reachable quorum.
+//!
+//! Only unconfirmed commands are abandoned. They may still be applied if they reached a log. The `node` module decides the shutdown order,
+//! and [`super::neighbours`] probes the peers.
 
 use std::time::Duration;
 
@@ -13,10 +14,10 @@ use super::start::Cluster;
 use leveret_base::{NodeId, SetId};
 use leveret_raft::Group;
 
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Cluster {
-    /// Gives every leadership to another member that is there.
+    /// Transfers every leadership of this node to another reachable member.
     pub async fn yield_leaderships(&self) {
         let groups = self.broker_groups().map(|(_, group)| group);
         let yields = groups.chain([self.topology_group()]);
@@ -24,7 +25,7 @@ impl Cluster {
         futures_util::future::join_all(yields).await;
     }
 
-    /// Stops every replica: hands leaderships over, snapshot, close.
+    /// Stops every replica: transfers its leadership, takes a snapshot and closes it.
     pub async fn stop(&self) {
         let groups = self.broker_groups().map(|(_, group)| group);
         let stops = groups.chain([self.topology_group()]).map(Group::shutdown);
@@ -35,32 +36,32 @@ impl Cluster {
         }
     }
 
-    /// Completes when nothing that a node which stops has under way can come to its end.
-    pub async fn forsaken(&self) {
-        while !self.is_forsaken() {
+    /// Completes when this node has pending commands, and none of them can complete because their sets have lost their quorum.
+    pub async fn quorum_lost(&self) {
+        while !self.pending_commands_lack_quorum() {
             if self.supervisor.is_stopping() {
-                // Whoever looked until then has ended.
-                self.neighbours.look().await;
+                // The regular probe task has already stopped.
+                self.neighbours.probe_all().await;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    fn is_forsaken(&self) -> bool {
+    fn pending_commands_lack_quorum(&self) -> bool {
         let busy = self.table.outboxes().filter(|(_, pipe)| pipe.is_busy());
         let mut busy: Vec<SetId> = busy.map(|(set, _)| set).collect();
         busy.extend(self.topology_outbox.is_busy().then_some(SetId::TOPOLOGY));
-        let (leaders, silent) = (self.leaders(), self.neighbours.silent_nodes());
-        let stands_still = |set: &SetId| {
+        let (leaders, unreachable) = (self.leaders(), self.neighbours.unreachable_ids());
+        let is_unavailable = |set: &SetId| {
             let leader = leaders.get(set).copied().flatten();
-            let unled = leader.is_none_or(|leader| silent.contains(&leader));
-            unled && !has_quorum(&self.members_of(*set), &silent)
+            let leaderless = leader.is_none_or(|leader| unreachable.contains(&leader));
+            leaderless && !has_quorum(&self.voters_of(*set), &unreachable)
         };
-        !busy.is_empty() && busy.iter().all(stands_still)
+        !busy.is_empty() && busy.iter().all(is_unavailable)
     }
 
-    /// Who votes in a set.
-    fn members_of(&self, set: SetId) -> Vec<NodeId> {
+    /// Returns the voters of a set.
+    fn voters_of(&self, set: SetId) -> Vec<NodeId> {
         if set == SetId::TOPOLOGY {
             return self.topology_group().members().voters.into_keys().collect();
         }

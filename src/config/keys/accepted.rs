@@ -1,8 +1,8 @@
-//! Keys of RabbitMQ that images, operators and tutorials write and that have no meaning here, and the few whose meaning
-//! could not be passed over.
+//! RabbitMQ keys that have no effect in Leveret. Most are accepted, because images, operators and tutorials set them. The few that are not
+//! safe to ignore are refused.
 
 use super::http::REST;
-use super::{Key, TLS_LISTED, TLS_REST, ignored, refused};
+use super::{ConfigKey, TLS_LISTED, TLS_REST, ignored, refused};
 
 const ERLANG: &str =
     "it tunes the Erlang runtime or RabbitMQ's storage, which Leveret does not use";
@@ -18,7 +18,7 @@ const ALL_TYPES: &str =
     "all supported types can be declared; use permissions and policies to restrict them";
 const SHOVEL_TLS: &str = "a shovel's TLS options are set in its URI";
 
-pub(super) static KEYS: &[Key] = &[
+pub(super) static KEYS: &[ConfigKey] = &[
     ignored(
         "nodename",
         "the node is named by RABBITMQ_NODENAME, as in RabbitMQ",

@@ -1,25 +1,25 @@
-//! What new vhosts are given: limits, operator policies, users.
+//! Configuration keys for the default limits, operator policies and users of new vhosts.
 //!
-//! Parts of one rule are lines of their own, joined by the id in their keys; a pattern that is not named fits every name.
+//! A rule consists of several lines whose keys share an ID. A pattern that is not set matches every name.
 
 use std::collections::BTreeMap;
 
-use super::super::draft::Draft;
+use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
-use super::{Key, Remark, ignored, set, text};
+use super::{ConfigKey, Remark, ignored, set, text};
 use leveret_management::{DefaultLimits, DefaultPolicy, DefaultUser, VhostDefaults};
 use leveret_topology::{ApplyTo, Pattern};
 
-/// Rules while their lines are read, by id: numbers in their order, then words in theirs.
+/// The rules read so far, ordered by ID: numeric IDs first, then the others alphabetically.
 #[derive(Debug, Default)]
-pub(in crate::config) struct Rules {
+pub(in crate::config) struct VhostDefaultsDraft {
     limits: BTreeMap<(u64, String), DefaultLimits>,
     policies: BTreeMap<(u64, String), DefaultPolicy>,
     users: BTreeMap<(u64, String), DefaultUser>,
 }
 
-impl Rules {
-    /// The rules in their order.
+impl VhostDefaultsDraft {
+    /// Returns the rules in order.
     pub(in crate::config) fn finish(self) -> VhostDefaults {
         VhostDefaults {
             limits: self.limits.into_values().collect(),
@@ -29,7 +29,7 @@ impl Rules {
     }
 }
 
-const EVERY: &str = ".*";
+const MATCH_ALL: &str = ".*";
 const IN_MEMORY: &str = "message bodies are always stored on disk, with a cache of fixed size";
 const MIRRORS: &str = "every durable queue is replicated the same way";
 
@@ -37,33 +37,33 @@ fn id(name: &str) -> (u64, String) {
     (name.parse().unwrap_or(u64::MAX), name.to_owned())
 }
 
-fn every() -> Pattern {
-    Pattern::new(EVERY.to_owned())
+fn match_all() -> Pattern {
+    Pattern::new(MATCH_ALL.to_owned())
 }
 
-fn limits<'d>(d: &'d mut Draft, name: &str) -> &'d mut DefaultLimits {
+fn limits<'d>(d: &'d mut ConfigDraft, name: &str) -> &'d mut DefaultLimits {
     let new = || DefaultLimits {
-        vhosts: every(),
+        vhosts: match_all(),
         ..DefaultLimits::default()
     };
     d.rules.limits.entry(id(name)).or_insert_with(new)
 }
 
-fn policy<'d>(d: &'d mut Draft, name: &str) -> &'d mut DefaultPolicy {
+fn policy<'d>(d: &'d mut ConfigDraft, name: &str) -> &'d mut DefaultPolicy {
     let new = || DefaultPolicy {
         name: name.to_owned(),
-        vhosts: every(),
-        queues: every(),
+        vhosts: match_all(),
+        queues: match_all(),
         ..DefaultPolicy::default()
     };
     d.rules.policies.entry(id(name)).or_insert_with(new)
 }
 
-fn user<'d>(d: &'d mut Draft, name: &str) -> &'d mut DefaultUser {
+fn user<'d>(d: &'d mut ConfigDraft, name: &str) -> &'d mut DefaultUser {
     let new = || DefaultUser {
         name: name.to_owned(),
-        vhosts: every(),
-        permissions: [EVERY, EVERY, EVERY].map(str::to_owned),
+        vhosts: match_all(),
+        permissions: [MATCH_ALL, MATCH_ALL, MATCH_ALL].map(str::to_owned),
         ..DefaultUser::default()
     };
     d.rules.users.entry(id(name)).or_insert_with(new)
@@ -79,8 +79,13 @@ fn pattern(field: &mut Pattern, value: &str) -> Result<Remark, Expected> {
     Ok(None)
 }
 
-/// A key of the policy's definition; the last value counts.
-fn define(d: &mut Draft, name: &str, key: &'static str, value: u64) -> Result<Remark, Expected> {
+/// Sets a key in the policy's definition, replacing any earlier value.
+fn define(
+    d: &mut ConfigDraft,
+    name: &str,
+    key: &'static str,
+    value: u64,
+) -> Result<Remark, Expected> {
     let value = i64::try_from(value).map_err(|_| "a smaller number".to_owned())?;
     let definition = &mut policy(d, name).definition;
     definition.retain(|(known, _)| *known != key);
@@ -92,11 +97,11 @@ fn count(v: &str) -> Result<u64, Expected> {
     value::number(v, 1, u64::from(u32::MAX))
 }
 
-pub(super) static KEYS: &[Key] = &[
+pub(super) static KEYS: &[ConfigKey] = &[
     set(
         "default_limits.vhosts.$id.pattern",
         "regex",
-        EVERY,
+        MATCH_ALL,
         "new vhosts that get the limits of this id; the first matching id applies",
         |d, id, v| pattern(&mut limits(d, id).vhosts, v),
     ),
@@ -123,14 +128,14 @@ pub(super) static KEYS: &[Key] = &[
     set(
         "default_policies.operator.$id.vhost_pattern",
         "regex",
-        EVERY,
+        MATCH_ALL,
         "new vhosts that get an operator policy with this name",
         |d, id, v| pattern(&mut policy(d, id).vhosts, v),
     ),
     set(
         "default_policies.operator.$id.queue_pattern",
         "regex",
-        EVERY,
+        MATCH_ALL,
         "queues that the policy applies to",
         |d, id, v| pattern(&mut policy(d, id).queues, v),
     ),
@@ -202,7 +207,7 @@ pub(super) static KEYS: &[Key] = &[
     set(
         "default_users.$name.vhost_pattern",
         "regex",
-        EVERY,
+        MATCH_ALL,
         "new vhosts in which this user gets permissions; the user is created if missing",
         |d, name, v| pattern(&mut user(d, name).vhosts, v),
     ),
@@ -216,7 +221,7 @@ pub(super) static KEYS: &[Key] = &[
     set(
         "default_users.$name.configure",
         "regex",
-        EVERY,
+        MATCH_ALL,
         "the user's configure permission in those vhosts",
         |d, name, v| {
             user(d, name).permissions[0] = regex(v)?;
@@ -226,7 +231,7 @@ pub(super) static KEYS: &[Key] = &[
     set(
         "default_users.$name.write",
         "regex",
-        EVERY,
+        MATCH_ALL,
         "the user's write permission in those vhosts",
         |d, name, v| {
             user(d, name).permissions[1] = regex(v)?;
@@ -236,7 +241,7 @@ pub(super) static KEYS: &[Key] = &[
     set(
         "default_users.$name.read",
         "regex",
-        EVERY,
+        MATCH_ALL,
         "the user's read permission in those vhosts",
         |d, name, v| {
             user(d, name).permissions[2] = regex(v)?;

@@ -1,6 +1,6 @@
-//! The management API's and Prometheus's listeners.
+//! Configuration keys for the management API, the Prometheus endpoint and HTTP time limits.
 //!
-//! As in RabbitMQ, a TLS listener that is named replaces the plain one, unless that is named too.
+//! As in RabbitMQ, configuring a TLS listener disables the plain one, unless that is configured too.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,40 +9,47 @@ use ::http::{HeaderName, HeaderValue};
 
 use super::super::value::{self, Expected};
 use super::network::{MANAGEMENT as M, PROMETHEUS as P};
-use super::{HTTP_SERVER, Key, Remark, ignored, set};
+use super::{ConfigKey, HTTP_SERVER, Remark, ignored, set};
 use crate::config::ANY;
-use crate::config::draft::Draft;
+use crate::config::draft::ConfigDraft;
 
-/// A body is held in memory while it is read.
+/// Upper bound for the body size limit, because a request body is buffered in memory.
 const BODY_CEILING_BYTES: u64 = 1 << 30;
 
-const HTTP_API: &str = "the management API is served without this choice";
-const SUMS: &str = "sums cost the same with any number of queues; RabbitMQ ignores it since 4.0";
+const HTTP_API: &str = "the management API has no such option";
+const AGGREGATED_METRICS: &str = "the cost of aggregated metrics does not depend on the number of queues; RabbitMQ ignores it since 4.0";
 
 pub(super) fn ip(v: &str) -> Result<IpAddr, Expected> {
     v.parse().map_err(|_| "an IP address".to_owned())
 }
 
-/// An HTTP listener's port and address.
-pub(super) fn at(field: &mut (Option<u16>, Option<IpAddr>), v: &str) -> Result<Remark, Expected> {
+/// Sets an HTTP listener's port and address.
+pub(super) fn set_address(
+    field: &mut (Option<u16>, Option<IpAddr>),
+    v: &str,
+) -> Result<Remark, Expected> {
     let address = value::address(v, ANY)?;
     *field = (Some(address.port()), Some(address.ip()));
     Ok(None)
 }
 
-/// A path without its last `/`; the root is empty.
+/// Parses a URL path and removes trailing slashes, so the root is the empty string.
 fn path(v: &str) -> Result<String, Expected> {
     let path = v.trim_end_matches('/');
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/-._~".contains(c);
-    let good = path.is_empty() || path.starts_with('/');
-    match good && path.chars().all(plain) && !path.contains("//") {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "/-._~".contains(c);
+    let absolute = path.is_empty() || path.starts_with('/');
+    match absolute && path.chars().all(is_allowed) && !path.contains("//") {
         true => Ok(path.to_owned()),
         false => Err("a path that begins with `/`".to_owned()),
     }
 }
 
-fn answers_with(d: &mut Draft, name: &'static str, v: &str) -> Result<Remark, Expected> {
-    let value = HeaderValue::from_str(v).map_err(|_| "what a header may hold".to_owned())?;
+fn set_response_header(
+    d: &mut ConfigDraft,
+    name: &'static str,
+    v: &str,
+) -> Result<Remark, Expected> {
+    let value = HeaderValue::from_str(v).map_err(|_| "a valid HTTP header value".to_owned())?;
     let headers = &mut d.config.api.front.headers;
     headers.retain(|(other, _)| other != name);
     headers.push((HeaderName::from_static(name), value));
@@ -54,7 +61,7 @@ fn time_limit(field: &mut Duration, v: &str) -> Result<Remark, Expected> {
     Ok(None)
 }
 
-pub(super) static TIME_LIMITS: &[Key] = &[
+pub(super) static TIME_LIMITS: &[ConfigKey] = &[
     set(
         "leveret.http.read_timeout",
         "duration",
@@ -80,7 +87,7 @@ pub(super) static TIME_LIMITS: &[Key] = &[
     ),
 ];
 
-pub(super) static MANAGEMENT: &[Key] = &[
+pub(super) static MANAGEMENT: &[ConfigKey] = &[
     set(
         "management.tcp.port",
         "port",
@@ -95,7 +102,7 @@ pub(super) static MANAGEMENT: &[Key] = &[
         "management.tcp.ip",
         "ip",
         "::",
-        "its address; `::` is every address, of IPv4 too",
+        "IP address of that listener; `::` is all interfaces, including IPv4",
         |d, _, v| {
             d.web[M].plain.1 = Some(ip(v)?);
             Ok(None)
@@ -125,7 +132,7 @@ pub(super) static MANAGEMENT: &[Key] = &[
         "management.listener.ssl",
         "switch",
         "false",
-        "whether the listener of the older names is one under TLS",
+        "whether the `management.listener` listener uses TLS",
         |d, _, v| {
             d.web[M].plain_is_tls = value::switch(v)?;
             Ok(None)
@@ -135,21 +142,27 @@ pub(super) static MANAGEMENT: &[Key] = &[
         "management.ssl.port",
         "port",
         "15671",
-        "port of the management API under TLS; served if any key of its TLS is set",
+        "port of the management API with TLS, which is enabled if any of its TLS keys is set",
         |d, _, v| {
             d.web[M].tls.0 = Some(value::number_u16(v)?);
             Ok(None)
         },
     ),
-    set("management.ssl.ip", "ip", "::", "its address", |d, _, v| {
-        d.web[M].tls.1 = Some(ip(v)?);
-        Ok(None)
-    }),
+    set(
+        "management.ssl.ip",
+        "ip",
+        "::",
+        "IP address of that listener",
+        |d, _, v| {
+            d.web[M].tls.1 = Some(ip(v)?);
+            Ok(None)
+        },
+    ),
     set(
         "management.http.max_body_size",
         "bytes",
         "10000000",
-        "largest body of a request",
+        "maximum size of a request body",
         |d, _, v| {
             let max = value::within(value::own_bytes(v), 1, BODY_CEILING_BYTES)?;
             d.config.api.body_bytes_max = usize::try_from(max).unwrap_or(usize::MAX);
@@ -160,7 +173,7 @@ pub(super) static MANAGEMENT: &[Key] = &[
         "management.path_prefix",
         "path",
         "",
-        "what stands before `/api`",
+        "path prefix before `/api`",
         |d, _, v| {
             d.config.api.front.prefix = path(v)?;
             Ok(None)
@@ -170,7 +183,7 @@ pub(super) static MANAGEMENT: &[Key] = &[
         "management.login_session_timeout",
         "minutes",
         "",
-        "how long a user interface keeps a login",
+        "lifetime of a login session in the management UI",
         |d, _, v| {
             d.config.api.front.session_minutes = Some(value::number_u32(v, 1)?);
             Ok(None)
@@ -180,7 +193,7 @@ pub(super) static MANAGEMENT: &[Key] = &[
         "management.cors.allow_origins",
         "none",
         "none",
-        "no page of another origin may ask",
+        "disallow cross-origin requests",
         |d, _, v| {
             value::one_of(v, &["none"])?;
             d.config.api.front.origins.clear();
@@ -191,7 +204,7 @@ pub(super) static MANAGEMENT: &[Key] = &[
         "management.cors.allow_origins.$n",
         "origin, or *",
         "",
-        "an origin whose pages may ask, with credentials",
+        "an origin that may send cross-origin requests, with credentials",
         |d, _, v| {
             d.config.api.front.origins.push(v.to_owned());
             Ok(None)
@@ -201,7 +214,7 @@ pub(super) static MANAGEMENT: &[Key] = &[
         "management.cors.max_age",
         "s",
         "",
-        "how long a browser may remember which origins may",
+        "time for which a browser may cache a CORS preflight response",
         |d, _, v| {
             d.config.api.front.origins_max_age_s = Some(value::number_u32(v, 0)?);
             Ok(None)
@@ -211,15 +224,15 @@ pub(super) static MANAGEMENT: &[Key] = &[
         "management.csp.policy",
         "text",
         "",
-        "`Content-Security-Policy`, in place of the usual one",
-        |d, _, v| answers_with(d, "content-security-policy", v),
+        "`Content-Security-Policy`, instead of the default",
+        |d, _, v| set_response_header(d, "content-security-policy", v),
     ),
     set(
         "management.hsts.policy",
         "text",
         "",
         "`Strict-Transport-Security`",
-        |d, _, v| answers_with(d, "strict-transport-security", v),
+        |d, _, v| set_response_header(d, "strict-transport-security", v),
     ),
     set(
         "management.headers.$name",
@@ -228,10 +241,10 @@ pub(super) static MANAGEMENT: &[Key] = &[
         "`X-Content-Type-Options`, `X-XSS-Protection`, `X-Frame-Options`, `Referrer-Policy`, by `content_type_options`, \
          `xss_protection`, `frame_options`, `referrer_policy`",
         |d, name, v| match name {
-            "content_type_options" => answers_with(d, "x-content-type-options", v),
-            "xss_protection" => answers_with(d, "x-xss-protection", v),
-            "frame_options" => answers_with(d, "x-frame-options", v),
-            "referrer_policy" => answers_with(d, "referrer-policy", v),
+            "content_type_options" => set_response_header(d, "x-content-type-options", v),
+            "xss_protection" => set_response_header(d, "x-xss-protection", v),
+            "frame_options" => set_response_header(d, "x-frame-options", v),
+            "referrer_policy" => set_response_header(d, "referrer-policy", v),
             _ => Err(
                 "content_type_options, xss_protection, frame_options or referrer_policy".to_owned(),
             ),
@@ -241,7 +254,7 @@ pub(super) static MANAGEMENT: &[Key] = &[
         "management.disable_basic_auth",
         "switch",
         "false",
-        "nobody is let in by HTTP Basic; there is no other way in yet but for the checks that need none",
+        "disable HTTP Basic authentication; there is no other method, so only unauthenticated checks remain available",
         |d, _, v| {
             d.config.api.front.without_basic = value::switch(v)?;
             Ok(None)
@@ -251,7 +264,7 @@ pub(super) static MANAGEMENT: &[Key] = &[
         "management.disable_stats",
         "switch",
         "false",
-        "lists are as with `disable_stats=true`",
+        "treat list requests as if they had `disable_stats=true`",
         |d, _, v| {
             d.config.api.front.without_stats = value::switch(v)?;
             Ok(None)
@@ -261,7 +274,7 @@ pub(super) static MANAGEMENT: &[Key] = &[
         "management.enable_queue_totals",
         "switch",
         "false",
-        "and of queues as with `enable_queue_totals=true`",
+        "treat queue list requests as if they had `enable_queue_totals=true`",
         |d, _, v| {
             d.config.api.front.queue_totals = value::switch(v)?;
             Ok(None)
@@ -271,7 +284,7 @@ pub(super) static MANAGEMENT: &[Key] = &[
         "management.restrictions.operator_policy_changes.disabled",
         "switch",
         "false",
-        "operator policies may only be looked at (405)",
+        "make operator policies read-only (changes get status 405)",
         |d, _, v| {
             d.config.api.front.operator_policies_fixed = value::switch(v)?;
             Ok(None)
@@ -289,7 +302,7 @@ pub(super) static MANAGEMENT: &[Key] = &[
     ),
 ];
 
-pub(super) static PROMETHEUS: &[Key] = &[
+pub(super) static PROMETHEUS: &[ConfigKey] = &[
     set(
         "prometheus.tcp.port",
         "port",
@@ -300,24 +313,36 @@ pub(super) static PROMETHEUS: &[Key] = &[
             Ok(None)
         },
     ),
-    set("prometheus.tcp.ip", "ip", "::", "its address", |d, _, v| {
-        d.web[P].plain.1 = Some(ip(v)?);
-        Ok(None)
-    }),
+    set(
+        "prometheus.tcp.ip",
+        "ip",
+        "::",
+        "IP address of that listener",
+        |d, _, v| {
+            d.web[P].plain.1 = Some(ip(v)?);
+            Ok(None)
+        },
+    ),
     set(
         "prometheus.ssl.port",
         "port",
         "15691",
-        "port of the metrics under TLS; served if any key of its TLS is set",
+        "port of the metrics with TLS, which is enabled if any of its TLS keys is set",
         |d, _, v| {
             d.web[P].tls.0 = Some(value::number_u16(v)?);
             Ok(None)
         },
     ),
-    set("prometheus.ssl.ip", "ip", "::", "its address", |d, _, v| {
-        d.web[P].tls.1 = Some(ip(v)?);
-        Ok(None)
-    }),
+    set(
+        "prometheus.ssl.ip",
+        "ip",
+        "::",
+        "IP address of that listener",
+        |d, _, v| {
+            d.web[P].tls.1 = Some(ip(v)?);
+            Ok(None)
+        },
+    ),
     set(
         "prometheus.return_per_object_metrics",
         "switch",
@@ -332,7 +357,7 @@ pub(super) static PROMETHEUS: &[Key] = &[
         "prometheus.path",
         "path",
         "/metrics",
-        "where the sums are; `per-object`, `detailed`, `memory-breakdown` are below it",
+        "path of the aggregated metrics; `per-object`, `detailed`, `memory-breakdown` are below it",
         |d, _, v| {
             d.config.prometheus_options.path = path(v)?;
             Ok(None)
@@ -352,34 +377,37 @@ pub(super) static PROMETHEUS: &[Key] = &[
         "prometheus.tcp.listener",
         "none, or ip:port",
         "",
-        "`prometheus.tcp.ip` and `.port` in one; none: no plain listener",
+        "`prometheus.tcp.ip` and `.port` in one key; `none` disables the listener without TLS",
         |d, _, v| match v {
             "none" => {
                 d.web[P].no_plain = true;
                 Ok(None)
             }
-            _ => at(&mut d.web[P].plain, v),
+            _ => set_address(&mut d.web[P].plain, v),
         },
     ),
     set(
         "prometheus.listeners.tcp.$n",
         "port, or ip:port",
         "",
-        "the same; there is one listener, the last named",
-        |d, _, v| at(&mut d.web[P].plain, v),
+        "alias of `prometheus.tcp.listener`; only the last address applies",
+        |d, _, v| set_address(&mut d.web[P].plain, v),
     ),
     set(
         "prometheus.listeners.ssl.$n",
         "port, or ip:port",
         "",
-        "`prometheus.ssl.ip` and `.port` in one; there is one listener, the last named",
-        |d, _, v| at(&mut d.web[P].tls, v),
+        "`prometheus.ssl.ip` and `.port` in one key; only the last address applies",
+        |d, _, v| set_address(&mut d.web[P].tls, v),
     ),
-    ignored("prometheus.filter_aggregated_queue_metrics_pattern", SUMS),
+    ignored(
+        "prometheus.filter_aggregated_queue_metrics_pattern",
+        AGGREGATED_METRICS,
+    ),
 ];
 
-/// What is left of both prefixes; after every exact key.
-pub(super) const REST: [Key; 5] = [
+/// The remaining `management` and `prometheus` keys. These patterns must come after all exact keys.
+pub(super) const REST: [ConfigKey; 5] = [
     ignored("management.*", HTTP_API).named(&[
         "db_cache_multiplier definitions.require_json_extension delegate_count http.hide_allow_header http_log_dir rates_mode",
         "require_auth_for_api_reference restrictions.quorum_queue_replica_operations.disabled",
@@ -395,5 +423,5 @@ pub(super) const REST: [Key; 5] = [
     ]),
     ignored("management_agent.*", HTTP_API)
         .named(&["disable_metrics_collector filter_aggregated_queue_metrics_pattern"]),
-    ignored("prometheus.tcp.*", "metrics are served without this choice").named(&[HTTP_SERVER]),
+    ignored("prometheus.tcp.*", "the metrics endpoint has no such option").named(&[HTTP_SERVER]),
 ];

@@ -1,9 +1,9 @@
-//! What clients may use, what the node may use, and when publishers are stopped.
+//! Configuration keys for client limits, node limits, and the memory and disk alarms.
 
-use super::super::draft::Draft;
+use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
 use super::super::{Threshold, keys};
-use super::{Key, ignored, set};
+use super::{ConfigKey, ignored, set};
 use keys::Remark;
 use leveret_base::Millis;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use std::time::Duration;
 const CENTURY_MS: u64 = 100 * 366 * 24 * 3_600_000;
 const NO_PROTOCOL: &str = "it applies to a protocol that Leveret does not support";
 
-pub(super) static KEYS: &[Key] = &[
+pub(super) static KEYS: &[ConfigKey] = &[
     set(
         "heartbeat",
         "s",
@@ -29,8 +29,8 @@ pub(super) static KEYS: &[Key] = &[
         "131072",
         "maximum frame size; 0 means no limit; 1KB is 1024",
         |d, _, v| {
-            let most = u64::from(u32::MAX);
-            let n = value::within(value::binary_bytes(v), 0, most)?;
+            let max = u64::from(u32::MAX);
+            let n = value::within(value::binary_bytes(v), 0, max)?;
             let n = u32::try_from(n).unwrap_or(u32::MAX);
             if (1..4096).contains(&n) {
                 return Err("0, or bytes from 4096".to_owned());
@@ -101,8 +101,8 @@ pub(super) static KEYS: &[Key] = &[
         "16777216",
         "maximum size of a message body, at most 536870912",
         |d, _, v| {
-            let most = leveret_base::limits::BODY_SIZE_CEILING_BYTES;
-            d.config.session.max_message_size = value::within(value::own_bytes(v), 1, most)?;
+            let max = leveret_base::limits::BODY_SIZE_CEILING_BYTES;
+            d.config.session.max_message_size = value::within(value::own_bytes(v), 1, max)?;
             Ok(None)
         },
     )
@@ -113,7 +113,7 @@ pub(super) static KEYS: &[Key] = &[
         "1800000",
         "time that a consumer has to acknowledge a delivery, unless the queue or consumer sets its own timeout",
         |d, _, v| {
-            // Sums with a century stay far from the end of 64 bits.
+            // Cap at a century, so that adding it to a timestamp cannot overflow.
             let longest = value::number(v, 1, u64::MAX)?.min(CENTURY_MS);
             d.config.queue_defaults.consumer_timeout = Millis(longest);
             Ok(None)
@@ -125,8 +125,8 @@ pub(super) static KEYS: &[Key] = &[
         "60000",
         "time after which the unacknowledged deliveries of an unreachable node's clients are requeued",
         |d, _, v| {
-            let silence = value::number(v, 1, u64::from(u32::MAX))?;
-            d.config.patience.leases = Duration::from_millis(silence);
+            let timeout_ms = value::number(v, 1, u64::from(u32::MAX))?;
+            d.config.patience.leases = Duration::from_millis(timeout_ms);
             Ok(None)
         },
     ),
@@ -219,12 +219,12 @@ pub(super) static KEYS: &[Key] = &[
     ),
 ];
 
-fn channel_max(d: &mut Draft, _: &str, v: &str) -> Result<Remark, Expected> {
+fn channel_max(d: &mut ConfigDraft, _: &str, v: &str) -> Result<Remark, Expected> {
     d.config.session.channel_max = value::number_u16(v)?;
     Ok(None)
 }
 
-fn max_connections(d: &mut Draft, _: &str, v: &str) -> Result<Remark, Expected> {
+fn max_connections(d: &mut ConfigDraft, _: &str, v: &str) -> Result<Remark, Expected> {
     d.config.max_connections = value::limit(v)?;
     Ok(None)
 }

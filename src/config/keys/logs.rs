@@ -1,17 +1,17 @@
-//! Logs: their levels and form, and the file they go to.
+//! Configuration keys for log levels, the log format and the log file.
 
-use super::super::draft::Draft;
+use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
 use super::super::{LogFile, LogFormat, keys::Remark};
-use super::{Key, TLS_LISTED, TLS_REST, ignored, set};
+use super::{ConfigKey, TLS_LISTED, TLS_REST, ignored, set};
 use crate::config::lookup::is_near;
 use std::path::PathBuf;
 
-const ELSEWHERE: &str = "Leveret logs only to standard output and to one file";
-const ONE_FORM: &str = "all log outputs use the same level and format";
+const UNSUPPORTED_OUTPUT: &str = "Leveret logs only to standard output and to one file";
+const SAME_FORMAT: &str = "all log outputs use the same level and format";
 const FORMATTER: &str = "formatter.json.field_map formatter.json.verbosity_map formatter.level_format \
                          formatter.plaintext.format formatter.single_line formatter.time_format";
-/// RabbitMQ's categories, and where lines go. The name of a library is a category too.
+/// RabbitMQ's log categories and outputs, used to detect typos. A library's name is a valid category too.
 const CATEGORIES: [&str; 14] = [
     "audit",
     "channel",
@@ -28,34 +28,34 @@ const CATEGORIES: [&str; 14] = [
     "upgrade",
     "user",
 ];
-/// RabbitMQ's.
-const FOLDER: &str = "/var/log/rabbitmq";
-const KEPT: u32 = 5;
+/// RabbitMQ's default log directory.
+const DEFAULT_LOG_DIR: &str = "/var/log/rabbitmq";
+const DEFAULT_ROTATION_COUNT: u32 = 5;
 
-/// What is said of the file.
+/// The log file settings read so far.
 #[derive(Debug)]
-pub struct Written {
-    /// Its folder, if its name is none of a whole path.
+pub struct LogFileDraft {
+    /// The directory that a relative `name` is resolved against.
     pub folder: PathBuf,
-    /// Its name.
+    /// The file name or path.
     pub name: Option<PathBuf>,
     size_max: Option<u64>,
     kept: u32,
 }
 
-impl Default for Written {
+impl Default for LogFileDraft {
     fn default() -> Self {
         Self {
-            folder: FOLDER.into(),
+            folder: DEFAULT_LOG_DIR.into(),
             name: None,
             size_max: None,
-            kept: KEPT,
+            kept: DEFAULT_ROTATION_COUNT,
         }
     }
 }
 
-impl Written {
-    /// Put together.
+impl LogFileDraft {
+    /// Returns the log file, if one is configured.
     pub fn finish(self) -> Option<LogFile> {
         let path = self.folder.join(self.name?);
         Some(LogFile {
@@ -66,7 +66,7 @@ impl Written {
     }
 }
 
-pub(super) static KEYS: &[Key] = &[
+pub(super) static KEYS: &[ConfigKey] = &[
     set(
         "log.console",
         "switch",
@@ -107,7 +107,7 @@ pub(super) static KEYS: &[Key] = &[
             Ok(None)
         },
     ),
-    ignored("log.console.*", ONE_FORM)
+    ignored("log.console.*", SAME_FORMAT)
         .named(&[FORMATTER, "stdio use_colors color_esc_seqs.$level"]),
     set(
         "log.file",
@@ -122,7 +122,7 @@ pub(super) static KEYS: &[Key] = &[
     set(
         "log.dir",
         "directory",
-        FOLDER,
+        DEFAULT_LOG_DIR,
         "directory of the log file, if `log.file` is a relative path",
         |d, _, v| {
             d.log.folder = v.into();
@@ -149,18 +149,18 @@ pub(super) static KEYS: &[Key] = &[
             Ok(None)
         },
     ),
-    ignored("log.file.*", ONE_FORM)
+    ignored("log.file.*", SAME_FORMAT)
         .named(&[FORMATTER, "formatter level rotation.compress rotation.date"]),
     ignored("log.exchange", "logging to an exchange is not supported"),
     ignored("log.exchange.*", "logging to an exchange is not supported").named(&[FORMATTER, "formatter level"]),
-    ignored("log.syslog", ELSEWHERE),
-    ignored("log.syslog.*", ELSEWHERE).named(&[
+    ignored("log.syslog", UNSUPPORTED_OUTPUT),
+    ignored("log.syslog.*", UNSUPPORTED_OUTPUT).named(&[
         FORMATTER,
         "facility formatter host identity ip level multiline_mode port protocol transport",
     ]),
-    ignored("log.syslog.ssl_options.*", ELSEWHERE).named(&[TLS_LISTED, TLS_REST]),
-    ignored("log.journald", ELSEWHERE),
-    ignored("log.journald.*", ELSEWHERE).named(&["fields level"]),
+    ignored("log.syslog.ssl_options.*", UNSUPPORTED_OUTPUT).named(&[TLS_LISTED, TLS_REST]),
+    ignored("log.journald", UNSUPPORTED_OUTPUT),
+    ignored("log.journald.*", UNSUPPORTED_OUTPUT).named(&["fields level"]),
     ignored(
         "log.summarize_process_state",
         "Leveret has no Erlang processes",
@@ -188,11 +188,11 @@ pub(super) static KEYS: &[Key] = &[
         },
     )
     .live(),
-    ignored("log.$category.file", ELSEWHERE),
-    ignored("log.$category.rotation.*", ELSEWHERE).named(&["compress count date size"]),
+    ignored("log.$category.file", UNSUPPORTED_OUTPUT),
+    ignored("log.$category.rotation.*", UNSUPPORTED_OUTPUT).named(&["compress count date size"]),
 ];
 
-fn level(d: &mut Draft, _: &str, v: &str) -> Result<Remark, Expected> {
+fn level(d: &mut ConfigDraft, _: &str, v: &str) -> Result<Remark, Expected> {
     d.config.log_level = value::level(v)?;
     Ok(None)
 }

@@ -1,9 +1,10 @@
-//! The table of keys: what each means, its unit, its default, and what is done with it.
+//! The table of configuration keys, with each key's description, unit, default and effect.
 //!
-//! In a pattern `$n` stands for one segment of the caller's choice, a last `*` for each of the row's names, or for anything if
-//! it has none: that is for what is not served at all, where nothing can be mistyped. The first pattern that matches decides,
-//! so an exact key stands before the pattern that would also take it. Shape: one file of rows for each
-//! subject; [`super::draft`] is what they write to. docs/configuration.md is made from these rows.
+//! In a pattern, `$n` matches one freely chosen segment. A final `*` matches each of the row's names, or anything if the row has none. The
+//! latter is used for wholly unsupported features, where typos do not matter. The first matching pattern applies, so an exact key must
+//! precede any pattern that also matches it.
+//!
+//! Each subject has one file of rows, whose setters write to a [`super::draft`]. docs/configuration.md is generated from these rows.
 
 mod accepted;
 pub(super) mod defaults;
@@ -17,55 +18,55 @@ mod queues;
 pub(super) mod users;
 
 use super::cluster;
-use super::draft::Draft;
+use super::draft::ConfigDraft;
 use super::value::Expected;
 
-/// Whether a value was taken fully (`None`), or accepted with a remark.
+/// `None` if a value took full effect, and otherwise a note for the log.
 pub type Remark = Option<&'static str>;
-type Setter = fn(&mut Draft, &str, &str) -> Result<Remark, Expected>;
+type Setter = fn(&mut ConfigDraft, &str, &str) -> Result<Remark, Expected>;
 
-/// What is done with a key.
+/// How a key is handled.
 #[derive(Clone, Copy)]
 pub enum Effect {
-    /// Taken.
+    /// The key is supported, and this function applies its value.
     Set(Setter),
-    /// Accepted, so that files written for RabbitMQ start; has no effect, for this reason.
+    /// The key is accepted so that RabbitMQ's files work, but has no effect, for this reason.
     Ignored(&'static str),
-    /// A start without it would not be what was asked for.
+    /// The node refuses to start, because ignoring the key would contradict the operator's intent.
     Refused(&'static str),
 }
 
 /// One row of the table.
 #[derive(Clone, Copy)]
-pub struct Key {
+pub struct ConfigKey {
     /// Pattern.
     pub pattern: &'static str,
-    /// What its `*` stands for, with blanks between; none: anything.
+    /// Space-separated names that `*` matches. If empty, it matches anything.
     pub names: &'static [&'static str],
     /// Unit or form of the value.
     pub unit: &'static str,
     /// Default, as it would be written.
     pub default: &'static str,
-    /// What it decides, in a few words.
+    /// A short description.
     pub about: &'static str,
-    /// What it does.
+    /// How the key is handled.
     pub effect: Effect,
-    /// A changed value is taken at SIGHUP, without a restart.
+    /// Whether a change takes effect on SIGHUP, without a restart.
     pub live: bool,
 }
 
-impl Key {
-    /// This key's changes are taken at SIGHUP.
+impl ConfigKey {
+    /// Marks the key as reloadable on SIGHUP.
     pub(super) const fn live(self) -> Self {
         Self { live: true, ..self }
     }
 
-    /// This key's `*` stands for these names only.
+    /// Restricts the key's `*` to these names.
     pub(super) const fn named(self, names: &'static [&'static str]) -> Self {
         Self { names, ..self }
     }
 
-    /// What its `*` stands for.
+    /// Returns the names that `*` matches.
     pub fn names(&self) -> impl Iterator<Item = &'static str> + use<> {
         self.names.iter().flat_map(|some| some.split_whitespace())
     }
@@ -77,8 +78,8 @@ pub(super) const fn set(
     default: &'static str,
     about: &'static str,
     f: Setter,
-) -> Key {
-    Key {
+) -> ConfigKey {
+    ConfigKey {
         pattern,
         names: &[],
         unit,
@@ -89,43 +90,43 @@ pub(super) const fn set(
     }
 }
 
-pub(super) const fn ignored(pattern: &'static str, why: &'static str) -> Key {
-    Key {
+pub(super) const fn ignored(pattern: &'static str, reason: &'static str) -> ConfigKey {
+    ConfigKey {
         pattern,
         names: &[],
         unit: "any",
         default: "",
         about: "",
-        effect: Effect::Ignored(why),
+        effect: Effect::Ignored(reason),
         live: false,
     }
 }
 
-const fn refused(pattern: &'static str, why: &'static str) -> Key {
-    Key {
+const fn refused(pattern: &'static str, reason: &'static str) -> ConfigKey {
+    ConfigKey {
         pattern,
         names: &[],
         unit: "none",
         default: "",
         about: "",
-        effect: Effect::Refused(why),
+        effect: Effect::Refused(reason),
         live: false,
     }
 }
 
-/// Keys of RabbitMQ's TLS listeners that are not listed one by one.
+/// RabbitMQ's TLS options that have no row of their own.
 const TLS_REST: &str = "bypass_pem_cache cacerts.$name cert crl_sources.$n crl_sources.$n.path crl_sources.$n.timeout dh dhfile \
                         groups.$n key.DSAPrivateKey key.PrivateKeyInfo key.RSAPrivateKey log_alert log_level psk_identity \
                         reuse_session reuse_sessions sni";
-/// The others of them.
+/// RabbitMQ's TLS options that have their own rows.
 const TLS_LISTED: &str = "cacertfile certfile ciphers.$n client_renegotiation crl_check depth fail_if_no_peer_cert \
                           honor_cipher_order honor_ecc_order keyfile password secure_renegotiate verify versions.$n";
-/// Keys of its HTTP listeners.
+/// Options of RabbitMQ's HTTP listeners.
 const HTTP_SERVER: &str = "backlog compress idle_timeout inactivity_timeout max_connections max_keepalive request_timeout \
                            shutdown_timeout";
 
 /// A subject and its rows.
-pub type Chapter = (&'static str, &'static [Key]);
+pub type Chapter = (&'static str, &'static [ConfigKey]);
 
 /// Every key by subject, in the order in which patterns are tried.
 pub static CHAPTERS: [Chapter; 18] = [
@@ -153,11 +154,11 @@ pub static CHAPTERS: [Chapter; 18] = [
 ];
 
 /// Every key.
-pub fn all() -> impl Iterator<Item = &'static Key> {
+pub fn all() -> impl Iterator<Item = &'static ConfigKey> {
     CHAPTERS.iter().flat_map(|(_, rows)| rows.iter())
 }
 
-/// Text that is not empty.
+/// Sets `field` to a non-empty value.
 pub(super) fn text(field: &mut String, value: &str) -> Result<Remark, Expected> {
     if value.is_empty() {
         return Err("a non-empty value".to_owned());
@@ -172,13 +173,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_written_defaults_are_the_defaults() {
-        let mut draft = Draft::new("rabbit@localhost".to_owned());
+    fn documented_defaults_match_the_default_config() {
+        let mut draft = ConfigDraft::new("rabbit@localhost".to_owned());
         let mut set = 0;
         for row in all() {
-            // Where a listener would be if it were asked for; saying so asks for it.
-            let asks = row.pattern.ends_with(".ssl.port") || row.pattern.ends_with(".ssl.ip");
-            let plain = !row.pattern.contains('$') && !row.default.contains(' ') && !asks;
+            // Setting a TLS port or address enables that listener, even with the default value.
+            let enables_tls =
+                row.pattern.ends_with(".ssl.port") || row.pattern.ends_with(".ssl.ip");
+            let plain = !row.pattern.contains('$') && !row.default.contains(' ') && !enables_tls;
             if let (Effect::Set(f), true) = (row.effect, plain && !row.default.is_empty()) {
                 f(&mut draft, "", row.default).unwrap_or_else(|e| panic!("{}: {e}", row.pattern));
                 set += 1;
@@ -189,10 +191,10 @@ mod tests {
     }
 
     #[test]
-    fn every_key_that_is_taken_says_what_it_decides() {
+    fn every_supported_key_has_a_description() {
         for row in all() {
-            let taken = matches!(row.effect, Effect::Set(_));
-            assert_eq!(taken, !row.about.is_empty(), "{}", row.pattern);
+            let supported = matches!(row.effect, Effect::Set(_));
+            assert_eq!(supported, !row.about.is_empty(), "{}", row.pattern);
         }
     }
 }

@@ -1,15 +1,15 @@
-//! AMQP's listeners and sockets, and what all TLS listeners can be told.
+//! Configuration keys for AMQP listeners and sockets, and the TLS keys of all listeners.
 
 use super::super::value;
-use super::{HTTP_SERVER, Key, TLS_REST, ignored, set};
+use super::{ConfigKey, HTTP_SERVER, TLS_REST, ignored, set};
 use leveret_base::Millis;
 use leveret_net::tls::{TlsVersion, is_cipher};
 
-const NO_IPC: &str = "Leveret chooses this value itself";
+const CHOSEN_AUTOMATICALLY: &str = "Leveret chooses this value itself";
 const NO_RENEGOTIATION: &str = "rustls neither renegotiates nor falls back";
-const NO_CHOICE: &str = "rustls has no such option";
+const NO_SUCH_OPTION: &str = "rustls has no such option";
 
-pub(super) static KEYS: &[Key] = &[
+pub(super) static KEYS: &[ConfigKey] = &[
     set(
         "listeners.tcp",
         "none",
@@ -139,11 +139,11 @@ pub(super) static KEYS: &[Key] = &[
         },
     ),
     ignored("tcp_listen_options", "this socket option is not configurable"),
-    ignored("tcp_listen_options.*", NO_IPC).named(&[
+    ignored("tcp_listen_options.*", CHOSEN_AUTOMATICALLY).named(&[
         "buffer delay_send dontroute exit_on_close fd high_msgq_watermark high_watermark linger.on linger.timeout",
         "low_msgq_watermark low_watermark port priority send_timeout send_timeout_close tos",
     ]),
-    ignored("num_acceptors.*", NO_IPC).named(&["tcp ssl"]),
+    ignored("num_acceptors.*", CHOSEN_AUTOMATICALLY).named(&["tcp ssl"]),
     ignored("reverse_dns_lookups", "client addresses are not resolved to host names"),
     ignored(
         "listeners.startup_delay",
@@ -151,7 +151,7 @@ pub(super) static KEYS: &[Key] = &[
     ),
 ];
 
-/// A file is reported as missing when it is read, with everything else that is wrong with TLS.
+/// Defines one listener's TLS keys. Missing files are reported later, with the other TLS errors, when they are loaded.
 macro_rules! tls_keys {
     ($prefix:literal, $at:expr, $rest:expr) => {
         &[
@@ -289,22 +289,22 @@ macro_rules! tls_keys {
             ignored(concat!($prefix, ".honor_ecc_order"), NO_RENEGOTIATION),
             ignored(concat!($prefix, ".client_renegotiation"), NO_RENEGOTIATION),
             ignored(concat!($prefix, ".secure_renegotiate"), NO_RENEGOTIATION),
-            ignored(concat!($prefix, ".*"), NO_CHOICE).named($rest),
+            ignored(concat!($prefix, ".*"), NO_SUCH_OPTION).named($rest),
         ]
     };
 }
 
-/// Which TLS a row writes to.
+/// Indexes of the listeners in the draft's `tls` and `web` arrays.
 pub(in crate::config) const AMQP: usize = 0;
 pub(in crate::config) const MANAGEMENT: usize = 1;
 pub(in crate::config) const PROMETHEUS: usize = 2;
 pub(in crate::config) const HTTP: usize = 3;
 
-pub(super) static AMQP_TLS: &[Key] = tls_keys!("ssl_options", AMQP, &[TLS_REST]);
-pub(super) static MANAGEMENT_TLS: &[Key] =
+pub(super) static AMQP_TLS: &[ConfigKey] = tls_keys!("ssl_options", AMQP, &[TLS_REST]);
+pub(super) static MANAGEMENT_TLS: &[ConfigKey] =
     tls_keys!("management.ssl", MANAGEMENT, &[TLS_REST, HTTP_SERVER]);
-pub(super) static MANAGEMENT_OLD_TLS: &[Key] =
+pub(super) static MANAGEMENT_OLD_TLS: &[ConfigKey] =
     tls_keys!("management.listener.ssl_opts", MANAGEMENT, &[TLS_REST]);
-pub(super) static PROMETHEUS_TLS: &[Key] =
+pub(super) static PROMETHEUS_TLS: &[ConfigKey] =
     tls_keys!("prometheus.ssl", PROMETHEUS, &[TLS_REST, HTTP_SERVER]);
-pub(super) static HTTP_TLS: &[Key] = tls_keys!("leveret.http.ssl", HTTP, &[TLS_REST]);
+pub(super) static HTTP_TLS: &[ConfigKey] = tls_keys!("leveret.http.ssl", HTTP, &[TLS_REST]);

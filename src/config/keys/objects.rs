@@ -1,9 +1,9 @@
 //! Configuration keys for object limits, queue equivalence, redelivery counting and message interceptors.
 
 use super::super::value;
-use super::{Key, set};
+use super::{ConfigKey, set};
 
-pub(super) static KEYS: &[Key] = &[
+pub(super) static KEYS: &[ConfigKey] = &[
     set(
         "channel_max_per_node",
         "count, or infinity",

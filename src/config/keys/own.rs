@@ -1,16 +1,16 @@
-//! Keys that are this broker's own, its name, and definitions read at the start.
+//! Configuration keys for definition import, the cluster name and tags, encrypted values, storage and tracing.
 
-use super::super::draft::Draft;
+use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
-use super::{Key, Remark, TLS_LISTED, TLS_REST, ignored, refused, set, text};
+use super::{ConfigKey, Remark, TLS_LISTED, TLS_REST, ignored, refused, set, text};
 use leveret_amqp::{AMQPValue, LongString};
-use leveret_trace::Endpoint;
+use leveret_trace::CollectorEndpoint;
 
 const FILES_ONLY: &str = "definitions are read from files only";
 const UNCHANGED: &str =
     "definitions are imported at every start, and importing unchanged ones has no effect";
 
-pub(super) static KEYS: &[Key] = &[
+pub(super) static KEYS: &[ConfigKey] = &[
     set(
         "load_definitions",
         "file or directory",
@@ -179,7 +179,7 @@ pub(super) static KEYS: &[Key] = &[
         "",
         "OpenTelemetry collector that receives spans of traced messages, such as `http://collector:4318`",
         |d, _, v| {
-            d.config.otlp = Some(Endpoint::read(v)?);
+            d.config.otlp = Some(CollectorEndpoint::parse(v)?);
             Ok(None)
         },
     ),
@@ -191,8 +191,8 @@ fn tag(tags: &mut Vec<(String, String)>, name: &str, value: &str) -> Result<Rema
     Ok(None)
 }
 
-/// Clients are told this of the server.
-fn advertise(d: &mut Draft, key: &str, value: &str) -> Result<Remark, Expected> {
+/// Sets a server property that is sent to clients.
+fn advertise(d: &mut ConfigDraft, key: &str, value: &str) -> Result<Remark, Expected> {
     let value = AMQPValue::LongString(LongString::from(value));
     let properties = &mut d.config.session.server_properties;
     properties.insert(key.into(), value);

@@ -1,12 +1,12 @@
-//! The listener of queues over HTTP.
+//! Configuration keys for the SQS, SNS and CMQ listener, and for push and e-mail delivery.
 
-use super::http::{at, ip};
+use super::http::{ip, set_address};
 use super::network::HTTP as H;
-use super::{Key, set, text};
+use super::{ConfigKey, set, text};
 use crate::config::value;
-use leveret_pubsub::push::{is_sender, is_server};
+use leveret_pubsub::push::{is_sender, is_smtp_url};
 
-pub(super) static KEYS: &[Key] = &[
+pub(super) static KEYS: &[ConfigKey] = &[
     set(
         "leveret.http.tcp.port",
         "port",
@@ -37,7 +37,7 @@ pub(super) static KEYS: &[Key] = &[
                 d.web[H].no_plain = true;
                 Ok(None)
             }
-            _ => at(&mut d.web[H].plain, v),
+            _ => set_address(&mut d.web[H].plain, v),
         },
     ),
     set(
@@ -66,8 +66,8 @@ pub(super) static KEYS: &[Key] = &[
         "us-east-1",
         "region used in ARNs; requests signed for any region are accepted",
         |d, _, v| {
-            let good = |c: char| c.is_ascii_alphanumeric() || c == '-';
-            match v.chars().all(good) {
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
+            match v.chars().all(is_allowed) {
                 true => text(&mut d.config.queues_http.region, v),
                 false => Err("letters, digits and `-`".to_owned()),
             }
@@ -107,10 +107,11 @@ pub(super) static KEYS: &[Key] = &[
         "",
         "destinations that topics may push messages to in addition to public addresses, such as `10.1.0.0/16, hooks.internal`",
         |d, _, v| {
-            let places = v.split(',').map(|place| place.trim().parse());
-            let places = places.collect::<Result<_, ()>>();
-            let wrong = |()| "addresses, networks such as 10.1.0.0/16, and host names".to_owned();
-            d.config.push.listed = places.map_err(wrong)?;
+            let destinations = v.split(',').map(|destination| destination.trim().parse());
+            let destinations = destinations.collect::<Result<_, ()>>();
+            let expected =
+                |()| "addresses, networks such as 10.1.0.0/16, and host names".to_owned();
+            d.config.push.listed = destinations.map_err(expected)?;
             Ok(None)
         },
     ),
@@ -140,7 +141,7 @@ pub(super) static KEYS: &[Key] = &[
         "",
         "mail server for e-mail subscriptions, such as `smtps://user:password@mail.example.com` or \
          `smtp://mail.example.com:587?tls=required`; without it, e-mail subscriptions are refused",
-        |d, _, v| match is_server(v) {
+        |d, _, v| match is_smtp_url(v) {
             true => text(&mut d.config.mail.server, v),
             false => Err(
                 "the URL of a mail server, such as smtps://user:password@mail.example.com"

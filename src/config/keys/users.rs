@@ -1,15 +1,15 @@
-//! Users, what is made in an empty store, and how clients log in.
+//! Configuration keys for the default user and vhost, and for authentication.
 
-use super::super::draft::Draft;
+use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
 use super::defaults::regex;
-use super::{Key, Remark, ignored, refused, set, text};
+use super::{ConfigKey, Remark, ignored, refused, set, text};
 use leveret_net::tls::{AlternativeName, NameFrom};
 use leveret_topology::Hashing;
 
-const OWN_USERS: &str = "only the internal authentication backend is supported";
+const INTERNAL_BACKEND_ONLY: &str = "only the internal authentication backend is supported";
 
-pub(super) static KEYS: &[Key] = &[
+pub(super) static KEYS: &[ConfigKey] = &[
     set(
         "default_user",
         "name",
@@ -38,10 +38,10 @@ pub(super) static KEYS: &[Key] = &[
         "a tag of the default user; setting any tag replaces the default tags",
         |d, tag, v| {
             let on = value::switch(v)?;
-            if !std::mem::replace(&mut d.tags_named, true) {
+            if !std::mem::replace(&mut d.tags_configured, true) {
                 d.config.default_user_tags.clear();
             }
-            member(&mut d.config.default_user_tags, tag, on)
+            set_membership(&mut d.config.default_user_tags, tag, on)
         },
     ),
     set(
@@ -87,7 +87,7 @@ pub(super) static KEYS: &[Key] = &[
             let remark = on
                 .is_err()
                 .then_some("only `true` restricts a user to localhost");
-            member(&mut d.config.loopback_users, user, on.unwrap_or(false)).map(|_| remark)
+            set_membership(&mut d.config.loopback_users, user, on.unwrap_or(false)).map(|_| remark)
         },
     )
     .live(),
@@ -168,7 +168,7 @@ pub(super) static KEYS: &[Key] = &[
         "authentication backend; only the internal user database is supported",
         |_, _, v| internal(v),
     ),
-    refused("auth_backends.$n.*", OWN_USERS).named(&["authn authz"]),
+    refused("auth_backends.$n.*", INTERNAL_BACKEND_ONLY).named(&["authn authz"]),
     set(
         "http_dispatch.auth_backends.$n",
         "internal",
@@ -176,15 +176,15 @@ pub(super) static KEYS: &[Key] = &[
         "authentication backend of the management API and the metrics endpoint",
         |_, _, v| internal(v),
     ),
-    refused("http_dispatch.auth_backends.$n.*", OWN_USERS).named(&["authn authz"]),
+    refused("http_dispatch.auth_backends.$n.*", INTERNAL_BACKEND_ONLY).named(&["authn authz"]),
     ignored(
         "http_dispatch.access_log_dir",
         "there is no separate HTTP access log",
     ),
-    ignored("auth_oauth2.*", OWN_USERS),
-    ignored("auth_ldap.*", OWN_USERS),
-    ignored("auth_http.*", OWN_USERS),
-    ignored("auth_cache.*", OWN_USERS),
+    ignored("auth_oauth2.*", INTERNAL_BACKEND_ONLY),
+    ignored("auth_ldap.*", INTERNAL_BACKEND_ONLY),
+    ignored("auth_http.*", INTERNAL_BACKEND_ONLY),
+    ignored("auth_cache.*", INTERNAL_BACKEND_ONLY),
     set(
         "password_hashing_module",
         "rabbit_password_hashing_sha256, rabbit_password_hashing_sha512",
@@ -248,7 +248,7 @@ fn internal(value: &str) -> Result<Remark, Expected> {
         .map_err(|_| "internal (other backends are not supported)".to_owned())
 }
 
-fn member(list: &mut Vec<String>, name: &str, on: bool) -> Result<Remark, Expected> {
+fn set_membership(list: &mut Vec<String>, name: &str, on: bool) -> Result<Remark, Expected> {
     list.retain(|other| other != name);
     if on {
         list.push(name.to_owned());
@@ -256,7 +256,7 @@ fn member(list: &mut Vec<String>, name: &str, on: bool) -> Result<Remark, Expect
     Ok(None)
 }
 
-fn mechanism(d: &mut Draft, name: &str, v: &str) -> Result<Remark, Expected> {
+fn mechanism(d: &mut ConfigDraft, name: &str, v: &str) -> Result<Remark, Expected> {
     let order = name.parse().unwrap_or(u64::MAX);
     let offered = match v {
         "PLAIN" | "AMQPLAIN" | "ANONYMOUS" | "EXTERNAL" => Some(v.to_owned()),
@@ -275,7 +275,7 @@ fn anonymous(field: &mut Option<String>, value: &str) -> Result<Remark, Expected
     Ok(None)
 }
 
-/// The three keys put together.
+/// Combines the three `ssl_cert_login_*` keys.
 pub(in crate::config) fn name_from(from: &str, kind: AlternativeName, index: usize) -> NameFrom {
     match from {
         "common_name" => NameFrom::CommonName,

@@ -1,9 +1,9 @@
-//! What is told of the configuration afterwards: who set what, what changed, and no secret.
+//! Tests of the effective configuration: sources, reloads and redaction.
 
 use super::*;
 
 #[test]
-fn what_changed_between_two_readings_is_known_by_key_and_whether_it_is_live() {
+fn reload_reports_changed_keys_and_whether_they_are_live() {
     let case = Case::new();
     let mut before = case
         .load("heartbeat = 1\nleveret.segment_size = 1MiB\ndefault_pass = a\nframe_max = 8192")
@@ -40,7 +40,7 @@ fn what_changed_between_two_readings_is_known_by_key_and_whether_it_is_live() {
     assert_eq!(seen("leveret.segment_size", "after_restart"), some("2MiB"));
     assert_eq!(seen("frame_max", "after_restart"), None);
     assert_eq!(seen("default_pass", "value"), some("(hidden)"));
-    // Read once more, what waits is no news.
+    // A second reload does not report the pending changes again.
     let again = case.load(
         "heartbeat = 2\nleveret.segment_size = 2MiB\nssl_options.keyfile = k\nframe_max = 8192",
     );
@@ -49,21 +49,21 @@ fn what_changed_between_two_readings_is_known_by_key_and_whether_it_is_live() {
 }
 
 #[test]
-fn each_key_says_who_set_it_and_secrets_are_hidden() {
+fn each_key_reports_its_source_and_secrets_are_hidden() {
     let case = Case::new()
         .env("RABBITMQ_DEFAULT_USER", "ann")
         .env("RABBITMQ_ERLANG_COOKIE", "c00kie");
     let text = "default_user = bob\nheartbeat = 7\nheartbeat = 8\ndefault_pass = hunter2\n\
                 default_users.a.password = hunter2\ncluster_name = amqp://u:hunter2@h\n\
                 vm_memory_high_watermark.absolute = 1GB\nqueue_master_locator = min-masters";
-    let path = case.folder.path().join("x.conf");
+    let path = case.directory.path().join("x.conf");
     fs::write(&path, text).unwrap();
     let env = |name: &str| case.env.get(name).cloned();
     let loaded = load(&Sources {
         file: Some(path),
         data_dir: Some("d".into()),
         listen: vec!["127.0.0.1:1".parse().unwrap()],
-        management: Some(Door::Off),
+        management: Some(ListenerOverride::Off),
         http: None,
         prometheus: None,
         log_level: Some(LogLevel::Warning),
@@ -121,7 +121,7 @@ fn each_key_says_who_set_it_and_secrets_are_hidden() {
 }
 
 #[test]
-fn encrypted_values_are_read_with_their_passphrase_wherever_it_stands() {
+fn passphrase_may_follow_the_encrypted_value() {
     // Made by `rabbitmqctl encrypt_conf_value hello pw` of RabbitMQ 4.0.5.
     let line =
         "default_pass = encrypted:z3m3O+tBIl5/52vwBoCFKPhueaaFM3P1N9WC3fwiDpKjbYH4UgCMXAwctMYfz2+C";

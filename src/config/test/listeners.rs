@@ -1,4 +1,4 @@
-//! Where the node listens.
+//! Tests of the listener configuration.
 
 use super::*;
 
@@ -37,7 +37,7 @@ fn listeners_come_from_the_file_then_the_environment() {
 }
 
 #[test]
-fn an_http_listener_under_tls_replaces_the_plain_one_unless_that_is_named_too() {
+fn tls_http_listener_replaces_the_plain_one_unless_both_are_configured() {
     let tls = "management.ssl.certfile = c\nmanagement.ssl.keyfile = k\n";
     let cases = [
         (String::new(), [Some("[::]:15672"), None]),
@@ -59,7 +59,7 @@ fn an_http_listener_under_tls_replaces_the_plain_one_unless_that_is_named_too() 
 }
 
 #[test]
-fn queues_over_http_must_be_where_somebody_wants_them_and_only_there() {
+fn http_queue_listener_is_required_only_if_configured() {
     for (text, at, named) in [
         ("", Some("[::]:9324"), false),
         ("leveret.http.tcp.port = 9324", Some("[::]:9324"), true),
@@ -77,7 +77,7 @@ fn queues_over_http_must_be_where_somebody_wants_them_and_only_there() {
 }
 
 #[test]
-fn a_list_of_plugins_decides_what_is_served_over_http() {
+fn enabled_plugins_select_the_http_listeners() {
     for (list, management, prometheus) in [
         (None, true, true),
         (
@@ -118,7 +118,7 @@ fn a_list_of_plugins_decides_what_is_served_over_http() {
 }
 
 #[test]
-fn the_older_names_of_the_management_listener_serve_tls_too() {
+fn legacy_management_listener_keys_support_tls() {
     let text = "
         management.listener.port = 15671
         management.listener.ssl = true
@@ -132,7 +132,7 @@ fn the_older_names_of_the_management_listener_serve_tls_too() {
 }
 
 #[test]
-fn metrics_may_have_their_listener_in_one_key_or_none() {
+fn metrics_listener_can_be_set_or_disabled_with_one_key() {
     for (text, want) in [
         ("prometheus.tcp.listener = none", None),
         ("prometheus.tcp.listener = 127.0.0.1:7", Some("127.0.0.1:7")),
@@ -145,9 +145,9 @@ fn metrics_may_have_their_listener_in_one_key_or_none() {
 }
 
 #[test]
-fn a_list_of_plugins_is_in_erlang_terms_and_enables_what_they_need() {
+fn enabled_plugins_file_is_erlang_terms_and_enables_dependencies() {
     let case = Case::new();
-    let path = case.folder.path().join("enabled_plugins");
+    let path = case.directory.path().join("enabled_plugins");
     let case = case.env("RABBITMQ_ENABLED_PLUGINS_FILE", &path.display().to_string());
     for (text, want) in [
         (

@@ -1,4 +1,4 @@
-//! A configuration as it is loaded: files and variables go in, a [`Config`] or problems come out.
+//! Tests that load files and environment variables, and check the resulting [`Config`] or errors.
 
 mod in_force;
 mod listeners;
@@ -10,18 +10,18 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 struct Case {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     env: BTreeMap<String, String>,
 }
 
 impl Case {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let none = folder.path().join("none");
+        let directory = tempfile::tempdir().unwrap();
+        let none = directory.path().join("none");
         fs::create_dir(&none).unwrap();
         let files = none.display().to_string();
         let env = BTreeMap::from([("RABBITMQ_CONFIG_FILES".to_owned(), files)]);
-        Self { folder, env }
+        Self { directory, env }
     }
 
     fn env(mut self, name: &str, value: &str) -> Self {
@@ -29,13 +29,13 @@ impl Case {
         self
     }
 
-    fn load(&self, text: &str) -> Result<Loaded, Problems> {
-        let path = self.folder.path().join("x.conf");
+    fn load(&self, text: &str) -> Result<Loaded, ConfigErrors> {
+        let path = self.directory.path().join("x.conf");
         fs::write(&path, text).unwrap();
         self.load_from(Some(path))
     }
 
-    fn load_from(&self, file: Option<PathBuf>) -> Result<Loaded, Problems> {
+    fn load_from(&self, file: Option<PathBuf>) -> Result<Loaded, ConfigErrors> {
         let env = |name: &str| self.env.get(name).cloned();
         load(&Sources {
             file,

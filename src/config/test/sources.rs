@@ -1,4 +1,4 @@
-//! Files, folders and the environment: which are read, and which wins.
+//! Tests of which files and variables are read, and of their precedence.
 
 use super::*;
 
@@ -20,7 +20,7 @@ fn the_environment_wins_over_the_file() {
 }
 
 #[test]
-fn a_wrong_environment_is_an_error_by_name() {
+fn invalid_environment_variable_is_reported_by_name() {
     let cases = [
         ("RABBITMQ_NODE_PORT", "many"),
         ("RABBITMQ_NODE_IP_ADDRESS", "host"),
@@ -38,16 +38,20 @@ fn a_wrong_environment_is_an_error_by_name() {
 }
 
 #[test]
-fn files_of_the_folder_come_after_the_file_in_order_and_the_last_wins() {
+fn conf_d_files_override_the_main_file_in_order() {
     let mut case = Case::new();
-    let folder = case.folder.path().join("conf.d");
-    fs::create_dir(&folder).unwrap();
-    fs::write(folder.join("20.conf"), "heartbeat = 20").unwrap();
-    fs::write(folder.join("10.conf"), "heartbeat = 10\nchannel_max = 10").unwrap();
-    fs::write(folder.join("30.txt"), "heartbeat = 30").unwrap();
+    let directory = case.directory.path().join("conf.d");
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("20.conf"), "heartbeat = 20").unwrap();
+    fs::write(
+        directory.join("10.conf"),
+        "heartbeat = 10\nchannel_max = 10",
+    )
+    .unwrap();
+    fs::write(directory.join("30.txt"), "heartbeat = 30").unwrap();
     for form in [
-        folder.display().to_string(),
-        format!("{}/*.conf", folder.display()),
+        directory.display().to_string(),
+        format!("{}/*.conf", directory.display()),
     ] {
         case = case.env("RABBITMQ_CONFIG_FILES", &form);
         let loaded = case
@@ -67,23 +71,23 @@ fn files_of_the_folder_come_after_the_file_in_order_and_the_last_wins() {
 }
 
 #[test]
-fn a_named_file_that_is_not_there_is_an_error_and_the_ending_may_be_left_out() {
+fn missing_file_is_an_error_and_the_extension_is_optional() {
     let case = Case::new();
-    let missing = case.folder.path().join("missing");
+    let missing = case.directory.path().join("missing");
     assert!(matches!(
         case.load_from(Some(missing)).unwrap_err().0[..],
         [ConfigError::Read { .. }]
     ));
-    let stem = case.folder.path().join("y");
+    let stem = case.directory.path().join("y");
     fs::write(stem.with_extension("conf"), "heartbeat = 7").unwrap();
     let case = case.env("RABBITMQ_CONFIG_FILE", &stem.display().to_string());
     assert_eq!(case.load_from(None).unwrap().config.session.heartbeat_s, 7);
 }
 
 #[test]
-fn the_env_file_stands_below_the_environment() {
+fn environment_overrides_the_env_file() {
     let case = Case::new();
-    let file = case.folder.path().join("env.conf");
+    let file = case.directory.path().join("env.conf");
     fs::write(&file, "NODENAME=rabbit@a\nNODE_PORT=7\n").unwrap();
     let case = case
         .env("RABBITMQ_CONF_ENV_FILE", &file.display().to_string())
@@ -100,7 +104,7 @@ fn the_env_file_stands_below_the_environment() {
 }
 
 #[test]
-fn the_environment_sets_levels_and_form_of_the_log() {
+fn environment_sets_log_levels_and_format() {
     use crate::config::LogFormat;
     let case = Case::new().env(
         "RABBITMQ_LOG",
@@ -116,17 +120,17 @@ fn the_environment_sets_levels_and_form_of_the_log() {
         config.log_categories,
         [("connection".to_owned(), LogLevel::Error)]
     );
-    let wrong = Case::new()
+    let errors = Case::new()
         .env("RABBITMQ_LOG", "loud")
         .load("")
         .unwrap_err();
-    assert!(wrong.to_string().contains("RABBITMQ_LOG"));
+    assert!(errors.to_string().contains("RABBITMQ_LOG"));
 }
 
 #[test]
-fn included_files_stand_in_the_place_of_their_line() {
+fn included_files_are_expanded_in_place() {
     let case = Case::new();
-    let more = case.folder.path().join("more");
+    let more = case.directory.path().join("more");
     fs::create_dir(&more).unwrap();
     fs::write(more.join("1.conf"), "heartbeat = 2\nchannel_max = 2").unwrap();
     fs::write(more.join("2.conf"), "default_pass = $(<pass)").unwrap();
@@ -144,11 +148,11 @@ fn included_files_stand_in_the_place_of_their_line() {
 }
 
 #[test]
-fn a_file_reads_the_same_in_every_encoding_it_marks() {
+fn file_is_decoded_by_its_byte_order_mark() {
     let text = "# für alle\r\ndefault_pass = grün\r\n";
     let units = || text.encode_utf16();
     let case = Case::new();
-    let path = case.folder.path().join("y.conf");
+    let path = case.directory.path().join("y.conf");
     for bytes in [
         text.as_bytes().to_vec(),
         [&b"\xef\xbb\xbf"[..], text.as_bytes()].concat(),
@@ -167,7 +171,7 @@ fn a_file_reads_the_same_in_every_encoding_it_marks() {
         let config = case.load_from(Some(path.clone())).unwrap().config;
         assert_eq!(config.default_pass, "grün");
     }
-    // Lines of an old Macintosh are lines, and no comment without end.
+    // A bare carriage return ends a line too, so the comment does not swallow the rest of the file.
     fs::write(&path, "# all\rheartbeat = 7\r").unwrap();
     let config = case.load_from(Some(path.clone())).unwrap().config;
     assert_eq!(config.session.heartbeat_s, 7);
@@ -180,15 +184,15 @@ fn a_file_reads_the_same_in_every_encoding_it_marks() {
 }
 
 #[test]
-fn files_in_erlang_terms_win_over_lines_and_arguments_of_erlangs_do_not() {
+fn erlang_term_files_override_conf_files_but_erlang_arguments_do_not() {
     let case = Case::new();
-    let folder = case.folder.path().to_owned();
-    let (main, advanced) = (folder.join("rabbitmq"), folder.join("a.config"));
+    let directory = case.directory.path().to_owned();
+    let (main, advanced) = (directory.join("rabbitmq"), directory.join("a.config"));
     let terms =
         r#"[{rabbit, [{tcp_listeners, [1]}, {heartbeat, 5}, {nonsense, [{a, 1}, {b, 2}]}]}]."#;
     fs::write(main.with_extension("config"), terms).unwrap();
     fs::write(&advanced, "[{rabbit, [{channel_max, 9}]}].").unwrap();
-    let conf_d = folder.join("conf.d");
+    let conf_d = directory.join("conf.d");
     fs::create_dir(&conf_d).unwrap();
     let lines = "listeners.tcp.default = 2\nheartbeat = 6\nframe_max = 8192";
     fs::write(conf_d.join("1.conf"), lines).unwrap();
@@ -223,7 +227,7 @@ fn files_in_erlang_terms_win_over_lines_and_arguments_of_erlangs_do_not() {
 }
 
 #[test]
-fn erlangs_cookie_is_the_secret_where_no_other_is_given() {
+fn erlang_cookie_is_the_default_cluster_secret() {
     let secret = |case: &Case, more: &str| {
         let peer = "cluster_formation.classic_config.nodes.1 = rabbit@a";
         let loaded = case.load(&format!("{peer}\n{more}"));
@@ -232,7 +236,7 @@ fn erlangs_cookie_is_the_secret_where_no_other_is_given() {
     let case = Case::new();
     let problems = secret(&case, "").unwrap_err().to_string();
     assert!(problems.contains(".erlang.cookie"), "{problems}");
-    let home = case.folder.path().to_owned();
+    let home = case.directory.path().to_owned();
     fs::write(home.join(".erlang.cookie"), "ABC\n").unwrap();
     let case = case.env("HOME", &home.display().to_string());
     assert_eq!(secret(&case, "").unwrap(), "ABC");

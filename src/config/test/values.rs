@@ -1,9 +1,9 @@
-//! What keys may say, and what becomes of it.
+//! Tests of how values are validated and applied.
 
 use super::*;
 
 #[test]
-fn what_the_images_and_operators_write_is_accepted() {
+fn accepts_keys_set_by_docker_images_and_operators() {
     let text = "
         loopback_users.guest = false
         log.console = true
@@ -39,7 +39,7 @@ fn what_the_images_and_operators_write_is_accepted() {
 }
 
 #[test]
-fn a_wrong_line_names_key_line_and_expectation() {
+fn error_names_the_key_line_and_expected_value() {
     let cases = [
         (
             "heartbeat = soon",
@@ -132,7 +132,7 @@ fn a_wrong_line_names_key_line_and_expectation() {
 }
 
 #[test]
-fn all_problems_are_reported_and_no_password_among_them() {
+fn all_errors_are_reported_without_passwords() {
     let text = "nonsense = 1\nheartbeat = x\ndefault_pass = hunter2\nlog.console = maybe";
     let problems = Case::new().load(text).unwrap_err();
     assert_eq!(problems.0.len(), 3);
@@ -140,7 +140,7 @@ fn all_problems_are_reported_and_no_password_among_them() {
 }
 
 #[test]
-fn what_is_said_of_tls_and_logins_is_kept() {
+fn tls_and_login_keys_are_applied() {
     use leveret_net::tls::{AlternativeName, NameFrom, TlsVersion};
     let text = "
         listeners.ssl.default = 5671
@@ -188,7 +188,7 @@ fn what_is_said_of_tls_and_logins_is_kept() {
 }
 
 #[test]
-fn rules_for_new_vhosts_are_put_together_by_their_ids() {
+fn vhost_defaults_are_grouped_by_id() {
     let text = "
         default_limits.vhosts.10.max_queues = 9
         default_limits.vhosts.2.pattern = ^dev
@@ -234,7 +234,7 @@ fn rules_for_new_vhosts_are_put_together_by_their_ids() {
         noted,
         ["default_policies.operator.short.max_in_memory_length"]
     );
-    for wrong in [
+    for invalid in [
         "default_limits.vhosts.1.pattern = '('",
         "default_limits.vhosts.1.max_queues = 0",
         "default_policies.operator.p.expires = 0",
@@ -242,12 +242,12 @@ fn rules_for_new_vhosts_are_put_together_by_their_ids() {
         "default_users.app.read = '['",
         "management.http.max_body_size = 0",
     ] {
-        Case::new().load(wrong).unwrap_err();
+        Case::new().load(invalid).unwrap_err();
     }
 }
 
 #[test]
-fn the_log_file_is_named_by_its_keys_or_the_environment() {
+fn log_file_is_set_by_keys_or_the_environment() {
     let path = |case: &Case, text: &str| {
         let config = case.load(text).unwrap().config;
         let path = config.log_file.map(|file| file.path.display().to_string());
@@ -258,7 +258,7 @@ fn the_log_file_is_named_by_its_keys_or_the_environment() {
     assert_eq!(
         path(&plain, "log.console = false"),
         (None, true),
-        "lines go somewhere"
+        "the console is used if there is no log file"
     );
     assert_eq!(
         path(&plain, "log.file = r.log"),
@@ -314,8 +314,8 @@ fn paths_and_headers_of_http_are_checked() {
 }
 
 #[test]
-fn every_key_of_rabbitmq_is_taken_passed_over_or_refused_with_a_reason() {
-    // Of each prefix of its schemas one: what is none of ours must not be called unknown.
+fn every_rabbitmq_key_is_applied_ignored_or_refused_with_a_reason() {
+    // One key for each prefix in RabbitMQ's schemas. Unsupported keys must not be reported as unknown.
     let text = "
         aws.prefer_imdsv2 = true
         classic_queue.default_version = 2
@@ -360,7 +360,7 @@ fn every_key_of_rabbitmq_is_taken_passed_over_or_refused_with_a_reason() {
     assert_eq!(
         loaded.notes.len(),
         keys,
-        "each is said once: {:?}",
+        "one note per key: {:?}",
         loaded.notes
     );
     for line in [
@@ -377,7 +377,7 @@ fn every_key_of_rabbitmq_is_taken_passed_over_or_refused_with_a_reason() {
 }
 
 #[test]
-fn values_that_rabbitmq_takes_are_taken_as_it_reads_them() {
+fn values_are_parsed_as_in_rabbitmq() {
     let text = r"
         default_pass = 'secret\'
         default_user = $(default_pass)1

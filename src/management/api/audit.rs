@@ -1,45 +1,52 @@
-//! What is changed over the API, for the log ([`leveret_runtime::audit`]): by users over HTTP, and by whoever runs the node with the
-//! command line, which asks the same resources.
+//! Writes changes made through the management API to the audit log ([`leveret_runtime::audit`]). This covers users over HTTP and the
+//! operator's command line, which uses the same resources.
 //!
-//! Shape: the words are in the paths' table ([`super::routes`]). Of what is written, the log has only what says who
-//! may do what and which rules hold: definitions, arguments and addresses may hold secrets.
-//! Not here: messages that are published or got, statistics that are reset, logins ([`super::auth`]).
+//! The route table ([`super::routes`]) supplies the text for each action. A request body is logged only if it sets permissions, policies,
+//! limits or similar, because definitions, arguments and URIs may contain secrets.
+//!
+//! Publishing and getting messages, resetting statistics and logins ([`super::auth`]) are not audited here.
 
 use serde_json::{Value, json};
 
 use super::request::ApiRequest;
-use super::{Context, Handled};
+use super::{Context, HandlerResult};
 use leveret_runtime::audit::{self, Name};
 
-/// Longest text of what was written.
-const GIVEN_MAX: usize = 400;
+/// The maximum number of characters logged from a request body.
+const BODY_CHARS_MAX: usize = 400;
 
-/// Does what a request asks for, and tells its deed, if it is one: a verb and its object.
-pub(super) async fn told(
+/// Runs a request's handler. If the route has an audit action (a verb and its object), logs it with the outcome.
+pub(super) async fn audit_action(
     context: &Context,
-    told: Option<(&str, &str)>,
-    doing: impl Future<Output = Handled>,
-) -> Handled {
-    let answer = doing.await;
-    let Some(told) = told else {
-        return answer;
+    audit_action: Option<(&str, &str)>,
+    handler: impl Future<Output = HandlerResult>,
+) -> HandlerResult {
+    let response = handler.await;
+    let Some(audit_action) = audit_action else {
+        return response;
     };
-    let mut deed = deed(told, &context.path());
-    deed.extend(given(&context.request).map(|given| format!(": {given}")));
-    let refused = answer.as_ref().err().map(|error| match &error.reason {
+    let mut description = describe_action(audit_action, &context.path());
+    description
+        .extend(loggable_body(&context.request).map(|loggable_body| format!(": {loggable_body}")));
+    let failure = response.as_ref().err().map(|error| match &error.reason {
         Value::String(reason) => reason.clone(),
         reason => reason.to_string(),
     });
-    let refused = refused.as_deref();
-    match context.who.operator {
-        true => audit::tell(&context.who.name, &"control socket", &deed, refused),
-        false => audit::tell(&context.who.name, &context.peer, &deed, refused),
+    let failure = failure.as_deref();
+    match context.caller.operator {
+        true => audit::record(
+            &context.caller.name,
+            &"control socket",
+            &description,
+            failure,
+        ),
+        false => audit::record(&context.caller.name, &context.peer, &description, failure),
     }
-    answer
+    response
 }
 
-/// A verb and its object in words, with the path's segments in their places.
-fn deed((verb, object): (&str, &str), path: &[&str]) -> String {
+/// Formats a verb and its object, replacing each placeholder with a path segment.
+fn describe_action((verb, object): (&str, &str), path: &[&str]) -> String {
     let mut text = format!("{verb} ");
     for part in object.split_inclusive(['{', '}']) {
         match part.strip_suffix('}').map(str::parse::<usize>) {
@@ -50,11 +57,11 @@ fn deed((verb, object): (&str, &str), path: &[&str]) -> String {
     text
 }
 
-/// What was written, where it holds no secret: of a user the tags, and whether the password was among it.
-fn given(request: &ApiRequest) -> Option<String> {
+/// Returns the part of a request body that is safe to log. For a user, that is the tags and whether a password was set.
+fn loggable_body(request: &ApiRequest) -> Option<String> {
     let kind = request.path.first()?;
     let body: Value = serde_json::from_slice(&request.body).ok()?;
-    let shown = match kind.as_str() {
+    let loggable = match kind.as_str() {
         "users"
             if request
                 .path
@@ -74,15 +81,16 @@ fn given(request: &ApiRequest) -> Option<String> {
                 body.get("tags").unwrap_or(&Value::Null)
             ));
         }
-        // The secret is not told.
+        // Leave out the access key's secret.
         "leveret" if request.path.get(1).is_some_and(|what| what == "keys") => {
-            let said = ["user", "vhost", "note"].map(|key| (key, body.get(key)));
-            let said = said.into_iter().filter(|(_, value)| value.is_some());
-            said.map(|(key, value)| (key.to_owned(), value.cloned().unwrap_or_default()))
+            let fields = ["user", "vhost", "note"].map(|key| (key, body.get(key)));
+            let fields = fields.into_iter().filter(|(_, value)| value.is_some());
+            fields
+                .map(|(key, value)| (key.to_owned(), value.cloned().unwrap_or_default()))
                 .collect()
         }
         "leveret" if body["messages"].is_array() => {
-            // Messages may be given as they were shown, with all that is in them.
+            // The messages may include their full content, so log only their number.
             let mut body = body;
             body["messages"] = json!(body["messages"].as_array().map_or(0, Vec::len));
             body
@@ -91,8 +99,8 @@ fn given(request: &ApiRequest) -> Option<String> {
         | "user-limits" | "cluster-name" | "leveret" => body,
         _ => return None,
     };
-    let text = shown.to_string();
-    Some(text.chars().take(GIVEN_MAX).collect())
+    let text = loggable.to_string();
+    Some(text.chars().take(BODY_CHARS_MAX).collect())
 }
 
 #[cfg(test)]
@@ -103,7 +111,7 @@ mod test {
     use std::collections::HashMap;
 
     #[test]
-    fn a_deed_names_what_it_is_done_to_and_nobody_can_add_words() {
+    fn audit_text_names_the_resource_and_escapes_its_name() {
         let rows = [
             (
                 "DELETE",
@@ -124,19 +132,19 @@ mod test {
             ("POST", "queues/v/q/get", None),
             ("PUT", "nowhere", None),
         ];
-        for (method, path, want) in rows {
+        for (method, path, expected) in rows {
             let path: Vec<&str> = path.split('/').collect();
             let route = routes::find(&path);
-            let told = route.and_then(|route| route.deed(route.way(method)?));
-            let told = told.map(|told| deed(told, &path));
-            assert_eq!(told.as_deref(), want);
+            let action = route.and_then(|route| route.audit_action(route.endpoint(method)?));
+            let action = action.map(|action| describe_action(action, &path));
+            assert_eq!(action.as_deref(), expected);
         }
     }
 
     #[test]
-    fn a_password_is_never_told_and_neither_is_an_address() {
-        let given = |path: &str, body: &str| {
-            given(&ApiRequest {
+    fn passwords_secrets_and_uris_are_never_logged() {
+        let loggable_body = |path: &str, body: &str| {
+            loggable_body(&ApiRequest {
                 method: Method::PUT,
                 path: path.split('/').map(str::to_owned).collect(),
                 query: HashMap::new(),
@@ -144,17 +152,20 @@ mod test {
                 body: body.into(),
             })
         };
-        let user = given("users/u", r#"{"password":"secret","tags":"administrator"}"#);
+        let user = loggable_body("users/u", r#"{"password":"secret","tags":"administrator"}"#);
         assert_eq!(user.unwrap(), "a password, tags \"administrator\"");
-        let key = given(
+        let key = loggable_body(
             "leveret/keys/AKID1",
             r#"{"user":"u","secret":"hidden","x":{"secret":"hidden"}}"#,
         );
         assert_eq!(key.unwrap(), r#"{"user":"u"}"#);
-        let rights = r#"{"configure":".*"}"#;
-        assert_eq!(given("permissions/v/u", rights).unwrap(), rights);
+        let permissions = r#"{"configure":".*"}"#;
         assert_eq!(
-            given(
+            loggable_body("permissions/v/u", permissions).unwrap(),
+            permissions
+        );
+        assert_eq!(
+            loggable_body(
                 "parameters/shovel/v/s",
                 r#"{"value":{"src-uri":"amqp://u:p@h"}}"#
             ),

@@ -1,7 +1,6 @@
-//! Who asks: HTTP Basic against the topology's users, tags, and a brake on guessing.
+//! Authentication for the management API: HTTP Basic against the topology's users, user tags, and a login throttle.
 //!
-//! Invariants: a source that guessed too often is refused before its password is looked at; neither passwords nor headers
-//! reach the log.
+//! A source address with too many failed logins is refused before its password is checked. Passwords and headers are never logged.
 
 use std::net::IpAddr;
 
@@ -11,24 +10,24 @@ use base64::engine::general_purpose::STANDARD;
 
 use super::error::ApiError;
 use leveret_base::{Clock, SystemClock};
-use leveret_core::{Failures, Node};
+use leveret_core::{Broker, LoginFailures};
 
-/// Wrong passwords one source may give in a row.
-const GUESSES_MAX: u32 = 30;
+/// The number of recent failed logins at which a source address is refused.
+const FAILED_LOGINS_MAX: u32 = 30;
 
-/// Who asks.
+/// The authenticated user or operator behind a request.
 #[derive(Clone, Debug, Default)]
-pub struct Who {
+pub struct Principal {
     /// User name.
     pub name: String,
     /// Tags.
     pub tags: Vec<String>,
-    /// Whoever runs the node, over its control socket: no user, and bound by no permission.
+    /// Whether this is the node's operator on the control socket, who is not a user and bypasses all permissions.
     pub operator: bool,
 }
 
-impl Who {
-    /// Whoever runs the node, under the name RabbitMQ's tools act by.
+impl Principal {
+    /// Returns the node's operator, under the name that RabbitMQ's command-line tools use.
     pub fn operator() -> Self {
         Self {
             name: "rmq-cli".to_owned(),
@@ -37,34 +36,34 @@ impl Who {
         }
     }
 
-    fn has(&self, tags: &[&str]) -> bool {
+    fn has_any_tag(&self, tags: &[&str]) -> bool {
         self.tags.iter().any(|tag| tags.contains(&&**tag))
     }
 
-    /// Whether everything may be changed.
+    /// Returns whether the user may change everything.
     pub fn is_administrator(&self) -> bool {
-        self.has(&["administrator"])
+        self.has_any_tag(&["administrator"])
     }
 
-    /// Whether everything may be seen.
+    /// Returns whether the user may see everything.
     pub fn is_monitor(&self) -> bool {
-        self.has(&["administrator", "monitoring"])
+        self.has_any_tag(&["administrator", "monitoring"])
     }
 
-    /// Whether policies may be changed.
+    /// Returns whether the user may change policies.
     pub fn is_policymaker(&self) -> bool {
-        self.has(&["administrator", "policymaker"])
+        self.has_any_tag(&["administrator", "policymaker"])
     }
 
     fn is_management(&self) -> bool {
-        self.has(&["administrator", "monitoring", "policymaker", "management"])
+        self.has_any_tag(&["administrator", "monitoring", "policymaker", "management"])
     }
 }
 
-/// What a request says in the scheme Basic.
+/// Returns the user name and password from a Basic `Authorization` header.
 ///
 /// # Errors
-/// 401 if it says nothing, 400 if it cannot be read.
+/// 401 if there are none, and 400 if they are malformed.
 fn credentials(headers: &HeaderMap) -> Result<(String, String), ApiError> {
     let mut error = ApiError::new(StatusCode::UNAUTHORIZED, "not_authorized", "Not_Authorized");
     let header = headers.get(header::AUTHORIZATION);
@@ -85,32 +84,32 @@ fn credentials(headers: &HeaderMap) -> Result<(String, String), ApiError> {
     }
 }
 
-/// The user who asks, with any of the management tags.
+/// Authenticates a request. The user must have one of the management tags.
 ///
 /// # Errors
-/// 401, 400 for credentials that cannot be read, and 429 for a source that guesses.
-pub fn who(
-    node: &Node,
-    brake: &Failures,
+/// 401 if authentication fails, 400 for malformed credentials, and 429 for a throttled source address.
+pub fn principal(
+    node: &Broker,
+    throttle: &LoginFailures,
     headers: &HeaderMap,
     peer: IpAddr,
-) -> Result<Who, ApiError> {
+) -> Result<Principal, ApiError> {
     let (user, password) = credentials(headers)?;
-    login(node, brake, (user, &password), peer)
+    login(node, throttle, (user, &password), peer)
 }
 
-/// The user with this password, with any of the management tags.
+/// Authenticates a user name and password. The user must have one of the management tags.
 ///
 /// # Errors
-/// As [`who`].
+/// The same as [`principal`].
 pub fn login(
-    node: &Node,
-    brake: &Failures,
+    node: &Broker,
+    throttle: &LoginFailures,
     (user, password): (String, &str),
     peer: IpAddr,
-) -> Result<Who, ApiError> {
+) -> Result<Principal, ApiError> {
     let now = SystemClock.now();
-    if brake.count(peer, now) >= GUESSES_MAX {
+    if throttle.count(peer, now) >= FAILED_LOGINS_MAX {
         let reason = "too many failed login attempts";
         let status = StatusCode::TOO_MANY_REQUESTS;
         return Err(ApiError::new(status, "too_many_requests", reason));
@@ -121,7 +120,7 @@ pub fn login(
         Some(user.tags.clone())
     });
     let Some(tags) = tags else {
-        brake.failed(peer, now);
+        throttle.record_failure(peer, now);
         node.stats.http_auth_attempts_failed.inc();
         tracing::warn!(%peer, user, "HTTP login refused");
         let status = StatusCode::UNAUTHORIZED;
@@ -133,13 +132,13 @@ pub fn login(
             "User can only log in via localhost",
         ));
     }
-    let who = Who {
+    let principal = Principal {
         name: user,
         tags,
         operator: false,
     };
-    match who.is_management() {
-        true => Ok(who),
+    match principal.is_management() {
+        true => Ok(principal),
         false => Err(ApiError::not_authorised("Not management user")),
     }
 }

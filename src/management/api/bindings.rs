@@ -1,22 +1,22 @@
-//! Bindings: list, make, and remove by their properties key.
+//! Lists and creates bindings, and deletes them by their properties key.
 //!
-//! The key is the routing key, quoted, and for bindings with arguments a hash of those; clients take it from listings.
+//! The key is the quoted routing key, followed by a hash of the arguments if there are any. Clients take it from listings.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::exchanges::named;
+use super::exchanges::name_from_path;
 use super::request::quote;
-use super::{ApiResponse, Context, Handled, json as values};
+use super::{ApiResponse, Context, HandlerResult, json as values};
 use leveret_amqp::FieldTable;
 use leveret_topology::{BindingRef, Destination, Topology};
 
 /// Largest body of a new binding, as in RabbitMQ.
 const BODY_BYTES_MAX: usize = 5_000;
 
-/// Names a binding among those of the same two ends.
+/// Returns the key that distinguishes bindings with the same source and destination.
 fn properties_key(routing_key: &str, arguments: &FieldTable) -> String {
     if arguments.inner().is_empty() {
         return match routing_key {
@@ -30,7 +30,7 @@ fn properties_key(routing_key: &str, arguments: &FieldTable) -> String {
     format!("{}~{hash}", quote(routing_key))
 }
 
-/// A binding as it was made.
+/// Returns a binding as it appears in exported definitions.
 pub fn definition(binding: &BindingRef<'_>) -> Value {
     json!({
         "source": binding.source,
@@ -42,7 +42,7 @@ pub fn definition(binding: &BindingRef<'_>) -> Value {
     })
 }
 
-/// A binding as listings show it.
+/// Returns a binding as it appears in listings.
 fn row(binding: &BindingRef<'_>) -> Value {
     let none = FieldTable::default();
     let arguments = binding.arguments.unwrap_or(&none);
@@ -51,16 +51,16 @@ fn row(binding: &BindingRef<'_>) -> Value {
     row
 }
 
-fn rows(context: &Context, wanted: impl Fn(&BindingRef<'_>) -> bool) -> Vec<Value> {
+fn rows(context: &Context, keep: impl Fn(&BindingRef<'_>) -> bool) -> Vec<Value> {
     let topology = &context.node().cluster.topology;
     topology.read(|topology| {
-        let bindings = topology.bindings().filter(|binding| wanted(binding));
+        let bindings = topology.bindings().filter(|binding| keep(binding));
         bindings.map(|binding| row(&binding)).collect()
     })
 }
 
-/// RabbitMQ asks for the vhost alone: what is not there has no bindings.
-fn in_vhost(context: &Context, vhost: &str) -> Result<(), ApiError> {
+/// Checks that the vhost exists. RabbitMQ checks nothing else, so a missing queue or exchange simply has no bindings.
+fn require_vhost(context: &Context, vhost: &str) -> Result<(), ApiError> {
     let topology = &context.node().cluster.topology;
     match topology.read(|topology| topology.vhost_settings(vhost).is_some()) {
         true => Ok(()),
@@ -68,11 +68,16 @@ fn in_vhost(context: &Context, vhost: &str) -> Result<(), ApiError> {
     }
 }
 
-/// Bindings that start or end at an exchange.
-pub async fn of_exchange(context: &Context, vhost: &str, exchange: &str, end: &str) -> Handled {
-    let name = named(exchange);
-    in_vhost(context, vhost)?;
-    context.all(match end {
+/// Lists the bindings that have an exchange as their source or destination.
+pub async fn list_for_exchange(
+    context: &Context,
+    vhost: &str,
+    exchange: &str,
+    end: &str,
+) -> HandlerResult {
+    let name = name_from_path(exchange);
+    require_vhost(context, vhost)?;
+    context.list_response(match end {
         "source" => rows(context, |binding| {
             binding.vhost == vhost && binding.source == name
         }),
@@ -83,57 +88,59 @@ pub async fn of_exchange(context: &Context, vhost: &str, exchange: &str, end: &s
     })
 }
 
-/// Bindings that end at a queue.
-pub async fn of_queue(context: &Context, vhost: &str, queue: &str) -> Handled {
-    in_vhost(context, vhost)?;
-    context.all(rows(context, |binding| {
+/// Lists the bindings of a queue.
+pub async fn list_for_queue(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
+    require_vhost(context, vhost)?;
+    context.list_response(rows(context, |binding| {
         binding.vhost == vhost && binding.to_queue && binding.destination == queue
     }))
 }
 
-pub async fn all(context: &Context) -> Handled {
-    let wanted = context.wanted_vhost();
+pub async fn all(context: &Context) -> HandlerResult {
+    let vhost_filter = context.vhost_filter();
     let mut rows = rows(context, |binding| {
-        wanted.as_ref().is_none_or(|vhost| vhost == binding.vhost)
+        vhost_filter
+            .as_ref()
+            .is_none_or(|vhost| vhost == binding.vhost)
     });
     rows.retain(|row| {
         row["vhost"]
             .as_str()
-            .is_some_and(|vhost| context.sees(vhost))
+            .is_some_and(|vhost| context.can_see_objects_in(vhost))
     });
-    context.all(rows)
+    context.list_response(rows)
 }
 
-/// Bindings from an exchange to a queue or exchange.
-pub async fn between(
+/// Lists the bindings from an exchange to a queue or exchange.
+pub async fn list_between(
     context: &Context,
     vhost: &str,
     source: &str,
     kind: &str,
     destination: &str,
-) -> Handled {
-    let ends = Ends::of(vhost, source, kind, destination)?;
-    // What is not there has no bindings, as with RabbitMQ.
-    context.all(rows(context, |binding| ends.are(binding)))
+) -> HandlerResult {
+    let endpoints = BindingEndpoints::from_path(vhost, source, kind, destination)?;
+    // As in RabbitMQ, a missing source or destination yields an empty list.
+    context.list_response(rows(context, |binding| endpoints.matches(binding)))
 }
 
-/// Makes one.
+/// Creates a binding.
 pub async fn bind(
     context: &Context,
     vhost: &str,
     source: &str,
     kind: &str,
     destination: &str,
-) -> Handled {
-    let ends = Ends::of(vhost, source, kind, destination)?;
+) -> HandlerResult {
+    let endpoints = BindingEndpoints::from_path(vhost, source, kind, destination)?;
     let topology = &context.node().cluster.topology;
-    match topology.read(|topology| ends.exist(topology)) {
-        true => ends.make(context).await,
+    match topology.read(|topology| endpoints.exist(topology)) {
+        true => endpoints.create_binding(context).await,
         false => Err(ApiError::missing("no such exchange or queue")),
     }
 }
 
-/// The one of a properties key.
+/// Returns the binding with this properties key.
 pub async fn one(
     context: &Context,
     vhost: &str,
@@ -141,13 +148,13 @@ pub async fn one(
     kind: &str,
     destination: &str,
     key: &str,
-) -> Handled {
-    let ends = Ends::of(vhost, source, kind, destination)?;
-    let (_, _, row) = ends.find(context, key)?;
-    context.one(row)
+) -> HandlerResult {
+    let endpoints = BindingEndpoints::from_path(vhost, source, kind, destination)?;
+    let (_, _, row) = endpoints.find(context, key)?;
+    context.object_response(row)
 }
 
-/// Removes it.
+/// Deletes the binding with this properties key.
 pub async fn unbind(
     context: &Context,
     vhost: &str,
@@ -155,26 +162,26 @@ pub async fn unbind(
     kind: &str,
     destination: &str,
     key: &str,
-) -> Handled {
-    let ends = Ends::of(vhost, source, kind, destination)?;
-    let (routing_key, arguments, _) = ends.find(context, key)?;
-    let source = ends.source.to_owned();
+) -> HandlerResult {
+    let endpoints = BindingEndpoints::from_path(vhost, source, kind, destination)?;
+    let (routing_key, arguments, _) = endpoints.find(context, key)?;
+    let source = endpoints.source.to_owned();
     let direct = context.direct(vhost);
     direct
-        .bind(source, ends.target(), routing_key, arguments, false)
+        .bind(source, endpoints.target(), routing_key, arguments, false)
         .await?;
-    Ok(ApiResponse::Done)
+    Ok(ApiResponse::NoContent)
 }
 
-struct Ends<'a> {
+struct BindingEndpoints<'a> {
     vhost: &'a str,
     source: &'a str,
     queue: bool,
     destination: &'a str,
 }
 
-impl<'a> Ends<'a> {
-    fn of(
+impl<'a> BindingEndpoints<'a> {
+    fn from_path(
         vhost: &'a str,
         source: &'a str,
         kind: &str,
@@ -182,12 +189,12 @@ impl<'a> Ends<'a> {
     ) -> Result<Self, ApiError> {
         let (queue, destination) = match kind {
             "q" => (true, destination),
-            "e" => (false, named(destination)),
+            "e" => (false, name_from_path(destination)),
             _ => return Err(ApiError::not_found()),
         };
         Ok(Self {
             vhost,
-            source: named(source),
+            source: name_from_path(source),
             queue,
             destination,
         })
@@ -201,7 +208,7 @@ impl<'a> Ends<'a> {
         destination && topology.exchange(self.vhost, self.source).is_some()
     }
 
-    fn are(&self, binding: &BindingRef<'_>) -> bool {
+    fn matches(&self, binding: &BindingRef<'_>) -> bool {
         binding.vhost == self.vhost
             && binding.source == self.source
             && binding.to_queue == self.queue
@@ -215,16 +222,16 @@ impl<'a> Ends<'a> {
         }
     }
 
-    /// Routing key and arguments of the one that a properties key names, and its row.
+    /// Returns the routing key, arguments and row of the binding with this properties key.
     fn find(&self, context: &Context, key: &str) -> Result<(String, FieldTable, Value), ApiError> {
         let topology = &context.node().cluster.topology;
         let found = topology.read(|topology| {
-            let mut bindings = topology.bindings().filter(|binding| self.are(binding));
+            let mut bindings = topology.bindings().filter(|binding| self.matches(binding));
             let none = FieldTable::default();
             let binding = bindings.find(|binding| {
                 let arguments = binding.arguments.unwrap_or(&none);
-                let own = properties_key(binding.routing_key, arguments);
-                own == key || own == quote(key)
+                let binding_key = properties_key(binding.routing_key, arguments);
+                binding_key == key || binding_key == quote(key)
             })?;
             let arguments = binding.arguments.cloned().unwrap_or_default();
             Some((binding.routing_key.to_owned(), arguments, row(&binding)))
@@ -232,7 +239,7 @@ impl<'a> Ends<'a> {
         found.ok_or_else(ApiError::not_found)
     }
 
-    async fn make(&self, context: &Context) -> Handled {
+    async fn create_binding(&self, context: &Context) -> HandlerResult {
         if context.request.body.len() > BODY_BYTES_MAX {
             return Err(ApiError::bad_request("Payload size limit exceeded"));
         }

@@ -1,17 +1,18 @@
-//! Certificates of this node's listeners: which there are, and which end soon.
+//! Lists the certificates of this node's listeners, and checks which expire soon.
 //!
-//! As RabbitMQ's `rabbit_mgmt_wm_health_check_certificate_expiration`, but of what is served, not of what the files hold by now.
+//! The check follows RabbitMQ's `rabbit_mgmt_wm_health_check_certificate_expiration`, but uses the certificates that are being served
+//! rather than the current content of the files.
 
 use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::health::{failed, ok};
-use super::{Api, Context, Handled, Listener};
+use super::{Api, Context, HandlerResult, Listener};
 use leveret_base::{Clock, WallClock, date_and_time};
-use leveret_net::tls::CertificateFacts;
+use leveret_net::tls::CertificateInfo;
 
-/// As RabbitMQ counts: a month has 30 days, a year 365.
-fn days(unit: &str) -> Option<u64> {
+/// Returns the days in a time unit. As in RabbitMQ, a month has 30 days and a year 365.
+fn days_per_unit(unit: &str) -> Option<u64> {
     match unit {
         "days" => Some(1),
         "weeks" => Some(7),
@@ -21,14 +22,14 @@ fn days(unit: &str) -> Option<u64> {
     }
 }
 
-pub fn check(context: &Context, within: &str, unit: &str) -> Handled {
+pub fn check_expiration(context: &Context, within: &str, unit: &str) -> HandlerResult {
     let count: u32 = within
         .parse()
         .map_err(|_| ApiError::bad_request(format!("Invalid expiration value: {within}")))?;
-    let days = days(unit)
+    let days_per_unit = days_per_unit(unit)
         .ok_or_else(|| ApiError::bad_request(format!("Time unit not recognised: {unit}")))?;
-    let ahead_s = u64::from(count) * days * 86_400;
-    let until_s = (WallClock.now().0 / 1000).saturating_add(ahead_s);
+    let window_s = u64::from(count) * days_per_unit * 86_400;
+    let until_s = (WallClock.now().0 / 1000).saturating_add(window_s);
     let expired: Vec<Value> = expiring(&context.api, i64::try_from(until_s).unwrap_or(i64::MAX));
     match expired.is_empty() {
         true => ok(json!({})),
@@ -36,34 +37,34 @@ pub fn check(context: &Context, within: &str, unit: &str) -> Handled {
     }
 }
 
-/// Listeners with certificates that end before a moment: seconds since 1970.
+/// Returns the listeners with a certificate that expires before `until_s`, in seconds since the Unix epoch.
 fn expiring(api: &Api, until_s: i64) -> Vec<Value> {
-    let ends = |facts: &[CertificateFacts]| -> Vec<String> {
-        let soon = facts.iter().filter(|one| one.ends_s < until_s);
-        soon.map(|one| date_and_time(u64::try_from(one.ends_s).unwrap_or_default()))
+    let expiry_dates = |infos: &[CertificateInfo]| -> Vec<String> {
+        let soon = infos.iter().filter(|one| one.expires_s < until_s);
+        soon.map(|one| date_and_time(u64::try_from(one.expires_s).unwrap_or_default()))
             .collect()
     };
     let rows = api.listeners.iter().filter_map(|listener| {
         let certificates = listener.tls.as_ref()?.certificates();
-        let own = ends(&certificates.own.1);
+        let own = expiry_dates(&certificates.own.1);
         let authorities = certificates.authorities.as_ref();
-        let theirs = authorities
-            .map(|(_, facts)| ends(facts))
+        let ca_dates = authorities
+            .map(|(_, infos)| expiry_dates(infos))
             .unwrap_or_default();
-        if own.is_empty() && theirs.is_empty() {
+        if own.is_empty() && ca_dates.is_empty() {
             return None;
         }
-        let mut row = place(api, listener);
+        let mut row = listener_row(api, listener);
         row["certfile"] = json!(certificates.own.0);
         row["cacertfile"] = json!(authorities.map_or_else(|| "".into(), |(path, _)| path.clone()));
         row["certfile_expires_on"] = json!(own);
-        row["cacertfile_expires_on"] = json!(theirs);
+        row["cacertfile_expires_on"] = json!(ca_dates);
         Some(row)
     });
     rows.collect()
 }
 
-fn place(api: &Api, listener: &Listener) -> Value {
+fn listener_row(api: &Api, listener: &Listener) -> Value {
     json!({
         "node": api.names.node,
         "protocol": listener.protocol,
@@ -72,10 +73,10 @@ fn place(api: &Api, listener: &Listener) -> Value {
     })
 }
 
-/// Every certificate of every listener, for whoever runs the node.
+/// Returns every certificate of every listener, for the operator.
 pub fn all(api: &Api) -> Vec<Value> {
-    let shown = |facts: &[CertificateFacts]| -> Value {
-        let rows = facts.iter().map(|one| {
+    let certificate_rows = |infos: &[CertificateInfo]| -> Value {
+        let rows = infos.iter().map(|one| {
             json!({
                 "subject": one.subject,
                 "issuer": one.issuer,
@@ -87,12 +88,12 @@ pub fn all(api: &Api) -> Vec<Value> {
     };
     let rows = api.listeners.iter().filter_map(|listener| {
         let certificates = listener.tls.as_ref()?.certificates();
-        let mut row = place(api, listener);
+        let mut row = listener_row(api, listener);
         row["certfile"] = json!(certificates.own.0);
-        row["certificates"] = shown(&certificates.own.1);
-        if let Some((path, facts)) = &certificates.authorities {
+        row["certificates"] = certificate_rows(&certificates.own.1);
+        if let Some((path, infos)) = &certificates.authorities {
             row["cacertfile"] = json!(path);
-            row["authorities"] = shown(facts);
+            row["authorities"] = certificate_rows(infos);
         }
         Some(row)
     });

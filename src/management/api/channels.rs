@@ -1,7 +1,7 @@
-//! Channels and consumers of this node, and through [`super::peers`] those of the others.
+//! The channels and consumers of this node, and of other nodes through [`super::peers`].
 //!
-//! Counters are read where connections leave them; what only a connection's task knows (modes, prefetch, consumers) is
-//! asked of the tasks of the rows that are shown, within [`ASK_LIMIT`]. One that does not say is shown without it.
+//! Counters are read from the shared meters. Only a connection's task knows its channel modes, prefetch and consumers, so the tasks of the
+//! displayed rows are queried for them. A row whose task does not reply within [`DESCRIBE_TIMEOUT`] is shown without those details.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,22 +12,22 @@ use futures_util::future::join_all;
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::history::Ranges;
+use super::history::SampleRanges;
 use super::peers::{self, ClientFilter, ClientKey};
-use super::samples::{MESSAGES, Object, messages};
-use super::{Api, ApiResponse, Context, Handled, connections, json as values, list};
+use super::samples::{MESSAGES, SampledObject, messages};
+use super::{Api, ApiResponse, Context, HandlerResult, connections, json as values, list};
 use leveret_base::{Clock, ConsumerId, HashMap, QueueId, SessionId, SetId, WallClock};
-use leveret_core::{ChannelMeter, ChannelView, Client, ConsumerView, Described};
+use leveret_core::{ChannelMeter, ChannelView, Client, ConnectionDetails, ConsumerView};
 use leveret_topology::QueueRecord;
 
-const ASK_LIMIT: Duration = Duration::from_secs(2);
-const ASKED_AT_ONCE: usize = 256;
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
+const DESCRIBE_BATCH_SIZE: usize = 256;
 
 fn name(client: &Client, number: u16) -> String {
     format!("{} ({number})", client.name())
 }
 
-/// Keys of this node's channels that are meant.
+/// Returns the keys of this node's channels that match the filter.
 pub fn keys(api: &Api, filter: &ClientFilter) -> Vec<ClientKey> {
     let mut keys = Vec::new();
     for client in connections::clients(api, filter) {
@@ -46,23 +46,23 @@ pub fn keys(api: &Api, filter: &ClientFilter) -> Vec<ClientKey> {
     keys
 }
 
-/// Asks the tasks of connections for what only they know.
-async fn described(clients: Vec<Arc<Client>>) -> Vec<(Arc<Client>, Described)> {
+/// Queries the connections' tasks for their channel details.
+async fn describe_connections(clients: Vec<Arc<Client>>) -> Vec<(Arc<Client>, ConnectionDetails)> {
     let mut all = Vec::with_capacity(clients.len());
-    for chunk in clients.chunks(ASKED_AT_ONCE) {
-        let asked = chunk.iter().map(|client| client.describe(ASK_LIMIT));
-        let told = join_all(asked.collect::<Vec<_>>()).await;
-        let told = told.into_iter().map(Option::unwrap_or_default);
-        all.extend(chunk.iter().cloned().zip(told));
+    for chunk in clients.chunks(DESCRIBE_BATCH_SIZE) {
+        let requests = chunk.iter().map(|client| client.describe(DESCRIBE_TIMEOUT));
+        let details = join_all(requests.collect::<Vec<_>>()).await;
+        let details = details.into_iter().map(Option::unwrap_or_default);
+        all.extend(chunk.iter().cloned().zip(details));
     }
     all
 }
 
-/// Rows of this node's channels, null for one that has gone.
+/// Returns the rows of this node's channels, with null for a channel that has closed.
 pub async fn rows(
     api: &Api,
     wanted: &[(SessionId, u16)],
-    ranges: Ranges,
+    ranges: SampleRanges,
     detailed: bool,
 ) -> Vec<Value> {
     let mut clients: HashMap<SessionId, Arc<Client>> = HashMap::default();
@@ -71,16 +71,16 @@ pub async fn rows(
             clients.insert(*session, client);
         }
     }
-    let told = described(clients.into_values().collect()).await;
-    let told: HashMap<SessionId, (Arc<Client>, Described)> = told
+    let details = describe_connections(clients.into_values().collect()).await;
+    let details: HashMap<SessionId, (Arc<Client>, ConnectionDetails)> = details
         .into_iter()
-        .map(|(client, told)| (client.session, (client, told)))
+        .map(|(client, details)| (client.session, (client, details)))
         .collect();
     let rows = wanted.iter().map(|(session, number)| {
-        let (client, told) = told.get(session)?;
+        let (client, details) = details.get(session)?;
         let meters = client.meters();
         let meter = meters.iter().find(|meter| meter.number == *number)?;
-        let view = told
+        let view = details
             .channels
             .iter()
             .find(|view| view.state.number == *number);
@@ -104,7 +104,7 @@ fn row(
     client: &Client,
     meter: &ChannelMeter,
     view: Option<&ChannelView>,
-    ranges: Ranges,
+    ranges: SampleRanges,
 ) -> Value {
     let state = view.map(|view| &view.state);
     let uncommitted = state.map_or((0, 0), |state| state.uncommitted);
@@ -135,7 +135,7 @@ fn row(
         "reductions": 0,
         "reductions_details": {"rate": 0.0},
     });
-    let object = Object::Channel(client.session, meter.number);
+    let object = SampledObject::Channel(client.session, meter.number);
     let counts = messages(&meter.counts.read());
     let table = api
         .samples
@@ -149,14 +149,14 @@ fn record(api: &Api, id: QueueId) -> Option<QueueRecord> {
     topology.read(|topology| topology.queue_by_id(id).cloned())
 }
 
-/// Who alone gets messages, where that is so and the queue is on this node.
-fn active(api: &Api, record: &QueueRecord) -> Option<ConsumerId> {
+/// Returns the queue's single active consumer, if it has one and this node has a replica.
+fn active_consumer(api: &Api, record: &QueueRecord) -> Option<ConsumerId> {
     let handle = api.node.cluster.set(record.set())?;
     let stats = handle.with(|replica| replica.machine().queue_stats(record.id));
     stats.flatten()?.active
 }
 
-/// What a consumer holds unsettled, and how long ago the first of it came, ms; nothing where no replica is here to say it.
+/// Returns a consumer's number of unsettled messages, and the age of the oldest in ms. Both are `None` without a local replica.
 fn lag(api: &Api, record: &QueueRecord, consumer: ConsumerId) -> (Option<u64>, Option<u64>) {
     let now = WallClock.now();
     let (mut count, mut age) = (None, None);
@@ -167,14 +167,14 @@ fn lag(api: &Api, record: &QueueRecord, consumer: ConsumerId) -> (Option<u64>, O
         let held = handle.and_then(|set| set.with(|replica| replica.machine().unsettled(consumer)));
         if let Some((held, first)) = held.flatten() {
             *count.get_or_insert(0) += held;
-            let came = first.and_then(|entry| api.doctor.trends.came(set, entry));
-            age = age.max(came.map(|came| now.since(came).0));
+            let arrived = first.and_then(|entry| api.doctor.trends.entry_time(set, entry));
+            age = age.max(arrived.map(|arrived| now.since(arrived).0));
         }
     }
     (count, age)
 }
 
-/// Acks a second of a channel, which are its consumer's if there is but one.
+/// Returns a channel's acknowledgements per second if it has exactly one consumer, whose rate that is.
 fn ack_rate(api: &Api, client: &Client, channel: &ChannelView) -> Option<f64> {
     let [_] = channel.consumers[..] else {
         return None;
@@ -182,7 +182,10 @@ fn ack_rate(api: &Api, client: &Client, channel: &ChannelView) -> Option<f64> {
     let number = channel.state.number;
     let meters = client.meters();
     let meter = meters.iter().find(|meter| meter.number == number)?;
-    let (object, counts) = (Object::Channel(client.session, number), meter.counts.read());
+    let (object, counts) = (
+        SampledObject::Channel(client.session, number),
+        meter.counts.read(),
+    );
     let counts = messages(&counts);
     let table = api.samples.table(&object, (&MESSAGES, 0), &counts, None);
     table.get("ack_details")?["rate"].as_f64()
@@ -200,7 +203,8 @@ fn consumer_row(
         .as_ref()
         .is_some_and(|record| api.node.cluster.config_of(record).single_active);
     let is_active = match (&record, single) {
-        (Some(record), true) => active(api, record).is_none_or(|active| active == consumer.id),
+        (Some(record), true) => active_consumer(api, record)
+            .is_none_or(|active_consumer| active_consumer == consumer.id),
         _ => true,
     };
     let status = match (single, is_active) {
@@ -239,12 +243,12 @@ fn consumer_row(
     })
 }
 
-/// This node's consumers that are meant, of one queue or of all.
+/// Returns this node's consumers that match the filter, for one queue or for all.
 pub async fn consumers(api: &Api, filter: &ClientFilter, queue: Option<u64>) -> Vec<(u64, Value)> {
-    let told = described(connections::clients(api, filter)).await;
+    let details = describe_connections(connections::clients(api, filter)).await;
     let mut rows = Vec::new();
-    for (client, told) in &told {
-        for channel in &told.channels {
+    for (client, details) in &details {
+        for channel in &details.channels {
             let consumers = channel.consumers.iter();
             let wanted = consumers.filter(|one| queue.is_none_or(|queue| one.queue.0 == queue));
             rows.extend(wanted.map(|one| (one.id.0, consumer_row(api, client, channel, one))));
@@ -253,35 +257,35 @@ pub async fn consumers(api: &Api, filter: &ClientFilter, queue: Option<u64>) -> 
     rows
 }
 
-async fn of_all_nodes(
+async fn cluster_consumers(
     context: &Context,
     filter: &ClientFilter,
     queue: Option<QueueId>,
 ) -> Vec<Value> {
-    let question = json!({
+    let request = json!({
         "what": "consumers",
         "filter": {"vhost": filter.vhost, "user": filter.user},
         "queue": queue.map(|queue| queue.0),
     });
     let mut rows = Vec::new();
-    for (_, _, answer) in peers::all(context, &question).await {
-        if let Value::Array(more) = answer {
+    for (_, _, response) in peers::query_all(context, &request).await {
+        if let Value::Array(more) = response {
             rows.extend(more);
         }
     }
     rows
 }
 
-/// Every consumer the user may see.
-pub async fn listed_consumers(context: &Context) -> Handled {
+/// Lists every consumer that the user may see.
+pub async fn list_consumers(context: &Context) -> HandlerResult {
     if context.request.is_set("disable_stats") {
         let reason = "Stats in management UI are disabled on this node";
         return Err(ApiError::bad_request(reason));
     }
-    let filter = peers::visible(context, context.wanted_vhost());
-    let rows = of_all_nodes(context, &filter, None).await;
+    let filter = peers::visibility_filter(context, context.vhost_filter());
+    let rows = cluster_consumers(context, &filter, None).await;
     if context.request.parameter("page").is_none() {
-        return context.all(rows);
+        return context.list_response(rows);
     }
     let named = rows.into_iter().map(|row| {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -290,35 +294,35 @@ pub async fn listed_consumers(context: &Context) -> Handled {
         (text(&queue["vhost"]), name, row)
     });
     let name: fn(&(String, String, Value)) -> (&str, &str) = |(vhost, name, _)| (vhost, name);
-    let chosen = list::choose(&context.request, named.collect(), name)?;
-    let rows = chosen.rows.into_iter().map(|(.., row)| row).collect();
+    let page = list::select(&context.request, named.collect(), name)?;
+    let rows = page.rows.into_iter().map(|(.., row)| row).collect();
     Ok(ApiResponse::Json(
-        chosen.rest.finish(&context.request, rows)?,
+        page.pending.finish(&context.request, rows)?,
     ))
 }
 
-/// A queue's consumers, wherever their connections are.
+/// Returns a queue's consumers on all nodes.
 pub async fn consumers_of(context: &Context, record: &QueueRecord) -> Vec<Value> {
     let filter = ClientFilter {
         vhost: Some(record.vhost.to_string()),
         ..ClientFilter::default()
     };
-    of_all_nodes(context, &filter, Some(record.id)).await
+    cluster_consumers(context, &filter, Some(record.id)).await
 }
 
-/// A queue's consumers by their numbers, as far as the user may see them.
-pub async fn holders(context: &Context, record: &QueueRecord) -> Map<String, Value> {
-    let filter = peers::visible(context, Some(record.vhost.to_string()));
-    let question = json!({
+/// Returns the queue's consumers that the user may see, by consumer ID.
+pub async fn consumers_by_id(context: &Context, record: &QueueRecord) -> Map<String, Value> {
+    let filter = peers::visibility_filter(context, Some(record.vhost.to_string()));
+    let request = json!({
         "what": "holders",
         "filter": {"vhost": filter.vhost, "user": filter.user},
         "queue": record.id.0,
     });
-    let mut holders = Map::new();
-    for (_, _, answer) in peers::all(context, &question).await {
-        if let Value::Object(more) = answer {
-            holders.extend(more);
+    let mut consumers_by_id = Map::new();
+    for (_, _, response) in peers::query_all(context, &request).await {
+        if let Value::Object(more) = response {
+            consumers_by_id.extend(more);
         }
     }
-    holders
+    consumers_by_id
 }

@@ -1,20 +1,21 @@
-//! What a node's configuration comes to: `GET /api/leveret/configuration?node=NAME`. Not here: who hides secrets; what the process
-//! tells of itself has none.
+//! A node's effective configuration: `GET /api/leveret/configuration?node=NAME`.
+//!
+//! The process removes secrets before it passes the configuration to this module.
 
 use serde_json::{Value, json};
 
-use super::{Api, Context, Handled, peers};
+use super::{Api, Context, HandlerResult, peers};
 
-/// This node's.
-pub fn own(api: &Api) -> Value {
-    api.host.about(|about| about.configuration.clone())
+/// Returns this node's configuration.
+pub fn local_configuration(api: &Api) -> Value {
+    api.host.info(|about| about.configuration.clone())
 }
 
-pub async fn answer(context: &Context) -> Handled {
-    let node = peers::wanted_node(context)?;
-    let question = json!({"what": "configuration"});
-    let Value::Array(rows) = peers::one(context, node, &question).await? else {
-        return context.all(Vec::new());
+pub async fn get_configuration(context: &Context) -> HandlerResult {
+    let node = peers::requested_node(context)?;
+    let request = json!({"what": "configuration"});
+    let Value::Array(rows) = peers::query_node(context, node, &request).await? else {
+        return context.list_response(Vec::new());
     };
-    context.all(rows)
+    context.list_response(rows)
 }

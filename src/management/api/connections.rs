@@ -1,5 +1,4 @@
-//! Connections: list, look at, close, hold back, one or many; those of this node, and through [`super::peers`] those of the
-//! others.
+//! Lists, shows, closes and blocks connections, singly or in bulk. Connections on other nodes are reached through [`super::peers`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,99 +8,101 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::history::Ranges;
+use super::history::SampleRanges;
 use super::peers::{self, ClientFilter, ClientKey};
-use super::samples::{BYTES, Object, bytes};
-use super::{Api, ApiResponse, Context, Handled, channels, json as values};
+use super::samples::{BYTES, SampledObject, bytes};
+use super::{Api, ApiResponse, Context, HandlerResult, channels, json as values};
 use leveret_base::{NodeId, SessionId};
 use leveret_core::Client;
 
-/// Connections that one request may name.
-const NAMED_MAX: usize = 10_000;
-/// What clients are told where no reason is given.
-const CLOSED: &str = "Closed via management plugin";
-const HELD: &str = "held back by an operator";
+/// The maximum number of connections in one bulk request.
+const NAMES_PER_REQUEST_MAX: usize = 10_000;
+/// The reasons sent to clients if the request specifies none.
+const DEFAULT_CLOSE_REASON: &str = "Closed via management plugin";
+const DEFAULT_BLOCK_REASON: &str = "held back by an operator";
 
-/// Connections that the user may see.
-pub async fn all(context: &Context) -> Handled {
-    peers::listed(context, "connections").await
+/// Lists the connections that the user may see.
+pub async fn all(context: &Context) -> HandlerResult {
+    peers::list_clients(context, "connections").await
 }
 
-pub async fn channels(context: &Context) -> Handled {
-    peers::listed(context, "channels").await
+pub async fn channels(context: &Context) -> HandlerResult {
+    peers::list_clients(context, "channels").await
 }
 
-pub async fn consumers(context: &Context) -> Handled {
-    channels::listed_consumers(context).await
+pub async fn consumers(context: &Context) -> HandlerResult {
+    channels::list_consumers(context).await
 }
 
-/// Closes all of a user.
-pub async fn close_of_user(context: &Context, user: &str) -> Handled {
-    may_close(context, user)?;
+/// Closes all connections of a user.
+pub async fn close_for_user(context: &Context, user: &str) -> HandlerResult {
+    check_may_close(context, user)?;
     let filter = ClientFilter {
         user: Some(user.to_owned()),
         ..ClientFilter::default()
     };
-    for key in peers::keys_of(context, "connections", &filter).await {
-        end(context, &key).await;
+    for key in peers::client_keys(context, "connections", &filter).await {
+        close_on_its_node(context, &key).await;
     }
-    Ok(ApiResponse::Done)
+    Ok(ApiResponse::NoContent)
 }
 
-pub async fn one(context: &Context, name: &str) -> Handled {
-    shown(context, "connections", name).await
+pub async fn one(context: &Context, name: &str) -> HandlerResult {
+    show_one(context, "connections", name).await
 }
 
-pub async fn channel(context: &Context, name: &str) -> Handled {
-    shown(context, "channels", name).await
+pub async fn channel(context: &Context, name: &str) -> HandlerResult {
+    show_one(context, "channels", name).await
 }
 
-async fn shown(context: &Context, what: &str, name: &str) -> Handled {
-    let key = peers::named(context, what, name).await?;
-    let mut rows = peers::rows_of(context, what, &[key], true).await;
-    context.one(rows.pop().ok_or_else(ApiError::not_found)?)
+async fn show_one(context: &Context, what: &str, name: &str) -> HandlerResult {
+    let key = peers::find_client(context, what, name).await?;
+    let mut rows = peers::client_rows(context, what, &[key], true).await;
+    context.object_response(rows.pop().ok_or_else(ApiError::not_found)?)
 }
 
-pub async fn close(context: &Context, name: &str) -> Handled {
+pub async fn close(context: &Context, name: &str) -> HandlerResult {
     let filter = ClientFilter {
         name: Some(name.to_owned()),
         ..ClientFilter::default()
     };
-    let keys = peers::keys_of(context, "connections", &filter).await;
+    let keys = peers::client_keys(context, "connections", &filter).await;
     let key = keys.first().ok_or_else(ApiError::not_found)?;
-    may_close(context, &key.user)?;
-    end(context, key).await;
-    Ok(ApiResponse::Done)
+    check_may_close(context, &key.user)?;
+    close_on_its_node(context, key).await;
+    Ok(ApiResponse::NoContent)
 }
 
-pub async fn channels_of(context: &Context, name: &str) -> Handled {
-    let of = peers::named(context, "connections", name).await?;
+pub async fn channels_of(context: &Context, name: &str) -> HandlerResult {
+    let connection = peers::find_client(context, "connections", name).await?;
     let filter = ClientFilter {
-        vhost: Some(of.vhost.clone()),
-        user: Some(of.user.clone()),
+        vhost: Some(connection.vhost.clone()),
+        user: Some(connection.user.clone()),
         name: None,
     };
-    let mut keys = peers::keys_of(context, "channels", &filter).await;
-    keys.retain(|key| key.session == of.session);
-    context.all(peers::rows_of(context, "channels", &keys, false).await)
+    let mut keys = peers::client_keys(context, "channels", &filter).await;
+    keys.retain(|key| key.session == connection.session);
+    context.list_response(peers::client_rows(context, "channels", &keys, false).await)
 }
 
-/// Of AMQP 1.0, which is not there.
-pub async fn sessions_of(context: &Context, name: &str) -> Handled {
-    peers::named(context, "connections", name).await?;
-    context.all(Vec::new())
+/// Lists a connection's AMQP 1.0 sessions. The list is always empty, because AMQP 1.0 is not supported.
+pub async fn sessions_of(context: &Context, name: &str) -> HandlerResult {
+    peers::find_client(context, "connections", name).await?;
+    context.list_response(Vec::new())
 }
 
-/// This node's connections that are meant.
+/// Returns this node's connections that match the filter.
 pub fn clients(api: &Api, filter: &ClientFilter) -> Vec<Arc<Client>> {
-    let is =
+    let matches =
         |wanted: &Option<String>, value: &str| wanted.as_ref().is_none_or(|wanted| wanted == value);
     let mut all = api.node.clients.all();
-    all.retain(|client| is(&filter.vhost, &client.vhost) && is(&filter.user, &client.user));
+    all.retain(|client| {
+        matches(&filter.vhost, &client.vhost) && matches(&filter.user, &client.user)
+    });
     all
 }
 
-/// Keys of this node's connections that are meant.
+/// Returns the keys of this node's connections that match the filter.
 pub fn keys(api: &Api, filter: &ClientFilter) -> Vec<ClientKey> {
     let clients = clients(api, filter);
     let keys = clients
@@ -111,7 +112,7 @@ pub fn keys(api: &Api, filter: &ClientFilter) -> Vec<ClientKey> {
     keys.filter(wanted).collect()
 }
 
-/// Names a connection, or a channel of it.
+/// Returns the key of a connection, or of one of its channels.
 pub fn key(api: &Api, client: &Client, number: u16, name: String) -> ClientKey {
     ClientKey {
         vhost: client.vhost.to_string(),
@@ -123,8 +124,8 @@ pub fn key(api: &Api, client: &Client, number: u16, name: String) -> ClientKey {
     }
 }
 
-/// Rows of this node's connections, null for one that has gone.
-pub fn rows(api: &Api, wanted: &[(SessionId, u16)], ranges: Ranges) -> Vec<Value> {
+/// Returns the rows of this node's connections, with null for a connection that has closed.
+pub fn rows(api: &Api, wanted: &[(SessionId, u16)], ranges: SampleRanges) -> Vec<Value> {
     let rows = wanted.iter();
     rows.map(|(session, _)| match api.node.clients.get(*session) {
         Some(client) => row(api, &client, ranges),
@@ -133,8 +134,8 @@ pub fn rows(api: &Api, wanted: &[(SessionId, u16)], ranges: Ranges) -> Vec<Value
     .collect()
 }
 
-fn may_close(context: &Context, user: &str) -> Result<(), ApiError> {
-    match context.who.is_administrator() || user == context.who.name {
+fn check_may_close(context: &Context, user: &str) -> Result<(), ApiError> {
+    match context.caller.is_administrator() || user == context.caller.name {
         true => Ok(()),
         false => Err(ApiError::not_authorised(
             "User not authorised to access object",
@@ -142,19 +143,19 @@ fn may_close(context: &Context, user: &str) -> Result<(), ApiError> {
     }
 }
 
-async fn end(context: &Context, key: &ClientKey) {
+async fn close_on_its_node(context: &Context, key: &ClientKey) {
     let reason = context.request.header("x-reason");
-    let reason = reason.unwrap_or(CLOSED);
+    let reason = reason.unwrap_or(DEFAULT_CLOSE_REASON);
     if key.node == context.node().cluster.node() {
-        close_here(&context.api, key.session, reason);
+        close_local(&context.api, key.session, reason);
         return;
     }
-    let question = json!({"what": "close", "session": key.session.0, "reason": reason});
-    peers::others(context, &question, Some(&[key.node])).await;
+    let request = json!({"what": "close", "session": key.session.0, "reason": reason});
+    peers::query_others(context, &request, Some(&[key.node])).await;
 }
 
-/// Closes a connection of this node; whether it was there.
-pub fn close_here(api: &Api, session: SessionId, reason: &str) -> bool {
+/// Closes a connection on this node. Returns whether it existed.
+pub fn close_local(api: &Api, session: SessionId, reason: &str) -> bool {
     let client = api.node.clients.get(session);
     if let Some(client) = &client {
         client.close(reason);
@@ -162,29 +163,37 @@ pub fn close_here(api: &Api, session: SessionId, reason: &str) -> bool {
     client.is_some()
 }
 
-/// `POST leveret/connections`: closes many, or holds back what they publish until they are let go.
-pub async fn many(context: &Context) -> Handled {
+/// `POST leveret/connections`: closes several connections, or blocks or unblocks their publishing.
+pub async fn bulk_action(context: &Context) -> HandlerResult {
     let body = context.request.object()?;
-    body.need(&["action", "connections"])?;
+    body.require(&["action", "connections"])?;
     let action = body.text("action")?.unwrap_or_default();
     if !["close", "block", "unblock"].contains(&action.as_str()) {
         let reason = format!("action must be close, block or unblock, not '{action}'");
         return Err(ApiError::bad_request(reason));
     }
     let named = match body.get("connections") {
-        Some(Value::Array(names)) if names.len() <= NAMED_MAX => names.iter().map(Value::as_str),
+        Some(Value::Array(names)) if names.len() <= NAMES_PER_REQUEST_MAX => {
+            names.iter().map(Value::as_str)
+        }
         _ => {
-            let reason = format!("connections must be a list of at most {NAMED_MAX} names");
+            let reason =
+                format!("connections must be a list of at most {NAMES_PER_REQUEST_MAX} names");
             return Err(ApiError::bad_request(reason));
         }
     };
     let named: Option<BTreeSet<&str>> = named.collect();
     let mut named =
         named.ok_or_else(|| ApiError::bad_request("connection names must be strings"))?;
-    let mut keys = peers::keys_of(context, "connections", &peers::visible(context, None)).await;
+    let mut keys = peers::client_keys(
+        context,
+        "connections",
+        &peers::visibility_filter(context, None),
+    )
+    .await;
     keys.retain(|key| named.contains(&*key.name));
     for key in &keys {
-        may_close(context, &key.user)?;
+        check_may_close(context, &key.user)?;
     }
     let mut by_node: BTreeMap<NodeId, Vec<&ClientKey>> = BTreeMap::new();
     for key in &keys {
@@ -192,14 +201,14 @@ pub async fn many(context: &Context) -> Handled {
     }
     let reason = body.text("reason")?.filter(|reason| !reason.is_empty());
     let (action, reason) = (&action, &reason);
-    let asked = by_node.into_iter().map(|(node, keys)| async move {
+    let requests = by_node.into_iter().map(|(node, keys)| async move {
         let sessions: Vec<u64> = keys.iter().map(|key| key.session.0).collect();
-        let question = json!({"what": "act on connections", "action": action, "sessions": sessions, "reason": reason});
-        let done = peers::one(context, node, &question).await;
+        let request = json!({"what": "act on connections", "action": action, "sessions": sessions, "reason": reason});
+        let done = peers::query_node(context, node, &request).await;
         (keys, done)
     });
     let mut count = 0;
-    for (keys, done) in join_all(asked).await {
+    for (keys, done) in join_all(requests).await {
         let done = done?;
         for (_, key) in keys.iter().enumerate().filter(|(at, _)| done[*at] == true) {
             named.remove(&*key.name);
@@ -209,15 +218,15 @@ pub async fn many(context: &Context) -> Handled {
     Ok(ApiResponse::Json(json!({"done": count, "missing": named})))
 }
 
-/// Does it to connections of this node: for each whether it was there.
-pub fn act_here(api: &Api, question: &Value) -> Value {
-    let reason = question["reason"].as_str();
-    let sessions = question["sessions"].as_array().into_iter().flatten();
+/// Applies a bulk action to connections on this node. Returns for each whether it existed.
+pub fn apply_local_action(api: &Api, request: &Value) -> Value {
+    let reason = request["reason"].as_str();
+    let sessions = request["sessions"].as_array().into_iter().flatten();
     let act = |session: &Value| {
         let client = api.node.clients.get(SessionId(session.as_u64()?))?;
-        match question["action"].as_str()? {
-            "close" => client.close(reason.unwrap_or(CLOSED)),
-            "block" => client.hold(Some(reason.unwrap_or(HELD).to_owned())),
+        match request["action"].as_str()? {
+            "close" => client.close(reason.unwrap_or(DEFAULT_CLOSE_REASON)),
+            "block" => client.hold(Some(reason.unwrap_or(DEFAULT_BLOCK_REASON).to_owned())),
             "unblock" => client.hold(None),
             _ => return None,
         }
@@ -226,8 +235,8 @@ pub fn act_here(api: &Api, question: &Value) -> Value {
     sessions.map(|session| act(session).is_some()).collect()
 }
 
-pub async fn of_user(context: &Context, user: &str) -> Handled {
-    if !context.who.is_monitor() && context.who.name != user {
+pub async fn list_for_user(context: &Context, user: &str) -> HandlerResult {
+    if !context.caller.is_monitor() && context.caller.name != user {
         return Err(ApiError::not_authorised(
             "User not authorised to access object",
         ));
@@ -237,7 +246,7 @@ pub async fn of_user(context: &Context, user: &str) -> Handled {
         ..ClientFilter::default()
     };
     let names = super::queues::node_names(&context.api);
-    let keys = peers::keys_of(context, "connections", &filter).await;
+    let keys = peers::client_keys(context, "connections", &filter).await;
     let rows = keys.into_iter().map(|key| {
         let node = names.iter().find(|(id, _)| *id == key.node);
         json!({
@@ -247,10 +256,10 @@ pub async fn of_user(context: &Context, user: &str) -> Handled {
             "vhost": key.vhost,
         })
     });
-    context.all(rows.collect())
+    context.list_response(rows.collect())
 }
 
-fn row(api: &Api, client: &Client, ranges: Ranges) -> Value {
+fn row(api: &Api, client: &Client, ranges: SampleRanges) -> Value {
     let blocked = client.blocked.load(Ordering::Relaxed);
     let mut row = json!({
         "name": client.name(),
@@ -258,8 +267,8 @@ fn row(api: &Api, client: &Client, ranges: Ranges) -> Value {
         "user": &*client.user,
         "user_who_performed_action": &*client.user,
         "node": api.names.node,
-        "protocol": if client.inner { "Direct 0-9-1" } else { "AMQP 0-9-1" },
-        "type": if client.inner { "direct" } else { "network" },
+        "protocol": if client.internal { "Direct 0-9-1" } else { "AMQP 0-9-1" },
+        "type": if client.internal { "direct" } else { "network" },
         "state": if blocked { "blocked" } else { "running" },
         "held": client.held(),
         "connected_at": client.connected_at.0,
@@ -302,14 +311,14 @@ fn row(api: &Api, client: &Client, ranges: Ranges) -> Value {
         "reductions": 0,
         "reductions_details": {"rate": 0.0},
     });
-    let object = Object::Connection(client.session);
+    let object = SampledObject::Connection(client.session);
     let range = ranges.data_rates;
-    let figures = api
+    let rates = api
         .samples
         .table(&object, (&BYTES, 0), &bytes(client), range);
     if let (Some(row), Value::Object(more)) = (row.as_object_mut(), more) {
         row.extend(more);
-        row.extend(figures);
+        row.extend(rates);
     }
     if let Some(name) = row["client_properties"].get("connection_name").cloned() {
         row["user_provided_name"] = name;

@@ -1,25 +1,26 @@
-//! What a vhost is given when it is made: `default_limits.*`, `default_policies.*` and `default_users.*`.
+//! The defaults for a new vhost: `default_limits.*`, `default_policies.*` and `default_users.*`.
 //!
-//! Shape: commands for the topology, told after the vhost's own by whoever makes it: the API, an import, or the node that
-//! finds an empty store. As in RabbitMQ (rabbit_db_vhost_defaults.erl) the first limits whose pattern fits count, and every
-//! operator policy and user; a user that is there keeps its password and tags, and gets permissions.
-//! Not here: vhosts that are there already. A crash between a vhost and these leaves it without them, as in RabbitMQ.
+//! They become topology commands that follow the vhost's creation, whether by the API, by an import, or by a node that starts with an empty
+//! store. As in RabbitMQ (`rabbit_db_vhost_defaults.erl`), the first limits whose pattern matches apply, as do all matching operator
+//! policies and users. An existing user keeps its password and tags, and only gets the permissions.
+//!
+//! Existing vhosts are not changed. As in RabbitMQ, a crash right after a vhost is created leaves it without its defaults.
 
 use std::sync::Arc;
 
 use super::error::ApiError;
-use super::policies::framed;
+use super::policies::as_validation_error;
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_core::{Direct, Node};
+use leveret_core::{Broker, DirectClient};
 use leveret_topology::{
     ApplyTo, Hashing, LimitKind, Pattern, Policy, PolicyScope, SettingsCommand, Topology,
     TopologyCommand, hash_password,
 };
 
-/// See the module's head.
+/// The configured limits, operator policies and users for new vhosts.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct VhostDefaults {
-    /// In the order in which they are tried.
+    /// The limits, in the order in which their patterns are tried.
     pub limits: Vec<DefaultLimits>,
     /// Operator policies.
     pub policies: Vec<DefaultPolicy>,
@@ -27,49 +28,49 @@ pub struct VhostDefaults {
     pub users: Vec<DefaultUser>,
 }
 
-/// Limits of the vhosts whose name fits.
+/// The limits for vhosts whose name matches.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DefaultLimits {
-    /// Which vhosts.
+    /// The vhost name pattern.
     pub vhosts: Pattern,
-    /// Connections, if limited.
+    /// The maximum number of connections, if limited.
     pub max_connections: Option<u32>,
-    /// Queues, if limited.
+    /// The maximum number of queues, if limited.
     pub max_queues: Option<u32>,
 }
 
-/// An operator policy of the vhosts whose name fits.
+/// An operator policy for vhosts whose name matches.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DefaultPolicy {
     /// Its name.
     pub name: String,
-    /// In which vhosts.
+    /// The vhost name pattern.
     pub vhosts: Pattern,
-    /// For which queues.
+    /// The queue name pattern.
     pub queues: Pattern,
-    /// For what of them.
+    /// The queue types that it applies to.
     pub apply_to: ApplyTo,
-    /// Keys of policies, and their values.
+    /// The policy keys and their values.
     pub definition: Vec<(&'static str, i64)>,
 }
 
-/// A user of the vhosts whose name fits.
+/// A user for vhosts whose name matches.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DefaultUser {
     /// Its name.
     pub name: String,
-    /// In which vhosts.
+    /// The vhost name pattern.
     pub vhosts: Pattern,
     /// Its password; without one it cannot log in by a password.
     pub password: Option<String>,
-    /// What it may configure, write and read there.
+    /// Its configure, write and read permission patterns.
     pub permissions: [String; 3],
     /// Its tags.
     pub tags: Vec<String>,
 }
 
 impl VhostDefaults {
-    /// What is told of a new vhost, in order.
+    /// Returns the commands that apply the defaults to a new vhost, in order.
     fn commands(&self, vhost: &str, topology: &Topology) -> Vec<TopologyCommand> {
         let limits = self.limits.iter().find(|one| one.vhosts.search(vhost));
         let limits = limits.map_or([None, None], |one| [one.max_connections, one.max_queues]);
@@ -94,27 +95,27 @@ impl VhostDefaults {
             .collect();
         for user in self.users.iter().filter(|one| one.vhosts.search(vhost)) {
             if topology.user(&user.name).is_none() {
-                all.push(TopologyCommand::Settings(user.put()));
+                all.push(TopologyCommand::Settings(user.put_command()));
             }
-            all.push(user.rights(vhost));
+            all.push(user.permissions_command(vhost));
         }
         all
     }
 
-    /// Gives a vhost that was just made what is configured for it.
+    /// Applies the configured defaults to a newly created vhost.
     ///
     /// # Errors
-    /// The topology refused, or cannot be reached.
-    pub(super) async fn give(&self, node: &Arc<Node>, vhost: &str) -> Result<(), ApiError> {
+    /// The topology rejected a command, or is unavailable.
+    pub(super) async fn apply(&self, node: &Arc<Broker>, vhost: &str) -> Result<(), ApiError> {
         let topology = &node.cluster.topology;
         let commands = topology.read(|topology| self.commands(vhost, topology));
         if commands.is_empty() {
             return Ok(());
         }
-        let direct = Direct::new(node, "", "");
+        let direct = DirectClient::new(node, "", "");
         for command in commands {
-            let told = direct.change(command).await;
-            told.map_err(|error| framed(error.into()))?;
+            let result = direct.change_topology(command).await;
+            result.map_err(|error| as_validation_error(error.into()))?;
         }
         tracing::info!(vhost, "applied the configured defaults to the new vhost");
         Ok(())
@@ -139,7 +140,7 @@ impl DefaultPolicy {
 }
 
 impl DefaultUser {
-    fn put(&self) -> SettingsCommand {
+    fn put_command(&self) -> SettingsCommand {
         let password = self.password.as_deref();
         let hash =
             password.map(|password| hash_password(Hashing::Sha256, rand::random(), password));
@@ -151,7 +152,7 @@ impl DefaultUser {
         }
     }
 
-    fn rights(&self, vhost: &str) -> TopologyCommand {
+    fn permissions_command(&self, vhost: &str) -> TopologyCommand {
         let [configure, write, read] = self.permissions.clone();
         TopologyCommand::SetPermissions {
             user: self.name.clone(),

@@ -1,6 +1,6 @@
-//! gzip, for clients that take it.
+//! gzip compression for clients that accept it.
 //!
-//! Bounds: what is small is sent as it is; a list that is rendered while it is sent is compressed on the way.
+//! Small bodies are sent uncompressed. A streamed list is compressed as it is sent.
 
 use std::io::Write;
 
@@ -12,65 +12,65 @@ use futures_util::stream;
 
 use super::Rows;
 
-/// Smaller bodies gain nothing.
-const BYTES_MIN: usize = 1_024;
+/// Smaller bodies are not worth compressing.
+const COMPRESS_BYTES_MIN: usize = 1_024;
 
-/// How a body is sent.
+/// The content encoding of a response body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
-    /// As it is.
+    /// Uncompressed.
     Identity,
     /// Compressed.
     Gzip,
 }
 
 impl Encoding {
-    /// What a request asks for.
-    pub fn of(headers: &HeaderMap) -> Self {
+    /// Selects the encoding from a request's `Accept-Encoding` header.
+    pub fn from_headers(headers: &HeaderMap) -> Self {
         let accepted = headers.get(header::ACCEPT_ENCODING);
         let accepted = accepted.and_then(|value| value.to_str().ok());
-        let takes = accepted.unwrap_or_default().split(',').any(|one| {
+        let accepts_gzip = accepted.unwrap_or_default().split(',').any(|one| {
             let mut parts = one.split(';').map(str::trim);
             let name = parts.next().unwrap_or_default();
-            let never = parts.any(|part| matches!(part, "q=0" | "q=0.0" | "q=0.00" | "q=0.000"));
-            matches!(name, "gzip" | "*") && !never
+            let rejected = parts.any(|part| matches!(part, "q=0" | "q=0.0" | "q=0.00" | "q=0.000"));
+            matches!(name, "gzip" | "*") && !rejected
         });
-        match takes {
+        match accepts_gzip {
             true => Self::Gzip,
             false => Self::Identity,
         }
     }
 
-    /// A body, and the name of its encoding.
+    /// Encodes a body, and returns it with its `Content-Encoding` value.
     pub fn encode(self, body: Vec<u8>) -> (Vec<u8>, Option<&'static str>) {
-        if self == Self::Identity || body.len() < BYTES_MIN {
+        if self == Self::Identity || body.len() < COMPRESS_BYTES_MIN {
             return (body, None);
         }
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
         match encoder.write_all(&body).and_then(|()| encoder.finish()) {
-            Ok(packed) => (packed, Some("gzip")),
-            // Memory does not fail; if it did, the body is still there.
+            Ok(compressed) => (compressed, Some("gzip")),
+            // Writing to memory cannot fail. If it does, send the body uncompressed.
             Err(_) => (body, None),
         }
     }
 
-    /// The same for a list on its way.
+    /// Like [`Self::encode`], for a streamed list.
     pub fn encode_rows(self, rows: Rows) -> (Rows, Option<&'static str>) {
         if self == Self::Identity {
             return (rows, None);
         }
         let encoder = Some(GzEncoder::new(Vec::new(), Compression::fast()));
-        let packed = stream::unfold((rows, encoder), |(mut rows, encoder)| async move {
+        let compressed = stream::unfold((rows, encoder), |(mut rows, encoder)| async move {
             let mut encoder = encoder?;
-            let Some(some) = rows.next().await else {
+            let Some(chunk) = rows.next().await else {
                 return Some((encoder.finish().ok()?, (rows, None)));
             };
-            encoder.write_all(&some).ok()?;
-            let packed = std::mem::take(encoder.get_mut());
-            Some((packed, (rows, Some(encoder))))
+            encoder.write_all(&chunk).ok()?;
+            let compressed = std::mem::take(encoder.get_mut());
+            Some((compressed, (rows, Some(encoder))))
         });
-        let packed = packed.filter(|some| std::future::ready(!some.is_empty()));
-        (Box::pin(packed), Some("gzip"))
+        let compressed = compressed.filter(|chunk| std::future::ready(!chunk.is_empty()));
+        (Box::pin(compressed), Some("gzip"))
     }
 }
 
@@ -80,35 +80,39 @@ mod test {
 
     use super::*;
 
-    fn of(text: &'static str) -> Encoding {
+    fn negotiate(text: &'static str) -> Encoding {
         let mut headers = HeaderMap::new();
         headers.insert(header::ACCEPT_ENCODING, text.parse().unwrap());
-        Encoding::of(&headers)
+        Encoding::from_headers(&headers)
     }
 
     #[test]
-    fn only_who_asks_for_gzip_gets_it_and_only_where_it_pays() {
-        assert_eq!(of("deflate, gzip;q=0.5"), Encoding::Gzip);
-        assert_eq!(of("gzip;q=0, identity"), Encoding::Identity);
-        assert_eq!(of("br"), Encoding::Identity);
-        assert_eq!(Encoding::of(&HeaderMap::new()), Encoding::Identity);
+    fn gzip_is_used_only_if_accepted_and_the_body_is_large() {
+        assert_eq!(negotiate("deflate, gzip;q=0.5"), Encoding::Gzip);
+        assert_eq!(negotiate("gzip;q=0, identity"), Encoding::Identity);
+        assert_eq!(negotiate("br"), Encoding::Identity);
+        assert_eq!(
+            Encoding::from_headers(&HeaderMap::new()),
+            Encoding::Identity
+        );
         assert_eq!(Encoding::Gzip.encode(vec![b'x'; 100]).1, None);
-        let (packed, name) = Encoding::Gzip.encode(vec![b'x'; 10_000]);
+        let (compressed, name) = Encoding::Gzip.encode(vec![b'x'; 10_000]);
         assert_eq!(name, Some("gzip"));
-        assert!(packed.len() < 200);
+        assert!(compressed.len() < 200);
     }
 
     #[test]
-    fn a_list_that_is_compressed_on_its_way_comes_out_whole() {
+    fn streamed_list_survives_compression() {
         let parts: Vec<Vec<u8>> = (0..50).map(|at| vec![at as u8; 3_000]).collect();
         let rows: Rows = Box::pin(stream::iter(parts.clone()));
-        let (packed, _) = Encoding::Gzip.encode_rows(rows);
-        let packed: Vec<Vec<u8>> = futures_util::FutureExt::now_or_never(packed.collect()).unwrap();
-        let mut unpacked = Vec::new();
-        let packed = packed.concat();
-        flate2::read::GzDecoder::new(&packed[..])
-            .read_to_end(&mut unpacked)
+        let (compressed, _) = Encoding::Gzip.encode_rows(rows);
+        let compressed: Vec<Vec<u8>> =
+            futures_util::FutureExt::now_or_never(compressed.collect()).unwrap();
+        let mut decompressed = Vec::new();
+        let compressed = compressed.concat();
+        flate2::read::GzDecoder::new(&compressed[..])
+            .read_to_end(&mut decompressed)
             .unwrap();
-        assert_eq!(unpacked, parts.concat());
+        assert_eq!(decompressed, parts.concat());
     }
 }

@@ -1,32 +1,32 @@
-//! What goes wrong, as RabbitMQ's API says it: a status and `{"error", "reason"}`.
+//! Errors in the format of RabbitMQ's management API: a status and `{"error", "reason"}`.
 
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 
 use leveret_amqp::{ProtocolError, ReplyCode};
-use leveret_core::Refused;
+use leveret_core::PublishFailure;
 use leveret_core::deadline::RequestTimeout;
 
-/// An answer that is no success.
+/// An error response.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[error("{error}: {reason}")]
 pub struct ApiError {
     /// HTTP status.
     pub status: StatusCode,
-    /// Kind, in RabbitMQ's words.
+    /// The kind of error, as RabbitMQ names it.
     pub error: String,
-    /// What in particular.
+    /// The details of the error.
     pub reason: Value,
-    /// `Allow`, with 405.
+    /// The `Allow` header of a 405 response.
     pub allow: Option<String>,
-    /// Ask for credentials.
+    /// Whether the response prompts the client for credentials.
     pub challenge: bool,
-    /// The body, if it is not the usual one.
-    pub whole: Option<Value>,
+    /// Replaces the standard `{"error", "reason"}` body.
+    pub custom_body: Option<Value>,
 }
 
 impl ApiError {
-    /// Any.
+    /// Creates an error with any status.
     pub fn new(status: StatusCode, error: &str, reason: impl Into<Value>) -> Self {
         Self {
             status,
@@ -34,7 +34,7 @@ impl ApiError {
             reason: reason.into(),
             allow: None,
             challenge: false,
-            whole: None,
+            custom_body: None,
         }
     }
 
@@ -43,22 +43,22 @@ impl ApiError {
         Self::new(StatusCode::BAD_REQUEST, "bad_request", reason)
     }
 
-    /// 404 of an object.
+    /// 404: the requested object does not exist.
     pub fn not_found() -> Self {
         Self::new(StatusCode::NOT_FOUND, "Object Not Found", "Not Found")
     }
 
-    /// 404 of what a write needs.
+    /// 404: an object that a write depends on does not exist.
     pub fn missing(reason: &str) -> Self {
         Self::new(StatusCode::NOT_FOUND, "not_found", reason)
     }
 
-    /// 401 of a user that is known.
+    /// 401: the user is authenticated but not authorised.
     pub fn not_authorised(reason: &str) -> Self {
         Self::new(StatusCode::UNAUTHORIZED, "not_authorised", reason)
     }
 
-    /// 400 for keys that are not there.
+    /// 400: required keys are missing from the body.
     pub fn keys_missing(keys: &[&str]) -> Self {
         let keys: Vec<_> = keys
             .iter()
@@ -72,13 +72,13 @@ impl ApiError {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", reason)
     }
 
-    /// The body; empty where RabbitMQ sends none.
+    /// Returns the response body, which is empty in the cases where RabbitMQ sends none.
     pub fn body(&self) -> Vec<u8> {
         if self.challenge || self.allow.is_some() {
             return Vec::new();
         }
-        if let Some(whole) = &self.whole {
-            return whole.to_string().into_bytes();
+        if let Some(custom_body) = &self.custom_body {
+            return custom_body.to_string().into_bytes();
         }
         json!({"error": self.error, "reason": self.reason})
             .to_string()
@@ -109,14 +109,14 @@ impl From<RequestTimeout> for ApiError {
     }
 }
 
-impl From<Refused> for ApiError {
-    fn from(refused: Refused) -> Self {
+impl From<PublishFailure> for ApiError {
+    fn from(refused: PublishFailure) -> Self {
         match refused {
-            Refused::Error(error) => error.into(),
-            Refused::Nack => {
+            PublishFailure::Error(error) => error.into(),
+            PublishFailure::Nack => {
                 Self::bad_request("rejected Unable to publish message. Check queue limits.")
             }
-            Refused::Timeout(text) => Self::unavailable(&text),
+            PublishFailure::Timeout(text) => Self::unavailable(&text),
         }
     }
 }

@@ -1,9 +1,11 @@
-//! What happened, for marks in charts: `GET /api/leveret/events`, also as Server-Sent Events.
+//! Cluster events for chart annotations: `GET /api/leveret/events`, also available as Server-Sent Events.
 //!
-//! Need: whoever sees a rate fall wants to know that a node was restarted just then. Shape: each node looks at what all of them know
-//! (members, alarms, leaders, policies) and notes what changed ([`Seen::changes`], pure); so any node answers alone. One that
-//! starts takes over what the others have noted. Limits: [`KEPT_MAX`] events; what changes and changes back within [`EVERY`] is not
-//! seen, and leaders are known as often as the doctor looks. Not here: who did it; the log has that.
+//! Events let an operator see, for example, that a rate fell because a node restarted. Each node polls the state that all nodes share
+//! (members, alarms, leaders and policies) and records the differences ([`ClusterState::changes`], a pure function), so any node can
+//! respond without its peers. A starting node copies the history of a peer.
+//!
+//! At most [`EVENTS_MAX`] events are retained. A change that is reverted within [`POLL_INTERVAL`] is missed, and leader changes are only as
+//! fresh as the doctor's last examination. Events do not name the user who caused them; the log does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,43 +17,43 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::error::ApiError;
-use super::{Api, ApiResponse, Context, Handled};
-use crate::recent::{Mark, News, Recent};
+use super::{Api, ApiResponse, Context, HandlerResult};
+use crate::recent::{RecentBuffer, RecentCursor, RecentItems};
 use leveret_base::{Clock, Millis, NodeId, SetId, WallClock};
 use leveret_core::deadline::allow_wait;
 use leveret_topology::PolicyScope;
 
-const EVERY: Duration = Duration::from_secs(1);
-const KEPT_MAX: usize = 2_000;
-const KEPT_BYTES_MAX: usize = 1 << 20;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const EVENTS_MAX: usize = 2_000;
+const EVENT_BYTES_MAX: usize = 1 << 20;
 const COUNT_MAX: u64 = 2_000;
 const WAIT_MAX: u64 = 30;
-/// Whoever listens asks again after so long, and shows again who it is.
+/// Maximum duration of an event stream. The client must then reconnect and authenticate again.
 const STREAM_MAX: Duration = Duration::from_secs(600);
-/// A sign of life, by which a listener that has gone is noticed.
-const SIGN_EVERY: Duration = Duration::from_secs(15);
-/// Sets that one event names.
-const NAMED_MAX: usize = 20;
+/// Interval of keep-alive comments, which detect clients that have disconnected.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// Maximum number of broker sets listed in one event.
+const LISTED_SETS_MAX: usize = 20;
 
-/// Something that happened.
+/// A change in the cluster's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterEvent {
     at: Millis,
     /// `node`, `alarm`, `leader` or `policy`.
     kind: String,
-    /// What it happened to.
+    /// The subject of the event.
     about: String,
-    /// What.
+    /// The description of the change.
     what: String,
 }
 
-/// What this node has noted.
+/// The events that this node has recorded.
 #[derive(Debug)]
-pub struct ClusterEvents(Recent<ClusterEvent>);
+pub struct ClusterEvents(RecentBuffer<ClusterEvent>);
 
 impl Default for ClusterEvents {
     fn default() -> Self {
-        Self(Recent::new(KEPT_MAX, KEPT_BYTES_MAX))
+        Self(RecentBuffer::new(EVENTS_MAX, EVENT_BYTES_MAX))
     }
 }
 
@@ -78,53 +80,53 @@ impl ClusterEvents {
     }
 }
 
-/// A policy as far as a change of it shows.
+/// Identifies a policy by scope, virtual host and name.
 type PolicyKey = (&'static str, String, String);
 
-/// What can change.
+/// A snapshot of the state whose changes produce events.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Seen {
-    /// How often each member has started, and whether it answers.
+struct ClusterState {
+    /// Each member's number of starts, and whether it is reachable.
     nodes: BTreeMap<String, (u64, bool)>,
     /// Node and resource.
     alarms: BTreeSet<(String, &'static str)>,
-    /// Who leads, by name; nobody, if a set stands still.
+    /// The name of each broker set's leader, or `None` if it has no leader.
     leaders: BTreeMap<SetId, Option<String>>,
     policies: Arc<BTreeMap<PolicyKey, String>>,
 }
 
-fn shown(sets: &[SetId]) -> String {
-    let named = sets.iter().take(NAMED_MAX).map(|set| match *set {
+fn format_sets(sets: &[SetId]) -> String {
+    let named = sets.iter().take(LISTED_SETS_MAX).map(|set| match *set {
         SetId::TOPOLOGY => "the topology".to_owned(),
         set => format!("set {set}"),
     });
     let named = named.collect::<Vec<_>>().join(", ");
-    match sets.len().saturating_sub(NAMED_MAX) {
+    match sets.len().saturating_sub(LISTED_SETS_MAX) {
         0 => named,
         more => format!("{named} and {more} more"),
     }
 }
 
-impl Seen {
-    fn of(api: &Api, last: &Self, policies_changed: bool) -> Self {
+impl ClusterState {
+    fn capture(api: &Api, last: &Self, policies_changed: bool) -> Self {
         let (cluster, alarms) = (&api.node.cluster, &api.node.alarms);
-        let away = cluster.away();
+        let unreachable = cluster.unreachable_nodes();
         let nodes = cluster.topology.read(|topology| {
             let nodes = topology.nodes();
             let nodes = nodes.map(|node| {
-                let known = (node.incarnation, !away.contains_key(&node.id));
-                (node.id, node.name.clone(), known)
+                let status = (node.incarnation, !unreachable.contains_key(&node.id));
+                (node.id, node.name.clone(), status)
             });
             nodes.collect::<Vec<_>>()
         });
-        let own = alarms.own().short();
+        let own = alarms.own().raised_names();
         let own = own.map(|resource| (api.names.node.clone(), resource));
         let others = alarms.others().into_iter();
         let others = others.flat_map(|(node, alarm)| {
-            let short = alarm.short().collect::<Vec<_>>().into_iter();
+            let short = alarm.raised_names().collect::<Vec<_>>().into_iter();
             short.map(move |resource| (node.clone(), resource))
         });
-        let named = |leader: NodeId| {
+        let node_name = |leader: NodeId| {
             let mut nodes = nodes.iter();
             let found = nodes.find(|(id, ..)| *id == leader);
             found.map(|(_, name, _)| name.clone())
@@ -133,7 +135,7 @@ impl Seen {
         Self {
             alarms: own.chain(others).collect(),
             leaders: leaders
-                .map(|(set, leader)| (set, leader.and_then(named)))
+                .map(|(set, leader)| (set, leader.and_then(node_name)))
                 .collect(),
             policies: match policies_changed {
                 true => Arc::new(policies(api)),
@@ -141,47 +143,58 @@ impl Seen {
             },
             nodes: nodes
                 .into_iter()
-                .map(|(_, name, known)| (name, known))
+                .map(|(_, name, status)| (name, status))
                 .collect(),
         }
     }
 
-    /// What happened since `last`: kind, about, what.
+    /// Returns the changes since `last` as (kind, subject, description).
     fn changes(&self, last: &Self) -> Vec<(&'static str, String, String)> {
         let mut all = Vec::new();
-        for (name, (starts, answers)) in &self.nodes {
+        for (name, (incarnation, reachable)) in &self.nodes {
             let what = match last.nodes.get(name) {
                 None => "joined the cluster",
-                Some((before, _)) if before < starts => "started",
-                Some((_, true)) if !answers => "gives no answer",
-                Some((_, false)) if *answers => "answers again",
+                Some((before, _)) if before < incarnation => "started",
+                Some((_, true)) if !reachable => "gives no answer",
+                Some((_, false)) if *reachable => "answers again",
                 Some(_) => continue,
             };
             all.push(("node", name.clone(), what.to_owned()));
         }
-        let gone = last
+        let removed = last
             .nodes
             .keys()
             .filter(|name| !self.nodes.contains_key(*name));
-        all.extend(gone.map(|name| ("node", name.clone(), "left the cluster".to_owned())));
+        all.extend(removed.map(|name| ("node", name.clone(), "left the cluster".to_owned())));
         for (now, before, state) in [(self, last, "on"), (last, self, "off")] {
             let changed = now.alarms.difference(&before.alarms);
-            let told = |(node, resource): &(String, &str)| {
+            let to_event = |(node, resource): &(String, &str)| {
                 ("alarm", node.clone(), format!("{resource} alarm {state}"))
             };
-            all.extend(changed.map(told));
+            all.extend(changed.map(to_event));
         }
-        let mut led: BTreeMap<Option<&String>, Vec<SetId>> = BTreeMap::new();
+        let mut sets_by_leader: BTreeMap<Option<&String>, Vec<SetId>> = BTreeMap::new();
         for (set, leader) in &self.leaders {
-            // A set that is new has changed nobody's.
+            // The first leader of a new broker set is not a leader change.
             if last.leaders.get(set).is_some_and(|before| before != leader) {
-                led.entry(leader.as_ref()).or_default().push(*set);
+                sets_by_leader
+                    .entry(leader.as_ref())
+                    .or_default()
+                    .push(*set);
             }
         }
-        all.extend(led.into_iter().map(|(leader, sets)| match leader {
-            Some(leader) => ("leader", leader.clone(), format!("leads {}", shown(&sets))),
-            None => ("leader", shown(&sets), "led by nobody".to_owned()),
-        }));
+        all.extend(
+            sets_by_leader
+                .into_iter()
+                .map(|(leader, sets)| match leader {
+                    Some(leader) => (
+                        "leader",
+                        leader.clone(),
+                        format!("leads {}", format_sets(&sets)),
+                    ),
+                    None => ("leader", format_sets(&sets), "led by nobody".to_owned()),
+                }),
+        );
         let title =
             |(scope, vhost, name): &PolicyKey| format!("{scope} '{name}' in vhost '{vhost}'");
         if Arc::ptr_eq(&self.policies, &last.policies) {
@@ -192,11 +205,11 @@ impl Seen {
                 all.push(("policy", title(key), "set".to_owned()));
             }
         }
-        let gone = last
+        let removed = last
             .policies
             .keys()
             .filter(|key| !self.policies.contains_key(*key));
-        all.extend(gone.map(|key| ("policy", title(key), "deleted".to_owned())));
+        all.extend(removed.map(|key| ("policy", title(key), "deleted".to_owned())));
         all
     }
 }
@@ -222,9 +235,9 @@ fn policies(api: &Api) -> BTreeMap<PolicyKey, String> {
     })
 }
 
-/// Notes what happens until the node stops.
-pub async fn watch(api: &Arc<Api>) {
-    take_over(api).await;
+/// Records events until the node stops.
+pub async fn record_events(api: &Arc<Api>) {
+    copy_from_peers(api).await;
     api.events.add(ClusterEvent {
         at: WallClock.now(),
         kind: "node".to_owned(),
@@ -233,17 +246,17 @@ pub async fn watch(api: &Arc<Api>) {
     });
     let topology = &api.node.cluster.topology;
     let mut version = topology.version();
-    let mut last = Seen::of(api, &Seen::default(), true);
+    let mut last = ClusterState::capture(api, &ClusterState::default(), true);
     loop {
         tokio::select! {
-            () = tokio::time::sleep(EVERY) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
             () = api.node.supervisor.stopping() => return,
         }
         let newer = topology.version();
-        let seen = Seen::of(api, &last, newer != version);
+        let current = ClusterState::capture(api, &last, newer != version);
         version = newer;
         let at = WallClock.now();
-        for (kind, about, what) in seen.changes(&last) {
+        for (kind, about, what) in current.changes(&last) {
             let kind = kind.to_owned();
             api.events.add(ClusterEvent {
                 at,
@@ -252,101 +265,103 @@ pub async fn watch(api: &Arc<Api>) {
                 what,
             });
         }
-        last = seen;
+        last = current;
     }
 }
 
-/// Begins with the longest of what others have noted.
-async fn take_over(api: &Api) {
-    let question = json!({"what": "events"}).to_string();
-    let answers = api.node.cluster.ask_figures(question.into(), None).await;
-    let noted = answers.into_iter().filter_map(|told| {
-        let value: Value = serde_json::from_slice(&told.answer?).ok()?;
+/// Initialises the history with the longest one that a peer has.
+async fn copy_from_peers(api: &Api) {
+    let request = json!({"what": "events"}).to_string();
+    let responses = api.node.cluster.request_stats(request.into(), None).await;
+    let histories = responses.into_iter().filter_map(|response| {
+        let value: Value = serde_json::from_slice(&response.answer?).ok()?;
         let events = value.as_array()?.iter().filter_map(ClusterEvent::from_json);
         Some(events.collect::<Vec<_>>())
     });
-    for event in noted.max_by_key(Vec::len).unwrap_or_default() {
+    for event in histories.max_by_key(Vec::len).unwrap_or_default() {
         api.events.add(event);
     }
 }
 
-/// All that this node has noted.
-pub fn own(api: &Api) -> Value {
-    let all = api.events.0.all().things;
+/// Returns all events that this node has recorded.
+pub fn local_events(api: &Api) -> Value {
+    let all = api.events.0.all().items;
     all.iter().map(ClusterEvent::to_json).collect()
 }
 
 /// `GET /api/leveret/events?after=&wait=&count=`
-pub async fn answer(context: &Context) -> Handled {
+pub async fn get_events(context: &Context) -> HandlerResult {
     let request = &context.request;
-    let streams = request
+    let wants_stream = request
         .header("accept")
         .is_some_and(|kinds| kinds.contains("text/event-stream"));
     let count = request.number("count", COUNT_MAX, COUNT_MAX)?;
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     let wait = Duration::from_secs(request.number("wait", 0, WAIT_MAX)?);
-    let after = request.header("last-event-id").filter(|_| streams);
-    let after = after.or(request.parameter("after")).map(str::parse::<Mark>);
+    let after = request.header("last-event-id").filter(|_| wants_stream);
+    let after = after
+        .or(request.parameter("after"))
+        .map(str::parse::<RecentCursor>);
     let after = after.transpose();
     let after = after.map_err(|()| {
         ApiError::bad_request("'after' must be the 'next' value of an earlier response")
     })?;
     let api = &context.api;
-    if streams {
-        return Ok(ApiResponse::Events(stream_of(Arc::clone(api), after)));
+    if wants_stream {
+        return Ok(ApiResponse::Events(event_stream(Arc::clone(api), after)));
     }
     let events = &api.events.0;
-    let look = || match after {
+    let fetch = || match after {
         Some(mark) => events.after(mark, |_| true, count, false),
         None => events.last(|_| true, count),
     };
-    let mut news = look();
-    if news.things.is_empty() && !wait.is_zero() {
+    let mut news = fetch();
+    if news.items.is_empty() && !wait.is_zero() {
         allow_wait(wait);
         tokio::select! {
-            _ = tokio::time::timeout(wait, events.news(news.mark)) => news = look(),
+            _ = tokio::time::timeout(wait, events.wait_for_items(news.cursor)) => news = fetch(),
             () = api.node.supervisor.stopping() => {}
         }
     }
     Ok(ApiResponse::Json(json!({
-        "items": news.things.iter().map(ClusterEvent::to_json).collect::<Value>(),
-        "next": news.mark.to_string(),
+        "items": news.items.iter().map(ClusterEvent::to_json).collect::<Value>(),
+        "next": news.cursor.to_string(),
         "missed": news.missed,
     })))
 }
 
-/// One after the other, each with the mark behind it as its id.
-fn written(news: &News<ClusterEvent>) -> String {
-    let events = news.things.iter();
-    let events = events.map(|event| format!("id: {}\ndata: {}\n\n", news.mark, event.to_json()));
+/// Formats events as Server-Sent Events, with the cursor that follows them as their ID.
+fn format_sse(news: &RecentItems<ClusterEvent>) -> String {
+    let events = news.items.iter();
+    let events = events.map(|event| format!("id: {}\ndata: {}\n\n", news.cursor, event.to_json()));
     events.collect()
 }
 
-fn stream_of(api: Arc<Api>, after: Option<Mark>) -> super::Coming {
+fn event_stream(api: Arc<Api>, after: Option<RecentCursor>) -> super::BodyStream {
     let end = Instant::now() + STREAM_MAX;
-    // Whoever names no place hears what comes.
-    let mark = after.unwrap_or_else(|| api.events.0.last(|_| true, 0).mark);
+    // A client without a cursor receives only future events.
+    let mark = after.unwrap_or_else(|| api.events.0.last(|_| true, 0).cursor);
     let state = (api, mark, true);
     Box::pin(stream::unfold(
         state,
         move |(api, mark, first)| async move {
             if first {
-                // The headers go with the first bytes.
+                // Send a comment at once, because the headers are only sent with the first bytes of the body.
                 let begin: std::io::Result<Bytes> = Ok(": events\n\n".into());
                 return Some((begin, (api, mark, false)));
             }
-            let due = (Instant::now() + SIGN_EVERY).min(end);
+            let due = (Instant::now() + KEEPALIVE_INTERVAL).min(end);
             tokio::select! {
-                _ = tokio::time::timeout_at(due, api.events.0.news(mark)) => {}
+                _ = tokio::time::timeout_at(due, api.events.0.wait_for_items(mark)) => {}
                 () = api.node.supervisor.stopping() => return None,
             }
             let news = api.events.0.after(mark, |_| true, 1, false);
-            let text = match news.things.is_empty() {
+            let text = match news.items.is_empty() {
                 true if Instant::now() >= end => return None,
                 true => ":\n\n".to_owned(),
-                false => written(&news),
+                false => format_sse(&news),
             };
-            Some((Ok(text.into()), (api, news.mark, false)))
+            Some((Ok(text.into()), (api, news.cursor, false)))
         },
     ))
 }
@@ -355,9 +370,9 @@ fn stream_of(api: Arc<Api>, after: Option<Mark>) -> super::Coming {
 mod test {
     use super::*;
 
-    fn seen() -> Seen {
+    fn initial_state() -> ClusterState {
         let name = |name: &str| name.to_owned();
-        Seen {
+        ClusterState {
             nodes: BTreeMap::from([(name("a"), (1, true)), (name("b"), (4, true))]),
             alarms: BTreeSet::new(),
             leaders: BTreeMap::from([
@@ -372,7 +387,7 @@ mod test {
         }
     }
 
-    fn told(now: &Seen, last: &Seen) -> Vec<String> {
+    fn describe_changes(now: &ClusterState, last: &ClusterState) -> Vec<String> {
         let changes = now.changes(last).into_iter();
         changes
             .map(|(kind, about, what)| format!("{kind}: {about} {what}"))
@@ -380,10 +395,10 @@ mod test {
     }
 
     #[test]
-    fn what_changed_is_told_once_and_in_words() {
-        let last = seen();
-        assert_eq!(told(&last, &last), [""; 0]);
-        let mut now = seen();
+    fn each_change_produces_one_readable_event() {
+        let last = initial_state();
+        assert_eq!(describe_changes(&last, &last), [""; 0]);
+        let mut now = initial_state();
         now.nodes.insert("b".to_owned(), (4, false));
         now.alarms.insert(("a".to_owned(), "disk"));
         now.leaders.insert(SetId(1), Some("a".to_owned()));
@@ -391,7 +406,7 @@ mod test {
         now.leaders.insert(SetId(3), Some("a".to_owned()));
         now.policies = Arc::default();
         assert_eq!(
-            told(&now, &last),
+            describe_changes(&now, &last),
             [
                 "node: b gives no answer",
                 "alarm: a disk alarm on",
@@ -401,7 +416,7 @@ mod test {
             ]
         );
         assert_eq!(
-            told(&last, &now),
+            describe_changes(&last, &now),
             [
                 "node: b answers again",
                 "alarm: a disk alarm off",
@@ -409,15 +424,15 @@ mod test {
                 "policy: policy 'p' in vhost '/' set",
             ]
         );
-        now = seen();
+        now = initial_state();
         now.nodes.insert("b".to_owned(), (5, true));
         now.nodes.insert("c".to_owned(), (0, true));
         now.nodes.remove("a");
-        let want = [
+        let expected = [
             "node: b started",
             "node: c joined the cluster",
             "node: a left the cluster",
         ];
-        assert_eq!(told(&now, &last), want);
+        assert_eq!(describe_changes(&now, &last), expected);
     }
 }

@@ -6,48 +6,48 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::history::{self, Ranges};
-use super::samples::{EXCHANGE, Object};
-use super::{Api, ApiResponse, Context, Handled, json as values, list, peers, put};
+use super::history::{self, SampleRanges};
+use super::samples::{EXCHANGE, SampledObject};
+use super::{Api, ApiResponse, Context, HandlerResult, json as values, list, peers, put_response};
 use leveret_topology::Exchange;
 
-/// `amq.default` in a path is the default exchange.
-pub fn named(segment: &str) -> &str {
+/// Converts a path segment to an exchange name. `amq.default` means the default exchange.
+pub fn name_from_path(segment: &str) -> &str {
     match segment {
         "amq.default" => "",
         name => name,
     }
 }
 
-pub async fn one(context: &Context, vhost: &str, name: &str) -> Handled {
+pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     let topology = &context.node().cluster.topology;
-    let name = named(name);
+    let name = name_from_path(name);
     let known = topology.read(|topology| topology.exchange(vhost, name).cloned());
     let exchange = known.ok_or_else(ApiError::not_found)?;
-    let mut rows = rendered(context, &[exchange]).await;
+    let mut rows = render_rows(context, &[exchange]).await;
     let mut row = rows.pop().ok_or_else(ApiError::not_found)?;
     row["incoming"] = json!([]);
     row["outgoing"] = json!([]);
-    context.one(row)
+    context.object_response(row)
 }
 
-pub async fn delete(context: &Context, vhost: &str, name: &str) -> Handled {
-    let name = named(name);
-    if !has(context, vhost, name) {
+pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    let name = name_from_path(name);
+    if !exists(context, vhost, name) {
         return Err(ApiError::not_found());
     }
     let if_unused = context.request.is_set("if-unused");
     let direct = context.direct(vhost);
     direct.delete_exchange(name.to_owned(), if_unused).await?;
-    Ok(ApiResponse::Done)
+    Ok(ApiResponse::NoContent)
 }
 
-fn has(context: &Context, vhost: &str, name: &str) -> bool {
+fn exists(context: &Context, vhost: &str, name: &str) -> bool {
     let topology = &context.node().cluster.topology;
     topology.read(|topology| topology.exchange(vhost, name).is_some())
 }
 
-/// An exchange as it was declared.
+/// Returns an exchange's definition, without statistics.
 pub fn definition(exchange: &Exchange) -> Value {
     json!({
         "name": &*exchange.name,
@@ -69,21 +69,21 @@ fn row(exchange: &Exchange) -> Value {
     row
 }
 
-/// Rows with what all nodes saw go through.
-async fn rendered(context: &Context, exchanges: &[Exchange]) -> Vec<Value> {
+/// Renders exchanges with their message statistics summed over all nodes.
+async fn render_rows(context: &Context, exchanges: &[Exchange]) -> Vec<Value> {
     let mut rows: Vec<Value> = exchanges.iter().map(row).collect();
     if context.request.is_set("disable_stats") {
         return rows;
     }
     let wanted = exchanges.iter().map(|one| json!([&*one.vhost, &*one.name]));
-    let question = json!({
+    let request = json!({
         "what": "exchanges",
         "rows": wanted.collect::<Vec<_>>(),
         "ranges": context.ranges.to_json(),
     });
-    for (_, _, answer) in peers::all(context, &question).await {
+    for (_, _, response) in peers::query_all(context, &request).await {
         for (at, row) in rows.iter_mut().enumerate() {
-            let Some(stats) = answer.get(at).filter(|stats| stats.is_object()) else {
+            let Some(stats) = response.get(at).filter(|stats| stats.is_object()) else {
                 continue;
             };
             match row.get_mut("message_stats") {
@@ -95,14 +95,15 @@ async fn rendered(context: &Context, exchanges: &[Exchange]) -> Vec<Value> {
     rows
 }
 
-/// What went through these exchanges here.
-pub fn own(api: &Api, rows: &[Value], ranges: Ranges) -> Value {
+/// Returns this node's message statistics for these exchanges.
+pub fn local_stats(api: &Api, rows: &[Value], ranges: SampleRanges) -> Value {
     let row = |row: &Value| -> Option<Value> {
         let (vhost, name) = (row.get(0)?.as_str()?, row.get(1)?.as_str()?);
         let meters = &api.node.meters;
         let values = meters.exchange_values(vhost, name.as_bytes());
         let values = values.unwrap_or_default();
-        let object = Object::Exchange(Arc::from(vhost), Bytes::copy_from_slice(name.as_bytes()));
+        let object =
+            SampledObject::Exchange(Arc::from(vhost), Bytes::copy_from_slice(name.as_bytes()));
         let (names, range) = ((&EXCHANGE[..], 0), ranges.msg_rates);
         let table = api.samples.table(&object, names, &values[..2], range);
         Some(Value::Object(table))
@@ -112,8 +113,8 @@ pub fn own(api: &Api, rows: &[Value], ranges: Ranges) -> Value {
         .collect()
 }
 
-pub async fn all(context: &Context) -> Handled {
-    let wanted = context.wanted_vhost();
+pub async fn list_all(context: &Context) -> HandlerResult {
+    let wanted = context.vhost_filter();
     let topology = &context.node().cluster.topology;
     let mut rows: Vec<Exchange> = topology.read(|topology| {
         let exchanges = topology.exchanges();
@@ -124,23 +125,23 @@ pub async fn all(context: &Context) -> Handled {
         });
         exchanges.cloned().collect()
     });
-    rows.retain(|exchange| context.sees(&exchange.vhost));
+    rows.retain(|exchange| context.can_see_objects_in(&exchange.vhost));
     let name: fn(&Exchange) -> (&str, &str) = |exchange| (&exchange.vhost, &exchange.name);
-    let chosen = list::choose(&context.request, rows, name)?;
-    let rows = rendered(context, &chosen.rows).await;
-    let rows = chosen.rest.finish(&context.request, rows)?;
+    let chosen = list::select(&context.request, rows, name)?;
+    let rows = render_rows(context, &chosen.rows).await;
+    let rows = chosen.pending.finish(&context.request, rows)?;
     Ok(ApiResponse::Json(rows))
 }
 
-pub async fn declare(context: &Context, vhost: &str, name: &str) -> Handled {
-    let name = named(name);
+pub async fn declare(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    let name = name_from_path(name);
     if name.len() > 255 {
         return Err(ApiError::bad_request(
             "exchange name is longer than 255 bytes",
         ));
     }
     let body = context.request.object()?;
-    let existed = has(context, vhost, name);
+    let existed = exists(context, vhost, name);
     let kind = body.text("type")?.unwrap_or_else(|| "direct".to_owned());
     let flags = [
         body.flag("durable")?,
@@ -152,5 +153,5 @@ pub async fn declare(context: &Context, vhost: &str, name: &str) -> Handled {
     direct
         .declare_exchange(name.to_owned(), kind, flags, arguments)
         .await?;
-    put(existed)
+    put_response(existed)
 }

@@ -7,42 +7,42 @@ use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::{Api, ApiResponse, Context, Handled, certificates, list, peers};
+use super::{Api, ApiResponse, Context, HandlerResult, certificates, list, peers};
 use leveret_base::{NodeId, SetId};
 use leveret_core::alarm::Alarm;
 use leveret_topology::QueueRecord;
 
-const ALARMS_EVERY: Duration = Duration::from_secs(1);
+const ALARM_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is so as long as the node answers.
-pub async fn alive(_: &Context) -> Handled {
+/// A check that passes whenever the node responds.
+pub async fn alive(_: &Context) -> HandlerResult {
     ok(json!({}))
 }
 
-pub fn ok(more: Value) -> Handled {
+pub fn ok(extra: Value) -> HandlerResult {
     let mut row = json!({"status": "ok"});
-    extend(&mut row, more);
+    extend(&mut row, extra);
     Ok(ApiResponse::Json(row))
 }
 
-fn extend(row: &mut Value, more: Value) {
-    if let (Some(row), Value::Object(more)) = (row.as_object_mut(), more) {
-        row.extend(more);
+fn extend(row: &mut Value, extra: Value) {
+    if let (Some(row), Value::Object(extra)) = (row.as_object_mut(), extra) {
+        row.extend(extra);
     }
 }
 
-/// 503; the body is not an error's but the check's own.
-pub fn failed(reason: &str, more: Value) -> Handled {
+/// Fails with 503 and a health check body instead of the standard error body.
+pub fn failed(reason: &str, extra: Value) -> HandlerResult {
     let mut error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "failed", reason);
     let mut row = Map::new();
     row.insert("status".to_owned(), json!("failed"));
     row.insert("reason".to_owned(), json!(reason));
-    row.extend(more.as_object().cloned().unwrap_or_default());
-    error.whole = Some(Value::Object(row));
+    row.extend(extra.as_object().cloned().unwrap_or_default());
+    error.custom_body = Some(Value::Object(row));
     Err(error)
 }
 
-pub async fn port(context: &Context, port: &str) -> Handled {
+pub async fn port(context: &Context, port: &str) -> HandlerResult {
     let port: u16 = port
         .parse()
         .map_err(|_| ApiError::bad_request(format!("Invalid port: {port}")))?;
@@ -58,55 +58,56 @@ pub async fn port(context: &Context, port: &str) -> Handled {
 }
 
 /// Checks that the named node is a member and responds.
-pub async fn node_alive(context: &Context, name: &str) -> Handled {
+pub async fn node_alive(context: &Context, name: &str) -> HandlerResult {
     let node = peers::node_named(context, name)?;
     // Every release responds to this request, which changes nothing.
-    match peers::one(context, node, &json!({"what": "attempts", "reset": false})).await {
+    match peers::query_node(context, node, &json!({"what": "attempts", "reset": false})).await {
         Ok(_) => ok(json!({})),
-        Err(_) => context
-            .one(json!({"status": "failed", "reason": format!("node '{name}' is not responding")})),
+        Err(_) => context.object_response(
+            json!({"status": "failed", "reason": format!("node '{name}' is not responding")}),
+        ),
     }
 }
 
-pub async fn topology_is_led(context: &Context) -> Handled {
+pub async fn topology_has_leader(context: &Context) -> HandlerResult {
     match context.node().cluster.topology_group().leader() {
         Some(_) => ok(json!({})),
         None => failed("The metadata store has no leader", json!({})),
     }
 }
 
-pub async fn certificates_expire(context: &Context, within: &str, unit: &str) -> Handled {
-    certificates::check(context, within, unit)
+pub async fn certificates_expire(context: &Context, within: &str, unit: &str) -> HandlerResult {
+    certificates::check_expiration(context, within, unit)
 }
 
-pub async fn in_service(context: &Context) -> Handled {
-    match is_away(context) {
+pub async fn in_service(context: &Context) -> HandlerResult {
+    match is_out_of_service(context) {
         false => ok(json!({})),
         true => failed("this rabbit node is not in service", json!({})),
     }
 }
 
-/// Whether clients may be sent here.
-pub async fn ready(context: &Context) -> Handled {
+/// Checks that the node is ready to serve clients.
+pub async fn ready(context: &Context) -> HandlerResult {
     in_service(context).await?;
     let mut listeners = context.api.listeners.iter();
     if !listeners.any(|one| one.protocol.starts_with("amqp")) {
         return failed("no active listeners for AMQP/AMQPS", json!({}));
     }
-    let unled = unled_here(&context.api);
-    if !unled.is_empty() {
+    let leaderless = local_leaderless_sets(&context.api);
+    if !leaderless.is_empty() {
         let reason = "no majority: some replicas on this node have no leader";
-        return failed(reason, json!({"sets": unled}));
+        return failed(reason, json!({"sets": leaderless}));
     }
     below_limit(context).await
 }
 
-/// A node that serves is online by itself; the others are only asked if they are to be counted.
-pub async fn reached_target(context: &Context) -> Handled {
+/// Checks that the target number of nodes is online. This node counts as one, and peers are queried only if the target is higher.
+pub async fn reached_target(context: &Context) -> HandlerResult {
     let target = context.api.options.target_size.max(1);
     let mut online = 1;
     if target > 1 {
-        online += peers::others(context, &json!({"what": "sets"}), None)
+        online += peers::query_others(context, &json!({"what": "sets"}), None)
             .await
             .len();
     }
@@ -119,79 +120,79 @@ pub async fn reached_target(context: &Context) -> Handled {
     }
 }
 
-/// The node stops, or takes no clients for now.
-fn is_away(context: &Context) -> bool {
+/// Whether the node is stopping or has suspended its listeners.
+fn is_out_of_service(context: &Context) -> bool {
     let node = context.node();
     node.supervisor.is_stopping() || node.is_suspended()
 }
 
-/// Sets of which this node has a replica that knows no leader, the topology (0) among them. One that is elsewhere concerns
-/// those who have it: the others still serve their own.
-fn unled_here(api: &Api) -> Vec<u32> {
+/// Returns the broker sets, including the topology (0), whose local replica knows no leader. Sets without a local replica are ignored,
+/// because this node can still serve its own sets.
+fn local_leaderless_sets(api: &Api) -> Vec<u32> {
     let cluster = &api.node.cluster;
     let topology = (SetId::TOPOLOGY, cluster.topology_group());
     let sets = cluster
         .sets()
         .filter_map(|(set, handle)| Some((set, handle.group()?)));
     let all = [topology].into_iter().chain(sets);
-    let unled = all.filter(|(_, group)| group.leader().is_none());
-    unled.map(|(set, _)| set.0).collect()
+    let leaderless = all.filter(|(_, group)| group.leader().is_none());
+    leaderless.map(|(set, _)| set.0).collect()
 }
 
 /// This node's alarms.
-pub fn own_alarms(api: &Api) -> Vec<Value> {
+pub fn local_alarm_rows(api: &Api) -> Vec<Value> {
     let node = &api.names.node;
-    let short = api.node.alarms.own().short();
-    short
+    let exhausted = api.node.alarms.own().raised_names();
+    exhausted
         .map(|resource| json!({"node": node, "resource": resource}))
         .collect()
 }
 
-/// Asks the others for their alarms until the node stops: each blocks publishers here too.
+/// Polls the other nodes for their alarms until the node stops. An alarm on any node also blocks publishers on this one.
 pub async fn watch_alarms(api: &Api) {
     let node = &api.node;
-    let question = Bytes::from(json!({"what": "alarms"}).to_string());
+    let request = Bytes::from(json!({"what": "alarms"}).to_string());
     loop {
         tokio::select! {
-            () = tokio::time::sleep(ALARMS_EVERY) => {}
+            () = tokio::time::sleep(ALARM_POLL_INTERVAL) => {}
             () = node.supervisor.stopping() => return,
         }
-        let answers = node.cluster.ask_figures(question.clone(), None).await;
-        let raised = answers.into_iter().filter_map(|told| {
-            let rows: Vec<Value> = serde_json::from_slice(&told.answer?).ok()?;
+        let responses = node.cluster.request_stats(request.clone(), None).await;
+        let active = responses.into_iter().filter_map(|peer| {
+            let rows: Vec<Value> = serde_json::from_slice(&peer.answer?).ok()?;
             let has = |resource: &str| rows.iter().any(|row| row["resource"] == resource);
             let alarm = Alarm {
                 memory: has("memory"),
                 disk: has("disk"),
             };
-            Some((told.name, alarm))
+            Some((peer.name, alarm))
         });
-        node.alarms.hear(raised.collect());
+        node.alarms.set_remote(active.collect());
     }
 }
 
-pub async fn alarms(context: &Context) -> Handled {
-    let mut raised = own_alarms(&context.api);
-    let question = json!({"what": "alarms"});
-    for (_, _, answer) in peers::others(context, &question, None).await {
-        raised.extend(answer.as_array().cloned().unwrap_or_default());
+pub async fn alarms(context: &Context) -> HandlerResult {
+    let mut active = local_alarm_rows(&context.api);
+    let request = json!({"what": "alarms"});
+    for (_, _, response) in peers::query_others(context, &request, None).await {
+        active.extend(response.as_array().cloned().unwrap_or_default());
     }
-    none_of(&raised, "There are alarms in effect in the cluster")
+    fail_if_any(&active, "There are alarms in effect in the cluster")
 }
 
-pub async fn local_alarms(context: &Context) -> Handled {
-    let raised = own_alarms(&context.api);
-    none_of(&raised, "There are alarms in effect on the node")
+pub async fn local_alarms(context: &Context) -> HandlerResult {
+    let active = local_alarm_rows(&context.api);
+    fail_if_any(&active, "There are alarms in effect on the node")
 }
 
-fn none_of(raised: &[Value], reason: &str) -> Handled {
-    match raised.is_empty() {
+fn fail_if_any(active: &[Value], reason: &str) -> HandlerResult {
+    match active.is_empty() {
         true => ok(json!({})),
-        false => failed(reason, json!({"alarms": raised})),
+        false => failed(reason, json!({"alarms": active})),
     }
 }
 
-fn normal(protocol: &str) -> String {
+fn normalize_protocol(protocol: &str) -> String {
     let protocol = protocol.trim().to_lowercase();
     match protocol.as_str() {
         "amqp091" | "amqp10" | "amqp0.9.1" | "amqp1.0" | "amqp0-9-1" | "amqp" => "amqp",
@@ -204,14 +205,14 @@ fn normal(protocol: &str) -> String {
     .to_owned()
 }
 
-pub async fn protocols(context: &Context, wanted: &str) -> Handled {
+pub async fn protocols(context: &Context, wanted: &str) -> HandlerResult {
     let active: Vec<&str> = context
         .api
         .listeners
         .iter()
         .map(|one| one.protocol)
         .collect();
-    let wanted: Vec<String> = wanted.split(',').map(normal).collect();
+    let wanted: Vec<String> = wanted.split(',').map(normalize_protocol).collect();
     let missing: Vec<&String> = wanted
         .iter()
         .filter(|protocol| !active.contains(&protocol.as_str()))
@@ -225,7 +226,7 @@ pub async fn protocols(context: &Context, wanted: &str) -> Handled {
     }
 }
 
-pub async fn below_limit(context: &Context) -> Handled {
+pub async fn below_limit(context: &Context) -> HandlerResult {
     let limit = context.node().access.load().connections_max;
     let count = context.node().clients.count() as u64;
     match limit.filter(|limit| count >= u64::from(*limit)) {
@@ -237,44 +238,47 @@ pub async fn below_limit(context: &Context) -> Handled {
     }
 }
 
-/// The sets of which this node has a replica that runs, as it tells the others.
-pub fn own_sets(api: &Api) -> Vec<u32> {
+/// Returns the broker sets that have a running replica on this node, for reporting to peers.
+pub fn running_sets(api: &Api) -> Vec<u32> {
     let sets = api.node.cluster.sets();
     sets.filter(|(_, handle)| handle.group().is_some())
         .map(|(set, _)| set.0)
         .collect()
 }
 
-/// Whether a set keeps its majority when one more of its members goes, of whom `others` besides it run.
-const fn stands(members: usize, others: usize) -> bool {
+/// Whether a broker set keeps its quorum when one member stops and `others` other members are running.
+const fn keeps_quorum(members: usize, others: usize) -> bool {
     others > members / 2
 }
 
-/// Sets that would lose their majority without this node, whoever leads them: the others are asked what they run.
-pub async fn quorum_critical(context: &Context) -> Handled {
+/// Checks whether any broker set would lose its quorum without this node. Requests each peer's running replicas, so the result does not
+/// depend on who leads.
+pub async fn quorum_critical(context: &Context) -> HandlerResult {
     let cluster = &context.node().cluster;
     let own = cluster.node();
     let (nodes, sets) = cluster.topology.read(|topology| {
-        let mine = topology.sets().filter(|set| set.members.contains(&own));
-        let sets: Vec<_> = mine.map(|set| (set.id, set.members.clone())).collect();
+        let local_sets = topology.sets().filter(|set| set.members.contains(&own));
+        let sets: Vec<_> = local_sets
+            .map(|set| (set.id, set.members.clone()))
+            .collect();
         (topology.nodes().count(), sets)
     });
     if nodes < 2 {
         return ok(json!({"reason": "single node cluster"}));
     }
-    let told = peers::others(context, &json!({"what": "sets"}), None).await;
+    let responses = peers::query_others(context, &json!({"what": "sets"}), None).await;
     let runs = |node: NodeId, set: SetId| {
-        let answer = told.iter().find(|(of, ..)| *of == node);
-        let sets = answer.and_then(|(_, _, sets)| sets.as_array());
+        let response = responses.iter().find(|(of, ..)| *of == node);
+        let sets = response.and_then(|(_, _, sets)| sets.as_array());
         sets.is_some_and(|sets| sets.iter().any(|id| id.as_u64() == Some(u64::from(set.0))))
     };
     let mut critical = Vec::new();
-    if !stands(nodes, told.len()) {
+    if !keeps_quorum(nodes, responses.len()) {
         critical.push(SetId::TOPOLOGY);
     }
     for (set, members) in &sets {
         let others = members.iter().filter(|node| runs(**node, *set));
-        if !stands(members.len(), others.count()) {
+        if !keeps_quorum(members.len(), others.count()) {
             critical.push(*set);
         }
     }
@@ -287,30 +291,34 @@ pub async fn quorum_critical(context: &Context) -> Handled {
     }
 }
 
-pub async fn leaderless(context: &Context) -> Handled {
-    unled(context, None, "")
+pub async fn leaderless(context: &Context) -> HandlerResult {
+    check_leaderless(context, None, "")
 }
 
-pub async fn leaderless_like(context: &Context, pattern: &str) -> Handled {
-    unled(context, None, pattern)
+pub async fn leaderless_matching(context: &Context, pattern: &str) -> HandlerResult {
+    check_leaderless(context, None, pattern)
 }
 
-pub async fn leaderless_in(context: &Context, vhost: &str) -> Handled {
-    unled(context, Some(vhost), "")
+pub async fn leaderless_in(context: &Context, vhost: &str) -> HandlerResult {
+    check_leaderless(context, Some(vhost), "")
 }
 
-pub async fn leaderless_in_like(context: &Context, vhost: &str, pattern: &str) -> Handled {
-    unled(context, Some(vhost), pattern)
+pub async fn leaderless_in_matching(
+    context: &Context,
+    vhost: &str,
+    pattern: &str,
+) -> HandlerResult {
+    check_leaderless(context, Some(vhost), pattern)
 }
 
-/// Of the queues in a vhost, or in all, whose names a pattern is found in.
-fn unled(context: &Context, vhost: Option<&str>, pattern: &str) -> Handled {
+/// Checks for queues without a leader whose names match `pattern`, in one virtual host or in all.
+fn check_leaderless(context: &Context, vhost: Option<&str>, pattern: &str) -> HandlerResult {
     if vhost.is_some_and(|vhost| !context.has_vhost(vhost)) {
         return Err(ApiError::not_found());
     }
     let pattern = list::pattern(pattern, "")?;
-    let here = unled_here(&context.api).into_iter().map(SetId);
-    let mut sets: Vec<SetId> = here.chain(context.api.doctor.unled()).collect();
+    let local = local_leaderless_sets(&context.api).into_iter().map(SetId);
+    let mut sets: Vec<SetId> = local.chain(context.api.doctor.leaderless_sets()).collect();
     sets.retain(|set| *set != SetId::TOPOLOGY);
     let wanted = |queue: &QueueRecord| {
         vhost.is_none_or(|vhost| *queue.vhost == *vhost) && pattern.search(&queue.name)
@@ -328,7 +336,7 @@ fn unled(context: &Context, vhost: Option<&str>, pattern: &str) -> Handled {
     }
 }
 
-/// At most a hundred of the queues in these sets that are wanted.
+/// Returns up to 100 queues in these broker sets that satisfy `wanted`.
 fn queues_in(
     context: &Context,
     sets: &[SetId],
@@ -337,7 +345,7 @@ fn queues_in(
     let topology = &context.node().cluster.topology;
     topology.read(|topology| {
         let queues = topology.queues();
-        let queues = queues.filter(|queue| sets.iter().any(|set| queue.lives_in(*set)));
+        let queues = queues.filter(|queue| sets.iter().any(|set| queue.has_part_in(*set)));
         queues
             .filter(|queue| wanted(queue))
             .take(100)
@@ -358,8 +366,8 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_set_stands_while_a_majority_is_left_without_the_node() {
-        for (members, others, stand) in [
+    fn set_keeps_quorum_if_a_majority_remains_without_the_node() {
+        for (members, others, expected) in [
             (1, 0, false),
             (2, 1, false),
             (3, 2, true),
@@ -367,7 +375,11 @@ mod test {
             (5, 3, true),
             (5, 2, false),
         ] {
-            assert_eq!(stands(members, others), stand, "{others} of {members}");
+            assert_eq!(
+                keeps_quorum(members, others),
+                expected,
+                "{others} of {members}"
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Samples over time, and what is shown of them: a rate always, and with a window that was asked for the samples in it.
+//! Time series of statistics. Responses always include a rate, and include samples if the request specifies a window.
 //!
-//! Shape: a ring per step; the finest ring that reaches far enough answers. Samples are taken when the wall clock is at a
-//! multiple of their step, so those of several nodes can be added up. Bounds: the [`Tier`]s a history is made with.
+//! There is one ring buffer per resolution, and a query uses the finest one that covers its window. Samples are taken when the wall clock
+//! is a multiple of their step, so that samples from different nodes can be summed. A history's [`Tier`]s bound its memory.
 
 use std::collections::VecDeque;
 
@@ -11,31 +11,31 @@ use super::error::ApiError;
 use super::request::ApiRequest;
 
 /// Seconds between samples.
-pub const EVERY_S: u64 = 5;
+pub const SAMPLE_INTERVAL_S: u64 = 5;
 const POINTS_MAX: u64 = 500;
 
-/// How far back samples of one step go.
+/// A sample resolution, and the number of samples retained at it.
 #[derive(Clone, Copy, Debug)]
 pub struct Tier {
     step_s: u64,
-    kept: usize,
+    capacity: usize,
 }
 
 const fn tier(age_s: u64, step_s: u64) -> Tier {
     Tier {
         step_s,
-        kept: (age_s / step_s) as usize,
+        capacity: (age_s / step_s) as usize,
     }
 }
 
-/// RabbitMQ's policy for totals, and a week.
+/// RabbitMQ's retention policy for totals, extended to a week.
 pub const GLOBAL: &[Tier] = &[
     tier(605, 5),
     tier(3_660, 60),
     tier(29_400, 600),
     tier(604_800, 1_800),
 ];
-/// RabbitMQ's policy for single objects, and a day.
+/// RabbitMQ's retention policy for individual objects, extended to a day.
 pub const BASIC: &[Tier] = &[
     tier(605, 5),
     tier(3_600, 60),
@@ -45,7 +45,7 @@ pub const BASIC: &[Tier] = &[
 
 #[derive(Debug)]
 struct Sample {
-    /// ms since the epoch.
+    /// Milliseconds since the epoch.
     at: u64,
     values: Box<[u64]>,
 }
@@ -58,19 +58,19 @@ pub struct History {
 }
 
 impl History {
-    /// Nothing yet.
+    /// Creates an empty history.
     pub fn new(tiers: &'static [Tier]) -> Self {
         let rings = tiers.iter().map(|_| VecDeque::new()).collect();
         Self { tiers, rings }
     }
 
-    /// Takes a sample; `at` is a multiple of [`EVERY_S`] in ms.
+    /// Records a sample. `at` is in milliseconds, and is a multiple of [`SAMPLE_INTERVAL_S`] seconds.
     pub fn push(&mut self, at: u64, values: &[u64]) {
         for (tier, ring) in self.tiers.iter().zip(&mut self.rings) {
             if !at.is_multiple_of(tier.step_s * 1000) {
                 continue;
             }
-            if ring.len() >= tier.kept {
+            if ring.len() >= tier.capacity {
                 ring.pop_front();
             }
             ring.push_back(Sample {
@@ -81,9 +81,9 @@ impl History {
     }
 
     /// Samples of one counter in a window, newest first.
-    fn window(&self, column: usize, range: Range) -> Vec<(u64, u64)> {
-        let reaches = |tier: &Tier| tier.step_s * tier.kept as u64 >= range.age;
-        let at = self.tiers.iter().position(reaches);
+    fn window(&self, column: usize, range: SampleRange) -> Vec<(u64, u64)> {
+        let covers_range = |tier: &Tier| tier.step_s * tier.capacity as u64 >= range.age;
+        let at = self.tiers.iter().position(covers_range);
         let at = at.unwrap_or(self.tiers.len().saturating_sub(1));
         let Some(ring) = self.rings.get(at) else {
             return Vec::new();
@@ -101,28 +101,28 @@ impl History {
     }
 }
 
-/// A window that was asked for, seconds.
+/// A requested window of samples: its age and increment, in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Range {
+pub struct SampleRange {
     age: u64,
     incr: u64,
 }
 
-/// The windows of a request, by what they are of.
+/// The windows that a request specifies, for each kind of statistic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ranges {
+pub struct SampleRanges {
     /// Queue lengths.
-    pub lengths: Option<Range>,
-    /// Messages.
-    pub msg_rates: Option<Range>,
-    /// Bytes.
-    pub data_rates: Option<Range>,
-    /// Nodes.
-    pub node_stats: Option<Range>,
+    pub lengths: Option<SampleRange>,
+    /// Message rates.
+    pub msg_rates: Option<SampleRange>,
+    /// Byte rates.
+    pub data_rates: Option<SampleRange>,
+    /// Node statistics.
+    pub node_stats: Option<SampleRange>,
 }
 
-impl Range {
-    fn of(request: &ApiRequest, name: &str) -> Result<Option<Self>, ApiError> {
+impl SampleRange {
+    fn from_request(request: &ApiRequest, name: &str) -> Result<Option<Self>, ApiError> {
         let part = |end: &str| request.parameter(&format!("{name}_{end}"));
         let (Some(age), Some(incr)) = (part("age"), part("incr")) else {
             return Ok(None);
@@ -154,21 +154,21 @@ impl Range {
     }
 }
 
-impl Ranges {
-    /// Those of a request.
+impl SampleRanges {
+    /// Parses the window parameters of a request.
     ///
     /// # Errors
-    /// 400 if one makes no sense.
-    pub fn of(request: &ApiRequest) -> Result<Self, ApiError> {
+    /// 400 if a window is invalid.
+    pub fn from_request(request: &ApiRequest) -> Result<Self, ApiError> {
         Ok(Self {
-            lengths: Range::of(request, "lengths")?,
-            msg_rates: Range::of(request, "msg_rates")?,
-            data_rates: Range::of(request, "data_rates")?,
-            node_stats: Range::of(request, "node_stats")?,
+            lengths: SampleRange::from_request(request, "lengths")?,
+            msg_rates: SampleRange::from_request(request, "msg_rates")?,
+            data_rates: SampleRange::from_request(request, "data_rates")?,
+            node_stats: SampleRange::from_request(request, "node_stats")?,
         })
     }
 
-    /// As a question to another node carries them.
+    /// Encodes the windows for a request to another node.
     pub fn to_json(self) -> Value {
         [
             self.lengths,
@@ -176,15 +176,15 @@ impl Ranges {
             self.data_rates,
             self.node_stats,
         ]
-        .map(Range::to_json)
+        .map(SampleRange::to_json)
         .to_vec()
         .into()
     }
 
-    /// From such a question.
+    /// Decodes the output of [`Self::to_json`].
     pub fn from_json(value: &Value) -> Self {
         let [lengths, msg_rates, data_rates, node_stats] =
-            [0, 1, 2, 3].map(|at| value.get(at).and_then(Range::from_json));
+            [0, 1, 2, 3].map(|at| value.get(at).and_then(SampleRange::from_json));
         Self {
             lengths,
             msg_rates,
@@ -199,12 +199,12 @@ fn per_second(new: (u64, u64), old: (u64, u64)) -> f64 {
     (new.1 as f64 - old.1 as f64) * 1000.0 / ms as f64
 }
 
-/// `X_details`: the rate, and with a window the samples in it; what is `now`, at that time (ms), where there are none yet:
-/// clients take the newest sample without a look at how many there are.
+/// Builds an `X_details` object: the rate and, if a window is specified, its samples. If there are no samples yet, `now` (time in ms,
+/// value) is used as the only one, because clients read the newest sample without checking that it exists.
 pub fn details(
     rate: f64,
     history: Option<(&History, usize)>,
-    range: Option<Range>,
+    range: Option<SampleRange>,
     now: (u64, u64),
 ) -> Value {
     let mut details = json!({"rate": rate});
@@ -214,7 +214,10 @@ pub fn details(
     let mut points =
         history.map_or_else(Vec::new, |(history, column)| history.window(column, range));
     if points.is_empty() {
-        points.push((now.0 - now.0 % (range.incr.max(EVERY_S) * 1000), now.1));
+        points.push((
+            now.0 - now.0 % (range.incr.max(SAMPLE_INTERVAL_S) * 1000),
+            now.1,
+        ));
     }
     let sum: u64 = points.iter().map(|(_, value)| value).sum();
     details["avg"] = json!(sum as f64 / points.len() as f64);
@@ -229,36 +232,36 @@ pub fn details(
     details
 }
 
-/// Adds figures of another node to those of this one: numbers, objects by key, samples by their time.
-pub fn add(sum: &mut Value, more: &Value) {
-    match (sum, more) {
-        (Value::Object(sum), Value::Object(more)) => {
-            for (key, value) in more {
+/// Adds another node's statistics to `sum`. Numbers are added, objects are merged by key, and samples by timestamp.
+pub fn add(sum: &mut Value, other: &Value) {
+    match (sum, other) {
+        (Value::Object(sum), Value::Object(other)) => {
+            for (key, value) in other {
                 match sum.get_mut(key) {
-                    Some(known) => add(known, value),
+                    Some(existing) => add(existing, value),
                     None => {
                         sum.insert(key.clone(), value.clone());
                     }
                 }
             }
         }
-        (Value::Array(sum), Value::Array(more)) => add_samples(sum, more),
+        (Value::Array(sum), Value::Array(other)) => add_samples(sum, other),
         (sum @ Value::Number(_), Value::Number(_)) => {
-            *sum = match (sum.as_u64(), more.as_u64()) {
+            *sum = match (sum.as_u64(), other.as_u64()) {
                 (Some(a), Some(b)) => json!(a.saturating_add(b)),
-                _ => json!(sum.as_f64().unwrap_or(0.0) + more.as_f64().unwrap_or(0.0)),
+                _ => json!(sum.as_f64().unwrap_or(0.0) + other.as_f64().unwrap_or(0.0)),
             };
         }
         _ => {}
     }
 }
 
-fn add_samples(sum: &mut [Value], more: &[Value]) {
-    for sample in more {
-        let same = |known: &&mut Value| known["timestamp"] == sample["timestamp"];
-        if let Some(known) = sum.iter_mut().find(same) {
-            let both = [&known["sample"], &sample["sample"]].map(|value| value.as_u64());
-            known["sample"] = json!(both.into_iter().flatten().sum::<u64>());
+fn add_samples(sum: &mut [Value], other: &[Value]) {
+    for sample in other {
+        let same = |existing: &&mut Value| existing["timestamp"] == sample["timestamp"];
+        if let Some(existing) = sum.iter_mut().find(same) {
+            let both = [&existing["sample"], &sample["sample"]].map(|value| value.as_u64());
+            existing["sample"] = json!(both.into_iter().flatten().sum::<u64>());
         }
     }
 }
@@ -276,20 +279,20 @@ mod test {
     }
 
     #[test]
-    fn a_window_has_the_newest_sample_first_at_the_steps_asked_for() {
+    fn window_lists_samples_newest_first_at_the_requested_step() {
         let history = filled(1_000);
-        let window = history.window(1, Range { age: 60, incr: 15 });
+        let window = history.window(1, SampleRange { age: 60, incr: 15 });
         let times: Vec<u64> = window.iter().map(|(at, _)| *at / 1000).collect();
         assert_eq!(times, [990, 975, 960, 945]);
         assert!(window.iter().all(|(at, value)| at / 100 == *value));
     }
 
     #[test]
-    fn a_long_window_comes_from_the_ring_that_reaches_so_far_and_memory_is_bounded() {
+    fn long_window_uses_a_coarser_ring_and_memory_is_bounded() {
         let history = filled(100_000);
         let hour = history.window(
             0,
-            Range {
+            SampleRange {
                 age: 3_600,
                 incr: 60,
             },
@@ -297,37 +300,37 @@ mod test {
         assert!((59..=61).contains(&hour.len()), "{}", hour.len());
         let day = history.window(
             0,
-            Range {
+            SampleRange {
                 age: 86_400,
                 incr: 1_800,
             },
         );
         assert!((47..=49).contains(&day.len()), "{}", day.len());
-        let kept: usize = history.rings.iter().map(VecDeque::len).sum();
-        assert!(kept <= 121 + 61 + 49 + 336, "{kept}");
+        let stored: usize = history.rings.iter().map(VecDeque::len).sum();
+        assert!(stored <= 121 + 61 + 49 + 336, "{stored}");
     }
 
     #[test]
-    fn a_window_without_samples_shows_what_is_now() {
-        let (range, empty) = (Range { age: 60, incr: 30 }, History::new(BASIC));
+    fn empty_window_shows_the_current_value() {
+        let (range, empty) = (SampleRange { age: 60, incr: 30 }, History::new(BASIC));
         for history in [None, Some((&empty, 0))] {
-            let shown = details(0.0, history, Some(range), (100_700, 7));
+            let rendered = details(0.0, history, Some(range), (100_700, 7));
             assert_eq!(
-                shown["samples"],
+                rendered["samples"],
                 json!([{"timestamp": 90_000, "sample": 7}])
             );
-            assert_eq!(shown["avg"], 7.0);
+            assert_eq!(rendered["avg"], 7.0);
         }
         let filled = filled(1_000);
-        let shown = details(0.0, Some((&filled, 1)), Some(range), (1_000_000, 7));
+        let rendered = details(0.0, Some((&filled, 1)), Some(range), (1_000_000, 7));
         assert_eq!(
-            shown["samples"][0],
+            rendered["samples"][0],
             json!({"timestamp": 990_000, "sample": 9_900})
         );
     }
 
     #[test]
-    fn figures_of_two_nodes_add_up_with_their_samples() {
+    fn statistics_and_samples_of_two_nodes_add_up() {
         let node = |value: u64, at: u64| {
             json!({"publish": value, "publish_details": {"rate": 1.5, "samples": [
                 {"timestamp": at, "sample": value}, {"timestamp": at - 5, "sample": value - 1}]}})
@@ -342,13 +345,16 @@ mod test {
     }
 
     #[test]
-    fn windows_survive_the_way_to_another_node() {
-        let ranges = Ranges {
-            lengths: Some(Range { age: 60, incr: 5 }),
-            node_stats: Some(Range { age: 3, incr: 1 }),
-            ..Ranges::default()
+    fn ranges_round_trip_through_json() {
+        let ranges = SampleRanges {
+            lengths: Some(SampleRange { age: 60, incr: 5 }),
+            node_stats: Some(SampleRange { age: 3, incr: 1 }),
+            ..SampleRanges::default()
         };
-        assert_eq!(Ranges::from_json(&ranges.to_json()), ranges);
-        assert_eq!(Ranges::from_json(&json!("nonsense")), Ranges::default());
+        assert_eq!(SampleRanges::from_json(&ranges.to_json()), ranges);
+        assert_eq!(
+            SampleRanges::from_json(&json!("nonsense")),
+            SampleRanges::default()
+        );
     }
 }

@@ -1,8 +1,8 @@
-//! Definitions read in: a document of this broker or of RabbitMQ 3.8 to 4.x.
+//! Imports definitions exported by Leveret or by RabbitMQ 3.8 to 4.x.
 //!
-//! Need: importing twice changes nothing, and what older brokers wrote is taken. Shape: parts in the order they lean on
-//! each other, the rows of one [`AT_ONCE`] at a time; what is wrong ends it, named. What was there and differs is replaced
-//! where it is set (users, policies) and kept where it is declared, as in RabbitMQ. Mirroring keys (`ha-*`) are dropped.
+//! Importing is idempotent. Sections are imported in dependency order, [`CONCURRENCY`] rows at a time. The first invalid row stops the
+//! import, and the error names it. As in RabbitMQ, existing users and policies are replaced, while existing queues and exchanges are left
+//! unchanged. Mirroring keys (`ha-*`) are dropped.
 
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
@@ -17,30 +17,31 @@ use multer::Multipart;
 use serde_json::{Map, Value, json};
 use tokio::sync::OnceCell;
 
-use super::auth::Who;
-use super::definitions::wrong;
+use super::auth::Principal;
+use super::definitions::invalid_definition;
 use super::error::ApiError;
-use super::inside::context;
+use super::internal::context;
 use super::request::JsonBody;
 use super::{
-    Api, ApiResponse, Context, Handled, given, json as values, permissions, policies, users, vhosts,
+    Api, ApiResponse, Context, HandlerResult, json as values, permissions, policies,
+    queue_settings, users, vhosts,
 };
-use leveret_core::Direct;
+use leveret_core::DirectClient;
 use leveret_core::deadline::has_timed_out;
 use leveret_topology::{Destination, PolicyScope, SettingsCommand, Topology, TopologyCommand};
 
-/// Rows under way at a time.
-const AT_ONCE: usize = 64;
+/// The number of rows imported concurrently.
+const CONCURRENCY: usize = 64;
 
-pub async fn answer(context: &Context) -> Handled {
+pub async fn post_definitions(context: &Context) -> HandlerResult {
     let vhost = context.vhost();
-    let kind = context.request.header("content-type").unwrap_or_default();
-    if !kind.starts_with("multipart/form-data") {
-        context.request.says_json()?;
+    let content_type = context.request.header("content-type").unwrap_or_default();
+    if !content_type.starts_with("multipart/form-data") {
+        context.request.require_json_content_type()?;
         apply(context, &context.request.object()?, vhost).await?;
-        return Ok(ApiResponse::Done);
+        return Ok(ApiResponse::NoContent);
     }
-    let form = form(context, kind).await?;
+    let form = multipart_form(context, content_type).await?;
     let file = form.get("file");
     let file = file.ok_or_else(|| ApiError::bad_request("malformed form"))?;
     if file.trim_ascii().is_empty() {
@@ -48,32 +49,35 @@ pub async fn answer(context: &Context) -> Handled {
     }
     let document = JsonBody::read(file)?;
     apply(context, &document, vhost).await?;
-    // A page that sent the form says where it wants to be then.
+    // A web page that submits the form can specify where to redirect afterwards.
     Ok(match form.get("redirect") {
-        Some(place) => ApiResponse::See(String::from_utf8_lossy(place).into_owned()),
-        None => ApiResponse::Done,
+        Some(location) => ApiResponse::SeeOther(String::from_utf8_lossy(location).into_owned()),
+        None => ApiResponse::NoContent,
     })
 }
 
-/// The parts of a form by their names.
-async fn form(context: &Context, kind: &str) -> Result<HashMap<String, Bytes>, ApiError> {
-    let bad = |_| ApiError::bad_request("malformed form");
-    let boundary = multer::parse_boundary(kind).map_err(bad)?;
+/// Parses a multipart form into its fields, by name.
+async fn multipart_form(
+    context: &Context,
+    content_type: &str,
+) -> Result<HashMap<String, Bytes>, ApiError> {
+    let malformed = |_| ApiError::bad_request("malformed form");
+    let boundary = multer::parse_boundary(content_type).map_err(malformed)?;
     let body = Ok::<_, Infallible>(Bytes::copy_from_slice(&context.request.body));
-    let mut form = Multipart::new(stream::iter([body]), boundary);
-    let mut parts = HashMap::new();
-    while let Some(part) = form.next_field().await.map_err(bad)? {
-        if let Some(name) = part.name().map(str::to_owned) {
-            parts.insert(name, part.bytes().await.map_err(bad)?);
+    let mut multipart_form = Multipart::new(stream::iter([body]), boundary);
+    let mut fields = HashMap::new();
+    while let Some(field) = multipart_form.next_field().await.map_err(malformed)? {
+        if let Some(name) = field.name().map(str::to_owned) {
+            fields.insert(name, field.bytes().await.map_err(malformed)?);
         }
     }
-    Ok(parts)
+    Ok(fields)
 }
 
-/// The files to import for a path: itself, or what of a folder ends in `.json`, in order.
+/// Returns the files to import for a path: the file itself, or a directory's `.json` files in sorted order.
 ///
 /// # Errors
-/// The folder cannot be read, or holds none.
+/// Fails if the directory cannot be read or contains no `.json` file.
 pub fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !std::fs::metadata(path)?.is_dir() {
         return Ok(vec![path.to_owned()]);
@@ -81,7 +85,10 @@ pub fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(path)? {
         let file = entry?.path();
-        if file.extension().is_some_and(|ending| ending == "json") {
+        if file
+            .extension()
+            .is_some_and(|extension| extension == "json")
+        {
             files.push(file);
         }
     }
@@ -92,15 +99,15 @@ pub fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Imports a document that nobody sent, before clients may come.
+/// Imports definitions at startup, before clients are accepted.
 ///
 /// # Errors
-/// What of it is wrong; what stands before that is imported.
-pub async fn at_start(api: &Arc<Api>, document: &[u8]) -> Result<(), String> {
-    let said = |error: ApiError| error.reason.as_str().unwrap_or_default().to_owned();
-    let document = JsonBody::read(document).map_err(said)?;
-    let context = context(api, Who::default());
-    apply(&context, &document, None).await.map_err(said)
+/// Describes the first invalid row. Earlier rows remain imported.
+pub async fn import_at_startup(api: &Arc<Api>, document: &[u8]) -> Result<(), String> {
+    let reason_text = |error: ApiError| error.reason.as_str().unwrap_or_default().to_owned();
+    let document = JsonBody::read(document).map_err(reason_text)?;
+    let context = context(api, Principal::default());
+    apply(&context, &document, None).await.map_err(reason_text)
 }
 
 type Row = JsonBody;
@@ -121,91 +128,100 @@ fn rows(document: &JsonBody, key: &str) -> Result<Vec<Row>, ApiError> {
 }
 
 fn text(row: &Row, key: &str) -> Result<String, ApiError> {
-    row.need(&[key])?;
+    row.require(&[key])?;
     Ok(row.text(key)?.unwrap_or_default())
 }
 
 struct Import<'a> {
     context: &'a Context,
     vhost: Option<&'a str>,
-    /// Hashes without the name of an algorithm are MD5, as before 3.6.
-    old_hashes: bool,
-    /// Whether the cluster knows settings, tags and accounts; found out by the first that has any.
-    raised: OnceCell<bool>,
+    /// Password hashes that specify no algorithm are MD5, as before RabbitMQ 3.6.
+    md5_by_default: bool,
+    /// Whether the cluster supports queue settings, tags and account IDs. Determined by the first row that has any.
+    settings_supported: OnceCell<bool>,
 }
 
 type Step = for<'a> fn(&'a Import<'a>, String, Row) -> BoxFuture<'a, Result<(), ApiError>>;
 
-/// A part of the document: its key, what names a row of it, what a row is called, what is done with it.
-struct Part {
+/// A section of the document: its JSON key, the field that names a row, the label for errors, and the import function.
+struct Section {
     key: &'static str,
-    naming: &'static str,
-    called: &'static str,
+    name_key: &'static str,
+    label: &'static str,
     step: Step,
 }
 
-const fn part(key: &'static str, naming: &'static str, called: &'static str, step: Step) -> Part {
-    Part {
+const fn section(
+    key: &'static str,
+    name_key: &'static str,
+    label: &'static str,
+    step: Step,
+) -> Section {
+    Section {
         key,
-        naming,
-        called,
+        name_key,
+        label,
         step,
     }
 }
 
-/// What only a document of the whole cluster has, before and after exchanges.
-static PEOPLE: [Part; 2] = [
-    part("users", "name", "user", |import, name, row| {
+/// The first sections to import. Like permissions and global parameters, they are skipped when importing into a single virtual host.
+static USERS_AND_VHOSTS: [Section; 2] = [
+    section("users", "name", "user", |import, name, row| {
         Box::pin(async move { import.user(&name, &row).await })
     }),
-    part("vhosts", "name", "vhost", |import, name, row| {
+    section("vhosts", "name", "vhost", |import, name, row| {
         Box::pin(async move { import.vhost(&name, &row).await })
     }),
 ];
-static PERMISSIONS: [Part; 1] = [part(
+static PERMISSIONS: [Section; 1] = [section(
     "permissions",
     "user",
     "permissions of",
-    |import, name, row| Box::pin(async move { import.rights("permissions", &name, &row).await }),
+    |import, name, row| {
+        Box::pin(async move { import.permissions("permissions", &name, &row).await })
+    },
 )];
-static EXCHANGES: [Part; 1] = [part(
+static EXCHANGES: [Section; 1] = [section(
     "exchanges",
     "name",
     "exchange",
     |import, name, row| Box::pin(async move { import.exchange(name, &row).await }),
 )];
-static MORE: [Part; 2] = [
-    part(
+static TOPIC_PERMISSIONS_AND_GLOBALS: [Section; 2] = [
+    section(
         "topic_permissions",
         "user",
         "topic permissions of",
         |import, name, row| {
-            Box::pin(async move { import.rights("topic_permissions", &name, &row).await })
+            Box::pin(async move { import.permissions("topic_permissions", &name, &row).await })
         },
     ),
-    part(
+    section(
         "global_parameters",
         "name",
         "global parameter",
         |import, name, row| {
             Box::pin(async move {
                 let value = values::to_amqp(row.get("value").unwrap_or(&Value::Null))?;
-                import.set(SettingsCommand::PutGlobal { name, value }).await
+                import
+                    .apply_setting(SettingsCommand::PutGlobal { name, value })
+                    .await
             })
         },
     ),
 ];
-static REST: [Part; 4] = [
-    part("policies", "name", "policy", |import, name, row| {
+static VHOST_OBJECTS: [Section; 4] = [
+    section("policies", "name", "policy", |import, name, row| {
         Box::pin(async move { import.policy(PolicyScope::User, &name, &row).await })
     }),
-    part("parameters", "name", "parameter", |import, name, row| {
+    section("parameters", "name", "parameter", |import, name, row| {
         Box::pin(async move { import.parameter(&name, &row).await })
     }),
-    part("queues", "name", "queue", |import, name, row| {
+    section("queues", "name", "queue", |import, name, row| {
         Box::pin(async move { import.queue(name, &row).await })
     }),
-    part("bindings", "source", "binding of", |import, name, row| {
+    section("bindings", "source", "binding of", |import, name, row| {
         Box::pin(async move { import.binding(name, &row).await })
     }),
 ];
@@ -218,24 +234,26 @@ async fn apply(
     let import = Import {
         context,
         vhost,
-        old_hashes: before_3_6(document),
-        raised: OnceCell::new(),
+        md5_by_default: before_3_6(document),
+        settings_supported: OnceCell::new(),
     };
     if vhost.is_none() {
-        import.parts(document, &PEOPLE).await?;
+        import.sections(document, &USERS_AND_VHOSTS).await?;
     }
     import.check_queue_limits(document)?;
     if vhost.is_none() {
-        import.parts(document, &PERMISSIONS).await?;
+        import.sections(document, &PERMISSIONS).await?;
     }
-    import.parts(document, &EXCHANGES).await?;
+    import.sections(document, &EXCHANGES).await?;
     if vhost.is_none() {
-        import.parts(document, &MORE).await?;
+        import
+            .sections(document, &TOPIC_PERMISSIONS_AND_GLOBALS)
+            .await?;
     }
-    import.parts(document, &REST).await
+    import.sections(document, &VHOST_OBJECTS).await
 }
 
-/// By the version of the broker that wrote the document.
+/// Whether the document was exported by a RabbitMQ version before 3.6.
 fn before_3_6(document: &JsonBody) -> bool {
     let version = ["rabbitmq_version", "rabbit_version"];
     let version = version.iter().find_map(|key| document.get(key)?.as_str());
@@ -247,24 +265,25 @@ fn before_3_6(document: &JsonBody) -> bool {
 }
 
 impl Import<'_> {
-    async fn parts(&self, document: &JsonBody, parts: &[Part]) -> Result<(), ApiError> {
-        for part in parts {
+    async fn sections(&self, document: &JsonBody, sections: &[Section]) -> Result<(), ApiError> {
+        for section in sections {
             let mut named = Vec::new();
-            for row in rows(document, part.key)? {
-                named.push((text(&row, part.naming)?, row));
+            for row in rows(document, section.key)? {
+                named.push((text(&row, section.name_key)?, row));
             }
-            // Many go into one entry of the topology's log.
+            // Import rows concurrently, so that many share one entry of the topology's log.
             let steps = stream::iter(named).map(|(name, row)| {
-                let what = format!("{} {name}", part.called);
-                let step = (part.step)(self, name, row);
+                let subject = format!("{} {name}", section.label);
+                let step = (section.step)(self, name, row);
                 async move {
                     if has_timed_out() {
                         return Err(ApiError::unavailable("The import timed out."));
                     }
-                    step.await.map_err(|error| wrong(&what, &error))
+                    step.await
+                        .map_err(|error| invalid_definition(&subject, &error))
                 }
             });
-            let mut steps = steps.buffered(AT_ONCE);
+            let mut steps = steps.buffered(CONCURRENCY);
             while let Some(done) = steps.next().await {
                 done?;
             }
@@ -272,30 +291,33 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// Nothing is declared where not everything fits.
+    /// Fails before any queue is declared if the import would exceed a virtual host's queue limit.
     fn check_queue_limits(&self, document: &JsonBody) -> Result<(), ApiError> {
-        let mut wanted: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        let mut queues_by_vhost: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for row in rows(document, "queues")? {
             let name = text(&row, "name")?;
             if name.starts_with("amq.") {
-                // It will be passed over.
+                // The import skips this queue.
                 continue;
             }
-            wanted.entry(self.vhost_of(&row)?).or_default().push(name);
+            queues_by_vhost
+                .entry(self.vhost_of(&row)?)
+                .or_default()
+                .push(name);
         }
         let topology = &self.context.node().cluster.topology;
         topology.read(|topology| {
-            for (vhost, names) in &wanted {
+            for (vhost, names) in &queues_by_vhost {
                 let settings = topology.vhost_settings(vhost);
                 let limit = settings.and_then(|settings| settings.max_queues);
                 let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else {
                     continue;
                 };
-                let there = topology.queues().filter(|queue| *queue.vhost == **vhost);
+                let existing = topology.queues().filter(|queue| *queue.vhost == **vhost);
                 let new = names
                     .iter()
                     .filter(|name| topology.queue(vhost, name).is_none());
-                if there.count() + new.count() > limit {
+                if existing.count() + new.count() > limit {
                     let reason =
                         format!("queue limit in vhost '{vhost}' ({limit}) would be exceeded");
                     return Err(ApiError::bad_request(reason));
@@ -305,20 +327,27 @@ impl Import<'_> {
         })
     }
 
-    fn exists(&self, row: &Row, is: impl Fn(&Topology, &str) -> bool) -> Result<bool, ApiError> {
+    fn exists(
+        &self,
+        row: &Row,
+        predicate: impl Fn(&Topology, &str) -> bool,
+    ) -> Result<bool, ApiError> {
         let vhost = self.vhost_of(row)?;
         let topology = &self.context.node().cluster.topology;
-        Ok(topology.read(|topology| is(topology, &vhost)))
+        Ok(topology.read(|topology| predicate(topology, &vhost)))
     }
 
-    async fn set(&self, command: SettingsCommand) -> Result<(), ApiError> {
+    async fn apply_setting(&self, command: SettingsCommand) -> Result<(), ApiError> {
         self.context
-            .change(TopologyCommand::Settings(command))
+            .change_topology(TopologyCommand::Settings(command))
             .await
     }
 
-    async fn is_raised(&self) -> bool {
-        *self.raised.get_or_init(|| given::known(self.context)).await
+    async fn supports_settings(&self) -> bool {
+        *self
+            .settings_supported
+            .get_or_init(|| queue_settings::settings_supported(self.context))
+            .await
     }
 
     fn vhost_of(&self, row: &Row) -> Result<String, ApiError> {
@@ -328,26 +357,31 @@ impl Import<'_> {
         }
     }
 
-    /// The broker itself: what is in a document was allowed where it comes from.
-    fn direct(&self, row: &Row) -> Result<Direct, ApiError> {
-        Ok(Direct::new(self.context.node(), "", &self.vhost_of(row)?))
+    /// Acts as the broker itself, without permission checks, because the exporting broker already authorised these definitions.
+    fn direct(&self, row: &Row) -> Result<DirectClient, ApiError> {
+        Ok(DirectClient::new(
+            self.context.node(),
+            "",
+            &self.vhost_of(row)?,
+        ))
     }
 
     async fn user(&self, name: &str, row: &Row) -> Result<(), ApiError> {
         let mut row = JsonBody(row.0.clone());
-        // A user without a password is written with an empty one, or an empty hash.
+        // A user without a password is exported with an empty password or an empty hash.
         for key in ["password", "password_hash"] {
             if row.text(key)?.is_some_and(|text| text.is_empty()) {
                 row.0.remove(key);
             }
         }
-        if self.old_hashes && !row.0.contains_key("hashing_algorithm") {
+        if self.md5_by_default && !row.0.contains_key("hashing_algorithm") {
             row.0.insert("hashing_algorithm".to_owned(), json!("md5"));
         }
         let rules = &self.context.api.options.passwords;
-        self.set(users::command(rules, name, &row)?).await?;
-        for limit in users::set_limits(name, &row)? {
-            self.set(limit).await?;
+        self.apply_setting(users::command(rules, name, &row)?)
+            .await?;
+        for limit in users::limit_commands(name, &row)? {
+            self.apply_setting(limit).await?;
         }
         Ok(())
     }
@@ -357,27 +391,27 @@ impl Import<'_> {
         let metadata = row.get("metadata").and_then(Value::as_object);
         let metadata = JsonBody(metadata.unwrap_or(&empty).clone());
         let kind = row.text("default_queue_type")?;
-        let kind = vhosts::checked_type(kind.or(metadata.text("default_queue_type")?))?;
+        let kind = vhosts::validate_queue_type(kind.or(metadata.text("default_queue_type")?))?;
         let description = row.text("description")?;
         let command = SettingsCommand::PutVhost {
             name: name.to_owned(),
             description: description.or(metadata.text("description")?),
-            tags: row.words("tags")?.or(metadata.words("tags")?),
+            tags: row.string_list("tags")?.or(metadata.string_list("tags")?),
             default_queue_type: kind,
             tracing: None,
             protected: None,
         };
-        vhosts::check_room(self.context, name)?;
+        vhosts::check_vhost_limit(self.context, name)?;
         let existed = self.context.has_vhost(name);
-        self.set(command).await?;
+        self.apply_setting(command).await?;
         if !existed {
             let defaults = &self.context.api.options.vhost_defaults;
-            defaults.give(self.context.node(), name).await?;
+            defaults.apply(self.context.node(), name).await?;
         }
-        if let Some(account) = given::account_command(name, &metadata)?
-            && self.is_raised().await
+        if let Some(account) = queue_settings::account_command(name, &metadata)?
+            && self.supports_settings().await
         {
-            self.context.change(account).await?;
+            self.context.change_topology(account).await?;
         }
         if let Some(limits) = row.get("limits") {
             self.limits(name, limits).await?;
@@ -385,7 +419,7 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// Written as an object, or as a list of pairs, as `rabbitmqctl export_definitions` does.
+    /// Imports a virtual host's limits, which are either an object or a list of pairs, as `rabbitmqctl export_definitions` writes them.
     async fn limits(&self, vhost: &str, limits: &Value) -> Result<(), ApiError> {
         let object = match limits {
             Value::Array(list) => list
@@ -399,12 +433,12 @@ impl Import<'_> {
             other => other.clone(),
         };
         for command in policies::parameter_commands("vhost-limits", vhost, "limits", &object)? {
-            self.set(command).await?;
+            self.apply_setting(command).await?;
         }
         Ok(())
     }
 
-    async fn rights(&self, key: &str, user: &str, row: &Row) -> Result<(), ApiError> {
+    async fn permissions(&self, key: &str, user: &str, row: &Row) -> Result<(), ApiError> {
         let vhost = text(row, "vhost")?;
         let command = match key {
             "permissions" => permissions::command(self.context, user, &vhost, row)?,
@@ -413,7 +447,7 @@ impl Import<'_> {
                 TopologyCommand::Settings(command)
             }
         };
-        self.context.change(command).await
+        self.context.change_topology(command).await
     }
 
     async fn parameter(&self, name: &str, row: &Row) -> Result<(), ApiError> {
@@ -436,7 +470,7 @@ impl Import<'_> {
                 .await;
         }
         for command in policies::parameter_commands(&component, &vhost, name, &value)? {
-            self.set(command).await?;
+            self.apply_setting(command).await?;
         }
         Ok(())
     }
@@ -467,12 +501,14 @@ impl Import<'_> {
                 return Ok(());
             }
         }
-        let policy = policies::policy(vhost, name, &row)?;
+        let policy = policies::parse_policy(vhost, name, &row)?;
         let set = SettingsCommand::PutPolicy { scope, policy };
-        self.set(set).await.map_err(policies::framed)
+        self.apply_setting(set)
+            .await
+            .map_err(policies::as_validation_error)
     }
 
-    /// One that is there stays as it is, also if it differs.
+    /// Imports a queue. An existing queue is left unchanged, even if its definition differs.
     async fn queue(&self, name: String, row: &Row) -> Result<(), ApiError> {
         if name.starts_with("amq.") {
             tracing::warn!(
@@ -492,15 +528,15 @@ impl Import<'_> {
                 .entry("x-queue-type")
                 .or_insert_with(|| json!(kind));
         }
-        let mut holder = Map::new();
-        holder.insert("arguments".to_owned(), arguments);
-        let arguments = JsonBody(holder).table("arguments")?;
+        let mut wrapper = Map::new();
+        wrapper.insert("arguments".to_owned(), arguments);
+        let arguments = JsonBody(wrapper).table("arguments")?;
         let (durable, auto_delete) = (row.flag("durable")?, row.flag("auto_delete")?);
         let direct = self.direct(row)?;
         let import = direct.import_queue(name.clone(), durable, auto_delete, arguments);
         import.await?;
-        if given::defined(row) && self.is_raised().await {
-            given::import(&direct, &name, row).await?;
+        if queue_settings::has_settings(row) && self.supports_settings().await {
+            queue_settings::import(&direct, &name, row).await?;
         }
         Ok(())
     }

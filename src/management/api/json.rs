@@ -1,8 +1,7 @@
-//! JSON to AMQP's values and back.
+//! Conversion between JSON and AMQP field values.
 //!
-//! Integers become `long` whatever their size on the wire was meant to be; declarations compare numbers, not types.
-//! Limits: names of 255 bytes, nesting of `TABLE_DEPTH_MAX`. What JSON cannot say (bytes that are no text) is shown in
-//! base64.
+//! All integers become `long`. This is safe because declarations compare numeric values, not types. Names are limited to 255 bytes, and
+//! nesting to `TABLE_DEPTH_MAX`. Bytes that are not UTF-8 are rendered as base64.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -12,18 +11,18 @@ use super::error::ApiError;
 use leveret_amqp::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
 use leveret_base::limits::TABLE_DEPTH_MAX;
 
-/// A value as AMQP has it.
+/// Converts a JSON value to an AMQP value.
 ///
 /// # Errors
-/// 400 for names longer than 255 bytes, and for what is nested too deep.
+/// 400 if a name is longer than 255 bytes or the nesting is too deep.
 pub fn to_amqp(value: &Value) -> Result<AMQPValue, ApiError> {
     convert(value, 0)
 }
 
-/// An object as a table.
+/// Converts a JSON object to an AMQP table.
 ///
 /// # Errors
-/// As [`to_amqp`].
+/// As for [`to_amqp`].
 pub fn to_table(object: &Map<String, Value>) -> Result<FieldTable, ApiError> {
     table(object, 0)
 }
@@ -61,7 +60,7 @@ fn convert(value: &Value, depth: usize) -> Result<AMQPValue, ApiError> {
     })
 }
 
-/// Text, or base64 of what is none.
+/// Returns the bytes as a string if they are UTF-8, and as base64 otherwise.
 pub fn text_or_base64(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => Value::from(text),
@@ -73,13 +72,13 @@ fn float(number: f64) -> Value {
     Number::from_f64(number).map_or(Value::Null, Value::Number)
 }
 
-/// A value that came as JSON, as it came.
+/// Converts a value that was submitted as JSON back to the same JSON.
 pub fn from_amqp(value: &AMQPValue) -> Value {
-    show(value, &Value::Null)
+    value_to_json(value, &Value::Null)
 }
 
-/// `void` is what a value that is none becomes.
-fn show(value: &AMQPValue, void: &Value) -> Value {
+/// Converts an AMQP value to JSON, with `void` in place of AMQP's void value.
+fn value_to_json(value: &AMQPValue, void: &Value) -> Value {
     match value {
         AMQPValue::Boolean(flag) => Value::from(*flag),
         AMQPValue::Float(number) => float(f64::from(*number)),
@@ -93,23 +92,23 @@ fn show(value: &AMQPValue, void: &Value) -> Value {
         AMQPValue::Timestamp(time) => Value::from(*time),
         AMQPValue::FieldArray(items) => {
             let items = items.as_slice().iter();
-            items.map(|item| show(item, void)).collect()
+            items.map(|item| value_to_json(item, void)).collect()
         }
-        AMQPValue::FieldTable(table) => show_table(table, void),
+        AMQPValue::FieldTable(table) => table_to_json(table, void),
         AMQPValue::Void => void.clone(),
         integer => leveret_amqp::value::as_int(integer).map_or(Value::Null, Value::from),
     }
 }
 
-fn show_table(table: &FieldTable, void: &Value) -> Value {
+fn table_to_json(table: &FieldTable, void: &Value) -> Value {
     let entries = table.into_iter();
-    let entries = entries.map(|(key, value)| (key.as_str().to_owned(), show(value, void)));
+    let entries = entries.map(|(key, value)| (key.as_str().to_owned(), value_to_json(value, void)));
     Value::Object(entries.collect())
 }
 
-/// A table that a client sent, as an object. A value that is none is what it is to Erlang, written as a text.
+/// Converts a client's table to a JSON object. A void value becomes the string `undefined`, as in RabbitMQ.
 pub fn from_table(table: &FieldTable) -> Value {
-    show_table(table, &Value::from("undefined"))
+    table_to_json(table, &Value::from("undefined"))
 }
 
 #[cfg(test)]
@@ -117,11 +116,11 @@ mod test {
     use super::*;
 
     #[test]
-    fn what_a_client_sent_without_a_value_is_undefined_and_a_null_of_json_stays_one() {
+    fn void_is_undefined_in_client_tables_and_null_in_stored_json() {
         let mut table = FieldTable::default();
         table.insert("none".into(), AMQPValue::Void);
-        let shown = from_table(&table);
-        assert_eq!(shown, serde_json::json!({"none": "undefined"}));
+        let rendered = from_table(&table);
+        assert_eq!(rendered, serde_json::json!({"none": "undefined"}));
         let stored = from_amqp(&AMQPValue::FieldTable(table));
         assert_eq!(stored, serde_json::json!({"none": null}));
     }

@@ -9,29 +9,31 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::request::JsonBody;
 use super::users::check_protected;
-use super::{ApiResponse, Context, Handled, list, put};
+use super::{ApiResponse, Context, HandlerResult, list, put_response};
 use leveret_topology::{AccessKey, KeyCommand, TopologyCommand};
 
-/// What Tencent's servers ask of an id, and Amazon's clients take.
+/// Tencent's servers require this ID prefix, and AWS clients accept it.
 const ID_PREFIX: &str = "AKID";
 const ID_LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789";
-const ID_DRAWN: usize = 16;
+const ID_RANDOM_CHARS: usize = 16;
 const SECRET_CHARS: usize = 40;
-/// Of what is imported.
+/// Limit for the IDs of imported keys.
 const ID_BYTES_MAX: usize = 128;
 const SECRET_BYTES_MAX: usize = 256;
 const NOTE_BYTES_MAX: usize = 256;
 
-pub async fn one(context: &Context, id: &str) -> Handled {
-    context.one(row(&found(context, id)?))
+pub async fn get(context: &Context, id: &str) -> HandlerResult {
+    context.object_response(row(&find_key(context, id)?))
 }
 
-pub async fn end(context: &Context, id: &str) -> Handled {
-    let key = found(context, id)?;
+pub async fn delete(context: &Context, id: &str) -> HandlerResult {
+    let key = find_key(context, id)?;
     check_protected(context, &key.user)?;
     let command = KeyCommand::Delete { id: key.id };
-    context.change(TopologyCommand::Keys(command)).await?;
-    Ok(ApiResponse::Done)
+    context
+        .change_topology(TopologyCommand::Keys(command))
+        .await?;
+    Ok(ApiResponse::NoContent)
 }
 
 fn row(key: &AccessKey) -> Value {
@@ -44,46 +46,46 @@ fn row(key: &AccessKey) -> Value {
     })
 }
 
-fn may_have(context: &Context, user: &str) -> bool {
-    context.who.is_administrator() || context.who.name == user
+fn may_manage(context: &Context, user: &str) -> bool {
+    context.caller.is_administrator() || context.caller.name == user
 }
 
-pub async fn all(context: &Context) -> Handled {
+pub async fn list_all(context: &Context) -> HandlerResult {
     let topology = &context.node().cluster.topology;
     let rows: Vec<Value> = topology.read(|topology| {
-        let keys = topology.keys().filter(|key| may_have(context, &key.user));
+        let keys = topology.keys().filter(|key| may_manage(context, &key.user));
         keys.map(row).collect()
     });
     let name: fn(&Value) -> (&str, &str) = |row| {
         let text = |key: &str| row.get(key).and_then(Value::as_str).unwrap_or_default();
         (text("vhost"), text("id"))
     };
-    let chosen = list::choose(&context.request, rows, name)?;
-    let rows = chosen.rest.finish(&context.request, chosen.rows)?;
+    let chosen = list::select(&context.request, rows, name)?;
+    let rows = chosen.pending.finish(&context.request, chosen.rows)?;
     Ok(ApiResponse::Json(rows))
 }
 
-/// A key that whoever asks may know of.
-fn found(context: &Context, id: &str) -> Result<AccessKey, ApiError> {
+/// Finds a key that the caller may manage.
+fn find_key(context: &Context, id: &str) -> Result<AccessKey, ApiError> {
     let topology = &context.node().cluster.topology;
     let key = topology.read(|topology| topology.key(id).cloned());
-    key.filter(|key| may_have(context, &key.user))
+    key.filter(|key| may_manage(context, &key.user))
         .ok_or_else(ApiError::not_found)
 }
 
-/// Whose key, where, and the note.
+/// Validates and returns a new key's user, virtual host and note.
 fn owner(context: &Context, body: &JsonBody) -> Result<(String, String, String), ApiError> {
     let user = match body.text("user")? {
         Some(user) => user,
-        None if context.who.operator => return Err(ApiError::keys_missing(&["user"])),
-        None => context.who.name.clone(),
+        None if context.caller.operator => return Err(ApiError::keys_missing(&["user"])),
+        None => context.caller.name.clone(),
     };
     let vhost = body.text("vhost")?.unwrap_or_else(|| "/".to_owned());
     let note = body.text("note")?.unwrap_or_default();
-    if !may_have(context, &user) {
+    if !may_manage(context, &user) {
         return Err(ApiError::not_authorised("Not administrator user"));
     }
-    if !context.who.is_administrator() && !context.may_use(&vhost) {
+    if !context.caller.is_administrator() && !context.has_vhost_access(&vhost) {
         let reason = "User not authorised to access virtual host";
         return Err(ApiError::not_authorised(reason));
     }
@@ -99,7 +101,7 @@ fn owner(context: &Context, body: &JsonBody) -> Result<(String, String, String),
     }
 }
 
-async fn write(
+async fn store_key(
     context: &Context,
     id: &str,
     secret: &str,
@@ -113,38 +115,40 @@ async fn write(
         sealed: sealed.ok_or_else(|| ApiError::unavailable("could not encrypt the secret"))?,
         note,
     };
-    context.change(TopologyCommand::Keys(command)).await
+    context
+        .change_topology(TopologyCommand::Keys(command))
+        .await
 }
 
-pub async fn make(context: &Context) -> Handled {
+pub async fn create(context: &Context) -> HandlerResult {
     let owner = owner(context, &context.request.object()?)?;
-    let (id, secret) = drawn();
-    write(context, &id, &secret, owner).await?;
-    let mut made = row(&found(context, &id)?);
-    made["secret"] = json!(secret);
-    Ok(ApiResponse::Json(made))
+    let (id, secret) = generate_credentials();
+    store_key(context, &id, &secret, owner).await?;
+    let mut created = row(&find_key(context, &id)?);
+    created["secret"] = json!(secret);
+    Ok(ApiResponse::Json(created))
 }
 
-/// An id and a secret that nobody else has.
-fn drawn() -> (String, String) {
-    let mut dice = rand::rng();
-    let letters = (0..ID_DRAWN).map(|_| ID_LETTERS[dice.random_range(0..ID_LETTERS.len())]);
+/// Generates a random key ID and secret.
+fn generate_credentials() -> (String, String) {
+    let mut rng = rand::rng();
+    let letters = (0..ID_RANDOM_CHARS).map(|_| ID_LETTERS[rng.random_range(0..ID_LETTERS.len())]);
     let id = letters.map(char::from).collect::<String>();
-    let secret = Alphanumeric.sample_string(&mut dice, SECRET_CHARS);
+    let secret = Alphanumeric.sample_string(&mut rng, SECRET_CHARS);
     (format!("{ID_PREFIX}{id}"), secret)
 }
 
-/// What signatures and their scopes can name.
-fn is_id(id: &str) -> bool {
-    let known = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(known)
+/// Whether an ID can appear in a signature's credential scope.
+fn is_valid_id(id: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_allowed)
 }
 
-pub async fn import(context: &Context, id: &str) -> Handled {
+pub async fn import(context: &Context, id: &str) -> HandlerResult {
     let body = context.request.object()?;
     let secret = body.text("secret")?;
     let secret = secret.ok_or_else(|| ApiError::keys_missing(&["secret"]))?;
-    if !is_id(id) {
+    if !is_valid_id(id) {
         let reason =
             format!("the key ID must have 1 to {ID_BYTES_MAX} letters, digits, '-', '_' and '.'");
         return Err(ApiError::bad_request(reason));
@@ -157,8 +161,8 @@ pub async fn import(context: &Context, id: &str) -> Handled {
     let owner = owner(context, &body)?;
     let topology = &context.node().cluster.topology;
     let existed = topology.read(|topology| topology.key(id).is_some());
-    write(context, id, &secret, owner).await?;
-    put(existed)
+    store_key(context, id, &secret, owner).await?;
+    put_response(existed)
 }
 
 #[cfg(test)]
@@ -166,14 +170,14 @@ mod test {
     use super::*;
 
     #[test]
-    fn ids_and_secrets_are_what_both_worlds_clients_take() {
-        let (id, secret) = drawn();
-        assert!(is_id(&id) && id.len() == 20 && id.starts_with("AKID"));
+    fn generated_credentials_suit_aws_and_tencent_clients() {
+        let (id, secret) = generate_credentials();
+        assert!(is_valid_id(&id) && id.len() == 20 && id.starts_with("AKID"));
         assert!(id.bytes().all(|byte| ID_LETTERS.contains(&byte)), "{id}");
         assert_eq!(secret.len(), 40);
-        assert_ne!(drawn(), (id, secret));
-        for (id, good) in [("x", true), ("", false), ("a/b", false), ("ä", false)] {
-            assert_eq!(is_id(id), good, "{id}");
+        assert_ne!(generate_credentials(), (id, secret));
+        for (id, valid) in [("x", true), ("", false), ("a/b", false), ("ä", false)] {
+            assert_eq!(is_valid_id(id), valid, "{id}");
         }
     }
 }

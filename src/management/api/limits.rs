@@ -3,44 +3,51 @@
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::{ApiResponse, Context, Handled, users};
+use super::{ApiResponse, Context, HandlerResult, users};
 use leveret_topology::{LimitKind, SettingsCommand, TopologyCommand, VhostSettings};
 
-pub async fn set_of_vhost(context: &Context, vhost: &str, name: &str) -> Handled {
-    change_of_vhost(context, vhost, name, true).await
+pub async fn set_vhost_limit(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    change_vhost_limit(context, vhost, name, true).await
 }
 
-pub async fn lift_of_vhost(context: &Context, vhost: &str, name: &str) -> Handled {
-    change_of_vhost(context, vhost, name, false).await
+pub async fn clear_vhost_limit(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    change_vhost_limit(context, vhost, name, false).await
 }
 
-async fn change_of_vhost(context: &Context, vhost: &str, name: &str, set: bool) -> Handled {
+async fn change_vhost_limit(
+    context: &Context,
+    vhost: &str,
+    name: &str,
+    set: bool,
+) -> HandlerResult {
     if !context.has_vhost(vhost) {
         return Err(ApiError::missing("vhost_not_found"));
     }
     let limit = match name {
         "max-connections" => LimitKind::Connections,
         "max-queues" => LimitKind::Queues,
-        _ => return Err(unknown(name)),
+        _ => return Err(unknown_limit(name)),
     };
     let command = SettingsCommand::SetVhostLimit {
         vhost: vhost.to_owned(),
         limit,
         value: if set { value(context)? } else { None },
     };
-    context.change(TopologyCommand::Settings(command)).await?;
-    Ok(ApiResponse::Done)
+    context
+        .change_topology(TopologyCommand::Settings(command))
+        .await?;
+    Ok(ApiResponse::NoContent)
 }
 
-pub async fn set_of_user(context: &Context, user: &str, name: &str) -> Handled {
-    change_of_user(context, user, name, true).await
+pub async fn set_user_limit(context: &Context, user: &str, name: &str) -> HandlerResult {
+    change_user_limit(context, user, name, true).await
 }
 
-pub async fn lift_of_user(context: &Context, user: &str, name: &str) -> Handled {
-    change_of_user(context, user, name, false).await
+pub async fn clear_user_limit(context: &Context, user: &str, name: &str) -> HandlerResult {
+    change_user_limit(context, user, name, false).await
 }
 
-async fn change_of_user(context: &Context, user: &str, name: &str, set: bool) -> Handled {
+async fn change_user_limit(context: &Context, user: &str, name: &str, set: bool) -> HandlerResult {
     let topology = &context.node().cluster.topology;
     if topology.read(|topology| topology.user(user).is_none()) {
         return Err(ApiError::not_found());
@@ -48,30 +55,32 @@ async fn change_of_user(context: &Context, user: &str, name: &str, set: bool) ->
     let limit = match name {
         "max-connections" => LimitKind::Connections,
         "max-channels" => LimitKind::Channels,
-        _ => return Err(unknown(name)),
+        _ => return Err(unknown_limit(name)),
     };
     let command = SettingsCommand::SetUserLimit {
         user: user.to_owned(),
         limit,
         value: if set { value(context)? } else { None },
     };
-    context.change(TopologyCommand::Settings(command)).await?;
-    Ok(ApiResponse::Done)
+    context
+        .change_topology(TopologyCommand::Settings(command))
+        .await?;
+    Ok(ApiResponse::NoContent)
 }
 
-fn unknown(name: &str) -> ApiError {
+fn unknown_limit(name: &str) -> ApiError {
     ApiError::bad_request(format!("Unrecognised terms [{{<<\"{name}\">>}}] in limits"))
 }
 
 fn value(context: &Context) -> Result<Option<i64>, ApiError> {
-    context.request.says_json()?;
+    context.request.require_json_content_type()?;
     let body = context.request.object()?;
-    body.need(&["value"])?;
+    body.require(&["value"])?;
     body.integer("value")
 }
 
-/// A vhost's limits, as listings and definitions show them.
-pub fn value_of(settings: &VhostSettings) -> Map<String, Value> {
+/// Returns a virtual host's limits as they appear in lists and definitions.
+pub fn vhost_limits(settings: &VhostSettings) -> Map<String, Value> {
     let mut limits = Map::new();
     let pairs = [
         ("max-connections", settings.max_connections),
@@ -83,43 +92,44 @@ pub fn value_of(settings: &VhostSettings) -> Map<String, Value> {
     limits
 }
 
-pub async fn of_vhosts(context: &Context) -> Handled {
+pub async fn list_vhost_limits(context: &Context) -> HandlerResult {
     let wanted = context.vhost();
     let topology = &context.node().cluster.topology;
     let rows: Vec<(String, Map<String, Value>)> = topology.read(|topology| {
         let names = topology.vhosts();
         let names = names.filter(|name| wanted.is_none_or(|wanted| wanted == *name));
         let limits = names.filter_map(|name| {
-            let limits = value_of(topology.vhost_settings(name)?);
+            let limits = vhost_limits(topology.vhost_settings(name)?);
             (!limits.is_empty()).then(|| (name.to_owned(), limits))
         });
         limits.collect()
     });
-    let seen = rows
+    let visible = rows
         .into_iter()
-        .filter(|(vhost, _)| context.sees_vhost(vhost));
-    context.all(
-        seen.map(|(vhost, value)| json!({"vhost": vhost, "value": value}))
+        .filter(|(vhost, _)| context.can_see_vhost(vhost));
+    context.list_response(
+        visible
+            .map(|(vhost, value)| json!({"vhost": vhost, "value": value}))
             .collect(),
     )
 }
 
-pub async fn of_users(context: &Context) -> Handled {
-    listed(context, None)
+pub async fn list_user_limits(context: &Context) -> HandlerResult {
+    user_limit_rows(context, None)
 }
 
-pub async fn of_user(context: &Context, name: &str) -> Handled {
-    listed(context, Some(name))
+pub async fn get_user_limits(context: &Context, name: &str) -> HandlerResult {
+    user_limit_rows(context, Some(name))
 }
 
-fn listed(context: &Context, wanted: Option<&str>) -> Handled {
-    let own = wanted.is_some_and(|wanted| wanted == context.who.name);
-    if !own && !context.who.is_administrator() {
+fn user_limit_rows(context: &Context, wanted: Option<&str>) -> HandlerResult {
+    let is_self = wanted.is_some_and(|wanted| wanted == context.caller.name);
+    if !is_self && !context.caller.is_administrator() {
         return Err(ApiError::not_authorised("Not administrator user"));
     }
     let topology = &context.node().cluster.topology;
-    let known = |user| topology.read(|topology| topology.user(user).is_some());
-    if !wanted.is_none_or(known) {
+    let exists = |user| topology.read(|topology| topology.user(user).is_some());
+    if !wanted.is_none_or(exists) {
         return Err(ApiError::not_found());
     }
     let rows = topology.read(|topology| {
@@ -133,5 +143,5 @@ fn listed(context: &Context, wanted: Option<&str>) -> Handled {
         };
         limits.filter(set).collect()
     });
-    context.all(rows)
+    context.list_response(rows)
 }

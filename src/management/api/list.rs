@@ -1,8 +1,8 @@
-//! Lists: filter, sort, page, columns.
+//! Filtering, sorting, pagination and column selection for lists.
 //!
-//! Need: a page of a list with tens of thousands of rows costs what the page costs. Shape: rows are cheap handles that
-//! know vhost and name; only those of the page are rendered, unless the order or a condition needs all. Limits: pages of
-//! 500, patterns of 1024 characters. Not here: conditions ([`super::sieve`]).
+//! The cost of a page depends on its size, even if the list has tens of thousands of rows. Rows start as cheap handles with a virtual host
+//! and a name. Only the page's rows are rendered, unless the sort key or a condition requires all of them. Pages are limited to 500 rows,
+//! and patterns to 1024 characters. Conditions are in [`super::row_filter`].
 
 use std::cmp::Ordering;
 
@@ -11,30 +11,33 @@ use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::request::ApiRequest;
-use super::sieve::{self, Condition};
+use super::row_filter::{self, Condition};
 use leveret_topology::Pattern;
 
 const PAGE_SIZE: usize = 100;
 const PAGE_SIZE_MAX: usize = 500;
 const PATTERN_MAX: usize = 1024;
 
-/// A page that was asked for.
+/// A requested page.
 struct Page {
     number: usize,
     size: usize,
 }
 
-fn whole(request: &ApiRequest, name: &str) -> Result<Option<i64>, ApiError> {
+fn integer_parameter(request: &ApiRequest, name: &str) -> Result<Option<i64>, ApiError> {
     let number = request.parameter(name).map(str::parse).transpose();
     number.map_err(|_| ApiError::bad_request("Pagination parameters are invalid"))
 }
 
 fn page(request: &ApiRequest) -> Result<Option<Page>, ApiError> {
-    let (number, size) = (whole(request, "page")?, whole(request, "page_size")?);
+    let (number, size) = (
+        integer_parameter(request, "page")?,
+        integer_parameter(request, "page_size")?,
+    );
     let Some(number) = number else {
         return Ok(None);
     };
-    let given = size.map_or_else(|| "undefined".to_owned(), |size| size.to_string());
+    let size_text = size.map_or_else(|| "undefined".to_owned(), |size| size.to_string());
     let sizes = 1..=PAGE_SIZE_MAX;
     let size = size.map_or(Some(PAGE_SIZE), |size| usize::try_from(size).ok());
     match (usize::try_from(number), size) {
@@ -44,7 +47,7 @@ fn page(request: &ApiRequest) -> Result<Option<Page>, ApiError> {
         _ => Err(ApiError::new(
             StatusCode::BAD_REQUEST,
             "invalid_pagination_parameters",
-            format!("Invalid pagination parameters: page number {number}, page size {given}"),
+            format!("Invalid pagination parameters: page number {number}, page size {size_text}"),
         )),
     }
 }
@@ -65,10 +68,10 @@ fn filter(request: &ApiRequest) -> Result<Option<Filter>, ApiError> {
     Ok(Some(Box::new(move |name| regex.search(name))))
 }
 
-/// A pattern of a request, with its flags; one that takes too many steps matches nothing.
+/// Compiles a request's regular expression with `flags`. A match that takes too many steps fails.
 ///
 /// # Errors
-/// 400 for one that is too long or none.
+/// 400 if the expression is too long or invalid.
 pub fn pattern(source: &str, flags: &str) -> Result<Pattern, ApiError> {
     if source.len() > PATTERN_MAX {
         return Err(ApiError::bad_request("regular expression is too long"));
@@ -82,7 +85,7 @@ pub fn pattern(source: &str, flags: &str) -> Result<Pattern, ApiError> {
     }
 }
 
-/// A field by dotted name.
+/// Looks up a field by its dotted path.
 pub fn field<'a>(row: &'a Value, dotted: &str) -> Option<&'a Value> {
     dotted.split('.').try_fold(row, |value, key| value.get(key))
 }
@@ -107,7 +110,7 @@ fn compare(a: Option<&Value>, b: Option<&Value>) -> Ordering {
     }
 }
 
-/// Keeps the columns that were asked for.
+/// Keeps only the requested columns of a row.
 pub fn columns(request: &ApiRequest, row: Value) -> Value {
     let wanted = request.parameter("columns").filter(|text| !text.is_empty());
     let Some(wanted) = wanted else {
@@ -118,19 +121,19 @@ pub fn columns(request: &ApiRequest, row: Value) -> Value {
         let Some(value) = field(&row, dotted) else {
             continue;
         };
-        let mut place = &mut kept;
+        let mut target = &mut kept;
         let mut keys = dotted.split('.').peekable();
         while let Some(key) = keys.next() {
             if keys.peek().is_none() {
-                place.insert(key.to_owned(), value.clone());
+                target.insert(key.to_owned(), value.clone());
                 break;
             }
-            let entry = place.entry(key).or_insert_with(|| json!({}));
+            let entry = target.entry(key).or_insert_with(|| json!({}));
             if !entry.is_object() {
                 *entry = json!({});
             }
             match entry.as_object_mut() {
-                Some(object) => place = object,
+                Some(object) => target = object,
                 None => break,
             }
         }
@@ -138,36 +141,36 @@ pub fn columns(request: &ApiRequest, row: Value) -> Value {
     Value::Object(kept)
 }
 
-/// Rows to be rendered, and what then happens to them.
-pub struct Chosen<T> {
-    /// Those of the page; all, if the order or nothing else can tell which those are.
+/// The rows to render, and the steps that remain after rendering.
+pub struct Selection<T> {
+    /// The rows of the page, or all rows if the page cannot be determined before rendering.
     pub rows: Vec<T>,
-    /// See [`Rest::finish`].
-    pub rest: Rest,
+    /// See [`PendingSteps::finish`].
+    pub pending: PendingSteps,
 }
 
-/// What is left to do once rows are rendered.
-pub struct Rest {
+/// The filtering, sorting and pagination that remain once the rows are rendered.
+pub struct PendingSteps {
     page: Option<Page>,
     total: usize,
     filtered: usize,
-    /// Those that need the rendered row.
+    /// Conditions that need the rendered row.
     conditions: Vec<Condition>,
-    /// The field to sort by, if it is not known before.
+    /// The sort field and whether to reverse the order, if sorting needs the rendered rows.
     key: Option<(String, bool)>,
 }
 
-/// What of a list is to be rendered. `name` gives vhost and name of a row.
+/// Selects the rows of a list that must be rendered. `name` returns a row's virtual host and name.
 ///
 /// # Errors
-/// 400 for parameters that make no sense.
-pub fn choose<T>(
+/// 400 for invalid parameters.
+pub fn select<T>(
     request: &ApiRequest,
     mut rows: Vec<T>,
     name: impl for<'a> Fn(&'a T) -> (&'a str, &'a str),
-) -> Result<Chosen<T>, ApiError> {
+) -> Result<Selection<T>, ApiError> {
     let page = page(request)?;
-    let conditions = sieve::of(request)?;
+    let conditions = row_filter::from_request(request)?;
     let total = rows.len();
     if let (Some(_), Some(filter)) = (&page, filter(request)?) {
         rows.retain(|row| filter(name(row).1));
@@ -188,112 +191,113 @@ pub fn choose<T>(
     if reverse && sort.is_some() && key.is_none() {
         rows.reverse();
     }
-    let rest = Rest {
+    let pending = PendingSteps {
         page,
         total,
         filtered,
         conditions,
         key,
     };
-    Chosen { rows, rest }.cut()
+    Selection { rows, pending }.apply_page()
 }
 
-impl<T> Chosen<T> {
-    /// Keeps the page, if nothing more has a say in which rows are on it.
-    fn cut(self) -> Result<Self, ApiError> {
-        let Self { mut rows, rest } = self;
-        if let (Some(page), None, true) = (&rest.page, &rest.key, rest.conditions.is_empty()) {
-            let from = page.start(rest.filtered)?;
+impl<T> Selection<T> {
+    /// Keeps only the requested page, unless a pending sort or condition can still change its rows.
+    fn apply_page(self) -> Result<Self, ApiError> {
+        let Self { mut rows, pending } = self;
+        if let (Some(page), None, true) =
+            (&pending.page, &pending.key, pending.conditions.is_empty())
+        {
+            let from = page.start(pending.filtered)?;
             rows = rows.into_iter().skip(from).take(page.size).collect();
         }
-        Ok(Self { rows, rest })
+        Ok(Self { rows, pending })
     }
 
-    /// The field the order depends on, if it is not vhost or name, and no condition is left.
+    /// Returns the sort field, if it is neither the virtual host nor the name and no conditions are pending.
     pub fn key(&self) -> Option<&str> {
-        let key = self.rest.key.as_ref().map(|(key, _)| key.as_str());
-        key.filter(|_| self.rest.conditions.is_empty())
+        let key = self.pending.key.as_ref().map(|(key, _)| key.as_str());
+        key.filter(|_| self.pending.conditions.is_empty())
     }
 
-    /// Whether it takes values of all rows to tell which are wanted.
+    /// Whether selecting the rows requires values from all of them.
     pub fn needs_values(&self) -> bool {
-        self.rest.key.is_some() || !self.rest.conditions.is_empty()
+        self.pending.key.is_some() || !self.pending.conditions.is_empty()
     }
 
-    /// Keeps the rows for which the conditions hold whose fields are `known` before rendering: a verdict for each row. Which
-    /// rows those were.
+    /// Applies the conditions that `evaluate` can decide before rendering, with one result per row. Also returns which rows were kept.
     ///
     /// # Errors
-    /// 400 for a page past the end.
-    pub fn sift(
+    /// 400 if the page is out of range.
+    pub fn filter_early(
         mut self,
-        known: impl Fn(&Condition) -> Option<Vec<bool>>,
+        evaluate: impl Fn(&Condition) -> Option<Vec<bool>>,
     ) -> Result<(Self, Vec<bool>), ApiError> {
         let mut kept = vec![true; self.rows.len()];
-        self.rest.conditions.retain(|condition| {
-            let Some(verdicts) = known(condition) else {
+        self.pending.conditions.retain(|condition| {
+            let Some(results) = evaluate(condition) else {
                 return true;
             };
-            for (kept, holds) in kept.iter_mut().zip(verdicts) {
-                *kept &= holds;
+            for (kept, matched) in kept.iter_mut().zip(results) {
+                *kept &= matched;
             }
             false
         });
-        only(&mut self.rows, &kept);
-        self.rest.filtered = self.rows.len();
-        Ok((self.cut()?, kept))
+        retain_marked(&mut self.rows, &kept);
+        self.pending.filtered = self.rows.len();
+        Ok((self.apply_page()?, kept))
     }
 
-    /// Orders by the values of that field, one per row, and keeps the page: nothing but it needs to be rendered.
+    /// Sorts by `values`, one per row, and keeps the requested page, so that only that page needs to be rendered.
     ///
     /// # Errors
-    /// 400 for a page past the end.
-    pub fn order(self, values: Vec<f64>) -> Result<Self, ApiError> {
-        let Self { rows, mut rest } = self;
-        let reverse = rest.key.take().is_some_and(|(_, reverse)| reverse);
+    /// 400 if the page is out of range.
+    pub fn sort_by_values(self, values: Vec<f64>) -> Result<Self, ApiError> {
+        let Self { rows, mut pending } = self;
+        let reverse = pending.key.take().is_some_and(|(_, reverse)| reverse);
         let mut rows: Vec<(f64, T)> = values.into_iter().zip(rows).collect();
         rows.sort_by(|(a, _), (b, _)| a.total_cmp(b));
         if reverse {
             rows.reverse();
         }
         let rows = rows.into_iter().map(|(_, row)| row);
-        let rows = match &rest.page {
+        let rows = match &pending.page {
             Some(page) => {
-                let from = page.start(rest.filtered)?;
+                let from = page.start(pending.filtered)?;
                 rows.skip(from).take(page.size).collect()
             }
             None => rows.collect(),
         };
-        Ok(Self { rows, rest })
+        Ok(Self { rows, pending })
     }
 
-    /// Whether the rows are the answer as they stand, in their order.
+    /// Whether the rows are already the final list, with no pagination, sorting or filtering pending.
     pub fn is_plain(&self) -> bool {
-        self.rest.page.is_none() && !self.needs_values()
+        self.pending.page.is_none() && !self.needs_values()
     }
 }
 
-/// Keeps the items that are marked.
-pub fn only<T>(items: &mut Vec<T>, kept: &[bool]) {
+/// Keeps the items whose entry in `kept` is true.
+pub fn retain_marked<T>(items: &mut Vec<T>, kept: &[bool]) {
     let mut kept = kept.iter();
     items.retain(|_| kept.next().copied().unwrap_or(false));
 }
 
-impl Rest {
-    /// The answer.
+impl PendingSteps {
+    /// Applies the pending steps to the rendered rows, and builds the response body.
     ///
     /// # Errors
-    /// 400 for a page past the end.
+    /// 400 if the page is out of range.
     pub fn finish(mut self, request: &ApiRequest, mut rows: Vec<Value>) -> Result<Value, ApiError> {
-        let whole = self.key.is_some() || !self.conditions.is_empty();
+        let page_pending = self.key.is_some() || !self.conditions.is_empty();
         if !self.conditions.is_empty() {
-            rows.retain(|row| sieve::takes(&self.conditions, row));
+            rows.retain(|row| row_filter::matches_all(&self.conditions, row));
             self.filtered = rows.len();
         }
         if let Some((key, reverse)) = &self.key {
-            rows = ordered(rows, key, *reverse);
+            rows = sort_rows(rows, key, *reverse);
         }
-        if let (Some(page), true) = (&self.page, whole) {
+        if let (Some(page), true) = (&self.page, page_pending) {
             let from = page.start(rows.len())?;
             rows = rows.into_iter().skip(from).take(page.size).collect();
         }
@@ -304,22 +308,22 @@ impl Rest {
     }
 }
 
-/// A list without pages.
+/// Filters and sorts a list that does not support pagination.
 ///
 /// # Errors
-/// 400 for conditions that are none.
-pub fn plain(request: &ApiRequest, mut rows: Vec<Value>) -> Result<Value, ApiError> {
-    let conditions = sieve::of(request)?;
-    rows.retain(|row| sieve::takes(&conditions, row));
+/// 400 for invalid conditions.
+pub fn unpaged(request: &ApiRequest, mut rows: Vec<Value>) -> Result<Value, ApiError> {
+    let conditions = row_filter::from_request(request)?;
+    rows.retain(|row| row_filter::matches_all(&conditions, row));
     let rows = match request.parameter("sort").filter(|sort| !sort.is_empty()) {
-        Some(key) => ordered(rows, key, request.is_set("sort_reverse")),
+        Some(key) => sort_rows(rows, key, request.is_set("sort_reverse")),
         None => rows,
     };
     let rows = rows.into_iter().map(|row| columns(request, row));
     Ok(rows.collect())
 }
 
-fn ordered(mut rows: Vec<Value>, key: &str, reverse: bool) -> Vec<Value> {
+fn sort_rows(mut rows: Vec<Value>, key: &str, reverse: bool) -> Vec<Value> {
     rows.sort_by(|a, b| compare(field(a, key), field(b, key)));
     if reverse {
         rows.reverse();

@@ -1,4 +1,4 @@
-//! Messages: publish one, get some.
+//! Publishing a message and getting messages through the management API.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -6,25 +6,25 @@ use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::exchanges::named;
+use super::exchanges::name_from_path;
 use super::request::JsonBody;
-use super::{ApiResponse, Context, Handled, json as values};
+use super::{ApiResponse, Context, HandlerResult, json as values};
 use leveret_amqp::{Properties, RawProperties};
-use leveret_core::{Got, Settled};
+use leveret_core::{FetchedMessage, GetSettlement};
 
-/// Messages one get may ask for.
+/// The maximum number of messages in one get request.
 const COUNT_MAX: i64 = 100_000;
-/// Bytes of bodies after which a get asks for no more.
+/// A get request stops fetching once the bodies total this many bytes.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
 
-pub async fn publish(context: &Context, vhost: &str, exchange: &str) -> Handled {
-    let exchange = named(exchange);
+pub async fn publish(context: &Context, vhost: &str, exchange: &str) -> HandlerResult {
+    let exchange = name_from_path(exchange);
     let topology = &context.node().cluster.topology;
     if topology.read(|topology| topology.exchange(vhost, exchange).is_none()) {
         return Err(ApiError::missing("exchange_not_found"));
     }
     let body = context.request.object()?;
-    body.need(&["properties", "routing_key", "payload", "payload_encoding"])?;
+    body.require(&["properties", "routing_key", "payload", "payload_encoding"])?;
     let routing_key = body.text("routing_key")?.unwrap_or_default();
     if routing_key.len() > 255 {
         return Err(ApiError::bad_request(
@@ -42,7 +42,7 @@ pub async fn publish(context: &Context, vhost: &str, exchange: &str) -> Handled 
             return Err(ApiError::bad_request(reason));
         }
     };
-    let properties = properties(&body)?.encode();
+    let properties = parse_properties(&body)?.encode();
     // The parsed request is another copy of the payload, and the publish may have to wait.
     drop(body);
     let exchange = Bytes::copy_from_slice(exchange.as_bytes());
@@ -53,15 +53,15 @@ pub async fn publish(context: &Context, vhost: &str, exchange: &str) -> Handled 
     Ok(ApiResponse::Json(json!({"routed": routed})))
 }
 
-fn properties(body: &JsonBody) -> Result<Properties, ApiError> {
-    let given = match body.get("properties") {
-        Some(Value::Object(given)) => JsonBody(given.clone()),
+fn parse_properties(body: &JsonBody) -> Result<Properties, ApiError> {
+    let fields = match body.get("properties") {
+        Some(Value::Object(fields)) => JsonBody(fields.clone()),
         Some(Value::Array(items)) if items.is_empty() => JsonBody::default(),
         None => JsonBody::default(),
         Some(_) => return Err(ApiError::bad_request("properties must be an object")),
     };
     let text = |key: &str| -> Result<Option<Bytes>, ApiError> {
-        let text = given.text(key)?;
+        let text = fields.text(key)?;
         if text.as_ref().is_some_and(|text| text.len() > 255) {
             return Err(ApiError::bad_request(format!(
                 "{key} is longer than 255 bytes"
@@ -69,22 +69,22 @@ fn properties(body: &JsonBody) -> Result<Properties, ApiError> {
         }
         Ok(text.map(Bytes::from))
     };
-    let small = |key: &str| -> Result<Option<u8>, ApiError> {
-        let number = given.integer(key)?;
+    let octet = |key: &str| -> Result<Option<u8>, ApiError> {
+        let number = fields.integer(key)?;
         let number = number.map(u8::try_from).transpose();
         number.map_err(|_| ApiError::bad_request(format!("{key} is out of range")))
     };
-    let timestamp = given.integer("timestamp")?;
+    let timestamp = fields.integer("timestamp")?;
     let timestamp = timestamp.map(u64::try_from).transpose();
     Ok(Properties {
         content_type: text("content_type")?,
         content_encoding: text("content_encoding")?,
-        headers: given
+        headers: fields
             .get("headers")
-            .map(|_| given.table("headers"))
+            .map(|_| fields.table("headers"))
             .transpose()?,
-        delivery_mode: small("delivery_mode")?,
-        priority: small("priority")?,
+        delivery_mode: octet("delivery_mode")?,
+        priority: octet("priority")?,
         correlation_id: text("correlation_id")?,
         reply_to: text("reply_to")?,
         expiration: text("expiration")?,
@@ -97,10 +97,10 @@ fn properties(body: &JsonBody) -> Result<Properties, ApiError> {
     })
 }
 
-/// Properties as a get shows them: only those that are set.
-pub fn shown(raw: &RawProperties) -> Value {
+/// Renders the properties that are set, as in the response to a get request.
+pub fn properties_json(raw: &RawProperties) -> Value {
     let properties = raw.decode();
-    let mut shown = Map::new();
+    let mut properties_json = Map::new();
     let texts = [
         ("content_type", properties.content_type),
         ("content_encoding", properties.content_encoding),
@@ -114,7 +114,7 @@ pub fn shown(raw: &RawProperties) -> Value {
         ("cluster_id", properties.cluster_id),
     ];
     for (key, text) in texts {
-        shown.extend(text.map(|text| (key.to_owned(), values::text_or_base64(&text))));
+        properties_json.extend(text.map(|text| (key.to_owned(), values::text_or_base64(&text))));
     }
     let numbers = [
         ("delivery_mode", properties.delivery_mode.map(u64::from)),
@@ -122,27 +122,27 @@ pub fn shown(raw: &RawProperties) -> Value {
         ("timestamp", properties.timestamp),
     ];
     for (key, number) in numbers {
-        shown.extend(number.map(|number| (key.to_owned(), json!(number))));
+        properties_json.extend(number.map(|number| (key.to_owned(), json!(number))));
     }
     if let Some(headers) = properties.headers {
-        shown.insert("headers".to_owned(), values::from_table(&headers));
+        properties_json.insert("headers".to_owned(), values::from_table(&headers));
     }
-    Value::Object(shown)
+    Value::Object(properties_json)
 }
 
-pub async fn get(context: &Context, vhost: &str, queue: &str) -> Handled {
+pub async fn get(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
     let body = context.request.object()?;
-    body.need(&["ackmode", "count", "encoding"])?;
+    body.require(&["ackmode", "count", "encoding"])?;
     let settled = match body.text("ackmode")?.unwrap_or_default().as_str() {
-        "ack_requeue_true" | "reject_requeue_true" => Settled::Requeued,
-        "ack_requeue_false" => Settled::Consumed,
-        "reject_requeue_false" => Settled::Rejected,
+        "ack_requeue_true" | "reject_requeue_true" => GetSettlement::Requeued,
+        "ack_requeue_false" => GetSettlement::Consumed,
+        "reject_requeue_false" => GetSettlement::Rejected,
         other => {
             let reason = format!("{{unsupported_ackmode,<<\"{other}\">>}}");
             return Err(ApiError::bad_request(reason));
         }
     };
-    let encoded = match body.text("encoding")?.as_deref() {
+    let force_base64 = match body.text("encoding")?.as_deref() {
         Some("auto") => false,
         Some("base64") => true,
         other => {
@@ -160,33 +160,36 @@ pub async fn get(context: &Context, vhost: &str, queue: &str) -> Handled {
     }
     let count = usize::try_from(count).unwrap_or(0);
     let messages = direct.get(queue, count, settled, BYTES_MAX).await?;
-    let shown = Shown { encoded, truncate };
-    let rows = messages.iter().map(|got| row(got, shown));
+    let format = PayloadFormat {
+        force_base64,
+        truncate,
+    };
+    let rows = messages.iter().map(|got| row(got, format));
     Ok(ApiResponse::Json(rows.collect()))
 }
 
-/// How bodies are shown.
+/// How to render message bodies.
 #[derive(Clone, Copy, Debug)]
-pub struct Shown {
-    /// In base64 also if it is text.
-    pub encoded: bool,
-    /// No more bytes than these.
+pub struct PayloadFormat {
+    /// Use base64 even for valid UTF-8.
+    pub force_base64: bool,
+    /// Truncate bodies to this many bytes.
     pub truncate: Option<usize>,
 }
 
-/// A message as RabbitMQ's API shows it.
-pub fn row(got: &Got, how: Shown) -> Value {
-    let end = how.truncate.unwrap_or(usize::MAX).min(got.body.len());
+/// Renders a message in the format of RabbitMQ's API.
+pub fn row(got: &FetchedMessage, format: PayloadFormat) -> Value {
+    let end = format.truncate.unwrap_or(usize::MAX).min(got.body.len());
     let body = got.body.get(..end).unwrap_or_default();
     let text = match std::str::from_utf8(body) {
         Ok(text) => Some(text),
-        // It was cut inside a letter.
+        // Truncation split a UTF-8 character.
         Err(error) if error.error_len().is_none() && end < got.body.len() => {
             std::str::from_utf8(&body[..error.valid_up_to()]).ok()
         }
         Err(_) => None,
     };
-    let text = text.filter(|_| !how.encoded);
+    let text = text.filter(|_| !format.force_base64);
     let (payload, encoding) = match text {
         Some(text) => (text.to_owned(), "string"),
         None => (STANDARD.encode(body), "base64"),
@@ -196,8 +199,8 @@ pub fn row(got: &Got, how: Shown) -> Value {
         "redelivered": got.redelivered,
         "exchange": values::text_or_base64(&got.exchange),
         "routing_key": values::text_or_base64(&got.routing_key),
-        "message_count": got.left,
-        "properties": shown(&got.properties),
+        "message_count": got.remaining,
+        "properties": properties_json(&got.properties),
         "payload": payload,
         "payload_encoding": encoding,
     })

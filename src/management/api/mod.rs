@@ -1,10 +1,11 @@
-//! The management HTTP API, RabbitMQ's: `/api/…` on port 15672.
+//! The RabbitMQ-compatible management HTTP API: `/api/…` on port 15672.
 //!
-//! Need: rabbitmqadmin, Terraform, dashboards and health probes work unchanged. Shape: [`routes`] is one table of paths,
-//! methods, who may use them and who answers; each resource is a file of handlers. Paths are split
-//! before they are decoded, so `%2F` stays within its segment. Invariants: a request that is malformed gets a 4xx; bodies
-//! are bounded by [`ApiOptions::body_bytes_max`]; what changes something goes through the topology as a client's would.
-//! What other nodes know is asked of them ([`peers`]). Not here: a user interface, TLS.
+//! rabbitmqadmin, Terraform, dashboards and health probes work unchanged. [`routes`] is a single table of paths, methods, required
+//! permissions and handlers, and each resource has its own file of handlers. Paths are split before they are decoded, so `%2F` stays within
+//! its segment.
+//!
+//! A malformed request gets a 4xx response, and bodies are limited to [`ApiOptions::body_bytes_max`]. Changes go through the topology, as
+//! they do for AMQP clients. [`peers`] requests data from other nodes. TLS is handled by the listener.
 
 mod audit;
 mod auth;
@@ -20,42 +21,42 @@ mod encoding;
 mod error;
 mod events;
 mod exchanges;
-mod figures;
-mod front;
-mod given;
+mod frontend;
 mod health;
 mod history;
 mod import;
-mod inside;
+mod internal;
 mod json;
 mod keys;
 mod limits;
 mod list;
-mod lives;
 mod log;
-mod look;
+mod message_actions;
 mod messages;
-mod moment;
-mod movement;
 mod nodes;
 mod operator;
 mod overview;
 mod page;
 mod passwords;
+mod peek;
 mod peers;
 mod permissions;
-mod pick;
 mod policies;
+mod queue_settings;
+mod queue_stats;
 mod queues;
 mod quorum;
+mod rates;
 mod receipts;
-mod reply;
 mod request;
+mod response;
 mod routes;
+mod row_filter;
 mod samples;
 mod sets;
 mod shovels;
-mod sieve;
+mod time_parser;
+mod timeline;
 mod trace;
 mod users;
 mod vhosts;
@@ -74,49 +75,55 @@ use axum::http::{
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use self::auth::Who;
+use self::auth::Principal;
 pub use self::defaults::{DefaultLimits, DefaultPolicy, DefaultUser, VhostDefaults};
 use self::doctor::Doctor;
 pub(super) use self::doctor::certificates as certificates_served;
 use self::encoding::Encoding;
 use self::error::ApiError;
 use self::events::ClusterEvents;
-pub use self::front::Front;
-use self::front::Negotiation;
-use self::history::Ranges;
-pub use self::import::{at_start as import, files as definition_files};
-pub use self::inside::{figures_of, oldest_of, shovel, start_shovel, stop_shovel, tell_attempt};
-pub(super) use self::operator::{ask_cluster, certificates_of, maintain, message_sizes};
-pub use self::passwords::{PasswordRule, Passwords};
-use self::reply::{ApiResponse, Coming, Handled, Rows, accepted, refused, written};
+use self::frontend::CorsRequest;
+pub use self::frontend::FrontendOptions;
+use self::history::SampleRanges;
+pub use self::import::{files as definition_files, import_at_startup as import};
+pub use self::internal::{
+    broadcast_attempt, oldest_ready_time, shovel_status, start_shovel, stats_of_queues, stop_shovel,
+};
+pub(super) use self::operator::{
+    list_certificates, message_sizes, run_maintenance, send_cluster_request,
+};
+pub use self::passwords::{PasswordPolicy, PasswordRule};
 use self::request::ApiRequest;
 pub use self::request::{decode, pairs};
-use self::routes::Tag;
+use self::response::{
+    ApiResponse, BodyStream, HandlerResult, Rows, build_response, error_response, success_response,
+};
+use self::routes::RequiredAccess;
 use self::samples::Samples;
-use super::Names;
-use super::host::Host;
-use leveret_core::{Direct, Failures, Node, alarm};
-use leveret_http::aside::aside;
+use super::NodeDescription;
+use super::host::ProcessHandle;
+use leveret_core::{Broker, DirectClient, LoginFailures, alarm};
+use leveret_http::http_runtime::spawn_on_http_runtime;
 use leveret_http::time_limits::{BodyError, TimeLimits, read_body};
 use leveret_http::web::{ClientAddress, WebListener, client_presence};
 use leveret_net::tls::TlsServer;
 use leveret_shovel::Shovels;
 use leveret_topology::TopologyCommand;
 
-/// What the API is told.
+/// Configuration of the management API.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ApiOptions {
-    /// Largest body taken, bytes (RabbitMQ's `management.http.max_body_size`).
+    /// The maximum request body size in bytes (RabbitMQ's `management.http.max_body_size`).
     pub body_bytes_max: usize,
-    /// Vhosts that may be made of the cluster; those that are there stay. `None`: any number.
+    /// The maximum number of virtual hosts in the cluster, or `None` for no limit. Existing virtual hosts are not affected.
     pub vhosts_max: Option<u32>,
-    /// What new vhosts are given.
+    /// Defaults applied to new virtual hosts.
     pub vhost_defaults: VhostDefaults,
-    /// What new passwords must be like.
-    pub passwords: Passwords,
-    /// How it looks from outside.
-    pub front: Front,
-    /// Nodes that make the cluster complete, as configured; 0 and 1 are one.
+    /// Validation and hashing of new passwords.
+    pub passwords: PasswordPolicy,
+    /// Path prefix, response headers and CORS.
+    pub front: FrontendOptions,
+    /// The configured target number of nodes. 0 is treated as 1.
     pub target_size: usize,
     /// The time limits of all HTTP listeners and of the control socket.
     pub time_limits: TimeLimits,
@@ -128,15 +135,15 @@ impl Default for ApiOptions {
             body_bytes_max: 10_000_000,
             vhosts_max: None,
             vhost_defaults: VhostDefaults::default(),
-            passwords: Passwords::default(),
-            front: Front::default(),
+            passwords: PasswordPolicy::default(),
+            front: FrontendOptions::default(),
             target_size: 1,
             time_limits: TimeLimits::default(),
         }
     }
 }
 
-/// Where the node listens, for overview and health checks.
+/// One of the node's listeners, for the overview and health checks.
 #[derive(Clone, Debug)]
 pub struct Listener {
     /// `amqp`, `amqp/ssl`, `http`, `https`, `http/prometheus`, `https/prometheus`, `http/queues`, `https/queues`,
@@ -144,52 +151,52 @@ pub struct Listener {
     pub protocol: &'static str,
     /// The address.
     pub address: SocketAddr,
-    /// Its TLS, if it has any.
+    /// The TLS server, if the listener uses TLS.
     pub tls: Option<Arc<TlsServer>>,
 }
 
-/// What the API answers from.
+/// The state shared by all management API requests.
 pub struct Api {
-    node: Arc<Node>,
-    names: Names,
-    limits: alarm::Limits,
+    node: Arc<Broker>,
+    names: NodeDescription,
+    limits: alarm::AlarmLimits,
     listeners: Vec<Listener>,
     options: ApiOptions,
     started: Instant,
-    brake: Failures,
+    login_throttle: LoginFailures,
     samples: Samples,
     pub(super) doctor: Doctor,
     shovels: Arc<Shovels>,
-    host: Arc<Host>,
+    host: Arc<ProcessHandle>,
     events: ClusterEvents,
 }
 
-/// One request on its way.
+/// The state of one request.
 struct Context {
     api: Arc<Api>,
     request: ApiRequest,
-    /// The vhost that the path names, if it names one.
+    /// The virtual host in the path, if any.
     vhost: Option<String>,
-    who: Who,
-    /// From where.
+    caller: Principal,
+    /// The client's IP address.
     peer: IpAddr,
-    /// Windows of samples that are wanted.
-    ranges: Ranges,
-    /// Nodes that were asked and did not answer.
-    silent: Mutex<BTreeSet<String>>,
+    /// The requested sample windows.
+    ranges: SampleRanges,
+    /// Nodes that did not respond while this request was handled.
+    unreachable_nodes: Mutex<BTreeSet<String>>,
 }
 
 impl Api {
-    /// Over a started node.
+    /// Creates the API for a node that has started.
     #[must_use]
     pub fn new(
-        node: Arc<Node>,
-        names: Names,
-        limits: alarm::Limits,
+        node: Arc<Broker>,
+        names: NodeDescription,
+        limits: alarm::AlarmLimits,
         listeners: Vec<Listener>,
         options: ApiOptions,
         shovels: Arc<Shovels>,
-        host: Arc<Host>,
+        host: Arc<ProcessHandle>,
     ) -> Arc<Self> {
         Arc::new(Self {
             node,
@@ -198,7 +205,7 @@ impl Api {
             listeners,
             options,
             started: Instant::now(),
-            brake: Failures::default(),
+            login_throttle: LoginFailures::default(),
             samples: Samples::default(),
             doctor: Doctor::default(),
             shovels,
@@ -214,16 +221,17 @@ impl Api {
     }
 }
 
-/// Keeps figures, and answers other nodes, until the node stops; once, however many listeners serve, or none.
-pub async fn sample(api: Arc<Api>) {
+/// Samples statistics, monitors the cluster and responds to peers until the node stops. Run this exactly once, regardless of the number of
+/// listeners.
+pub async fn run_background_tasks(api: Arc<Api>) {
     peers::serve(&api);
     let supervisor = api.node.supervisor.clone();
     let samples = samples::run(Arc::clone(&api), supervisor);
     tokio::join!(
         samples,
         health::watch_alarms(&api),
-        doctor::watch(&api),
-        events::watch(&api)
+        doctor::run_periodic_checks(&api),
+        events::record_events(&api)
     );
 }
 
@@ -240,51 +248,54 @@ async fn handle(
 ) -> Response<Body> {
     // The request has a task of its own, so that it can outlive its client for a short time and reach the audit log.
     let (supervisor, (_connected, disconnected)) = (api.node.supervisor.clone(), client_presence());
-    let answer = answer(api, Some(peer), request, disconnected);
-    let answer = supervisor.spawn("api request", aside(answer));
-    match answer.await {
+    let task = api_response(api, Some(peer), request, disconnected);
+    let task = supervisor.spawn("api request", spawn_on_http_runtime(task));
+    match task.await {
         Ok(Ok(response)) => response,
-        _ => written(StatusCode::INTERNAL_SERVER_ERROR, Vec::new(), &[]),
+        _ => build_response(StatusCode::INTERNAL_SERVER_ERROR, Vec::new(), &[]),
     }
 }
 
-/// Answers whoever runs the node: no credentials, every right.
-pub(super) async fn answer_operator(
+/// Handles a request from the control socket, which needs no credentials and has all permissions.
+pub(super) async fn handle_operator_request(
     api: Arc<Api>,
     request: HttpRequest<Body>,
     disconnected: impl Future<Output = ()> + Send,
 ) -> Response<Body> {
-    answer(api, None, request, disconnected).await
+    api_response(api, None, request, disconnected).await
 }
 
-/// Whether these credentials are a user's.
+/// Whether the user name and password are valid.
 pub(super) fn authenticates(api: &Api, user: &str, password: &str) -> bool {
     let topology = &api.node.cluster.topology;
     topology.read(|topology| topology.authenticate(user, password).is_some())
 }
 
-/// Gives the vhost that an empty store was seeded with what is configured for new vhosts.
+/// Applies the configured defaults for new virtual hosts to the one created on first boot.
 ///
 /// # Errors
-/// Why not.
-pub async fn furnish(api: &Api, vhost: &str) -> Result<(), String> {
-    let given = api.options.vhost_defaults.give(&api.node, vhost).await;
-    given.map_err(|error| error.reason.as_str().unwrap_or_default().to_owned())
+/// The reason why the defaults could not be applied.
+pub async fn apply_vhost_defaults(api: &Api, vhost: &str) -> Result<(), String> {
+    let result = api.options.vhost_defaults.apply(&api.node, vhost).await;
+    result.map_err(|error| error.reason.as_str().unwrap_or_default().to_owned())
 }
 
-/// Whether somebody may read the metrics; if not, the answer. The realm of its challenge is Prometheus's.
-pub(super) fn watches(
-    node: &Node,
-    brake: &Failures,
+/// Checks that the client may read metrics. On failure, returns the error response, with the Prometheus realm in its challenge.
+pub(super) fn authorize_metrics(
+    node: &Broker,
+    login_throttle: &LoginFailures,
     headers: &HeaderMap,
     peer: IpAddr,
 ) -> Result<(), Box<Response<Body>>> {
-    let who = auth::who(node, brake, headers, peer).and_then(|who| match who.is_monitor() {
-        true => Ok(()),
-        false => Err(ApiError::not_authorised("Not monitor user")),
-    });
-    who.map_err(|error| {
-        let mut response = refused(&error);
+    let result =
+        auth::principal(node, login_throttle, headers, peer).and_then(|result| {
+            match result.is_monitor() {
+                true => Ok(()),
+                false => Err(ApiError::not_authorised("Not monitor user")),
+            }
+        });
+    result.map_err(|error| {
+        let mut response = error_response(&error);
         if let Some(realm) = response.headers_mut().get_mut(header::WWW_AUTHENTICATE) {
             *realm = HeaderValue::from_static("Basic realm=\"RabbitMQ Prometheus\"");
         }
@@ -292,32 +303,34 @@ pub(super) fn watches(
     })
 }
 
-/// Without a `peer` it is the operator who asks.
-async fn answer(
+/// Builds the response to a request. `peer` is `None` for the operator's requests on the control socket.
+async fn api_response(
     api: Arc<Api>,
     peer: Option<SocketAddr>,
     request: HttpRequest<Body>,
     disconnected: impl Future<Output = ()> + Send,
 ) -> Response<Body> {
     let method = request.method().clone();
-    let encoding = Encoding::of(request.headers());
-    let asked = Negotiation::of(request.method(), request.headers());
-    let mut silent = BTreeSet::new();
-    // An operator asks over the control socket, which has no front.
+    let encoding = Encoding::from_headers(request.headers());
+    let cors = CorsRequest::from_request(request.method(), request.headers());
+    let mut unreachable_nodes = BTreeSet::new();
+    // The path prefix, CORS and the UI do not apply to the control socket.
     let front = api.options.front.clone();
     let front = peer.map(|_| front);
     let page = front.as_ref().and_then(|front| front.page(&request));
     let mut response = match page {
         Some(page) => page,
         None => {
-            let request = taken(request, front.as_ref(), &api.options).await;
-            let answer = match request {
-                Ok(request) => perform(api, peer, request, disconnected, &mut silent).await,
+            let request = parse_request(request, front.as_ref(), &api.options).await;
+            let api_response = match request {
+                Ok(request) => {
+                    dispatch(api, peer, request, disconnected, &mut unreachable_nodes).await
+                }
                 Err(error) => Err(error),
             };
-            match answer {
-                Ok(reply) => accepted(reply, encoding),
-                Err(error) => refused(&error),
+            match api_response {
+                Ok(reply) => success_response(reply, encoding),
+                Err(error) => error_response(&error),
             }
         }
     };
@@ -325,9 +338,9 @@ async fn answer(
         response.headers_mut().remove(header::CONTENT_TYPE);
     }
     if let Some(front) = &front {
-        front.dress(&asked, &mut response);
+        front.add_response_headers(&cors, &mut response);
     }
-    let names = silent.into_iter().collect::<Vec<_>>().join(", ");
+    let names = unreachable_nodes.into_iter().collect::<Vec<_>>().join(", ");
     if !names.is_empty()
         && let Ok(names) = HeaderValue::from_str(&names)
     {
@@ -341,26 +354,26 @@ async fn answer(
     response
 }
 
-/// Takes a request apart and reads its body.
-async fn taken(
+/// Parses a request and reads its body.
+async fn parse_request(
     request: HttpRequest<Body>,
-    front: Option<&Front>,
+    front: Option<&FrontendOptions>,
     options: &ApiOptions,
 ) -> Result<ApiRequest, ApiError> {
     let (parts, body) = request.into_parts();
     let mut path = parts.uri.path();
-    let bad = || ApiError::bad_request("malformed path");
+    let malformed = || ApiError::bad_request("malformed path");
     let mut query = request::parameters(parts.uri.query().unwrap_or_default());
     if let Some(front) = front {
-        path = front.inner(path)?;
-        for (is, name) in [
+        path = front.unprefixed(path)?;
+        for (enabled, name) in [
             (front.without_stats, "disable_stats"),
             (front.queue_totals, "enable_queue_totals"),
         ] {
-            query.extend(is.then(|| (name.to_owned(), "true".to_owned())));
+            query.extend(enabled.then(|| (name.to_owned(), "true".to_owned())));
         }
     }
-    let path = request::segments(path).ok_or_else(bad)?;
+    let path = request::segments(path).ok_or_else(malformed)?;
     let body = read_body(body, options.body_bytes_max, options.time_limits.read).await;
     let body = body.map_err(|error| match error {
         BodyError::TooLarge => ApiError::bad_request("Exceeded HTTP request body size limit"),
@@ -389,123 +402,133 @@ async fn taken(
     })
 }
 
-async fn perform(
+async fn dispatch(
     api: Arc<Api>,
     peer: Option<SocketAddr>,
     request: ApiRequest,
     disconnected: impl Future<Output = ()> + Send,
-    silent: &mut BTreeSet<String>,
-) -> Handled {
+    unreachable_nodes: &mut BTreeSet<String>,
+) -> HandlerResult {
     let route = routes::find(&request.segments()).ok_or_else(ApiError::not_found)?;
     if request.method == Method::OPTIONS {
         return Ok(ApiResponse::Allowed(route.allow()));
     }
     let front = &api.options.front;
-    let fixed = front.operator_policies_fixed
+    let read_only = front.operator_policies_fixed
         && request.path[0] == "operator-policies"
         && request.method != Method::GET
         && peer.is_some();
-    let way = route.way(request.method.as_str()).filter(|_| !fixed);
-    let Some(way) = way else {
+    let endpoint = route
+        .endpoint(request.method.as_str())
+        .filter(|_| !read_only);
+    let Some(endpoint) = endpoint else {
         let mut error = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", "");
         error.allow = Some(route.allow());
         return Err(error);
     };
-    let open = way.tag == Tag::Nobody;
-    let who = match peer {
-        None => Who::operator(),
-        Some(_) if open => Who::default(),
+    let is_public = endpoint.tag == RequiredAccess::Public;
+    let caller = match peer {
+        None => Principal::operator(),
+        Some(_) if is_public => Principal::default(),
         Some(_) if front.without_basic => {
             let status = StatusCode::UNAUTHORIZED;
             return Err(ApiError::new(status, "not_authorized", "Not_Authorized"));
         }
-        Some(peer) => auth::who(&api.node, &api.brake, &request.headers, peer.ip())?,
+        Some(peer) => auth::principal(&api.node, &api.login_throttle, &request.headers, peer.ip())?,
     };
-    let ranges = Ranges::of(&request)?;
+    let ranges = SampleRanges::from_request(&request)?;
     let context = Arc::new(Context {
         api,
         vhost: route.vhost(&request.segments()).map(str::to_owned),
         request,
-        who,
+        caller,
         peer: peer.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |peer| peer.ip()),
         ranges,
-        silent: Mutex::default(),
+        unreachable_nodes: Mutex::default(),
     });
     let shared = Arc::clone(&context);
-    let handler = async move { route.answer(way, &shared).await };
+    let handler = async move { route.handle(endpoint, &shared).await };
     let limit = context.api.time_limits().request;
-    let answer = context.node().run_request(limit, disconnected, handler);
-    let answer = audit::told(&context, route.deed(way), async { answer.await? }).await;
-    *silent = std::mem::take(&mut *context.silent.lock());
-    answer
+    let result = context.node().run_request(limit, disconnected, handler);
+    let result = audit::audit_action(&context, route.audit_action(endpoint), async {
+        result.await?
+    })
+    .await;
+    *unreachable_nodes = std::mem::take(&mut *context.unreachable_nodes.lock());
+    result
 }
 
 impl Context {
-    /// The same request, for what goes on after its answer has begun.
-    fn again(&self) -> Self {
+    /// Copies the context, for work that continues after the response has started.
+    fn fork(&self) -> Self {
         Self {
             api: Arc::clone(&self.api),
             request: self.request.clone(),
             vhost: self.vhost.clone(),
-            who: self.who.clone(),
+            caller: self.caller.clone(),
             peer: self.peer,
             ranges: self.ranges,
-            silent: Mutex::default(),
+            unreachable_nodes: Mutex::default(),
         }
     }
 
-    fn node(&self) -> &Arc<Node> {
+    fn node(&self) -> &Arc<Broker> {
         &self.api.node
     }
 
-    /// Somebody who names themselves in the request's body.
-    fn login(&self, user: &str, password: &str) -> Result<Who, ApiError> {
+    /// Authenticates credentials from the request's body.
+    fn login(&self, user: &str, password: &str) -> Result<Principal, ApiError> {
         if self.api.options.front.without_basic {
             return Err(ApiError::not_authorised("Not_Authorized"));
         }
-        let known = (user.to_owned(), password);
-        auth::login(self.node(), &self.api.brake, known, self.peer)
+        let credentials = (user.to_owned(), password);
+        auth::login(
+            self.node(),
+            &self.api.login_throttle,
+            credentials,
+            self.peer,
+        )
     }
 
     fn path(&self) -> Vec<&str> {
         self.request.segments()
     }
 
-    fn is(&self, method: &str) -> bool {
+    fn is_method(&self, method: &str) -> bool {
         self.request.method.as_str() == method
     }
 
-    /// The user who asks, in a vhost.
-    fn direct(&self, vhost: &str) -> Direct {
-        match self.who.operator {
-            true => Direct::operator(self.node(), vhost),
-            false => Direct::new(self.node(), &self.who.name, vhost),
+    /// Returns a handle that acts as the caller in a virtual host.
+    fn direct(&self, vhost: &str) -> DirectClient {
+        match self.caller.operator {
+            true => DirectClient::operator(self.node(), vhost),
+            false => DirectClient::new(self.node(), &self.caller.name, vhost),
         }
     }
 
-    /// Changes the topology; whoever asks was checked before.
-    async fn change(&self, command: TopologyCommand) -> Result<(), ApiError> {
-        let direct = Direct::new(self.node(), "", "");
-        direct.change(command).await?;
+    /// Applies a topology command. The caller must already have been authorised.
+    async fn change_topology(&self, command: TopologyCommand) -> Result<(), ApiError> {
+        let direct = DirectClient::new(self.node(), "", "");
+        direct.change_topology(command).await?;
         Ok(())
     }
 
-    /// Whether the user may see what is in a vhost.
-    fn sees(&self, vhost: &str) -> bool {
-        self.who.is_administrator() || self.may_use(vhost)
+    /// Whether the user may see the objects in a virtual host.
+    fn can_see_objects_in(&self, vhost: &str) -> bool {
+        self.caller.is_administrator() || self.has_vhost_access(vhost)
     }
 
-    /// Whether the user may see that there is a vhost, and what limits it has.
-    fn sees_vhost(&self, vhost: &str) -> bool {
-        self.who.is_monitor() || self.may_use(vhost)
+    /// Whether the user may see a virtual host itself and its limits.
+    fn can_see_vhost(&self, vhost: &str) -> bool {
+        self.caller.is_monitor() || self.has_vhost_access(vhost)
     }
 
-    fn may_use(&self, vhost: &str) -> bool {
-        if self.who.operator {
+    fn has_vhost_access(&self, vhost: &str) -> bool {
+        if self.caller.operator {
             return self.has_vhost(vhost);
         }
         let topology = &self.node().cluster.topology;
-        topology.read(|topology| topology.vhost_access(&self.who.name, vhost))
+        topology.read(|topology| topology.vhost_access(&self.caller.name, vhost))
     }
 
     fn has_vhost(&self, vhost: &str) -> bool {
@@ -517,8 +540,8 @@ impl Context {
         self.vhost.as_deref()
     }
 
-    /// The vhost a list is limited to, by path or header.
-    fn wanted_vhost(&self) -> Option<String> {
+    /// Returns the virtual host that a list is restricted to, by the path or the `x-vhost` header.
+    fn vhost_filter(&self) -> Option<String> {
         let header = self
             .request
             .header("x-vhost")
@@ -526,21 +549,21 @@ impl Context {
         self.vhost().or(header).map(str::to_owned)
     }
 
-    /// 200 with an object, in the columns asked for.
-    fn one(&self, row: Value) -> Handled {
+    /// Responds with 200 and an object, restricted to the requested columns.
+    fn object_response(&self, row: Value) -> HandlerResult {
         Ok(ApiResponse::Json(list::columns(&self.request, row)))
     }
 
-    /// 200 with a list that has no pages.
-    fn all(&self, rows: Vec<Value>) -> Handled {
-        Ok(ApiResponse::Json(list::plain(&self.request, rows)?))
+    /// Responds with 200 and an unpaginated list.
+    fn list_response(&self, rows: Vec<Value>) -> HandlerResult {
+        Ok(ApiResponse::Json(list::unpaged(&self.request, rows)?))
     }
 }
 
-/// 201 for what is new, 204 for what was there.
-fn put(existed: bool) -> Handled {
+/// Responds with 201 if the object was created, or 204 if it already existed.
+fn put_response(existed: bool) -> HandlerResult {
     match existed {
-        true => Ok(ApiResponse::Done),
+        true => Ok(ApiResponse::NoContent),
         false => Ok(ApiResponse::Created(None)),
     }
 }

@@ -1,15 +1,15 @@
-//! The members of the cluster: each tells of itself; one that does not answer is shown as not running.
+//! Cluster members. Each node reports on itself, and a node that does not respond is shown as not running.
 
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::history::Ranges;
-use super::{Api, Context, Handled, overview, peers};
+use super::history::SampleRanges;
+use super::{Api, Context, HandlerResult, overview, peers};
 use leveret_base::NodeId;
 use leveret_core::alarm;
 use leveret_topology::{NodeRecord, NodeState};
 
-/// Parts of memory that tools insist on; one process has one figure.
+/// Memory categories that tools require. Leveret has no such breakdown, so they are all 0.
 const MEMORY_PARTS: [&str; 25] = [
     "connection_readers",
     "connection_writers",
@@ -38,8 +38,8 @@ const MEMORY_PARTS: [&str; 25] = [
     "reserved_unallocated",
 ];
 
-/// What RabbitMQ has shown since long ago, and shows as nothing since 4.0.
-const IO: &[&str] = &[
+/// Legacy I/O metrics, which RabbitMQ has reported as 0 since 4.0.
+const LEGACY_IO_METRICS: &[&str] = &[
     "io_read_count",
     "io_read_bytes",
     "io_read_avg_time",
@@ -59,35 +59,35 @@ const IO: &[&str] = &[
     "queue_index_write_count",
 ];
 
-pub async fn all(context: &Context) -> Handled {
+pub async fn list_all(context: &Context) -> HandlerResult {
     let topology = &context.node().cluster.topology;
     let records: Vec<NodeRecord> = topology.read(|topology| topology.nodes().cloned().collect());
     let memory = context.request.is_set("memory");
-    context.all(rows(context, &records, memory).await)
+    context.list_response(rows(context, &records, memory).await)
 }
 
-pub async fn one(context: &Context, name: &str) -> Handled {
-    let row = named(context, name, context.request.is_set("memory")).await?;
-    context.one(row)
+pub async fn get(context: &Context, name: &str) -> HandlerResult {
+    let row = row_by_name(context, name, context.request.is_set("memory")).await?;
+    context.object_response(row)
 }
 
-pub async fn memory_of(context: &Context, name: &str) -> Handled {
-    let row = named(context, name, true).await?;
-    context.one(json!({"memory": row["memory"]}))
+pub async fn get_memory(context: &Context, name: &str) -> HandlerResult {
+    let row = row_by_name(context, name, true).await?;
+    context.object_response(json!({"memory": row["memory"]}))
 }
 
-pub async fn shares_of(context: &Context, name: &str) -> Handled {
-    let row = named(context, name, true).await?;
-    context.one(json!({"memory": relative(&row["memory"])}))
+pub async fn get_relative_memory(context: &Context, name: &str) -> HandlerResult {
+    let row = row_by_name(context, name, true).await?;
+    context.object_response(json!({"memory": relative(&row["memory"])}))
 }
 
-/// Memory by tables, of which there are none.
-pub async fn tables_of(context: &Context, name: &str) -> Handled {
+/// Memory use by ETS table. Leveret has none.
+pub async fn get_ets_memory(context: &Context, name: &str) -> HandlerResult {
     peers::node_named(context, name)?;
-    context.one(json!({"ets_tables_memory": {}}))
+    context.object_response(json!({"ets_tables_memory": {}}))
 }
 
-async fn named(context: &Context, name: &str, memory: bool) -> Result<Value, ApiError> {
+async fn row_by_name(context: &Context, name: &str, memory: bool) -> Result<Value, ApiError> {
     let topology = &context.node().cluster.topology;
     let record = topology.read(|topology| {
         let mut nodes = topology.nodes();
@@ -98,10 +98,10 @@ async fn named(context: &Context, name: &str, memory: bool) -> Result<Value, Api
     rows.pop().ok_or_else(ApiError::not_found)
 }
 
-/// Rows of these nodes; one that does not answer is shown as not running.
+/// Renders these nodes. A node that does not respond is shown as not running.
 async fn rows(context: &Context, records: &[NodeRecord], memory: bool) -> Vec<Value> {
-    let own = context.node().cluster.node();
-    let question = json!({
+    let local_id = context.node().cluster.node();
+    let request = json!({
         "what": "node",
         "memory": memory,
         "ranges": context.ranges.to_json(),
@@ -109,30 +109,30 @@ async fn rows(context: &Context, records: &[NodeRecord], memory: bool) -> Vec<Va
     let others: Vec<NodeId> = records
         .iter()
         .map(|record| record.id)
-        .filter(|id| *id != own)
+        .filter(|id| *id != local_id)
         .collect();
-    let answers = match others.is_empty() {
+    let responses = match others.is_empty() {
         true => Vec::new(),
-        false => peers::others(context, &question, Some(&others)).await,
+        false => peers::query_others(context, &request, Some(&others)).await,
     };
     let row = |record: &NodeRecord| {
-        let known = match record.id == own {
-            true => Some(self::own(&context.api, memory, context.ranges)),
+        let details = match record.id == local_id {
+            true => Some(self::local_row(&context.api, memory, context.ranges)),
             false => {
-                let answer = answers.iter().find(|(node, ..)| *node == record.id);
-                answer.map(|(_, _, row)| row.clone())
+                let response = responses.iter().find(|(node, ..)| *node == record.id);
+                response.map(|(_, _, row)| row.clone())
             }
         };
-        let running = known.is_some();
+        let running = details.is_some();
         let mut row = json!({
             "name": record.name,
             "type": "disc",
             "running": running,
             "being_drained": record.state != NodeState::Active
-                || (record.id == own && context.node().is_suspended()),
+                || (record.id == local_id && context.node().is_suspended()),
         });
-        match (row.as_object_mut(), known) {
-            (Some(row), Some(Value::Object(more))) => row.extend(more),
+        match (row.as_object_mut(), details) {
+            (Some(row), Some(Value::Object(extra))) => row.extend(extra),
             (Some(row), _) => {
                 row.insert("partitions".to_owned(), json!([]));
                 row.insert("enabled_plugins".to_owned(), json!([]));
@@ -160,7 +160,7 @@ fn memory(api: &Api) -> Value {
     Value::Object(parts)
 }
 
-/// Percent of all; what is there is at least 1.
+/// Converts a memory breakdown to percentages of the total. A non-zero category is at least 1.
 fn relative(memory: &Value) -> Value {
     let Some(parts) = memory.as_object() else {
         return memory.clone();
@@ -180,14 +180,14 @@ fn relative(memory: &Value) -> Value {
     Value::Object(shares)
 }
 
-/// This node, for itself and for others.
-pub fn own(api: &Api, with_memory: bool, ranges: Ranges) -> Value {
-    let mut row = measured(api);
+/// Renders this node, for its own API and for peers.
+pub fn local_row(api: &Api, with_memory: bool, ranges: SampleRanges) -> Value {
+    let mut row = runtime_fields(api);
     if let Some(row) = row.as_object_mut() {
-        row.extend(constants(api).as_object().cloned().unwrap_or_default());
+        row.extend(static_fields(api).as_object().cloned().unwrap_or_default());
         row.extend(api.samples.churn(api, ranges));
         row.extend(api.samples.gauges(api, ranges));
-        for name in IO {
+        for name in LEGACY_IO_METRICS {
             row.insert((*name).to_owned(), json!(0));
             row.insert(format!("{name}_details"), json!({"rate": 0.0}));
         }
@@ -198,7 +198,7 @@ pub fn own(api: &Api, with_memory: bool, ranges: Ranges) -> Value {
     row
 }
 
-fn measured(api: &Api) -> Value {
+fn runtime_fields(api: &Api) -> Value {
     let alarms = api.node.alarms.own();
     let uptime = u64::try_from(api.started.elapsed().as_millis()).unwrap_or(u64::MAX);
     json!({
@@ -217,9 +217,13 @@ fn measured(api: &Api) -> Value {
     })
 }
 
-/// What is served under RabbitMQ's names of plugins.
+/// Returns the names of the RabbitMQ plugins whose features this node provides.
 fn plugins(api: &Api) -> Vec<&'static str> {
-    let serves = |end: &str| api.listeners.iter().any(|one| one.protocol.ends_with(end));
+    let serves = |suffix: &str| {
+        api.listeners
+            .iter()
+            .any(|one| one.protocol.ends_with(suffix))
+    };
     let mut names = Vec::new();
     if serves("http") || serves("https") {
         names.extend(["rabbitmq_management", "rabbitmq_management_agent"]);
@@ -229,11 +233,11 @@ fn plugins(api: &Api) -> Vec<&'static str> {
     names
 }
 
-fn constants(api: &Api) -> Value {
+fn static_fields(api: &Api) -> Value {
     let names = &api.names;
     let (config_files, log_files) = api
         .host
-        .about(|about| (about.config_files.clone(), about.log_files.clone()));
+        .info(|about| (about.config_files.clone(), about.log_files.clone()));
     let mechanisms = api.node.access.load().session_tls.mechanisms.clone();
     let mechanisms = mechanisms.split(' ');
     let mechanisms: Vec<Value> = mechanisms

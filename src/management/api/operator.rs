@@ -1,4 +1,4 @@
-//! What the control socket offers beside the API: certificates, sizes of messages, members, maintenance.
+//! Control socket operations that are not part of the API: certificates, message sizes, membership and maintenance mode.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,17 +6,17 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::{Api, certificates};
-use leveret_cluster::peer::control::{Ask, Told};
+use leveret_cluster::peer::control::{PeerRequest, PeerResponse};
 
 /// Moving a queue has its own deadlines, which add up to less than this.
-const MOVE_LIMIT: Duration = Duration::from_secs(28);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(28);
 
 /// Certificates of the node's listeners.
-pub(crate) fn certificates_of(api: &Api) -> Value {
+pub(crate) fn list_certificates(api: &Api) -> Value {
     certificates::all(api).into()
 }
 
-/// How many messages of which size came in at this node: `{"up_to": bytes or null, "count"}`, the smallest first.
+/// Returns this node's histogram of published message sizes as `{"up_to": bytes or null, "count"}`, smallest bucket first.
 pub(crate) fn message_sizes(api: &Api) -> Value {
     let sizes = api.node.stats.message_sizes();
     let rows = sizes.into_iter();
@@ -25,24 +25,24 @@ pub(crate) fn message_sizes(api: &Api) -> Value {
 }
 
 /// Sends an operator's request to the cluster. A request that reaches the time limit is refused with the cause.
-pub(crate) async fn ask_cluster(
+pub(crate) async fn send_cluster_request(
     api: &Api,
-    ask: Ask,
+    request: PeerRequest,
     disconnected: impl Future<Output = ()> + Send,
-) -> Told {
-    let limit = match ask {
-        Ask::Place { .. } => api.time_limits().request.max(MOVE_LIMIT),
+) -> PeerResponse {
+    let limit = match request {
+        PeerRequest::Place { .. } => api.time_limits().request.max(MOVE_TIMEOUT),
         _ => api.time_limits().request,
     };
     let cluster = Arc::clone(&api.node.cluster);
-    let handler = async move { cluster.told(ask).await };
-    let answer = api.node.run_request(limit, disconnected, handler).await;
-    answer.unwrap_or_else(|timeout| Told::Refused(timeout.0))
+    let handler = async move { cluster.handle_request(request).await };
+    let result = api.node.run_request(limit, disconnected, handler).await;
+    result.unwrap_or_else(|timeout| PeerResponse::Refused(timeout.0))
 }
 
-/// Takes the node out of service for its operator, or puts it back: `drain`, `suspend`, `revive`.
-pub(crate) async fn maintain(api: &Api, word: &str) -> Result<(), String> {
-    match word {
+/// Takes the node out of service or returns it to service. `action` is `drain`, `suspend` or `revive`.
+pub(crate) async fn run_maintenance(api: &Api, action: &str) -> Result<(), String> {
+    match action {
         "drain" => {
             api.node.suspend(true);
             tracing::info!("entering maintenance mode: closing all client connections");
@@ -55,7 +55,7 @@ pub(crate) async fn maintain(api: &Api, word: &str) -> Result<(), String> {
         "revive" => api.node.suspend(false),
         _ => {
             return Err(format!(
-                "unknown maintenance action '{word}'; use drain, suspend or revive"
+                "unknown maintenance action '{action}'; use drain, suspend or revive"
             ));
         }
     }

@@ -1,19 +1,19 @@
-//! The cluster at a glance, who asks, and the small endpoints that tools probe.
+//! The cluster overview, `whoami`, and the small endpoints that tools probe.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use prometheus::IntCounter;
 use serde_json::{Value, json};
 
-use super::auth::Who;
+use super::auth::Principal;
 use super::error::ApiError;
-use super::history::{self, Ranges};
-use super::{Api, ApiResponse, Context, Handled, Listener, peers};
+use super::history::{self, SampleRanges};
+use super::{Api, ApiResponse, Context, HandlerResult, Listener, peers};
 use leveret_amqp::{AMQPValue, LongString};
 use leveret_base::ClusterLevel;
 use leveret_topology::{SettingsCommand, Topology, TopologyCommand, hash_password};
 
-/// Stable features, all there and required, under the names tools look for.
+/// RabbitMQ feature flags that tools check for. All are reported as enabled and required.
 const FEATURES: [&str; 17] = [
     "classic_mirrored_queue_version",
     "classic_queue_type_delivery_support",
@@ -34,7 +34,7 @@ const FEATURES: [&str; 17] = [
     "user_limits",
 ];
 
-/// What RabbitMQ 4.2 calls deprecated, since when it does, and whether it can be used here.
+/// RabbitMQ 4.2's deprecated features: name, deprecation phase, and whether Leveret permits the feature.
 const DEPRECATED: [(&str, &str, bool); 7] = [
     ("amqp_address_v1", "permitted_by_default", false),
     ("classic_queue_mirroring", "removed", false),
@@ -49,118 +49,120 @@ const DEPRECATED: [(&str, &str, bool); 7] = [
     ("transient_nonexcl_queues", "permitted_by_default", true),
 ];
 
-pub async fn whoami(context: &Context) -> Handled {
-    context.one(shown(context, &context.who))
+pub async fn whoami(context: &Context) -> HandlerResult {
+    context.object_response(user_row(context, &context.caller))
 }
 
-pub async fn auth(_: &Context) -> Handled {
+pub async fn auth(_: &Context) -> HandlerResult {
     Ok(ApiResponse::Json(json!({"oauth_enabled": false})))
 }
 
-pub async fn version(context: &Context) -> Handled {
+pub async fn version(context: &Context) -> HandlerResult {
     Ok(ApiResponse::Json(json!(context.api.names.version)))
 }
 
-pub async fn name(context: &Context) -> Handled {
-    context.one(json!({"name": context.node().cluster_name()}))
+pub async fn name(context: &Context) -> HandlerResult {
+    context.object_response(json!({"name": context.node().cluster_name()}))
 }
 
-pub async fn extensions(context: &Context) -> Handled {
-    context.all(vec![json!({"javascript": "dispatcher.js"})])
+pub async fn extensions(context: &Context) -> HandlerResult {
+    context.list_response(vec![json!({"javascript": "dispatcher.js"})])
 }
 
-pub async fn feature_flags(context: &Context) -> Handled {
-    context.all(features(context))
+pub async fn feature_flags(context: &Context) -> HandlerResult {
+    context.list_response(features(context))
 }
 
-pub async fn deprecated_features(context: &Context) -> Handled {
-    context.all(deprecated())
+pub async fn deprecated_features(context: &Context) -> HandlerResult {
+    context.list_response(deprecated())
 }
 
-pub async fn deprecated_in_use(context: &Context) -> Handled {
-    context.all(used(context))
+pub async fn deprecated_in_use(context: &Context) -> HandlerResult {
+    context.list_response(used_deprecated_features(context))
 }
 
-/// What there is nothing to do for.
-pub async fn nothing(_: &Context) -> Handled {
-    Ok(ApiResponse::Done)
+/// Handles an operation that has no effect in Leveret.
+pub async fn no_op(_: &Context) -> HandlerResult {
+    Ok(ApiResponse::NoContent)
 }
 
-/// What there is none of.
-pub async fn none(context: &Context) -> Handled {
-    context.all(Vec::new())
+/// Handles a list that is always empty in Leveret.
+pub async fn empty_list(context: &Context) -> HandlerResult {
+    context.list_response(Vec::new())
 }
 
-/// Everything, as one file.
-pub async fn backup(context: &Context) -> Handled {
+/// Streams a backup as a single file.
+pub async fn backup(context: &Context) -> HandlerResult {
     let backup = context.node().cluster.backup();
     Ok(ApiResponse::Stream(backup, "leveret.backup"))
 }
 
-/// Forgets the samples of all nodes.
-pub async fn reset(context: &Context) -> Handled {
-    peers::all(context, &json!({"what": "reset"})).await;
-    Ok(ApiResponse::Done)
+/// Clears the statistics samples on all nodes.
+pub async fn reset(context: &Context) -> HandlerResult {
+    peers::query_all(context, &json!({"what": "reset"})).await;
+    Ok(ApiResponse::NoContent)
 }
 
-pub async fn reset_node(context: &Context, name: &str) -> Handled {
+pub async fn reset_node(context: &Context, name: &str) -> HandlerResult {
     let node = peers::node_named(context, name)?;
-    peers::one(context, node, &json!({"what": "reset"})).await?;
-    Ok(ApiResponse::Done)
+    peers::query_node(context, node, &json!({"what": "reset"})).await?;
+    Ok(ApiResponse::NoContent)
 }
 
-pub async fn hash(context: &Context, password: &str) -> Handled {
+pub async fn hash(context: &Context, password: &str) -> HandlerResult {
     let hashing = context.api.options.passwords.hashing;
     let hash = hash_password(hashing, rand::random(), password);
-    context.one(json!({"ok": hash}))
+    context.object_response(json!({"ok": hash}))
 }
 
-pub async fn rename(context: &Context) -> Handled {
+pub async fn rename(context: &Context) -> HandlerResult {
     let body = context.request.object()?;
-    body.need(&["name"])?;
+    body.require(&["name"])?;
     let name = body.text("name")?.unwrap_or_default();
     let set = SettingsCommand::PutGlobal {
         name: Topology::CLUSTER_NAME.to_owned(),
         value: AMQPValue::LongString(LongString::from(name)),
     };
-    context.change(TopologyCommand::Settings(set)).await?;
-    Ok(ApiResponse::Done)
+    context
+        .change_topology(TopologyCommand::Settings(set))
+        .await?;
+    Ok(ApiResponse::NoContent)
 }
 
-/// Logins at a node of the cluster, by protocol.
-pub async fn attempts(context: &Context, node: &str) -> Handled {
+/// Returns a node's authentication attempts, by protocol.
+pub async fn attempts(context: &Context, node: &str) -> HandlerResult {
     let node = peers::node_named(context, node)?;
-    let question = json!({"what": "attempts", "reset": false});
-    match peers::one(context, node, &question).await? {
-        Value::Array(rows) => context.all(rows),
-        _ => context.all(Vec::new()),
+    let request = json!({"what": "attempts", "reset": false});
+    match peers::query_node(context, node, &request).await? {
+        Value::Array(rows) => context.list_response(rows),
+        _ => context.list_response(Vec::new()),
     }
 }
 
-pub async fn forget_attempts(context: &Context, node: &str) -> Handled {
+pub async fn reset_attempts(context: &Context, node: &str) -> HandlerResult {
     let node = peers::node_named(context, node)?;
-    let question = json!({"what": "attempts", "reset": true});
-    peers::one(context, node, &question).await?;
-    Ok(ApiResponse::Done)
+    let request = json!({"what": "attempts", "reset": true});
+    peers::query_node(context, node, &request).await?;
+    Ok(ApiResponse::NoContent)
 }
 
-/// Logins by where they came from, which is not told apart.
-pub async fn sources(context: &Context, node: &str) -> Handled {
+/// Authentication attempts by source address. Sources are not tracked, so the list is empty.
+pub async fn attempts_by_source(context: &Context, node: &str) -> HandlerResult {
     peers::node_named(context, node)?;
-    match context.is("DELETE") {
-        true => Ok(ApiResponse::Done),
-        false => context.all(Vec::new()),
+    match context.is_method("DELETE") {
+        true => Ok(ApiResponse::NoContent),
+        false => context.list_response(Vec::new()),
     }
 }
 
-/// Forgets this node's samples.
-pub fn own_reset(api: &Api) -> Value {
+/// Clears this node's statistics samples.
+pub fn reset_local(api: &Api) -> Value {
     api.samples.clear();
     true.into()
 }
 
-/// Logins at this node; counted from 0 again if that is wanted.
-pub fn own_attempts(api: &Api, reset: bool) -> Value {
+/// Returns this node's authentication attempts, and resets the counters if `reset` is set.
+pub fn local_attempts(api: &Api, reset: bool) -> Value {
     let counters = counters(api).into_iter();
     let rows = counters.map(|(protocol, [all, succeeded, failed])| {
         let row = json!({
@@ -201,29 +203,29 @@ fn counters(api: &Api) -> [(&'static str, [&IntCounter; 3]); 2] {
     ]
 }
 
-/// The user interface's login: the credentials it sends again with every request.
-pub async fn login(context: &Context) -> Handled {
+/// The management UI's login. Returns the credentials that the UI sends with every later request.
+pub async fn login(context: &Context) -> HandlerResult {
     let form = super::request::parameters(&String::from_utf8_lossy(&context.request.body));
     let text = |key: &str| form.get(key).cloned().unwrap_or_default();
     let (user, password) = (text("username"), text("password"));
-    let who = context.login(&user, &password)?;
+    let user_info = context.login(&user, &password)?;
     let value = STANDARD.encode(format!("{user}:{password}"));
     Ok(ApiResponse::Json(json!({
         "token": {"type": "basic", "value": value},
-        "user": shown(context, &who),
+        "user": user_row(context, &user_info),
     })))
 }
 
-fn shown(context: &Context, who: &Who) -> Value {
-    let mut row = json!({"name": who.name, "tags": who.tags, "is_internal_user": true});
+fn user_row(context: &Context, user_info: &Principal) -> Value {
+    let mut row = json!({"name": user_info.name, "tags": user_info.tags, "is_internal_user": true});
     if let Some(minutes) = context.api.options.front.session_minutes {
         row["login_session_timeout"] = json!(minutes);
     }
     row
 }
 
-/// Enables a feature, or `all`: those that wait for an upgrade to end.
-pub async fn enable(context: &Context, name: &str) -> Handled {
+/// Enables a feature flag, or `all` of them. Only feature levels can be disabled, until an upgrade is complete.
+pub async fn enable_feature_flag(context: &Context, name: &str) -> HandlerResult {
     let levels = ClusterLevel::ALL.map(|(level, _)| level);
     let level = levels.into_iter().find(|level| level_name(*level) == name);
     let level = match name {
@@ -233,9 +235,9 @@ pub async fn enable(context: &Context, name: &str) -> Handled {
     if level == ClusterLevel::FIRST && !features(context).iter().any(|row| row["name"] == *name) {
         return Err(ApiError::bad_request("unsupported"));
     }
-    let raised = context.node().cluster.raise_now(level).await;
-    raised.map_err(ApiError::bad_request)?;
-    Ok(ApiResponse::Done)
+    let result = context.node().cluster.raise_now(level).await;
+    result.map_err(ApiError::bad_request)?;
+    Ok(ApiResponse::NoContent)
 }
 
 fn level_name(level: ClusterLevel) -> String {
@@ -244,7 +246,7 @@ fn level_name(level: ClusterLevel) -> String {
 
 fn features(context: &Context) -> Vec<Value> {
     let topology = &context.node().cluster.topology;
-    let reached = topology.read(Topology::level);
+    let enabled_level = topology.read(Topology::level);
     let flag = |name: &str, stability: &str| {
         json!({
             "name": name,
@@ -260,10 +262,10 @@ fn features(context: &Context) -> Vec<Value> {
     };
     let mut rows: Vec<Value> = FEATURES.iter().map(|name| flag(name, "required")).collect();
     rows.push(flag("stream_queue", "required"));
-    rows.extend(ClusterLevel::ALL.map(|(level, brings)| {
+    rows.extend(ClusterLevel::ALL.map(|(level, description)| {
         let mut row = flag(&level_name(level), "stable");
-        row["desc"] = json!(brings);
-        if level > reached {
+        row["desc"] = json!(description);
+        if level > enabled_level {
             row["state"] = json!("disabled");
         }
         row
@@ -285,8 +287,8 @@ fn deprecated() -> Vec<Value> {
     DEPRECATED.iter().map(feature).collect()
 }
 
-/// Those of them that something makes use of, as far as that can be seen: queues that are neither durable nor exclusive.
-fn used(context: &Context) -> Vec<Value> {
+/// Returns the deprecated features in use. Only transient non-exclusive queues are detected.
+fn used_deprecated_features(context: &Context) -> Vec<Value> {
     let topology = &context.node().cluster.topology;
     let transient = topology.read(|topology| {
         let mut queues = topology.queues();
@@ -303,7 +305,7 @@ fn tags(tags: &[(String, String)]) -> Value {
         .collect()
 }
 
-/// Exchange types, as overview and nodes show them.
+/// Returns the exchange types, for the overview and the node list.
 pub fn exchange_types() -> Value {
     let kinds = [
         (
@@ -352,7 +354,7 @@ fn listener_row(api: &Api, listener: &Listener) -> Value {
     })
 }
 
-/// The API's own places.
+/// Returns the management API's web contexts, one per listener.
 pub fn contexts(api: &Api) -> Value {
     let prefix = &api.options.front.prefix;
     let path = if prefix.is_empty() { "/" } else { prefix };
@@ -372,8 +374,8 @@ pub fn contexts(api: &Api) -> Value {
     .collect()
 }
 
-/// This node's share of the overview.
-pub fn own(api: &Api, ranges: Ranges) -> Value {
+/// Returns this node's contribution to the overview.
+pub fn local_overview(api: &Api, ranges: SampleRanges) -> Value {
     let stats = &api.node.stats;
     let listeners = api.listeners.iter();
     json!({
@@ -392,20 +394,25 @@ pub fn own(api: &Api, ranges: Ranges) -> Value {
     })
 }
 
-pub async fn answer(context: &Context) -> Handled {
+pub async fn overview(context: &Context) -> HandlerResult {
     let names = &context.api.names;
     let node = context.node();
-    let bare = context.request.is_set("disable_stats");
+    let without_stats = context.request.is_set("disable_stats");
     let (queues, exchanges) = node.cluster.topology.read(|topology| {
         let exchanges = topology.exchanges().count();
         (topology.queue_count(), exchanges)
     });
-    let question = json!({"what": "overview", "ranges": context.ranges.to_json()});
+    let request = json!({"what": "overview", "ranges": context.ranges.to_json()});
     let (mut sums, mut listeners, mut contexts) = (json!({}), Vec::new(), Vec::new());
-    for (_, _, answer) in peers::all(context, &question).await {
-        history::add(&mut sums, &answer["sums"]);
-        listeners.extend(answer["listeners"].as_array().cloned().unwrap_or_default());
-        contexts.extend(answer["contexts"].as_array().cloned().unwrap_or_default());
+    for (_, _, overview) in peers::query_all(context, &request).await {
+        history::add(&mut sums, &overview["sums"]);
+        listeners.extend(
+            overview["listeners"]
+                .as_array()
+                .cloned()
+                .unwrap_or_default(),
+        );
+        contexts.extend(overview["contexts"].as_array().cloned().unwrap_or_default());
     }
     let mut totals = json!({
         "connections": sums["objects"]["connections"],
@@ -430,7 +437,7 @@ pub async fn answer(context: &Context) -> Handled {
             "detailed": [600],
         },
         "exchange_types": exchange_types(),
-        "disable_stats": bare,
+        "disable_stats": without_stats,
         "enable_queue_totals": context.request.is_set("enable_queue_totals"),
         "is_op_policy_updating_enabled": !context.api.options.front.operator_policies_fixed,
         "require_definition_json_extension": false,
@@ -438,7 +445,7 @@ pub async fn answer(context: &Context) -> Handled {
         "release_series_support_status": "supported",
     });
     row["node"] = json!(names.node);
-    if !bare {
+    if !without_stats {
         totals["channels"] = sums["objects"]["channels"].clone();
         totals["consumers"] = sums["objects"]["consumers"].clone();
         for key in ["message_stats", "churn_rates", "queue_totals"] {
@@ -447,8 +454,16 @@ pub async fn answer(context: &Context) -> Handled {
         row["statistics_db_event_queue"] = json!(0);
     }
     row["object_totals"] = totals;
-    let seen = context.who.is_monitor();
-    row["listeners"] = if seen { listeners.into() } else { json!([]) };
-    row["contexts"] = if seen { contexts.into() } else { json!([]) };
-    context.one(row)
+    let is_monitor = context.caller.is_monitor();
+    row["listeners"] = if is_monitor {
+        listeners.into()
+    } else {
+        json!([])
+    };
+    row["contexts"] = if is_monitor {
+        contexts.into()
+    } else {
+        json!([])
+    };
+    context.object_response(row)
 }

@@ -1,10 +1,11 @@
-//! The management page: files that are part of the binary, at the root of the API's port.
+//! Serves the management UI from files embedded in the binary, at the root of the API's port.
 //!
-//! Shape: `src/management/page`, packed when the broker is built; `pages.json` lists what is in its folder `pages`, so that one more
-//! file there is one more page. `index.html` asks for the others in a folder that is called as their content: what is there never
-//! changes, so a browser that was here before asks for little more than the data.
-//! Limits: while nodes of two releases answer at one address, a folder may be another node's: it gets what is here, to be asked for again.
-//! Not here: what the page does, which is in that folder, nor its data, which is the API's.
+//! The files in `src/http/page` are compressed at build time. `pages.json` lists the `pages` directory, so adding a file there adds a page.
+//! `index.html` loads the other files from a directory named after a hash of their content. Those URLs never change their content, so a
+//! returning browser requests little more than API data.
+//!
+//! While nodes of two releases share one address, a request may name another release's directory. It receives this node's file, marked for
+//! revalidation.
 
 use std::io::Read;
 
@@ -14,19 +15,19 @@ use bytes::Bytes;
 use flate2::read::GzDecoder;
 use serde_json::json;
 
-/// Names with `/`, and their content, compressed.
+/// Each file's path, with `/` as the separator, and its gzip-compressed content.
 static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/page.rs"));
 
-/// Eight digits that are others when a file is.
+/// Eight hex digits that change whenever any file changes.
 const VERSION: &str = include!(concat!(env!("OUT_DIR"), "/page-version.rs"));
-const ASK_AGAIN: &str = "no-cache";
-const KEEP: &str = "public, max-age=31536000, immutable";
+const CACHE_REVALIDATE: &str = "no-cache";
+const CACHE_IMMUTABLE: &str = "public, max-age=31536000, immutable";
 
-/// Nothing from elsewhere, nothing inline: what users call their queues can never run.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
+/// Forbids external and inline content, so that user-supplied text such as a queue name can never run as a script.
+const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
     form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
 
-fn kind(name: &str) -> &'static str {
+fn content_type(name: &str) -> &'static str {
     match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("js") => "text/javascript; charset=utf-8",
@@ -44,47 +45,53 @@ fn pages() -> Vec<&'static str> {
         .collect()
 }
 
-/// A file by its path, which begins with `/`; `None` if there is none.
-pub fn file(path: &str, asked: &HeaderMap) -> Option<Response<Body>> {
-    let (version, name) = match versioned(path.strip_prefix('/')?) {
+/// Serves the file at `path`, which starts with `/`. Returns `None` if there is no such file.
+pub fn file(path: &str, request_headers: &HeaderMap) -> Option<Response<Body>> {
+    let (version, name) = match split_version(path.strip_prefix('/')?) {
         (None, "") => (None, "index.html"),
         found => found,
     };
     if name == "pages.json" {
-        return Some(answer(name, Bytes::from(json!(pages()).to_string()), false));
+        return Some(file_response(
+            name,
+            Bytes::from(json!(pages()).to_string()),
+            false,
+        ));
     }
-    let (_, packed) = FILES.iter().find(|(known, _)| *known == name)?;
-    let takes = asked.get(header::ACCEPT_ENCODING);
-    let takes = takes.and_then(|takes| takes.to_str().ok());
-    let packs = takes.is_some_and(|takes| takes.contains("gzip"));
-    let content = match packs {
-        true => Bytes::from_static(packed),
+    let (_, compressed) = FILES.iter().find(|(known, _)| *known == name)?;
+    let accepted = request_headers.get(header::ACCEPT_ENCODING);
+    let accepted = accepted.and_then(|accepted| accepted.to_str().ok());
+    let use_gzip = accepted.is_some_and(|accepted| accepted.contains("gzip"));
+    let content = match use_gzip {
+        true => Bytes::from_static(compressed),
         false => {
-            let mut whole = Vec::new();
-            GzDecoder::new(*packed).read_to_end(&mut whole).ok()?;
-            whole.into()
+            let mut decompressed = Vec::new();
+            GzDecoder::new(*compressed)
+                .read_to_end(&mut decompressed)
+                .ok()?;
+            decompressed.into()
         }
     };
-    let tag = format!("\"{:08x}\"", crc32fast::hash(packed));
-    let known = asked.get(header::IF_NONE_MATCH);
-    let same = known.is_some_and(|known| known.as_bytes() == tag.as_bytes());
-    let mut response = answer(name, content, packs);
+    let tag = format!("\"{:08x}\"", crc32fast::hash(compressed));
+    let known = request_headers.get(header::IF_NONE_MATCH);
+    let not_modified = known.is_some_and(|known| known.as_bytes() == tag.as_bytes());
+    let mut response = file_response(name, content, use_gzip);
     if let Ok(tag) = HeaderValue::from_str(&tag) {
         response.headers_mut().insert(header::ETAG, tag);
     }
     if version == Some(VERSION) {
-        let keep = HeaderValue::from_static(KEEP);
+        let keep = HeaderValue::from_static(CACHE_IMMUTABLE);
         response.headers_mut().insert(header::CACHE_CONTROL, keep);
     }
-    if same {
+    if not_modified {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         *response.body_mut() = Body::empty();
     }
     Some(response)
 }
 
-/// The folder of a version, if the path begins with one, and the file's name.
-fn versioned(path: &str) -> (Option<&str>, &str) {
+/// Splits a path into its version directory, if it has one, and the file name.
+fn split_version(path: &str) -> (Option<&str>, &str) {
     match path.split_once('/') {
         Some((first, name))
             if first.len() == 8 && first.bytes().all(|one| one.is_ascii_hexdigit()) =>
@@ -95,16 +102,16 @@ fn versioned(path: &str) -> (Option<&str>, &str) {
     }
 }
 
-fn answer(name: &str, content: Bytes, packed: bool) -> Response<Body> {
+fn file_response(name: &str, content: Bytes, compressed: bool) -> Response<Body> {
     let mut response = Response::new(Body::from(content));
     let headers = response.headers_mut();
     let mut set = |name, value| headers.insert(name, HeaderValue::from_static(value));
-    set(header::CONTENT_TYPE, kind(name));
-    set(header::CACHE_CONTROL, ASK_AGAIN);
-    set(header::CONTENT_SECURITY_POLICY, POLICY);
+    set(header::CONTENT_TYPE, content_type(name));
+    set(header::CACHE_CONTROL, CACHE_REVALIDATE);
+    set(header::CONTENT_SECURITY_POLICY, SECURITY_POLICY);
     set(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
     set(header::VARY, "accept-encoding");
-    if packed {
+    if compressed {
         set(header::CONTENT_ENCODING, "gzip");
     }
     response
@@ -115,10 +122,10 @@ mod test {
     use super::*;
 
     #[test]
-    fn every_page_is_listed_and_the_whole_is_small() {
+    fn every_page_is_listed_and_the_total_size_is_small() {
         assert!(pages().contains(&"queues.js"), "{:?}", pages());
-        let whole: usize = FILES.iter().map(|(_, packed)| packed.len()).sum();
-        assert!(whole < 300 * 1024, "{whole} bytes");
+        let total: usize = FILES.iter().map(|(_, compressed)| compressed.len()).sum();
+        assert!(total < 300 * 1024, "{total} bytes");
         for (name, _) in FILES {
             let plain = file(&format!("/{name}"), &HeaderMap::new()).unwrap();
             assert!(
@@ -130,24 +137,24 @@ mod test {
     }
 
     #[test]
-    fn what_a_browser_has_is_not_sent_again() {
-        let mut asked = HeaderMap::new();
-        asked.insert(
+    fn matching_etag_returns_not_modified() {
+        let mut request_headers = HeaderMap::new();
+        request_headers.insert(
             header::ACCEPT_ENCODING,
             HeaderValue::from_static("br, gzip"),
         );
-        let first = file("/", &asked).unwrap();
+        let first = file("/", &request_headers).unwrap();
         assert_eq!(first.headers()[header::CONTENT_ENCODING], "gzip");
         let tag = first.headers()[header::ETAG].clone();
-        asked.insert(header::IF_NONE_MATCH, tag);
-        let again = file("/", &asked).unwrap();
+        request_headers.insert(header::IF_NONE_MATCH, tag);
+        let again = file("/", &request_headers).unwrap();
         assert_eq!(again.status(), StatusCode::NOT_MODIFIED);
     }
     #[test]
-    fn a_browser_keeps_what_the_first_file_names_until_it_changes() {
-        let said = |path: &str| {
-            let answer = file(path, &HeaderMap::new()).unwrap();
-            answer.headers()[header::CACHE_CONTROL].clone()
+    fn versioned_assets_are_cached_and_the_index_is_revalidated() {
+        let cache_control = |path: &str| {
+            let response = file(path, &HeaderMap::new()).unwrap();
+            response.headers()[header::CACHE_CONTROL].clone()
         };
         let index = FILES
             .iter()
@@ -155,16 +162,16 @@ mod test {
             .unwrap();
         let mut text = String::new();
         GzDecoder::new(index.1).read_to_string(&mut text).unwrap();
-        let named: Vec<&str> = text
+        let referenced: Vec<&str> = text
             .split('"')
             .filter(|one| one.starts_with(VERSION))
             .collect();
-        assert!(named.len() > 50, "{text}");
-        for name in named {
-            assert_eq!(said(&format!("/{name}")), KEEP);
+        assert!(referenced.len() > 50, "{text}");
+        for name in referenced {
+            assert_eq!(cache_control(&format!("/{name}")), CACHE_IMMUTABLE);
         }
-        assert_eq!(said("/"), ASK_AGAIN);
-        assert_eq!(said("/00000000/main.js"), ASK_AGAIN);
+        assert_eq!(cache_control("/"), CACHE_REVALIDATE);
+        assert_eq!(cache_control("/00000000/main.js"), CACHE_REVALIDATE);
         assert!(file("/00000000/", &HeaderMap::new()).is_none());
     }
 }

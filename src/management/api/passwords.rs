@@ -1,36 +1,36 @@
-//! What a new password must be like, and how it is hashed: RabbitMQ's `credential_validator.*` and `password_hashing_module`.
+//! Validation and hashing of new passwords: RabbitMQ's `credential_validator.*` and `password_hashing_module`.
 //!
-//! Limits: a pattern that takes too many steps is not found. Not here: hashes that are given as such, which are taken as they are.
+//! A pattern that takes too many steps counts as not matching. Passwords that are supplied as hashes are not validated.
 
 use super::error::ApiError;
 use leveret_topology::{Hashing, Pattern, hash_password};
 
-/// See the module's head.
+/// How new passwords are validated and hashed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Passwords {
-    /// How new ones are hashed.
+pub struct PasswordPolicy {
+    /// The hashing algorithm for new passwords.
     pub hashing: Hashing,
-    /// What they must be like.
+    /// The rule that new passwords must satisfy.
     pub rule: PasswordRule,
 }
 
-/// What a new password must be like.
+/// A validation rule for new passwords.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum PasswordRule {
-    /// Anything but empty.
+    /// Any non-empty password.
     #[default]
     Any,
-    /// At least so many bytes.
+    /// At least this many bytes.
     Longer(usize),
-    /// This pattern is found in it.
+    /// Contains a match of this regular expression.
     Like(String),
 }
 
-impl Passwords {
-    /// The hash of a new password.
+impl PasswordPolicy {
+    /// Validates and hashes a new password.
     ///
     /// # Errors
-    /// 400 for one that is not as it must be.
+    /// 400 if the password violates the rule.
     pub fn hash(&self, password: &str) -> Result<(String, Hashing), ApiError> {
         if password.is_empty() {
             return Err(ApiError::bad_request("Empty passwords are not allowed"));

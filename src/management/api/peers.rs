@@ -1,9 +1,11 @@
-//! Figures of the whole cluster: what other nodes show of themselves is asked for, and this node answers them.
+//! Cluster-wide statistics: requests to other nodes, and this node's responses to theirs.
 //!
-//! Need: any node answers for all. Shape: a question is a JSON object with `what`; [`told`] is the one match over them, run
-//! here for this node's share and, through `cluster::ask_figures`, on the others. Lists that have pages are asked for in
-//! two steps: keys of all rows, then the rows of the page. Bounds: two seconds per step, [`ROWS_AT_ONCE`] rows per
-//! question. A node that does not answer is named in the answer's `x-leveret-silent-nodes` and shown as down in `/nodes`.
+//! Any node can respond for the entire cluster. A request is a JSON object whose `what` field selects the operation. [`handle_request`]
+//! dispatches it, directly on this node and through `cluster::request_stats` on the others. Paginated lists take two steps: the keys of all
+//! rows, then the rows of the page.
+//!
+//! Each step times out after two seconds, and requests at most [`ROWS_PER_REQUEST`] rows at a time. A node that does not respond is listed
+//! in the `x-leveret-silent-nodes` response header, and shown as down in `/nodes`.
 
 use std::sync::{Arc, Weak};
 
@@ -12,26 +14,28 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::history::Ranges;
+use super::history::SampleRanges;
 use super::{
-    Api, ApiResponse, Context, Handled, channels, configuration, connections, exchanges, list,
-    nodes, overview,
+    Api, ApiResponse, Context, HandlerResult, channels, configuration, connections, exchanges,
+    list, nodes, overview,
 };
-use super::{doctor, events, figures, health, inside, log, look, sets, shovels, trace, vhosts};
+use super::{
+    doctor, events, health, internal, log, peek, queue_stats, sets, shovels, trace, vhosts,
+};
 use leveret_base::{NodeId, SessionId};
-use leveret_http::aside::aside;
+use leveret_http::http_runtime::spawn_on_http_runtime;
 
-/// Rows one question asks for.
-const ROWS_AT_ONCE: usize = 2_000;
+/// The maximum number of rows in one request to a node.
+const ROWS_PER_REQUEST: usize = 2_000;
 
-/// Which connections, channels or consumers are meant.
+/// Selects connections, channels or consumers.
 #[derive(Clone, Debug, Default)]
 pub struct ClientFilter {
-    /// In this vhost.
+    /// Only those in this virtual host.
     pub vhost: Option<String>,
-    /// Of this user.
+    /// Only those of this user.
     pub user: Option<String>,
-    /// Of this name.
+    /// Only those with this name.
     pub name: Option<String>,
 }
 
@@ -63,7 +67,7 @@ pub struct ClientKey {
     pub session: SessionId,
     /// Channel number.
     pub number: u16,
-    /// Whose it is.
+    /// The connection's user.
     pub user: String,
 }
 
@@ -91,85 +95,85 @@ impl ClientKey {
     }
 }
 
-/// Answers other nodes from now on.
+/// Registers the handler for other nodes' requests.
 pub fn serve(api: &Arc<Api>) {
     let api = Arc::downgrade(api);
     let cluster = api
         .upgrade()
         .map(|api: Arc<Api>| Arc::clone(&api.node.cluster));
     let Some(cluster) = cluster else { return };
-    cluster.figures.answer(move |question: Bytes| {
+    cluster.stats_service.handler(move |request: Bytes| {
         let api: Weak<Api> = Weak::clone(&api);
-        let answer = aside(async move {
-            let question = serde_json::from_slice(&question).unwrap_or(Value::Null);
-            let answer = match api.upgrade() {
-                Some(api) => told(&api, &question).await,
+        let response = spawn_on_http_runtime(async move {
+            let request = serde_json::from_slice(&request).unwrap_or(Value::Null);
+            let response = match api.upgrade() {
+                Some(api) => handle_request(&api, &request).await,
                 None => Value::Null,
             };
-            answer.to_string().into()
+            response.to_string().into()
         });
-        Box::pin(async { answer.await.unwrap_or_default() })
+        Box::pin(async { response.await.unwrap_or_default() })
     });
 }
 
-/// This node's share of an answer.
-async fn told(api: &Arc<Api>, question: &Value) -> Value {
-    let filter = ClientFilter::from_json(&question["filter"]);
-    let ranges = Ranges::from_json(&question["ranges"]);
-    let rows = question["rows"].as_array();
-    match (question["what"].as_str().unwrap_or_default(), rows) {
-        ("connections", None) => keys(&connections::keys(api, &filter)),
-        ("channels", None) => keys(&channels::keys(api, &filter)),
-        ("connections", Some(rows)) => connections::rows(api, &wanted(rows), ranges).into(),
+/// Handles a request for this node's data. Returns null for an unknown request.
+async fn handle_request(api: &Arc<Api>, request: &Value) -> Value {
+    let filter = ClientFilter::from_json(&request["filter"]);
+    let ranges = SampleRanges::from_json(&request["ranges"]);
+    let rows = request["rows"].as_array();
+    match (request["what"].as_str().unwrap_or_default(), rows) {
+        ("connections", None) => key_list(&connections::keys(api, &filter)),
+        ("channels", None) => key_list(&channels::keys(api, &filter)),
+        ("connections", Some(rows)) => connections::rows(api, &parse_row_ids(rows), ranges).into(),
         ("channels", Some(rows)) => {
-            let detailed = question["detailed"] == true;
-            let rows = channels::rows(api, &wanted(rows), ranges, detailed).await;
+            let detailed = request["detailed"] == true;
+            let rows = channels::rows(api, &parse_row_ids(rows), ranges, detailed).await;
             rows.into()
         }
-        (what @ ("consumers" | "holders"), _) => {
-            let found = channels::consumers(api, &filter, question["queue"].as_u64()).await;
+        (kind @ ("consumers" | "holders"), _) => {
+            let found = channels::consumers(api, &filter, request["queue"].as_u64()).await;
             let found = found.into_iter();
-            match what {
+            match kind {
                 "holders" => Value::Object(found.map(|(id, row)| (id.to_string(), row)).collect()),
                 _ => found.map(|(_, row)| row).collect(),
             }
         }
-        ("messages", _) => look::told(api, question).await,
-        ("trace", _) => trace::told(api, question).await,
+        ("messages", _) => peek::read_local_part(api, request).await,
+        ("trace", _) => trace::search_local(api, request).await,
         ("close", _) => {
-            let session = question["session"].as_u64().map(SessionId);
-            let reason = question["reason"].as_str().unwrap_or_default();
-            json!(session.is_some_and(|session| connections::close_here(api, session, reason)))
+            let session = request["session"].as_u64().map(SessionId);
+            let reason = request["reason"].as_str().unwrap_or_default();
+            json!(session.is_some_and(|session| connections::close_local(api, session, reason)))
         }
-        ("act on connections", _) => connections::act_here(api, question),
-        ("node", _) => nodes::own(api, question["memory"] == true, ranges),
-        ("overview", _) => overview::own(api, ranges),
-        ("vhosts", _) => vhosts::own(api, question["vhost"].as_str(), ranges),
-        ("exchanges", Some(rows)) => exchanges::own(api, rows, ranges),
-        ("queues", Some(rows)) => figures::own(api, rows, ranges),
-        ("reset", _) => overview::own_reset(api),
-        ("attempts", _) => overview::own_attempts(api, question["reset"] == true),
-        ("alarms", _) => health::own_alarms(api).into(),
-        ("sets", _) => health::own_sets(api).into(),
-        ("replicas", _) => sets::own(api),
-        ("configuration", _) => configuration::own(api),
-        ("events", _) => events::own(api),
-        ("log", _) => log::own(api, question).await,
-        ("log level", _) => log::relevel(api, question).await,
-        ("doctor", _) => doctor::told(api, question).await,
-        ("shovels", _) => shovels::own(api),
-        ("ended shovels", _) => shovels::own_ended(api),
-        ("restart shovel", _) => shovels::restart(api, question),
-        ("attempt", _) => inside::learn_attempt(api, question),
+        ("act on connections", _) => connections::apply_local_action(api, request),
+        ("node", _) => nodes::local_row(api, request["memory"] == true, ranges),
+        ("overview", _) => overview::local_overview(api, ranges),
+        ("vhosts", _) => vhosts::local_stats(api, request["vhost"].as_str(), ranges),
+        ("exchanges", Some(rows)) => exchanges::local_stats(api, rows, ranges),
+        ("queues", Some(rows)) => queue_stats::local_stats(api, rows, ranges),
+        ("reset", _) => overview::reset_local(api),
+        ("attempts", _) => overview::local_attempts(api, request["reset"] == true),
+        ("alarms", _) => health::local_alarm_rows(api).into(),
+        ("sets", _) => health::running_sets(api).into(),
+        ("replicas", _) => sets::local_replicas(api),
+        ("configuration", _) => configuration::local_configuration(api),
+        ("events", _) => events::local_events(api),
+        ("log", _) => log::local_lines(api, request).await,
+        ("log level", _) => log::set_local_level(api, request).await,
+        ("doctor", _) => doctor::local_report(api, request).await,
+        ("shovels", _) => shovels::local_rows(api),
+        ("ended shovels", _) => shovels::local_ended(api),
+        ("restart shovel", _) => shovels::restart_local(api, request),
+        ("attempt", _) => internal::record_attempt(api, request),
         _ => Value::Null,
     }
 }
 
-fn keys(keys: &[ClientKey]) -> Value {
-    keys.iter().map(ClientKey::to_json).collect()
+fn key_list(key_list: &[ClientKey]) -> Value {
+    key_list.iter().map(ClientKey::to_json).collect()
 }
 
-fn wanted(rows: &[Value]) -> Vec<(SessionId, u16)> {
+fn parse_row_ids(rows: &[Value]) -> Vec<(SessionId, u16)> {
     let row = |row: &Value| {
         let session = SessionId(row.get(0)?.as_u64()?);
         Some((session, u16::try_from(row.get(1)?.as_u64()?).ok()?))
@@ -177,53 +181,55 @@ fn wanted(rows: &[Value]) -> Vec<(SessionId, u16)> {
     rows.iter().filter_map(row).collect()
 }
 
-/// Asks other nodes (all, or those in `only`); the answers of those that gave one.
-pub async fn others(
+/// Sends a request to all other nodes, or to those in `only`. Returns the responses, and records the nodes that sent none.
+pub async fn query_others(
     context: &Context,
-    question: &Value,
+    request: &Value,
     only: Option<&[NodeId]>,
 ) -> Vec<(NodeId, String, Value)> {
     let cluster = &context.node().cluster;
-    let asked = cluster.ask_figures(question.to_string().into(), only).await;
-    let mut answers = Vec::new();
-    for told in asked {
-        let answer = told
+    let results = cluster
+        .request_stats(request.to_string().into(), only)
+        .await;
+    let mut responses = Vec::new();
+    for peer in results {
+        let response = peer
             .answer
-            .and_then(|answer| serde_json::from_slice(&answer).ok());
-        match answer {
-            Some(answer) => answers.push((told.node, told.name, answer)),
+            .and_then(|response| serde_json::from_slice(&response).ok());
+        match response {
+            Some(response) => responses.push((peer.node, peer.name, response)),
             None => {
-                context.silent.lock().insert(told.name);
+                context.unreachable_nodes.lock().insert(peer.name);
             }
         }
     }
-    answers
+    responses
 }
 
-/// The answers of all nodes, this one's first.
-pub async fn all(context: &Context, question: &Value) -> Vec<(NodeId, String, Value)> {
-    let own = told(&context.api, question).await;
+/// Returns the responses of all nodes, starting with this one.
+pub async fn query_all(context: &Context, request: &Value) -> Vec<(NodeId, String, Value)> {
+    let local = handle_request(&context.api, request).await;
     let node = context.node().cluster.node();
-    let mut answers = vec![(node, context.api.names.node.clone(), own)];
-    answers.extend(others(context, question, None).await);
-    answers
+    let mut responses = vec![(node, context.api.names.node.clone(), local)];
+    responses.extend(query_others(context, request, None).await);
+    responses
 }
 
-/// The node that a parameter `node` names, or this one.
+/// Returns the node that the `node` parameter names, or this node by default.
 ///
 /// # Errors
-/// 404 if there is none of that name.
-pub fn wanted_node(context: &Context) -> Result<NodeId, ApiError> {
+/// 404 if no node has that name.
+pub fn requested_node(context: &Context) -> Result<NodeId, ApiError> {
     match context.request.parameter("node") {
         None => Ok(context.node().cluster.node()),
         Some(name) => node_named(context, name),
     }
 }
 
-/// The member of a name.
+/// Looks up a cluster member by name.
 ///
 /// # Errors
-/// 404 if there is none.
+/// 404 if no node has that name.
 pub fn node_named(context: &Context, name: &str) -> Result<NodeId, ApiError> {
     let topology = &context.node().cluster.topology;
     let node = topology.read(|topology| {
@@ -233,133 +239,139 @@ pub fn node_named(context: &Context, name: &str) -> Result<NodeId, ApiError> {
     node.ok_or_else(ApiError::not_found)
 }
 
-/// One node's answer.
+/// Returns one node's response.
 ///
 /// # Errors
-/// 503 if it gives none; 400 if its release does not know the question.
-pub async fn one(context: &Context, node: NodeId, question: &Value) -> Result<Value, ApiError> {
-    let answer = match node == context.node().cluster.node() {
-        true => Some(told(&context.api, question).await),
+/// 503 if the node does not respond, or 400 if its release does not support the request.
+pub async fn query_node(
+    context: &Context,
+    node: NodeId,
+    request: &Value,
+) -> Result<Value, ApiError> {
+    let response = match node == context.node().cluster.node() {
+        true => Some(handle_request(&context.api, request).await),
         false => {
-            let mut answers = others(context, question, Some(&[node])).await;
-            answers.pop().map(|(_, _, answer)| answer)
+            let mut responses = query_others(context, request, Some(&[node])).await;
+            responses.pop().map(|(_, _, response)| response)
         }
     };
-    match answer {
+    match response {
         Some(Value::Null) => Err(ApiError::bad_request(
             "the node runs an older release that does not support this request",
         )),
-        Some(answer) => Ok(answer),
+        Some(response) => Ok(response),
         None => Err(ApiError::unavailable("the node is not responding")),
     }
 }
 
-/// What the user may see of connections and channels: their own, or all.
-pub fn visible(context: &Context, vhost: Option<String>) -> ClientFilter {
-    let own = (!context.who.is_monitor()).then(|| context.who.name.clone());
+/// Returns the filter for the connections and channels that the user may see: all for monitoring users, otherwise their own.
+pub fn visibility_filter(context: &Context, vhost: Option<String>) -> ClientFilter {
+    let only_user = (!context.caller.is_monitor()).then(|| context.caller.name.clone());
     ClientFilter {
         vhost,
-        user: own,
+        user: only_user,
         name: None,
     }
 }
 
-/// Keys of connections or channels in the cluster.
-pub async fn keys_of(context: &Context, what: &str, filter: &ClientFilter) -> Vec<ClientKey> {
-    let own = match what {
+/// Returns the keys of the matching connections or channels in the cluster.
+pub async fn client_keys(context: &Context, kind: &str, filter: &ClientFilter) -> Vec<ClientKey> {
+    let local = match kind {
         "connections" => connections::keys(&context.api, filter),
         _ => channels::keys(&context.api, filter),
     };
-    if filter.name.is_some() && !own.is_empty() {
-        return own;
+    if filter.name.is_some() && !local.is_empty() {
+        return local;
     }
-    let question = json!({"what": what, "filter": filter.to_json()});
-    let mut keys = own;
-    for (node, _, answer) in others(context, &question, None).await {
-        let rows = answer.as_array().into_iter().flatten();
+    let request = json!({"what": kind, "filter": filter.to_json()});
+    let mut keys = local;
+    for (node, _, response) in query_others(context, &request, None).await {
+        let rows = response.as_array().into_iter().flatten();
         keys.extend(rows.filter_map(|row| ClientKey::from_json(row, node)));
     }
     keys
 }
 
-/// The rows of these keys, in their order; what has gone meanwhile is left out.
-pub async fn rows_of(
+/// Fetches the rows for these keys, in the same order. Connections and channels that have since closed are omitted.
+pub async fn client_rows(
     context: &Context,
-    what: &str,
+    kind: &str,
     keys: &[ClientKey],
     detailed: bool,
 ) -> Vec<Value> {
     let ranges = context.ranges;
-    let own = context.node().cluster.node();
+    let local_id = context.node().cluster.node();
     let mut rows: Vec<Option<Value>> = vec![None; keys.len()];
     let mut by_node: Vec<(NodeId, Vec<usize>)> = Vec::new();
     for (at, key) in keys.iter().enumerate() {
         match by_node
             .iter_mut()
-            .find(|(node, some)| *node == key.node && some.len() < ROWS_AT_ONCE)
+            .find(|(node, indexes)| *node == key.node && indexes.len() < ROWS_PER_REQUEST)
         {
-            Some((_, some)) => some.push(at),
+            Some((_, indexes)) => indexes.push(at),
             None => by_node.push((key.node, vec![at])),
         }
     }
-    let asked = by_node.into_iter().map(|(node, some)| async move {
-        let wanted = some.iter().map(|at| (keys[*at].session, keys[*at].number));
+    let requests = by_node.into_iter().map(|(node, indexes)| async move {
+        let wanted = indexes
+            .iter()
+            .map(|at| (keys[*at].session, keys[*at].number));
         let wanted: Vec<(SessionId, u16)> = wanted.collect();
-        if node == own {
-            let rows = match what {
+        if node == local_id {
+            let rows = match kind {
                 "connections" => connections::rows(&context.api, &wanted, ranges),
                 _ => channels::rows(&context.api, &wanted, ranges, detailed).await,
             };
-            return (some, rows);
+            return (indexes, rows);
         }
         let wanted = wanted
             .iter()
             .map(|(session, number)| json!([session.0, number]));
-        let question = json!({
-            "what": what,
+        let request = json!({
+            "what": kind,
             "rows": wanted.collect::<Vec<_>>(),
             "detailed": detailed,
             "ranges": ranges.to_json(),
         });
-        let mut answers = others(context, &question, Some(&[node])).await;
-        let rows = match answers.pop() {
+        let mut responses = query_others(context, &request, Some(&[node])).await;
+        let rows = match responses.pop() {
             Some((_, _, Value::Array(rows))) => rows,
             _ => Vec::new(),
         };
-        (some, rows)
+        (indexes, rows)
     });
-    for (some, found) in join_all(asked).await {
-        for (at, row) in some.into_iter().zip(found) {
+    for (indexes, found) in join_all(requests).await {
+        for (at, row) in indexes.into_iter().zip(found) {
             rows[at] = Some(row).filter(|row| !row.is_null());
         }
     }
     rows.into_iter().flatten().collect()
 }
 
-/// A list of connections or channels.
-pub async fn listed(context: &Context, what: &str) -> Handled {
-    let filter = visible(context, context.wanted_vhost());
-    let keys = keys_of(context, what, &filter).await;
+/// Handles a request to list connections or channels.
+pub async fn list_clients(context: &Context, kind: &str) -> HandlerResult {
+    let filter = visibility_filter(context, context.vhost_filter());
+    let keys = client_keys(context, kind, &filter).await;
     let name: fn(&ClientKey) -> (&str, &str) = |key| (&key.vhost, &key.name);
-    let chosen = list::choose(&context.request, keys, name)?;
-    let rows = rows_of(context, what, &chosen.rows, false).await;
+    let selection = list::select(&context.request, keys, name)?;
+    let rows = client_rows(context, kind, &selection.rows, false).await;
     Ok(ApiResponse::Json(
-        chosen.rest.finish(&context.request, rows)?,
+        selection.pending.finish(&context.request, rows)?,
     ))
 }
 
-/// The one connection or channel of a name, if the user may see it.
+/// Finds a connection or channel by name, if the user may see it.
 ///
 /// # Errors
-/// 404; 401 for somebody else's.
-pub async fn named(context: &Context, what: &str, name: &str) -> Result<ClientKey, ApiError> {
+/// 404 if it does not exist, or 401 if it belongs to another user.
+pub async fn find_client(context: &Context, kind: &str, name: &str) -> Result<ClientKey, ApiError> {
     let filter = ClientFilter {
         name: Some(name.to_owned()),
         ..ClientFilter::default()
     };
-    let key = keys_of(context, what, &filter).await.into_iter().next();
+    let key = client_keys(context, kind, &filter).await.into_iter().next();
     let key = key.ok_or_else(ApiError::not_found)?;
-    match context.who.is_monitor() || key.user == context.who.name {
+    match context.caller.is_monitor() || key.user == context.caller.name {
         true => Ok(key),
         false => Err(ApiError::not_authorised(
             "User not authorised to access object",

@@ -3,105 +3,114 @@
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::exchanges::named;
+use super::exchanges::name_from_path;
 use super::request::JsonBody;
-use super::{ApiResponse, Context, Handled, put};
+use super::{ApiResponse, Context, HandlerResult, put_response};
 use leveret_topology::{
     Pattern, Permission, Permissions, SettingsCommand, TopicPermissions, Topology, TopologyCommand,
     User,
 };
 
-pub async fn all(context: &Context) -> Handled {
-    context.all(list(context, |_, _| true))
+pub async fn list_all(context: &Context) -> HandlerResult {
+    context.list_response(list(context, |_, _| true))
 }
 
-pub async fn all_topics(context: &Context) -> Handled {
-    context.all(topic_list(context, |_, _| true))
+pub async fn all_topics(context: &Context) -> HandlerResult {
+    context.list_response(topic_list(context, |_, _| true))
 }
 
-pub async fn of_vhost(context: &Context, vhost: &str) -> Handled {
+pub async fn of_vhost(context: &Context, vhost: &str) -> HandlerResult {
     match context.has_vhost(vhost) {
-        true => context.all(list(context, |_, of| of == vhost)),
+        true => context.list_response(list(context, |_, in_vhost| in_vhost == vhost)),
         false => Err(ApiError::not_found()),
     }
 }
 
-pub async fn topics_of_vhost(context: &Context, vhost: &str) -> Handled {
+pub async fn topics_of_vhost(context: &Context, vhost: &str) -> HandlerResult {
     match context.has_vhost(vhost) {
-        true => context.all(topic_list(context, |_, of| of == vhost)),
+        true => context.list_response(topic_list(context, |_, in_vhost| in_vhost == vhost)),
         false => Err(ApiError::not_found()),
     }
 }
 
-pub async fn of_user(context: &Context, user: &str) -> Handled {
+pub async fn of_user(context: &Context, user: &str) -> HandlerResult {
     match has_user(context, user) {
-        true => context.all(list(context, |name, _| name == user)),
+        true => context.list_response(list(context, |name, _| name == user)),
         false => Err(ApiError::not_found()),
     }
 }
 
 /// `GET leveret/permissions`: the permissions of the user who sends the request.
-pub async fn own(context: &Context) -> Handled {
-    of_user(context, &context.who.name).await
+pub async fn of_caller(context: &Context) -> HandlerResult {
+    of_user(context, &context.caller.name).await
 }
 
-pub async fn topics_of_user(context: &Context, user: &str) -> Handled {
+pub async fn topics_of_user(context: &Context, user: &str) -> HandlerResult {
     match has_user(context, user) {
-        true => context.all(topic_list(context, |name, _| name == user)),
+        true => context.list_response(topic_list(context, |name, _| name == user)),
         false => Err(ApiError::not_found()),
     }
 }
 
-pub async fn one(context: &Context, vhost: &str, user: &str) -> Handled {
-    let of = |name: &str, in_vhost: &str| name == user && in_vhost == vhost;
-    match list(context, of).pop() {
-        Some(row) => context.one(row),
+pub async fn get(context: &Context, vhost: &str, user: &str) -> HandlerResult {
+    let is_match = |name: &str, in_vhost: &str| name == user && in_vhost == vhost;
+    match list(context, is_match).pop() {
+        Some(row) => context.object_response(row),
         None => Err(ApiError::not_found()),
     }
 }
 
-pub async fn topics(context: &Context, vhost: &str, user: &str) -> Handled {
-    let of = |name: &str, in_vhost: &str| name == user && in_vhost == vhost;
-    let rows = topic_list(context, of);
+pub async fn topics(context: &Context, vhost: &str, user: &str) -> HandlerResult {
+    let is_match = |name: &str, in_vhost: &str| name == user && in_vhost == vhost;
+    let rows = topic_list(context, is_match);
     match rows.is_empty() {
         true => Err(ApiError::not_found()),
-        false => context.all(rows),
+        false => context.list_response(rows),
     }
 }
 
-pub async fn write(context: &Context, vhost: &str, user: &str) -> Handled {
-    let existed = known(context, user, |user| user.permissions.contains_key(vhost));
+pub async fn write(context: &Context, vhost: &str, user: &str) -> HandlerResult {
+    let existed = user_matches(context, user, |user| user.permissions.contains_key(vhost));
     let body = context.request.object()?;
     let command = command(context, user, vhost, &body)?;
-    context.change(command).await?;
-    put(existed)
+    context.change_topology(command).await?;
+    put_response(existed)
 }
 
-pub async fn delete(context: &Context, vhost: &str, user: &str) -> Handled {
-    if !known(context, user, |user| user.permissions.contains_key(vhost)) {
+pub async fn delete(context: &Context, vhost: &str, user: &str) -> HandlerResult {
+    if !user_matches(context, user, |user| user.permissions.contains_key(vhost)) {
         return Err(ApiError::not_found());
     }
     let (user, vhost) = (user.to_owned(), vhost.to_owned());
     let clear = TopologyCommand::ClearPermissions { user, vhost };
-    context.change(clear).await?;
-    Ok(ApiResponse::Done)
+    context.change_topology(clear).await?;
+    Ok(ApiResponse::NoContent)
 }
 
-pub async fn write_topic(context: &Context, vhost: &str, user: &str) -> Handled {
-    let existed = known(context, user, |user| has_topics(user, vhost, None));
+pub async fn write_topic(context: &Context, vhost: &str, user: &str) -> HandlerResult {
+    let existed = user_matches(context, user, |user| {
+        has_topic_permissions(user, vhost, None)
+    });
     let body = context.request.object()?;
     let command = topic_command(context, user, vhost, &body)?;
-    context.change(TopologyCommand::Settings(command)).await?;
-    put(existed)
+    context
+        .change_topology(TopologyCommand::Settings(command))
+        .await?;
+    put_response(existed)
 }
 
-/// Of a user in a vhost, for every exchange.
-pub async fn delete_topics(context: &Context, vhost: &str, user: &str) -> Handled {
+/// Deletes a user's topic permissions for every exchange in a virtual host.
+pub async fn delete_topics(context: &Context, vhost: &str, user: &str) -> HandlerResult {
     clear_topics(context, vhost, user, None).await
 }
 
-pub async fn delete_topic(context: &Context, vhost: &str, user: &str, exchange: &str) -> Handled {
-    clear_topics(context, vhost, user, Some(named(exchange))).await
+pub async fn delete_topic(
+    context: &Context,
+    vhost: &str,
+    user: &str,
+    exchange: &str,
+) -> HandlerResult {
+    clear_topics(context, vhost, user, Some(name_from_path(exchange))).await
 }
 
 async fn clear_topics(
@@ -109,8 +118,10 @@ async fn clear_topics(
     vhost: &str,
     user: &str,
     exchange: Option<&str>,
-) -> Handled {
-    if !known(context, user, |user| has_topics(user, vhost, exchange)) {
+) -> HandlerResult {
+    if !user_matches(context, user, |user| {
+        has_topic_permissions(user, vhost, exchange)
+    }) {
         return Err(ApiError::not_found());
     }
     let clear = SettingsCommand::ClearTopicPermissions {
@@ -118,47 +129,51 @@ async fn clear_topics(
         vhost: vhost.to_owned(),
         exchange: exchange.map(str::to_owned),
     };
-    context.change(TopologyCommand::Settings(clear)).await?;
-    Ok(ApiResponse::Done)
+    context
+        .change_topology(TopologyCommand::Settings(clear))
+        .await?;
+    Ok(ApiResponse::NoContent)
 }
 
-fn has_topics(user: &User, vhost: &str, exchange: Option<&str>) -> bool {
+fn has_topic_permissions(user: &User, vhost: &str, exchange: Option<&str>) -> bool {
     let mut keys = user.topic_permissions.keys();
-    keys.any(|(of, name)| of == vhost && exchange.is_none_or(|exchange| exchange == name))
-}
-
-fn known(context: &Context, user: &str, fact: impl Fn(&User) -> bool) -> bool {
-    let topology = &context.node().cluster.topology;
-    topology.read(|topology| topology.user(user).is_some_and(fact))
-}
-
-fn has_user(context: &Context, user: &str) -> bool {
-    known(context, user, |_| true)
-}
-
-/// A user's rights in a vhost, as listings and definitions show them.
-pub fn row(user: &str, vhost: &str, rights: &Permissions) -> Value {
-    json!({
-        "user": user,
-        "vhost": vhost,
-        "configure": rights.pattern(Permission::Configure),
-        "write": rights.pattern(Permission::Write),
-        "read": rights.pattern(Permission::Read),
+    keys.any(|(in_vhost, name)| {
+        in_vhost == vhost && exchange.is_none_or(|exchange| exchange == name)
     })
 }
 
-/// A user's rights on a topic exchange, likewise.
+fn user_matches(context: &Context, user: &str, predicate: impl Fn(&User) -> bool) -> bool {
+    let topology = &context.node().cluster.topology;
+    topology.read(|topology| topology.user(user).is_some_and(predicate))
+}
+
+fn has_user(context: &Context, user: &str) -> bool {
+    user_matches(context, user, |_| true)
+}
+
+/// Renders a user's permissions in a virtual host, for lists and definitions.
+pub fn row(user: &str, vhost: &str, permissions: &Permissions) -> Value {
+    json!({
+        "user": user,
+        "vhost": vhost,
+        "configure": permissions.pattern(Permission::Configure),
+        "write": permissions.pattern(Permission::Write),
+        "read": permissions.pattern(Permission::Read),
+    })
+}
+
+/// Renders a user's permissions on a topic exchange, for lists and definitions.
 pub fn topic_row(
     user: &str,
     (vhost, exchange): &(String, String),
-    rights: &TopicPermissions,
+    permissions: &TopicPermissions,
 ) -> Value {
     json!({
         "user": user,
         "vhost": vhost,
         "exchange": exchange,
-        "write": rights.write.source(),
-        "read": rights.read.source(),
+        "write": permissions.write.source(),
+        "read": permissions.read.source(),
     })
 }
 
@@ -166,9 +181,9 @@ fn list(context: &Context, wanted: impl Fn(&str, &str) -> bool) -> Vec<Value> {
     let collect = |topology: &Topology| {
         let mut rows = Vec::new();
         for user in topology.users() {
-            let own = user.permissions.iter();
-            let own = own.filter(|(vhost, _)| wanted(&user.name, vhost));
-            rows.extend(own.map(|(vhost, rights)| row(&user.name, vhost, rights)));
+            let granted = user.permissions.iter();
+            let granted = granted.filter(|(vhost, _)| wanted(&user.name, vhost));
+            rows.extend(granted.map(|(vhost, permissions)| row(&user.name, vhost, permissions)));
         }
         rows
     };
@@ -179,16 +194,16 @@ fn topic_list(context: &Context, wanted: impl Fn(&str, &str) -> bool) -> Vec<Val
     let collect = |topology: &Topology| {
         let mut rows = Vec::new();
         for user in topology.users() {
-            let own = user.topic_permissions.iter();
-            let own = own.filter(|((vhost, _), _)| wanted(&user.name, vhost));
-            rows.extend(own.map(|(key, rights)| topic_row(&user.name, key, rights)));
+            let granted = user.topic_permissions.iter();
+            let granted = granted.filter(|((vhost, _), _)| wanted(&user.name, vhost));
+            rows.extend(granted.map(|(key, permissions)| topic_row(&user.name, key, permissions)));
         }
         rows
     };
     context.node().cluster.topology.read(collect)
 }
 
-fn check_ends(context: &Context, user: &str, vhost: &str) -> Result<(), ApiError> {
+fn check_user_and_vhost(context: &Context, user: &str, vhost: &str) -> Result<(), ApiError> {
     match has_user(context, user) && context.has_vhost(vhost) {
         true => Ok(()),
         false => Err(ApiError::bad_request("vhost_or_user_not_found")),
@@ -196,7 +211,7 @@ fn check_ends(context: &Context, user: &str, vhost: &str) -> Result<(), ApiError
 }
 
 fn patterns<const N: usize>(body: &JsonBody, keys: [&str; N]) -> Result<[String; N], ApiError> {
-    body.need(&keys)?;
+    body.require(&keys)?;
     let mut patterns = [const { String::new() }; N];
     for (pattern, key) in patterns.iter_mut().zip(keys) {
         *pattern = body.text(key)?.unwrap_or_default();
@@ -208,14 +223,14 @@ fn patterns<const N: usize>(body: &JsonBody, keys: [&str; N]) -> Result<[String;
     Ok(patterns)
 }
 
-/// What sets the permissions a body names.
+/// Builds the command that sets the permissions in `body`.
 pub fn command(
     context: &Context,
     user: &str,
     vhost: &str,
     body: &JsonBody,
 ) -> Result<TopologyCommand, ApiError> {
-    check_ends(context, user, vhost)?;
+    check_user_and_vhost(context, user, vhost)?;
     let [configure, write, read] = patterns(body, ["configure", "write", "read"])?;
     Ok(TopologyCommand::SetPermissions {
         user: user.to_owned(),
@@ -226,21 +241,21 @@ pub fn command(
     })
 }
 
-/// What sets the topic permissions a body names.
+/// Builds the command that sets the topic permissions in `body`.
 pub fn topic_command(
     context: &Context,
     user: &str,
     vhost: &str,
     body: &JsonBody,
 ) -> Result<SettingsCommand, ApiError> {
-    check_ends(context, user, vhost)?;
-    body.need(&["exchange", "write", "read"])?;
+    check_user_and_vhost(context, user, vhost)?;
+    body.require(&["exchange", "write", "read"])?;
     let [write, read] = patterns(body, ["write", "read"])?;
     let exchange = body.text("exchange")?.unwrap_or_default();
     Ok(SettingsCommand::SetTopicPermissions {
         user: user.to_owned(),
         vhost: vhost.to_owned(),
-        exchange: named(&exchange).to_owned(),
+        exchange: name_from_path(&exchange).to_owned(),
         write,
         read,
     })

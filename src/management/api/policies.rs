@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::super::Names;
+use super::super::NodeDescription;
 use super::error::ApiError;
 use super::request::JsonBody;
-use super::{ApiResponse, Context, Handled, json as values, limits, put};
+use super::{ApiResponse, Context, HandlerResult, json as values, limits, put_response};
 use leveret_pubsub::topics::{SUBSCRIPTIONS, Subscription, TOPICS, Topic};
-use leveret_shovel::{COMPONENT, Definition};
+use leveret_shovel::{COMPONENT, ShovelDefinition};
 use leveret_topology::{
     ApplyTo, LimitKind, Pattern, Policy, PolicyScope, SettingsCommand, Topology, TopologyCommand,
 };
@@ -24,10 +24,10 @@ pub const COMPONENTS: [&str; 6] = [
     "vhost-limits",
 ];
 
-/// The global parameter that tells one cluster from another.
+/// The global parameter that identifies the cluster.
 const CLUSTER_ID: &str = "internal_cluster_id";
 
-/// Policies and operator policies are asked for in the same ways.
+/// Returns the policy scope from the path, because policies and operator policies share their handlers.
 fn scope(context: &Context) -> PolicyScope {
     match context.path().first() {
         Some(&"operator-policies") => PolicyScope::Operator,
@@ -35,7 +35,7 @@ fn scope(context: &Context) -> PolicyScope {
     }
 }
 
-/// A policy as listings and definitions show it.
+/// Renders a policy, for lists and definitions.
 pub fn row(policy: &Policy) -> Value {
     json!({
         "vhost": policy.vhost,
@@ -47,30 +47,30 @@ pub fn row(policy: &Policy) -> Value {
     })
 }
 
-pub async fn one(context: &Context, vhost: &str, name: &str) -> Handled {
+pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     let topology = &context.node().cluster.topology;
     let scope = scope(context);
     let row = topology.read(|topology| topology.policy(scope, vhost, name).map(row));
-    context.one(row.ok_or_else(ApiError::not_found)?)
+    context.object_response(row.ok_or_else(ApiError::not_found)?)
 }
 
-pub async fn all(context: &Context) -> Handled {
+pub async fn list_all(context: &Context) -> HandlerResult {
     let topology = &context.node().cluster.topology;
-    let wanted = context.wanted_vhost();
+    let wanted = context.vhost_filter();
     let mut rows: Vec<Policy> = topology.read(|topology| {
         let policies = topology.policies(scope(context));
         let policies =
             policies.filter(|policy| wanted.as_ref().is_none_or(|vhost| *vhost == policy.vhost));
         policies.cloned().collect()
     });
-    rows.retain(|policy| context.sees(&policy.vhost));
+    rows.retain(|policy| context.can_see_objects_in(&policy.vhost));
     rows.sort_by_key(|policy| policy.priority);
-    context.all(rows.iter().map(row).collect())
+    context.list_response(rows.iter().map(row).collect())
 }
 
-/// A policy of a body of PUT or of a definition.
-pub fn policy(vhost: &str, name: &str, body: &JsonBody) -> Result<Policy, ApiError> {
-    body.need(&["pattern", "definition"])?;
+/// Parses a policy from a PUT body or an imported definition.
+pub fn parse_policy(vhost: &str, name: &str, body: &JsonBody) -> Result<Policy, ApiError> {
+    body.require(&["pattern", "definition"])?;
     let definition = match body.get("definition") {
         Some(Value::Object(_)) => body.table("definition")?,
         Some(Value::Array(items)) if items.is_empty() => body.table("definition")?,
@@ -94,21 +94,21 @@ fn invalid(reason: &str) -> ApiError {
     ApiError::bad_request(format!("Validation failed\n\n{reason}\n"))
 }
 
-/// RabbitMQ's frame around what a parameter was refused for.
-pub fn framed(error: ApiError) -> ApiError {
+/// Wraps the reason of a 400 error in RabbitMQ's "Validation failed" text.
+pub fn as_validation_error(error: ApiError) -> ApiError {
     match (error.status.as_u16(), error.reason.as_str()) {
         (400, Some(reason)) => invalid(reason),
         _ => error,
     }
 }
 
-fn has(context: &Context, vhost: &str, name: &str) -> bool {
+fn exists(context: &Context, vhost: &str, name: &str) -> bool {
     let topology = &context.node().cluster.topology;
     topology.read(|topology| topology.policy(scope(context), vhost, name).is_some())
 }
 
-pub async fn delete(context: &Context, vhost: &str, name: &str) -> Handled {
-    if !has(context, vhost, name) {
+pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    if !exists(context, vhost, name) {
         return Err(ApiError::not_found());
     }
     let delete = SettingsCommand::DeletePolicy {
@@ -116,27 +116,29 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> Handled {
         vhost: vhost.to_owned(),
         name: name.to_owned(),
     };
-    context.change(TopologyCommand::Settings(delete)).await?;
-    Ok(ApiResponse::Done)
+    context
+        .change_topology(TopologyCommand::Settings(delete))
+        .await?;
+    Ok(ApiResponse::NoContent)
 }
 
-pub async fn write(context: &Context, vhost: &str, name: &str) -> Handled {
-    let existed = has(context, vhost, name);
+pub async fn write(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    let existed = exists(context, vhost, name);
     let scope = scope(context);
     if scope == PolicyScope::Operator {
-        context.request.says_json()?;
+        context.request.require_json_content_type()?;
     }
     let body = context.request.object()?;
-    let policy = policy(vhost, name, &body)?;
+    let policy = parse_policy(vhost, name, &body)?;
     let set = SettingsCommand::PutPolicy { scope, policy };
     context
-        .change(TopologyCommand::Settings(set))
+        .change_topology(TopologyCommand::Settings(set))
         .await
-        .map_err(framed)?;
-    put(existed)
+        .map_err(as_validation_error)?;
+    put_response(existed)
 }
 
-/// All runtime parameters, vhost limits among them, as listings show them.
+/// Renders all runtime parameters, including virtual host limits.
 pub fn parameter_rows(topology: &Topology) -> Vec<Value> {
     let stored = topology
         .parameters()
@@ -149,7 +151,7 @@ pub fn parameter_rows(topology: &Topology) -> Vec<Value> {
             })
         });
     let limits = topology.vhosts().filter_map(|vhost| {
-        let limits = limits::value_of(topology.vhost_settings(vhost)?);
+        let limits = limits::vhost_limits(topology.vhost_settings(vhost)?);
         (!limits.is_empty()).then(|| {
             json!({
                 "component": "vhost-limits",
@@ -162,8 +164,8 @@ pub fn parameter_rows(topology: &Topology) -> Vec<Value> {
     stored.chain(limits).collect()
 }
 
-/// Rows of what the path names: a component, a vhost, a parameter, as far as it goes.
-fn named(context: &Context) -> Vec<Value> {
+/// Returns the parameters that match the component, virtual host and name in the path, as far as the path specifies them.
+fn matching_parameters(context: &Context) -> Vec<Value> {
     let topology = &context.node().cluster.topology;
     let path = context.path();
     let mut rows = topology.read(parameter_rows);
@@ -173,20 +175,24 @@ fn named(context: &Context) -> Vec<Value> {
         pairs.all(|(key, wanted)| row[*key] == **wanted)
             && row["vhost"]
                 .as_str()
-                .is_some_and(|vhost| context.sees(vhost))
+                .is_some_and(|vhost| context.can_see_objects_in(vhost))
     });
     rows
 }
 
-pub async fn parameters(context: &Context) -> Handled {
-    context.all(named(context))
+pub async fn parameters(context: &Context) -> HandlerResult {
+    context.list_response(matching_parameters(context))
 }
 
-pub async fn parameter(context: &Context) -> Handled {
-    context.one(named(context).pop().ok_or_else(ApiError::not_found)?)
+pub async fn parameter(context: &Context) -> HandlerResult {
+    context.object_response(
+        matching_parameters(context)
+            .pop()
+            .ok_or_else(ApiError::not_found)?,
+    )
 }
 
-/// What sets a parameter.
+/// Validates a parameter and builds the commands that set it.
 pub fn parameter_commands(
     component: &str,
     vhost: &str,
@@ -212,14 +218,15 @@ pub fn parameter_commands(
         }
     }
     if component == COMPONENT {
-        Definition::read(name, &values::to_amqp(value)?).map_err(|why| invalid(&why))?;
+        ShovelDefinition::parse(name, &values::to_amqp(value)?)
+            .map_err(|reason| invalid(&reason))?;
     }
     match component {
         TOPICS => Topic::read(name, &values::to_amqp(value)?).map(drop),
         SUBSCRIPTIONS => Subscription::read(name, &values::to_amqp(value)?).map(drop),
         _ => Ok(()),
     }
-    .map_err(|why| invalid(&why))?;
+    .map_err(|reason| invalid(&reason))?;
     if component != "vhost-limits" {
         return Ok(vec![SettingsCommand::PutParameter {
             component: component.to_owned(),
@@ -246,15 +253,15 @@ pub fn parameter_commands(
     Ok(commands)
 }
 
-/// Whether a parameter is there; for who may change it.
-fn changeable(
+/// Checks that the caller may change a parameter, and returns whether it exists.
+fn authorize_parameter_change(
     context: &Context,
     component: &str,
     vhost: &str,
     name: &str,
 ) -> Result<bool, ApiError> {
-    if [TOPICS, SUBSCRIPTIONS].contains(&component) && !context.who.is_administrator() {
-        // Their own APIs ask who may do what to which queue.
+    if [TOPICS, SUBSCRIPTIONS].contains(&component) && !context.caller.is_administrator() {
+        // Only the SNS and CMQ APIs check the queue permissions that these parameters require.
         return Err(ApiError::not_authorised("Not administrator user"));
     }
     let topology = &context.node().cluster.topology;
@@ -269,17 +276,17 @@ pub async fn delete_parameter(
     component: &str,
     vhost: &str,
     name: &str,
-) -> Handled {
-    if !changeable(context, component, vhost, name)? {
+) -> HandlerResult {
+    if !authorize_parameter_change(context, component, vhost, name)? {
         return Err(ApiError::not_found());
     }
-    let lift = |limit| SettingsCommand::SetVhostLimit {
+    let clear = |limit| SettingsCommand::SetVhostLimit {
         vhost: vhost.to_owned(),
         limit,
         value: None,
     };
     let commands = match component {
-        "vhost-limits" => vec![lift(LimitKind::Connections), lift(LimitKind::Queues)],
+        "vhost-limits" => vec![clear(LimitKind::Connections), clear(LimitKind::Queues)],
         _ => vec![SettingsCommand::DeleteParameter {
             component: component.to_owned(),
             vhost: vhost.to_owned(),
@@ -287,9 +294,11 @@ pub async fn delete_parameter(
         }],
     };
     for command in commands {
-        context.change(TopologyCommand::Settings(command)).await?;
+        context
+            .change_topology(TopologyCommand::Settings(command))
+            .await?;
     }
-    Ok(ApiResponse::Done)
+    Ok(ApiResponse::NoContent)
 }
 
 pub async fn write_parameter(
@@ -297,28 +306,30 @@ pub async fn write_parameter(
     component: &str,
     vhost: &str,
     name: &str,
-) -> Handled {
-    let existed = changeable(context, component, vhost, name)?;
+) -> HandlerResult {
+    let existed = authorize_parameter_change(context, component, vhost, name)?;
     let body = context.request.object()?;
-    body.need(&["value"])?;
+    body.require(&["value"])?;
     let value = body.0.get("value").unwrap_or(&Value::Null);
     let commands = parameter_commands(component, vhost, name, value)?;
     if component == COMPONENT {
-        may_shovel(context, name, value)?;
+        check_shovel_access(context, name, value)?;
     }
     for command in commands {
-        context.change(TopologyCommand::Settings(command)).await?;
+        context
+            .change_topology(TopologyCommand::Settings(command))
+            .await?;
     }
-    put(existed)
+    put_response(existed)
 }
 
-/// A shovel acts in vhosts of this cluster without a user of its own, so who defines it must have access to them.
-fn may_shovel(context: &Context, name: &str, value: &Value) -> Result<(), ApiError> {
-    let definition = Definition::read(name, &values::to_amqp(value)?);
-    let definition = definition.map_err(|why| invalid(&why))?;
-    for vhost in definition.own_vhosts() {
-        if !context.may_use(vhost) {
-            let user = &context.who.name;
+/// Checks that the caller has access to the local virtual hosts that a shovel uses, because the shovel has no user of its own there.
+fn check_shovel_access(context: &Context, name: &str, value: &Value) -> Result<(), ApiError> {
+    let definition = ShovelDefinition::parse(name, &values::to_amqp(value)?);
+    let definition = definition.map_err(|reason| invalid(&reason))?;
+    for vhost in definition.trusted_vhosts() {
+        if !context.has_vhost_access(vhost) {
+            let user = &context.caller.name;
             let text = format!("user \"{user}\" may not connect to vhost \"{vhost}\"");
             return Err(invalid(&text));
         }
@@ -326,8 +337,8 @@ fn may_shovel(context: &Context, name: &str, value: &Value) -> Result<(), ApiErr
     Ok(())
 }
 
-/// All global parameters, as listings show them; what identifies the cluster is its own, whatever was imported.
-pub fn global_rows(topology: &Topology, names: &Names) -> Vec<Value> {
+/// Renders all global parameters. The cluster ID is always this cluster's own, even if another was imported.
+pub fn global_rows(topology: &Topology, names: &NodeDescription) -> Vec<Value> {
     let globals = topology.globals();
     let stored = globals.filter(|(name, _)| *name != CLUSTER_ID);
     let stored = stored.map(|(name, value)| (name.to_owned(), values::from_amqp(value)));
@@ -338,23 +349,23 @@ pub fn global_rows(topology: &Topology, names: &Names) -> Vec<Value> {
         .collect()
 }
 
-pub async fn globals(context: &Context) -> Handled {
+pub async fn globals(context: &Context) -> HandlerResult {
     let topology = &context.node().cluster.topology;
-    context.all(topology.read(|topology| global_rows(topology, &context.api.names)))
+    context.list_response(topology.read(|topology| global_rows(topology, &context.api.names)))
 }
 
-fn known_global(context: &Context, name: &str) -> Option<Value> {
+fn find_global(context: &Context, name: &str) -> Option<Value> {
     let topology = &context.node().cluster.topology;
     let rows = topology.read(|topology| global_rows(topology, &context.api.names));
     rows.into_iter().find(|row| row["name"] == *name)
 }
 
-pub async fn global(context: &Context, name: &str) -> Handled {
-    context.one(known_global(context, name).ok_or_else(ApiError::not_found)?)
+pub async fn global(context: &Context, name: &str) -> HandlerResult {
+    context.object_response(find_global(context, name).ok_or_else(ApiError::not_found)?)
 }
 
-/// What identifies the cluster stays.
-fn changes(name: &str) -> Result<(), ApiError> {
+/// Refuses changes to the cluster ID.
+fn check_mutable(name: &str) -> Result<(), ApiError> {
     match name == CLUSTER_ID {
         true => Err(ApiError::bad_request(
             "this parameter identifies the cluster and cannot be changed",
@@ -363,25 +374,29 @@ fn changes(name: &str) -> Result<(), ApiError> {
     }
 }
 
-pub async fn delete_global(context: &Context, name: &str) -> Handled {
-    changes(name)?;
-    if known_global(context, name).is_none() {
+pub async fn delete_global(context: &Context, name: &str) -> HandlerResult {
+    check_mutable(name)?;
+    if find_global(context, name).is_none() {
         return Err(ApiError::not_found());
     }
     let name = name.to_owned();
     let delete = SettingsCommand::DeleteGlobal { name };
-    context.change(TopologyCommand::Settings(delete)).await?;
-    Ok(ApiResponse::Done)
+    context
+        .change_topology(TopologyCommand::Settings(delete))
+        .await?;
+    Ok(ApiResponse::NoContent)
 }
 
-pub async fn write_global(context: &Context, name: &str) -> Handled {
-    changes(name)?;
-    let existed = known_global(context, name).is_some();
+pub async fn write_global(context: &Context, name: &str) -> HandlerResult {
+    check_mutable(name)?;
+    let existed = find_global(context, name).is_some();
     let body = context.request.object()?;
-    body.need(&["value"])?;
+    body.require(&["value"])?;
     let value = values::to_amqp(body.0.get("value").unwrap_or(&Value::Null))?;
     let name = name.to_owned();
     let set = SettingsCommand::PutGlobal { name, value };
-    context.change(TopologyCommand::Settings(set)).await?;
-    put(existed)
+    context
+        .change_topology(TopologyCommand::Settings(set))
+        .await?;
+    put_response(existed)
 }

@@ -1,7 +1,7 @@
-//! Queues: list, look at, declare, delete, purge.
+//! Queues: list, get, declare, delete and purge.
 //!
-//! Need: a page of 20 000 queues costs what the page costs. Shape: a list is ids and names until it is filtered, ordered
-//! and cut; only what is shown is rendered, [`ROWS_AT_ONCE`] at a time, and a list without pages while it is sent.
+//! The cost of a page depends on its size, even with 20,000 queues. A list holds only IDs and names until it has been filtered, sorted and
+//! paginated. The remaining rows are rendered [`ROWS_PER_CHUNK`] at a time, and a long unpaginated list is rendered as it is sent.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,38 +10,39 @@ use futures_util::stream;
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::figures::{self, Figures, Where};
-use super::samples::{LENGTHS, Object, QUEUE};
-use super::sieve::Condition;
+use super::queue_stats::{self, QueueLocation, QueueSummary};
+use super::row_filter::Condition;
+use super::samples::{LENGTHS, QUEUE, SampledObject};
 use super::{
-    Api, ApiResponse, Context, Handled, Rows, channels, given, history, json as values, list, put,
+    Api, ApiResponse, Context, HandlerResult, Rows, channels, history, json as values, list,
+    put_response, queue_settings,
 };
 use leveret_base::{HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::QueueStats;
 use leveret_topology::{QueueKind, QueueRecord};
 
-const ROWS_AT_ONCE: usize = 500;
+const ROWS_PER_CHUNK: usize = 500;
 
-pub async fn delete(context: &Context, vhost: &str, name: &str) -> Handled {
-    check(context, vhost, name)?;
+pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    check_exists(context, vhost, name)?;
     let request = &context.request;
     let (unused, empty) = (request.is_set("if-unused"), request.is_set("if-empty"));
     let direct = context.direct(vhost);
     direct.delete_queue(name, unused, empty).await?;
-    Ok(ApiResponse::Done)
+    Ok(ApiResponse::NoContent)
 }
 
-pub async fn purge(context: &Context, vhost: &str, name: &str) -> Handled {
-    check(context, vhost, name)?;
+pub async fn purge(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    check_exists(context, vhost, name)?;
     context.direct(vhost).purge(name).await?;
-    Ok(ApiResponse::Done)
+    Ok(ApiResponse::NoContent)
 }
 
-/// Actions of RabbitMQ's mirrored queues, of which there are none.
-pub async fn act(context: &Context, vhost: &str, name: &str) -> Handled {
-    check(context, vhost, name)?;
+/// Rejects RabbitMQ's mirrored queue actions, because Leveret has no mirrored queues.
+pub async fn post_action(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    check_exists(context, vhost, name)?;
     let body = context.request.object()?;
-    body.need(&["action"])?;
+    body.require(&["action"])?;
     let action = body.text("action")?.unwrap_or_default();
     Err(ApiError::bad_request(format!(
         "{{unknown,<<\"{action}\">>}}"
@@ -53,85 +54,88 @@ fn record(context: &Context, vhost: &str, name: &str) -> Option<QueueRecord> {
     topology.read(|topology| topology.queue(vhost, name).cloned())
 }
 
-fn check(context: &Context, vhost: &str, name: &str) -> Result<(), ApiError> {
+fn check_exists(context: &Context, vhost: &str, name: &str) -> Result<(), ApiError> {
     let known = record(context, vhost, name);
     known.map(drop).ok_or_else(ApiError::not_found)
 }
 
-/// A queue as a list knows it before it is rendered.
-struct Listed {
+/// Identifies a queue in a list before it is rendered.
+struct QueueKey {
     id: QueueId,
     vhost: Arc<str>,
     name: String,
 }
 
-pub async fn all(context: &Context) -> Handled {
-    let wanted = context.wanted_vhost();
+pub async fn list_all(context: &Context) -> HandlerResult {
+    let wanted = context.vhost_filter();
     let topology = &context.node().cluster.topology;
-    let mut queues: Vec<Listed> = topology.read(|topology| {
+    let mut queues: Vec<QueueKey> = topology.read(|topology| {
         let queues = topology.queues();
         let queues =
             queues.filter(|queue| wanted.as_ref().is_none_or(|vhost| **vhost == *queue.vhost));
         queues
-            .map(|queue| Listed {
+            .map(|queue| QueueKey {
                 id: queue.id,
                 vhost: Arc::clone(&queue.vhost),
                 name: queue.name.clone(),
             })
             .collect()
     });
-    let mut seen: HashMap<Arc<str>, bool> = HashMap::default();
+    let mut visible: HashMap<Arc<str>, bool> = HashMap::default();
     queues.retain(|queue| {
-        let seen = seen.entry(Arc::clone(&queue.vhost));
-        *seen.or_insert_with(|| context.sees(&queue.vhost))
+        let visible = visible.entry(Arc::clone(&queue.vhost));
+        *visible.or_insert_with(|| context.can_see_objects_in(&queue.vhost))
     });
-    let name: fn(&Listed) -> (&str, &str) = |queue| (&queue.vhost, &queue.name);
-    let mut chosen = list::choose(&context.request, queues, name)?;
-    if chosen.needs_values() {
-        let mut places = places(context, chosen.rows.iter().map(|queue| queue.id));
-        let mut figures = figures::of(context, &places).await;
-        let (rest, kept) =
-            chosen.sift(|condition| verdicts(context, condition, &places, &figures))?;
-        chosen = rest;
-        if let Some(key) = chosen.key().map(str::to_owned) {
-            list::only(&mut places, &kept);
-            list::only(&mut figures, &kept);
-            if let Some(values) = figures::order_values(&context.api, &key, &places, &figures) {
-                chosen = chosen.order(values)?;
+    let name: fn(&QueueKey) -> (&str, &str) = |queue| (&queue.vhost, &queue.name);
+    let mut selection = list::select(&context.request, queues, name)?;
+    if selection.needs_values() {
+        let mut locations = locate_queues(context, selection.rows.iter().map(|queue| queue.id));
+        let mut summaries = queue_stats::collect(context, &locations).await;
+        let (filtered, kept) = selection.filter_early(|condition| {
+            evaluate_condition(context, condition, &locations, &summaries)
+        })?;
+        selection = filtered;
+        if let Some(key) = selection.key().map(str::to_owned) {
+            list::retain_marked(&mut locations, &kept);
+            list::retain_marked(&mut summaries, &kept);
+            if let Some(values) =
+                queue_stats::sort_values(&context.api, &key, &locations, &summaries)
+            {
+                selection = selection.sort_by_values(values)?;
             }
         }
     }
-    let shown = Shown::of(context);
-    if chosen.is_plain() && chosen.rows.len() > ROWS_AT_ONCE {
-        let ids = chosen.rows.iter().map(|queue| queue.id).collect();
-        return Ok(ApiResponse::Rows(streamed(context.again(), shown, ids)));
+    let detail = DetailLevel::from_request(context);
+    if selection.is_plain() && selection.rows.len() > ROWS_PER_CHUNK {
+        let ids = selection.rows.iter().map(|queue| queue.id).collect();
+        return Ok(ApiResponse::Rows(stream_rows(context.fork(), detail, ids)));
     }
-    let mut rows = Vec::with_capacity(chosen.rows.len());
-    for some in chosen.rows.chunks(ROWS_AT_ONCE) {
-        let ids: Vec<QueueId> = some.iter().map(|queue| queue.id).collect();
-        rows.extend(rendered(context, &shown, &ids).await);
+    let mut rows = Vec::with_capacity(selection.rows.len());
+    for chunk in selection.rows.chunks(ROWS_PER_CHUNK) {
+        let ids: Vec<QueueId> = chunk.iter().map(|queue| queue.id).collect();
+        rows.extend(render_rows(context, &detail, &ids).await);
     }
-    let rows = chosen.rest.finish(&context.request, rows)?;
+    let rows = selection.pending.finish(&context.request, rows)?;
     Ok(ApiResponse::Json(rows))
 }
 
-/// For which queues a condition holds, where that needs no rendering.
-fn verdicts(
+/// Evaluates a condition for each queue. Returns `None` if that would require rendering the rows.
+fn evaluate_condition(
     context: &Context,
     condition: &Condition,
-    places: &[Where],
-    figures: &[Figures],
+    locations: &[QueueLocation],
+    summaries: &[QueueSummary],
 ) -> Option<Vec<bool>> {
-    let values = figures::order_values(&context.api, &condition.field, places, figures);
+    let values = queue_stats::sort_values(&context.api, &condition.field, locations, summaries);
     if let Some(values) = values {
         let values = values.into_iter();
         return Some(
             values
-                .map(|value| condition.holds(Some(&json!(value))))
+                .map(|value| condition.is_satisfied_by(Some(&json!(value))))
                 .collect(),
         );
     }
-    let of: fn(&QueueRecord) -> Value = match condition.field.as_str() {
+    let field_value: fn(&QueueRecord) -> Value = match condition.field.as_str() {
         "name" => |queue| json!(queue.name),
         "vhost" => |queue| json!(&*queue.vhost),
         "type" => |queue| json!(queue.kind.name()),
@@ -143,29 +147,33 @@ fn verdicts(
                 queue
                     .effective
                     .as_ref()
-                    .and_then(|some| some.policy.clone())
+                    .and_then(|effective| effective.policy.clone())
             )
         },
         _ => return None,
     };
     let topology = &context.node().cluster.topology;
     Some(topology.read(|topology| {
-        let queues = places.iter().map(|place| topology.queue_by_id(place.id));
+        let queues = locations
+            .iter()
+            .map(|location| topology.queue_by_id(location.id));
         queues
-            .map(|queue| queue.is_some_and(|queue| condition.holds(Some(&of(queue)))))
+            .map(|queue| {
+                queue.is_some_and(|queue| condition.is_satisfied_by(Some(&field_value(queue))))
+            })
             .collect()
     }))
 }
 
-/// A long list, rendered in portions as it is sent.
-fn streamed(context: Context, shown: Shown, queues: Vec<QueueId>) -> Rows {
-    let portions = queues.chunks(ROWS_AT_ONCE).map(<[QueueId]>::to_vec);
-    let portions: VecDeque<Vec<QueueId>> = portions.collect();
-    let state = (context, shown, portions, true);
-    let rows = stream::unfold(state, |(context, shown, mut portions, first)| async move {
-        let some = portions.pop_front()?;
+/// Streams a long list, rendering it in chunks.
+fn stream_rows(context: Context, detail: DetailLevel, queues: Vec<QueueId>) -> Rows {
+    let chunks = queues.chunks(ROWS_PER_CHUNK).map(<[QueueId]>::to_vec);
+    let chunks: VecDeque<Vec<QueueId>> = chunks.collect();
+    let state = (context, detail, chunks, true);
+    let rows = stream::unfold(state, |(context, detail, mut chunks, first)| async move {
+        let chunk = chunks.pop_front()?;
         let mut text = Vec::new();
-        for (at, row) in rendered(&context, &shown, &some)
+        for (at, row) in render_rows(&context, &detail, &chunk)
             .await
             .into_iter()
             .enumerate()
@@ -174,40 +182,40 @@ fn streamed(context: Context, shown: Shown, queues: Vec<QueueId>) -> Rows {
             let row = list::columns(&context.request, row);
             text.extend_from_slice(row.to_string().as_bytes());
         }
-        // All of the first portion may have been deleted meanwhile.
+        // All queues of the first chunk may have been deleted in the meantime.
         let first = first && text.is_empty();
-        if portions.is_empty() {
+        if chunks.is_empty() {
             text.extend_from_slice(if first { b"[]" } else { b"]" });
         }
-        Some((text, (context, shown, portions, first)))
+        Some((text, (context, detail, chunks, first)))
     });
     Box::pin(rows)
 }
 
-/// How much of each queue is shown.
+/// How much detail to render for each queue.
 #[derive(Clone, Copy, Debug)]
-struct Shown {
+struct DetailLevel {
     totals: bool,
     details: bool,
 }
 
-impl Shown {
-    fn of(context: &Context) -> Self {
-        let bare = context.request.is_set("disable_stats");
+impl DetailLevel {
+    fn from_request(context: &Context) -> Self {
+        let without_stats = context.request.is_set("disable_stats");
         Self {
-            totals: !bare || context.request.is_set("enable_queue_totals"),
-            details: !bare,
+            totals: !without_stats || context.request.is_set("enable_queue_totals"),
+            details: !without_stats,
         }
     }
 }
 
-fn places(context: &Context, queues: impl Iterator<Item = QueueId>) -> Vec<Where> {
+fn locate_queues(context: &Context, queues: impl Iterator<Item = QueueId>) -> Vec<QueueLocation> {
     let topology = &context.node().cluster.topology;
     topology.read(|topology| {
         queues
             .map(|id| match topology.queue_by_id(id) {
-                Some(record) => Where::of(record),
-                None => Where {
+                Some(record) => QueueLocation::from_record(record),
+                None => QueueLocation {
                     id,
                     sets: Vec::new(),
                     stream: false,
@@ -217,47 +225,48 @@ fn places(context: &Context, queues: impl Iterator<Item = QueueId>) -> Vec<Where
     })
 }
 
-/// Rows of these queues; those that have gone meanwhile are left out.
-async fn rendered(context: &Context, shown: &Shown, queues: &[QueueId]) -> Vec<Value> {
+/// Renders these queues. Queues that have since been deleted are omitted.
+async fn render_rows(context: &Context, detail: &DetailLevel, queues: &[QueueId]) -> Vec<Value> {
     let topology = &context.node().cluster.topology;
     let records: Vec<QueueRecord> = topology.read(|topology| {
         let records = queues.iter().filter_map(|id| topology.queue_by_id(*id));
         records.cloned().collect()
     });
-    let figures = match shown.totals {
+    let summaries = match detail.totals {
         true => {
-            let places: Vec<Where> = records.iter().map(Where::of).collect();
-            figures::of(context, &places).await
+            let locations: Vec<QueueLocation> =
+                records.iter().map(QueueLocation::from_record).collect();
+            queue_stats::collect(context, &locations).await
         }
-        false => vec![Figures::default(); records.len()],
+        false => vec![QueueSummary::default(); records.len()],
     };
-    let homes = Homes::of(context);
-    let rows = records.iter().zip(figures);
-    rows.map(|(record, figures)| {
-        let mut row = declared(&homes, record, !figures.silent);
+    let placements = Placements::load(context);
+    let rows = records.iter().zip(summaries);
+    rows.map(|(record, summaries)| {
+        let mut row = base_row(&placements, record, !summaries.unreachable);
         let object = row.as_object_mut();
-        if let (Some(row), true) = (object, shown.totals) {
-            counts(context, row, record, &figures, shown.details);
+        if let (Some(row), true) = (object, detail.totals) {
+            add_counts(context, row, record, &summaries, detail.details);
         }
-        if shown.details {
-            details(context, &mut row, record, &figures.stats);
+        if detail.details {
+            add_details(context, &mut row, record, &summaries.stats);
         }
         row
     })
     .collect()
 }
 
-/// Who leads each set and who has it, looked up once per portion.
-struct Homes {
+/// The leader and members of each broker set, looked up once per chunk.
+struct Placements {
     names: Vec<(NodeId, String)>,
-    /// Nodes that do not answer.
-    away: Vec<String>,
+    /// The names of unreachable nodes.
+    unreachable: Vec<String>,
     sets: HashMap<SetId, (Option<String>, Vec<String>)>,
 }
 
-impl Homes {
-    /// A leader this node does not know is the one that should lead.
-    fn of(context: &Context) -> Self {
+impl Placements {
+    /// Looks up all broker sets. For a set without a local replica, the preferred leader is assumed to lead.
+    fn load(context: &Context) -> Self {
         let names = node_names(&context.api);
         let cluster = &context.node().cluster;
         let records: Vec<_> = cluster
@@ -270,12 +279,12 @@ impl Homes {
                 None => Some(record.leader),
             };
             let members = record.members.iter().map(|id| name_of(&names, *id));
-            let home = (leader.map(|id| name_of(&names, id)), members.collect());
-            (record.id, home)
+            let placement = (leader.map(|id| name_of(&names, id)), members.collect());
+            (record.id, placement)
         });
-        let away = cluster.away().into_keys();
+        let unreachable = cluster.unreachable_nodes().into_keys();
         Self {
-            away: away.map(|id| name_of(&names, id)).collect(),
+            unreachable: unreachable.map(|id| name_of(&names, id)).collect(),
             sets: sets.collect(),
             names,
         }
@@ -304,9 +313,9 @@ fn name_of(names: &[(NodeId, String)], id: NodeId) -> String {
     known.map_or_else(|| format!("node-{id}"), |(_, name)| name.clone())
 }
 
-fn declared(homes: &Homes, record: &QueueRecord, answered: bool) -> Value {
-    let (leader, members) = homes.find(record.set());
-    let state = match (answered, leader.is_some()) {
+fn base_row(placements: &Placements, record: &QueueRecord, reachable: bool) -> Value {
+    let (leader, members) = placements.find(record.set());
+    let state = match (reachable, leader.is_some()) {
         (true, true) => "running",
         (true, false) => "minority",
         (false, _) => "down",
@@ -320,7 +329,7 @@ fn declared(homes: &Homes, record: &QueueRecord, answered: bool) -> Value {
         "auto_delete": record.auto_delete,
         "exclusive": record.exclusive.is_some(),
         "arguments": values::from_table(&record.arguments),
-        "node": leader.clone().unwrap_or_else(|| name_of(&homes.names, record.node)),
+        "node": leader.clone().unwrap_or_else(|| name_of(&placements.names, record.node)),
         "state": state,
         "internal": false,
         "internal_owner": false,
@@ -328,41 +337,41 @@ fn declared(homes: &Homes, record: &QueueRecord, answered: bool) -> Value {
         "operator_policy": effective.and_then(|effective| effective.operator.clone()),
         "effective_policy_definition": effective
             .map_or_else(|| json!({}), |effective| values::from_table(&effective.definition)),
-        "settings": values::from_table(&record.given.settings),
+        "settings": values::from_table(&record.settings.values),
         "storage_version": 2,
     });
     if record.kind != QueueKind::Classic {
         row["leader"] = json!(leader);
-        let answer = |member: &&String| !homes.away.contains(*member);
-        row["online"] = members.iter().filter(answer).cloned().collect();
+        let is_online = |member: &&String| !placements.unreachable.contains(*member);
+        row["online"] = members.iter().filter(is_online).cloned().collect();
         row["members"] = json!(members);
     }
     row
 }
 
-fn counts(
+fn add_counts(
     context: &Context,
     row: &mut Map<String, Value>,
     record: &QueueRecord,
-    figures: &Figures,
+    summary: &QueueSummary,
     detailed: bool,
 ) {
-    let values = figures.values();
+    let values = summary.values();
     let lengths = &values[QUEUE.len()..];
-    row.insert("messages_delayed".to_owned(), json!(figures.stats.delayed));
+    row.insert("messages_delayed".to_owned(), json!(summary.stats.delayed));
     if !detailed {
         for (name, value) in LENGTHS.iter().zip(lengths) {
             row.insert((*name).to_owned(), json!(value));
         }
         return;
     }
-    let (object, samples) = (Object::Queue(record.id), &context.api.samples);
+    let (object, samples) = (SampledObject::Queue(record.id), &context.api.samples);
     let range = context.ranges.lengths;
     let mut table = samples.table(&object, (&LENGTHS, QUEUE.len()), lengths, range);
     let flows = &values[..QUEUE.len()];
     let mut stats = samples.table(&object, (&QUEUE, 0), flows, context.ranges.msg_rates);
     for (at, name) in QUEUE.iter().chain(&LENGTHS).enumerate() {
-        let Some(more) = figures.rates.get(at) else {
+        let Some(remote_rate) = summary.rates.get(at) else {
             break;
         };
         let table = if at < QUEUE.len() {
@@ -371,15 +380,15 @@ fn counts(
             &mut table
         };
         if let Some(details) = table.get_mut(&format!("{name}_details")) {
-            history::add(details, &json!({"rate": more}));
+            history::add(details, &json!({"rate": remote_rate}));
         }
     }
     row.extend(table);
     row.insert("message_stats".to_owned(), Value::Object(stats));
-    row.insert("consumers".to_owned(), json!(figures.stats.consumers));
+    row.insert("consumers".to_owned(), json!(summary.stats.consumers));
 }
 
-fn details(context: &Context, row: &mut Value, record: &QueueRecord, stats: &QueueStats) {
+fn add_details(context: &Context, row: &mut Value, record: &QueueRecord, stats: &QueueStats) {
     let all_bytes = stats.ready_bytes + stats.unsettled_bytes;
     let persistent = if record.durable {
         stats.ready + stats.unsettled
@@ -403,7 +412,7 @@ fn details(context: &Context, row: &mut Value, record: &QueueRecord, stats: &Que
         ("message_bytes_paged_out", 0),
         ("messages_dlx", stats.dead_letters),
         ("message_bytes_dlx", 0),
-        ("messages_kept", stats.kept),
+        ("messages_kept", stats.retained),
         ("memory", 0),
         ("reductions", 0),
     ];
@@ -421,15 +430,15 @@ fn details(context: &Context, row: &mut Value, record: &QueueRecord, stats: &Que
             "peer_port": owner.peer.port(),
         });
     }
-    let used = if stats.consumers > 0 { 1.0 } else { 0.0 };
+    let utilisation = if stats.consumers > 0 { 1.0 } else { 0.0 };
     let config = context.node().cluster.config_of(record);
     let active = match config.single_active {
         true => u32::from(stats.active.is_some()),
         false => stats.consumers,
     };
     row["active_consumers"] = json!(active);
-    row["consumer_utilisation"] = json!(used);
-    row["consumer_capacity"] = json!(used);
+    row["consumer_utilisation"] = json!(utilisation);
+    row["consumer_capacity"] = json!(utilisation);
     row["exclusive_consumer_tag"] = Value::Null;
     row["single_active_consumer_tag"] = Value::Null;
     row["head_message_timestamp"] = Value::Null;
@@ -441,26 +450,26 @@ fn details(context: &Context, row: &mut Value, record: &QueueRecord, stats: &Que
     }
 }
 
-pub async fn one(context: &Context, vhost: &str, name: &str) -> Handled {
+pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     let record = record(context, vhost, name).ok_or_else(ApiError::not_found)?;
-    let mut rows = rendered(context, &Shown::of(context), &[record.id]).await;
+    let mut rows = render_rows(context, &DetailLevel::from_request(context), &[record.id]).await;
     let mut row = rows.pop().ok_or_else(ApiError::not_found)?;
     let consumers = channels::consumers_of(context, &record).await;
-    let tag = |which: &dyn Fn(&Value) -> bool| {
-        let found = consumers.iter().find(|consumer| which(consumer));
+    let tag = |predicate: &dyn Fn(&Value) -> bool| {
+        let found = consumers.iter().find(|consumer| predicate(consumer));
         found.map_or(Value::Null, |consumer| consumer["consumer_tag"].clone())
     };
     row["exclusive_consumer_tag"] = tag(&|consumer| consumer["exclusive"] == true);
     row["single_active_consumer_tag"] =
         tag(&|consumer| consumer["activity_status"] == "single_active");
     row["consumer_details"] = json!(consumers);
-    given::show(&mut row, &record);
+    queue_settings::add_to_row(&mut row, &record);
     row["incoming"] = json!([]);
     row["deliveries"] = json!([]);
-    context.one(row)
+    context.object_response(row)
 }
 
-pub async fn declare(context: &Context, vhost: &str, name: &str) -> Handled {
+pub async fn declare(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     if name.len() > 255 {
         return Err(ApiError::bad_request("queue name is longer than 255 bytes"));
     }
@@ -478,5 +487,5 @@ pub async fn declare(context: &Context, vhost: &str, name: &str) -> Handled {
     direct
         .declare_queue(name.to_owned(), durable, auto_delete, arguments)
         .await?;
-    put(existed)
+    put_response(existed)
 }

@@ -1,26 +1,26 @@
-//! Quorum queues as RabbitMQ's tools see their replicas. Here a queue's replicas are those of its broker set, which the
-//! controller keeps; they can be looked at, not set.
+//! Quorum queue replica status, as RabbitMQ's tools expect it. A queue's replicas are those of its broker set, which the controller
+//! manages, so they are read-only here.
 
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::{Context, Handled, queues};
+use super::{Context, HandlerResult, queues};
 use leveret_topology::QueueRecord;
 
-pub async fn status(context: &Context, vhost: &str, queue: &str) -> Handled {
+pub async fn status(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
     let topology = &context.node().cluster.topology;
     let record = topology.read(|topology| topology.queue(vhost, queue).cloned());
     let record = record.ok_or_else(ApiError::not_found)?;
-    context.all(rows(context, &record))
+    context.list_response(rows(context, &record))
 }
 
-pub async fn refuse(_: &Context) -> Handled {
+pub async fn refuse_replica_change(_: &Context) -> HandlerResult {
     Err(ApiError::bad_request(
         "replicas cannot be changed for a single queue: a queue uses the replicas of its broker set, which the cluster manages",
     ))
 }
 
-/// A row per member. Indexes are known of this node's replica, and from a leader how far the others are.
+/// Returns one row per member. Only the local replica's indexes are known, plus each follower's last index if this node is the leader.
 fn rows(context: &Context, record: &QueueRecord) -> Vec<Value> {
     let cluster = &context.node().cluster;
     let names = queues::node_names(&context.api);
@@ -37,15 +37,15 @@ fn rows(context: &Context, record: &QueueRecord) -> Vec<Value> {
     let group = cluster.set(set.id).and_then(|handle| handle.group());
     let metrics = group.map(|group| group.metrics()).unwrap_or_default();
     let matched = group.map(|group| group.replication()).unwrap_or_default();
-    let away = cluster.away();
+    let unreachable = cluster.unreachable_nodes();
     let members = set.members.iter().map(|id| {
-        let own = *id == cluster.node();
+        let is_local = *id == cluster.node();
         let state = match metrics.leader == Some(*id) {
-            _ if away.contains_key(id) => "noproc",
+            _ if unreachable.contains_key(id) => "noproc",
             true => "leader",
             false => "follower",
         };
-        let last = match own {
+        let last = match is_local {
             true => metrics.last_log,
             false => matched
                 .iter()
@@ -58,9 +58,9 @@ fn rows(context: &Context, record: &QueueRecord) -> Vec<Value> {
             "Membership": "voter",
             "Last Log Index": last,
             "Last Written": last,
-            "Last Applied": metrics.applied.filter(|_| own),
-            "Commit Index": metrics.committed.filter(|_| own),
-            "Snapshot Index": metrics.snapshot.filter(|_| own),
+            "Last Applied": metrics.applied.filter(|_| is_local),
+            "Commit Index": metrics.committed.filter(|_| is_local),
+            "Snapshot Index": metrics.snapshot.filter(|_| is_local),
             "Term": metrics.term,
             "Machine Version": 1,
         })

@@ -5,16 +5,16 @@ use axum::http::StatusCode;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::{ApiResponse, Context, Handled};
-use leveret_core::outcome;
+use super::{ApiResponse, Context, HandlerResult};
+use leveret_core::parse_outcome;
 
-pub async fn answer(context: &Context) -> Handled {
+pub async fn settle_by_receipt(context: &Context) -> HandlerResult {
     let body = context.request.object()?;
     let receipt = body.text("receipt_handle")?;
     let receipt = receipt.ok_or_else(|| ApiError::keys_missing(&["receipt_handle"]))?;
     let action = body.text("action")?.unwrap_or_else(|| "ack".to_owned());
-    let span = match body.get("visibility_timeout") {
-        Some(Value::Number(span)) => span.as_i64(),
+    let timeout_ms = match body.get("visibility_timeout") {
+        Some(Value::Number(timeout_ms)) => timeout_ms.as_i64(),
         Some(_) => {
             return Err(ApiError::bad_request(
                 "visibility_timeout must be a number of milliseconds",
@@ -22,9 +22,13 @@ pub async fn answer(context: &Context) -> Handled {
         }
         None => None,
     };
-    let outcome = outcome(&action, span).map_err(ApiError::bad_request)?;
-    // Of which vhost it is, the receipt says.
-    match context.direct("").redeem(&receipt, outcome).await? {
+    let outcome = parse_outcome(&action, timeout_ms).map_err(ApiError::bad_request)?;
+    // The receipt identifies the virtual host.
+    match context
+        .direct("")
+        .settle_by_receipt(&receipt, outcome)
+        .await?
+    {
         true => Ok(ApiResponse::Json(json!({"action": action}))),
         false => {
             let reason =

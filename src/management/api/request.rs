@@ -1,4 +1,4 @@
-//! A request taken apart: path segments decoded one by one, parameters, and the typed reading of JSON bodies.
+//! Request parsing: path segments, query parameters, and typed access to JSON bodies.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -10,16 +10,16 @@ use serde_json::{Map, Value};
 use super::error::ApiError;
 use super::json;
 use leveret_amqp::FieldTable;
-use leveret_base::text::{self, escaped};
+use leveret_base::text::{self, percent_encode};
 
-/// See the module's head.
+/// A parsed management API request.
 #[derive(Clone, Debug)]
 pub struct ApiRequest {
-    /// The method; HEAD has become GET.
+    /// The method. HEAD is replaced with GET.
     pub method: Method,
-    /// What follows `/api/`, each decoded.
+    /// The path segments after `/api/`, each percent-decoded.
     pub path: Vec<String>,
-    /// Query parameters, the last of each name.
+    /// Query parameters. If a name is repeated, the last value is kept.
     pub query: HashMap<String, String>,
     /// Headers.
     pub headers: HeaderMap,
@@ -27,13 +27,13 @@ pub struct ApiRequest {
     pub body: Vec<u8>,
 }
 
-/// Percent-decoding; `plus` turns `+` into a space. `None` if it is malformed or no UTF-8.
-pub fn decode(text: &str, plus: bool) -> Option<String> {
+/// Percent-decodes `text`; `plus_as_space` also turns `+` into a space. Returns `None` if the text is malformed or not UTF-8.
+pub fn decode(text: &str, plus_as_space: bool) -> Option<String> {
     let hex = |rest: &str| {
         let digits = rest.as_bytes().get(..2);
         digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
     };
-    let text = match plus {
+    let text = match plus_as_space {
         true => Cow::from(text.replace('+', " ")),
         false => Cow::from(text),
     };
@@ -44,12 +44,12 @@ pub fn decode(text: &str, plus: bool) -> Option<String> {
         .then(|| decoded.into_owned())
 }
 
-/// `quote_plus`: all but letters, digits and `-._` is escaped, `~` too.
+/// Percent-encodes like `quote_plus`: a space becomes `+`, and everything except letters, digits and `-._` is escaped, including `~`.
 pub fn quote(text: &str) -> String {
-    escaped(text).replace("%20", "+").replace('~', "%7E")
+    percent_encode(text).replace("%20", "+").replace('~', "%7E")
 }
 
-/// Decoded segments of a raw path; empty ones at the end are ignored.
+/// Splits a raw path into decoded segments, ignoring trailing slashes.
 pub fn segments(path: &str) -> Option<Vec<String>> {
     let path = path.trim_end_matches('/');
     let path = path.strip_prefix('/').unwrap_or(path);
@@ -73,49 +73,49 @@ pub fn parameters(query: &str) -> HashMap<String, String> {
 }
 
 impl ApiRequest {
-    /// The path, to be matched.
+    /// Returns the path segments, for route matching.
     pub fn segments(&self) -> Vec<&str> {
         self.path.iter().map(String::as_str).collect()
     }
 
-    /// A parameter.
+    /// Returns a query parameter.
     pub fn parameter(&self, name: &str) -> Option<&str> {
         self.query.get(name).map(String::as_str)
     }
 
-    /// A parameter that is a number, cut to `max`; `usual` if it is not there.
+    /// Returns a numeric parameter capped at `max`, or `default_value` if it is absent.
     ///
     /// # Errors
-    /// 400 if it is something else.
-    pub fn number(&self, name: &str, usual: u64, max: u64) -> Result<u64, ApiError> {
+    /// 400 if it is not a number.
+    pub fn number(&self, name: &str, default_value: u64, max: u64) -> Result<u64, ApiError> {
         let Some(text) = self.parameter(name) else {
-            return Ok(usual);
+            return Ok(default_value);
         };
         let number = text.trim().parse::<u64>();
-        let wrong = |_| ApiError::bad_request(format!("{name} must be a number, not '{text}'"));
-        number.map(|number| number.min(max)).map_err(wrong)
+        let invalid = |_| ApiError::bad_request(format!("{name} must be a number, not '{text}'"));
+        number.map(|number| number.min(max)).map_err(invalid)
     }
 
-    /// Whether a parameter says `true`.
+    /// Whether a parameter is `true`.
     pub fn is_set(&self, name: &str) -> bool {
         self.parameter(name) == Some("true")
     }
 
-    /// The body as an object; empty, `null` and `undefined` are one without keys.
+    /// Parses the body as a JSON object. An empty body, `null` and `undefined` count as an empty object.
     ///
     /// # Errors
-    /// 400 `not_json`, or for anything but an object; for another encoding with the place where it shows.
+    /// 400 if the body is not a JSON object. For an unsupported text encoding, the error includes the position.
     pub fn object(&self) -> Result<JsonBody, ApiError> {
         JsonBody::read(&self.body)
     }
 
-    /// Whether the body is JSON as far as its type says; none says nothing.
+    /// Checks that the `Content-Type` is JSON, a wildcard or absent.
     ///
     /// # Errors
-    /// 415.
-    pub fn says_json(&self) -> Result<(), ApiError> {
-        let kind = self.header("content-type").unwrap_or("*/*");
-        match kind.starts_with("application/json") || kind.starts_with("*/*") {
+    /// 415 otherwise.
+    pub fn require_json_content_type(&self) -> Result<(), ApiError> {
+        let content_type = self.header("content-type").unwrap_or("*/*");
+        match content_type.starts_with("application/json") || content_type.starts_with("*/*") {
             true => Ok(()),
             false => Err(ApiError::new(
                 StatusCode::UNSUPPORTED_MEDIA_TYPE,
@@ -131,15 +131,15 @@ impl ApiRequest {
     }
 }
 
-/// A JSON object that was sent.
+/// A JSON object from a request.
 #[derive(Debug, Default)]
 pub struct JsonBody(pub Map<String, Value>);
 
-fn not_of(kind: &str, value: &Value) -> ApiError {
-    ApiError::bad_request(format!("[{{not_{kind},{}}}]", shown(value)))
+fn type_error(kind: &str, value: &Value) -> ApiError {
+    ApiError::bad_request(format!("[{{not_{kind},{}}}]", erlang_term(value)))
 }
 
-fn shown(value: &Value) -> String {
+fn erlang_term(value: &Value) -> String {
     match value {
         Value::String(text) => format!("<<\"{text}\">>"),
         other => other.to_string(),
@@ -147,14 +147,15 @@ fn shown(value: &Value) -> String {
 }
 
 impl JsonBody {
-    /// An object of JSON, in the encoding it marks; empty, `null` and `undefined` are one without keys.
+    /// Parses a JSON object, in the encoding that its byte order mark indicates. Empty input, `null` and `undefined` count as an empty
+    /// object.
     ///
     /// # Errors
-    /// As [`ApiRequest::object`].
+    /// As for [`ApiRequest::object`].
     pub fn read(bytes: &[u8]) -> Result<Self, ApiError> {
-        let text = text::decode(bytes).map_err(|foreign| {
-            // What JSON is sent in by programs is UTF-8; this is a file that a person saved.
-            ApiError::bad_request(format!("not_json: {foreign}"))
+        let text = text::decode(bytes).map_err(|error| {
+            // Programs send UTF-8, so this is probably a file saved from an editor.
+            ApiError::bad_request(format!("not_json: {error}"))
         })?;
         let trimmed = text.trim_ascii();
         if trimmed.is_empty() || trimmed == "undefined" {
@@ -170,16 +171,16 @@ impl JsonBody {
         }
     }
 
-    /// A value that is there and not null.
+    /// Returns a value if it is present and not null.
     pub fn get(&self, key: &str) -> Option<&Value> {
         self.0.get(key).filter(|value| !value.is_null())
     }
 
-    /// 400 unless all of these are there.
+    /// Checks that all of these keys are present.
     ///
     /// # Errors
-    /// 400 with the missing ones.
-    pub fn need(&self, keys: &[&str]) -> Result<(), ApiError> {
+    /// 400, listing the missing keys.
+    pub fn require(&self, keys: &[&str]) -> Result<(), ApiError> {
         let missing: Vec<&str> = keys
             .iter()
             .copied()
@@ -191,36 +192,36 @@ impl JsonBody {
         }
     }
 
-    /// Text.
+    /// Returns a string field.
     ///
     /// # Errors
-    /// 400 if it is something else.
+    /// 400 if it has another type.
     pub fn text(&self, key: &str) -> Result<Option<String>, ApiError> {
         match self.get(key) {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text.clone())),
-            Some(other) => Err(not_of("string", other)),
+            Some(other) => Err(type_error("string", other)),
         }
     }
 
-    /// A switch; text will do. `false` if it is not there.
+    /// Returns a boolean field, which may be written as a string. Defaults to `false`.
     ///
     /// # Errors
-    /// 400 if it is something else.
+    /// 400 if it is not a boolean.
     pub fn flag(&self, key: &str) -> Result<bool, ApiError> {
         match self.get(key) {
             None => Ok(false),
             Some(Value::Bool(flag)) => Ok(*flag),
             Some(Value::String(text)) if text == "true" => Ok(true),
             Some(Value::String(text)) if text == "false" => Ok(false),
-            Some(other) => Err(not_of("boolean", other)),
+            Some(other) => Err(type_error("boolean", other)),
         }
     }
 
-    /// An integer; text will do.
+    /// Returns an integer field, which may be written as a string.
     ///
     /// # Errors
-    /// 400 if it is something else.
+    /// 400 if it is not an integer.
     pub fn integer(&self, key: &str) -> Result<Option<i64>, ApiError> {
         let Some(value) = self.get(key) else {
             return Ok(None);
@@ -232,46 +233,46 @@ impl JsonBody {
         };
         match number {
             Some(number) => Ok(Some(number)),
-            None => Err(not_of("integer", value)),
+            None => Err(type_error("integer", value)),
         }
     }
 
-    /// A table of arguments; none if it is not there. RabbitMQ's clients send `[]` for an empty one.
+    /// Returns an arguments table, which is empty if the field is absent. RabbitMQ's clients send `[]` for an empty table.
     ///
     /// # Errors
-    /// 400 if it is something else.
+    /// 400 if it is not an object.
     pub fn table(&self, key: &str) -> Result<FieldTable, ApiError> {
         match self.get(key) {
             None => Ok(FieldTable::default()),
             Some(Value::Object(object)) => json::to_table(object),
             Some(Value::Array(items)) if items.is_empty() => Ok(FieldTable::default()),
-            Some(other) => Err(not_of("object", other)),
+            Some(other) => Err(type_error("object", other)),
         }
     }
 
-    /// Words, as a list or separated by commas.
+    /// Returns a list of strings, written as an array or as one string separated by commas or spaces.
     ///
     /// # Errors
-    /// 400 if it is something else.
-    pub fn words(&self, key: &str) -> Result<Option<Vec<String>>, ApiError> {
-        let words = |text: &str| {
-            let words = text.split([',', ' ']).map(str::trim);
-            words
+    /// 400 if it has another type.
+    pub fn string_list(&self, key: &str) -> Result<Option<Vec<String>>, ApiError> {
+        let string_list = |text: &str| {
+            let string_list = text.split([',', ' ']).map(str::trim);
+            string_list
                 .filter(|word| !word.is_empty())
                 .map(str::to_owned)
                 .collect()
         };
         match self.get(key) {
             None => Ok(None),
-            Some(Value::String(text)) => Ok(Some(words(text))),
+            Some(Value::String(text)) => Ok(Some(string_list(text))),
             Some(Value::Array(items)) => {
                 let texts = items.iter().map(|item| {
-                    let text = item.as_str().ok_or_else(|| not_of("string", item))?;
+                    let text = item.as_str().ok_or_else(|| type_error("string", item))?;
                     Ok(text.to_owned())
                 });
                 texts.collect::<Result<_, ApiError>>().map(Some)
             }
-            Some(other) => Err(not_of("string", other)),
+            Some(other) => Err(type_error("string", other)),
         }
     }
 }

@@ -1,60 +1,62 @@
-//! Every path of the API: its methods, who may use them, who answers, and what is told of them in the log.
+//! The route table: each path's methods, required access, handlers and audit log text.
 //!
-//! Shape: one table, a path a row. In a path `*` stands for one segment, `{v}` for one that names a vhost; a handler is called with
-//! the first of them, as many as it takes. The first row that fits counts. Invariant, which the compiler checks: a method that may
-//! change something has its word for the log, or an empty one.
+//! In a path, `*` matches one segment, and `{v}` matches one segment that names a virtual host. A handler receives as many of the matched
+//! segments as it has parameters, in order. The first matching row wins. The compiler checks that every method other than GET specifies an
+//! audit verb, which may be empty.
 
 use std::array;
 use std::pin::Pin;
 
 use super::error::ApiError;
 use super::{
-    Context, Handled, bindings, configuration, connections, definitions, doctor, events, exchanges,
-    given, health, import, keys, limits, log, look, messages, nodes, overview, permissions, pick,
-    policies, queues, quorum, receipts, sets, shovels, trace, users, vhosts,
+    Context, HandlerResult, bindings, configuration, connections, definitions, doctor, events,
+    exchanges, health, import, keys, limits, log, message_actions, messages, nodes, overview, peek,
+    permissions, policies, queue_settings, queues, quorum, receipts, sets, shovels, trace, users,
+    vhosts,
 };
 
-/// Who may.
+/// The access that an endpoint requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tag {
-    /// Anybody, without credentials.
-    Nobody,
-    /// Any management tag; with a vhost in the path, one who may see what is in it.
+pub enum RequiredAccess {
+    /// No credentials are required.
+    Public,
+    /// Any management tag. If the path has a virtual host, the user must be allowed to see its objects.
     Any,
-    /// Any management tag; with a vhost in the path, one who may see that it is there.
+    /// Any management tag. If the path has a virtual host, the user must be allowed to see the virtual host itself.
     Vhost,
     /// `monitoring`.
     Monitor,
-    /// `policymaker`, with a vhost in the path one who may use it.
+    /// `policymaker`. If the path has a virtual host, the user must have access to it.
     Policy,
     /// `administrator`.
     Admin,
 }
 
-use Tag::{Admin, Any, Monitor, Nobody, Policy, Vhost};
+use RequiredAccess::{Admin, Any, Monitor, Policy, Public, Vhost};
 
-/// One type for all; the compiler then checks each by itself.
-type Doing<'a> = Pin<Box<dyn Future<Output = Handled> + Send + 'a>>;
+/// A boxed handler future. One type for all handlers lets the compiler check each separately.
+type HandlerFuture<'a> = Pin<Box<dyn Future<Output = HandlerResult> + Send + 'a>>;
 
 /// A row of the table.
 pub struct ApiRoute {
     path: &'static str,
-    /// To what its methods do something: `{1}` is the path's second segment.
+    /// The object of the route's audit events. `{1}` stands for the path's second segment.
     object: &'static str,
-    ways: &'static [Way],
+    endpoints: &'static [Endpoint],
 }
 
-/// What a method does at a path.
-pub struct Way {
+/// One method of a route.
+pub struct Endpoint {
     pub method: &'static str,
-    /// Who may.
-    pub tag: Tag,
-    /// What it does to the row's object; empty where nothing is told.
+    /// The required access.
+    pub tag: RequiredAccess,
+    /// The verb of the audit event. Empty if the endpoint is not audited.
     verb: &'static str,
-    handler: for<'a> fn(&'a Context, &[&'a str]) -> Doing<'a>,
+    handler: for<'a> fn(&'a Context, &[&'a str]) -> HandlerFuture<'a>,
 }
 
-/// A path, to what something is done there if anything is, and its methods: who may, the verb for the log, who answers.
+/// Builds the route table. A row has a path, an optional audit object, and its methods, each with its required access, audit verb and
+/// handler.
 macro_rules! table {
     ($($path:literal $($object:literal)?: $(
         $method:ident $tag:ident $($verb:literal)? $($handler:ident)::+($($name:ident),*)
@@ -62,7 +64,7 @@ macro_rules! table {
         &[$(ApiRoute {
             path: $path,
             object: concat!($($object)?),
-            ways: &[$(Way {
+            endpoints: &[$(Endpoint {
                 method: stringify!($method),
                 tag: $tag,
                 verb: verb(stringify!($method), &[$($verb)?]),
@@ -76,38 +78,38 @@ macro_rules! table {
 }
 
 const TABLE: &[ApiRoute] = table! {
-    "overview": GET Any overview::answer();
+    "overview": GET Any overview::overview();
     "whoami": GET Any overview::whoami();
-    "auth": GET Nobody overview::auth();
-    "version": GET Nobody overview::version();
+    "auth": GET Public overview::auth();
+    "version": GET Public overview::version();
     "cluster-name" "the cluster's name": GET Any overview::name(), PUT Admin "set" overview::rename();
     "extensions": GET Any overview::extensions();
     "feature-flags": GET Any overview::feature_flags();
-    "feature-flags/*/enable" "feature flag {1}": PUT Admin "enable" overview::enable(name);
+    "feature-flags/*/enable" "feature flag {1}": PUT Admin "enable" overview::enable_feature_flag(name);
     "deprecated-features": GET Any overview::deprecated_features();
     "deprecated-features/used": GET Any overview::deprecated_in_use();
-    "rebalance/queues" "queues": POST Admin "rebalance" overview::nothing();
-    "auth/attempts/*": GET Monitor overview::attempts(node), DELETE Admin "" overview::forget_attempts(node);
-    "auth/attempts/*/source": GET Monitor overview::sources(node), DELETE Admin "" overview::sources(node);
+    "rebalance/queues" "queues": POST Admin "rebalance" overview::no_op();
+    "auth/attempts/*": GET Monitor overview::attempts(node), DELETE Admin "" overview::reset_attempts(node);
+    "auth/attempts/*/source": GET Monitor overview::attempts_by_source(node), DELETE Admin "" overview::attempts_by_source(node);
     "auth/hash_password/*": GET Admin overview::hash(password);
-    "login": POST Nobody "" overview::login(), DELETE Nobody "" overview::nothing();
+    "login": POST Public "" overview::login(), DELETE Public "" overview::no_op();
     "reset": DELETE Admin "" overview::reset();
     "reset/*": DELETE Admin "" overview::reset_node(node);
 
-    "nodes": GET Monitor nodes::all();
-    "nodes/*": GET Monitor nodes::one(name);
-    "nodes/*/memory": GET Monitor nodes::memory_of(name);
-    "nodes/*/memory/relative": GET Monitor nodes::shares_of(name);
-    "nodes/*/memory/ets": GET Monitor nodes::tables_of(name);
-    "nodes/*/memory/ets/*": GET Monitor nodes::tables_of(name);
+    "nodes": GET Monitor nodes::list_all();
+    "nodes/*": GET Monitor nodes::get(name);
+    "nodes/*/memory": GET Monitor nodes::get_memory(name);
+    "nodes/*/memory/relative": GET Monitor nodes::get_relative_memory(name);
+    "nodes/*/memory/ets": GET Monitor nodes::get_ets_memory(name);
+    "nodes/*/memory/ets/*": GET Monitor nodes::get_ets_memory(name);
 
     "aliveness-test/{v}": GET Any health::alive();
     "healthchecks/node": GET Any health::alive();
     "healthchecks/node/*": GET Any health::node_alive(node);
-    "health/checks/reached-target-cluster-size": GET Nobody health::reached_target();
-    "health/checks/is-in-service": GET Nobody health::in_service();
-    "health/checks/ready-to-serve-clients": GET Nobody health::ready();
-    "health/checks/below-node-connection-limit": GET Nobody health::below_limit();
+    "health/checks/reached-target-cluster-size": GET Public health::reached_target();
+    "health/checks/is-in-service": GET Public health::in_service();
+    "health/checks/ready-to-serve-clients": GET Public health::ready();
+    "health/checks/below-node-connection-limit": GET Public health::below_limit();
     "health/checks/alarms": GET Any health::alarms();
     "health/checks/local-alarms": GET Any health::local_alarms();
     "health/checks/virtual-hosts": GET Any health::alive();
@@ -116,15 +118,15 @@ const TABLE: &[ApiRoute] = table! {
     "health/checks/port-listener/*": GET Any health::port(port);
     "health/checks/protocol-listener/*": GET Any health::protocols(names);
     "health/checks/certificate-expiration/*/*": GET Any health::certificates_expire(within, unit);
-    "health/checks/metadata-store/initialized": GET Any health::topology_is_led();
-    "health/checks/metadata-store/initialized/with-data": GET Any health::topology_is_led();
+    "health/checks/metadata-store/initialized": GET Any health::topology_has_leader();
+    "health/checks/metadata-store/initialized/with-data": GET Any health::topology_has_leader();
     "health/checks/quorum-queues-without-elected-leaders/all-vhosts": GET Any health::leaderless();
-    "health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/*": GET Any health::leaderless_like(pattern);
+    "health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/*": GET Any health::leaderless_matching(pattern);
     "health/checks/quorum-queues-without-elected-leaders/vhost/*": GET Any health::leaderless_in(vhost);
-    "health/checks/quorum-queues-without-elected-leaders/vhost/*/pattern/*": GET Any health::leaderless_in_like(vhost, pattern);
+    "health/checks/quorum-queues-without-elected-leaders/vhost/*/pattern/*": GET Any health::leaderless_in_matching(vhost, pattern);
 
-    "vhosts": GET Any vhosts::all();
-    "vhosts/*" "vhost {1}": GET Admin vhosts::one(name), PUT Admin "set" vhosts::write(name), DELETE Admin "delete" vhosts::delete(name);
+    "vhosts": GET Any vhosts::list_all();
+    "vhosts/*" "vhost {1}": GET Admin vhosts::get(name), PUT Admin "set" vhosts::write(name), DELETE Admin "delete" vhosts::delete(name);
     "vhosts/*/deletion/protection" "vhost {1} from deletion":
         POST Admin "protect" vhosts::protect(name), DELETE Admin "no longer protect" vhosts::unprotect(name);
     "vhosts/*/start/*" "vhost {1} on node {3}": POST Admin "start" vhosts::start(name, node);
@@ -132,24 +134,24 @@ const TABLE: &[ApiRoute] = table! {
     "vhosts/*/topic-permissions": GET Admin permissions::topics_of_vhost(name);
     "vhosts/{v}/connections": GET Any connections::all();
     "vhosts/{v}/channels": GET Any connections::channels();
-    "vhost-limits": GET Any limits::of_vhosts();
-    "vhost-limits/{v}": GET Vhost limits::of_vhosts();
+    "vhost-limits": GET Any limits::list_vhost_limits();
+    "vhost-limits/{v}": GET Vhost limits::list_vhost_limits();
     "vhost-limits/*/*" "limit {2} of vhost {1}":
-        PUT Admin "set" limits::set_of_vhost(vhost, name), DELETE Admin "delete" limits::lift_of_vhost(vhost, name);
+        PUT Admin "set" limits::set_vhost_limit(vhost, name), DELETE Admin "delete" limits::clear_vhost_limit(vhost, name);
 
-    "users": GET Admin users::all();
+    "users": GET Admin users::list_all();
     "users/without-permissions": GET Admin users::without_permissions();
     "users/bulk-delete" "users": POST Admin "delete" users::bulk_delete();
-    "users/*" "user {1}": GET Admin users::one(name), PUT Admin "set" users::write(name), DELETE Admin "delete" users::delete(name);
+    "users/*" "user {1}": GET Admin users::get(name), PUT Admin "set" users::write(name), DELETE Admin "delete" users::delete(name);
     "users/*/permissions": GET Admin permissions::of_user(name);
     "users/*/topic-permissions": GET Admin permissions::topics_of_user(name);
-    "user-limits": GET Any limits::of_users();
-    "user-limits/*": GET Any limits::of_user(name);
+    "user-limits": GET Any limits::list_user_limits();
+    "user-limits/*": GET Any limits::get_user_limits(name);
     "user-limits/*/*" "limit {2} of user {1}":
-        PUT Admin "set" limits::set_of_user(user, name), DELETE Admin "delete" limits::lift_of_user(user, name);
-    "permissions": GET Admin permissions::all();
+        PUT Admin "set" limits::set_user_limit(user, name), DELETE Admin "delete" limits::clear_user_limit(user, name);
+    "permissions": GET Admin permissions::list_all();
     "permissions/*/*" "permissions of user {2} in vhost {1}":
-        GET Admin permissions::one(vhost, user), PUT Admin "set" permissions::write(vhost, user),
+        GET Admin permissions::get(vhost, user), PUT Admin "set" permissions::write(vhost, user),
         DELETE Admin "delete" permissions::delete(vhost, user);
     "topic-permissions": GET Admin permissions::all_topics();
     "topic-permissions/*/*" "topic permissions of user {2} in vhost {1}":
@@ -158,32 +160,32 @@ const TABLE: &[ApiRoute] = table! {
     "topic-permissions/*/*/*" "topic permission of user {2} for exchange {3} in vhost {1}":
         DELETE Admin "delete" permissions::delete_topic(vhost, user, exchange);
 
-    "exchanges": GET Any exchanges::all();
-    "exchanges/{v}": GET Any exchanges::all();
+    "exchanges": GET Any exchanges::list_all();
+    "exchanges/{v}": GET Any exchanges::list_all();
     "exchanges/{v}/*" "exchange {2} in vhost {1}":
-        GET Any exchanges::one(vhost, name), PUT Any "declare" exchanges::declare(vhost, name),
+        GET Any exchanges::get(vhost, name), PUT Any "declare" exchanges::declare(vhost, name),
         DELETE Any "delete" exchanges::delete(vhost, name);
     "exchanges/{v}/*/publish": POST Any "" messages::publish(vhost, exchange);
-    "exchanges/{v}/*/bindings/*": GET Any bindings::of_exchange(vhost, exchange, end);
+    "exchanges/{v}/*/bindings/*": GET Any bindings::list_for_exchange(vhost, exchange, end);
 
-    "queues": GET Any queues::all();
-    "queues/detailed": GET Any queues::all();
+    "queues": GET Any queues::list_all();
+    "queues/detailed": GET Any queues::list_all();
     "queues/quorum/{v}/*/status": GET Any quorum::status(vhost, queue);
-    "queues/quorum/{v}/*/replicas/add" "a replica of queue {3} in vhost {2}": POST Admin "add" quorum::refuse();
-    "queues/quorum/{v}/*/replicas/delete" "a replica of queue {3} in vhost {2}": DELETE Admin "delete" quorum::refuse();
-    "queues/quorum/replicas/on/*/grow" "replicas of queues on node {4}": POST Admin "add" quorum::refuse();
-    "queues/quorum/replicas/on/*/shrink" "replicas of queues on node {4}": DELETE Admin "delete" quorum::refuse();
-    "queues/{v}": GET Any queues::all();
+    "queues/quorum/{v}/*/replicas/add" "a replica of queue {3} in vhost {2}": POST Admin "add" quorum::refuse_replica_change();
+    "queues/quorum/{v}/*/replicas/delete" "a replica of queue {3} in vhost {2}": DELETE Admin "delete" quorum::refuse_replica_change();
+    "queues/quorum/replicas/on/*/grow" "replicas of queues on node {4}": POST Admin "add" quorum::refuse_replica_change();
+    "queues/quorum/replicas/on/*/shrink" "replicas of queues on node {4}": DELETE Admin "delete" quorum::refuse_replica_change();
+    "queues/{v}": GET Any queues::list_all();
     "queues/{v}/*" "queue {2} in vhost {1}":
-        GET Any queues::one(vhost, name), PUT Any "declare" queues::declare(vhost, name), DELETE Any "delete" queues::delete(vhost, name);
-    "queues/{v}/*/bindings": GET Any bindings::of_queue(vhost, queue);
+        GET Any queues::get(vhost, name), PUT Any "declare" queues::declare(vhost, name), DELETE Any "delete" queues::delete(vhost, name);
+    "queues/{v}/*/bindings": GET Any bindings::list_for_queue(vhost, queue);
     "queues/{v}/*/contents" "queue {2} in vhost {1}": DELETE Any "purge" queues::purge(vhost, name);
     "queues/{v}/*/get": POST Any "" messages::get(vhost, queue);
-    "queues/{v}/*/actions" "queue {2} in vhost {1}": POST Admin "act on" queues::act(vhost, name);
+    "queues/{v}/*/actions" "queue {2} in vhost {1}": POST Admin "act on" queues::post_action(vhost, name);
     "bindings": GET Any bindings::all();
     "bindings/{v}": GET Any bindings::all();
     "bindings/{v}/e/*/*/*" "exchange {3} to {5} in vhost {1}":
-        GET Any bindings::between(vhost, source, kind, destination), POST Any "bind" bindings::bind(vhost, source, kind, destination);
+        GET Any bindings::list_between(vhost, source, kind, destination), POST Any "bind" bindings::bind(vhost, source, kind, destination);
     "bindings/{v}/e/*/*/*/*" "exchange {3} from {5} in vhost {1}, key {6}":
         GET Any bindings::one(vhost, source, kind, destination, key),
         DELETE Any "unbind" bindings::unbind(vhost, source, kind, destination, key);
@@ -192,22 +194,22 @@ const TABLE: &[ApiRoute] = table! {
     "consumers/{v}": GET Vhost connections::consumers();
     "connections": GET Any connections::all();
     "connections/username/*" "connections of user {2}":
-        GET Any connections::of_user(user), DELETE Any "close" connections::close_of_user(user);
+        GET Any connections::list_for_user(user), DELETE Any "close" connections::close_for_user(user);
     "connections/*" "connection {1}": GET Any connections::one(name), DELETE Any "close" connections::close(name);
     "connections/*/channels": GET Any connections::channels_of(name);
     "connections/*/sessions": GET Any connections::sessions_of(name);
     "channels": GET Any connections::channels();
     "channels/*": GET Any connections::channel(name);
 
-    "policies": GET Any policies::all();
-    "policies/{v}": GET Any policies::all();
+    "policies": GET Any policies::list_all();
+    "policies/{v}": GET Any policies::list_all();
     "policies/{v}/*" "policy {2} in vhost {1}":
-        GET Policy policies::one(vhost, name), PUT Policy "set" policies::write(vhost, name),
+        GET Policy policies::get(vhost, name), PUT Policy "set" policies::write(vhost, name),
         DELETE Policy "delete" policies::delete(vhost, name);
-    "operator-policies": GET Any policies::all();
-    "operator-policies/{v}": GET Any policies::all();
+    "operator-policies": GET Any policies::list_all();
+    "operator-policies/{v}": GET Any policies::list_all();
     "operator-policies/{v}/*" "operator policy {2} in vhost {1}":
-        GET Any policies::one(vhost, name), PUT Admin "set" policies::write(vhost, name),
+        GET Any policies::get(vhost, name), PUT Admin "set" policies::write(vhost, name),
         DELETE Admin "delete" policies::delete(vhost, name);
     "parameters": GET Policy policies::parameters();
     "parameters/*": GET Policy policies::parameters();
@@ -219,83 +221,87 @@ const TABLE: &[ApiRoute] = table! {
     "global-parameters/*" "global parameter {1}":
         GET Policy policies::global(name), PUT Policy "set" policies::write_global(name),
         DELETE Policy "delete" policies::delete_global(name);
-    "definitions" "definitions": GET Admin definitions::answer(), POST Admin "import" import::answer();
-    "definitions/{v}" "definitions into vhost {1}": GET Admin definitions::answer(), POST Admin "import" import::answer();
-    "all-configuration" "definitions": GET Admin definitions::answer(), POST Admin "import" import::answer();
-    "all-configuration/{v}" "definitions into vhost {1}": GET Admin definitions::answer(), POST Admin "import" import::answer();
+    "definitions" "definitions": GET Admin definitions::export(), POST Admin "import" import::post_definitions();
+    "definitions/{v}" "definitions into vhost {1}": GET Admin definitions::export(), POST Admin "import" import::post_definitions();
+    "all-configuration" "definitions": GET Admin definitions::export(), POST Admin "import" import::post_definitions();
+    "all-configuration/{v}" "definitions into vhost {1}": GET Admin definitions::export(), POST Admin "import" import::post_definitions();
 
-    "shovels": GET Monitor shovels::all();
-    "shovels/{v}": GET Monitor shovels::all();
+    "shovels": GET Monitor shovels::list_all();
+    "shovels/{v}": GET Monitor shovels::list_all();
     "shovels/vhost/{v}/*" "shovel {3} in vhost {2}":
-        GET Policy shovels::one(vhost, name), DELETE Policy "delete" shovels::delete(vhost, name);
-    "shovels/vhost/{v}/*/restart" "shovel {3} in vhost {2}": DELETE Policy "restart" shovels::start_anew(vhost, name);
-    // What is not there has nothing to list.
-    "federation-links": GET Any overview::none();
-    "federation-links/{v}": GET Any overview::none();
-    "federation-links/state/down": GET Any overview::none();
-    "stream/connections": GET Any overview::none();
-    "stream/connections/{v}": GET Any overview::none();
-    "stream/publishers": GET Any overview::none();
-    "stream/publishers/{v}": GET Any overview::none();
-    "stream/publishers/{v}/*": GET Any overview::none();
-    "stream/consumers": GET Any overview::none();
-    "stream/consumers/{v}": GET Any overview::none();
+        GET Policy shovels::get(vhost, name), DELETE Policy "delete" shovels::delete(vhost, name);
+    "shovels/vhost/{v}/*/restart" "shovel {3} in vhost {2}": DELETE Policy "restart" shovels::restart_anywhere(vhost, name);
+    // Leveret does not have these features, so their lists are empty.
+    "federation-links": GET Any overview::empty_list();
+    "federation-links/{v}": GET Any overview::empty_list();
+    "federation-links/state/down": GET Any overview::empty_list();
+    "stream/connections": GET Any overview::empty_list();
+    "stream/connections/{v}": GET Any overview::empty_list();
+    "stream/publishers": GET Any overview::empty_list();
+    "stream/publishers/{v}": GET Any overview::empty_list();
+    "stream/publishers/{v}/*": GET Any overview::empty_list();
+    "stream/consumers": GET Any overview::empty_list();
+    "stream/consumers/{v}": GET Any overview::empty_list();
 
-    "leveret/doctor": GET Monitor doctor::answer();
-    "leveret/sets": GET Monitor sets::answer();
-    "leveret/configuration": GET Admin configuration::answer();
-    "leveret/events": GET Monitor events::answer();
-    "leveret/log": GET Monitor log::answer();
+    "leveret/doctor": GET Monitor doctor::get_report();
+    "leveret/sets": GET Monitor sets::set_status();
+    "leveret/configuration": GET Admin configuration::get_configuration();
+    "leveret/events": GET Monitor events::get_events();
+    "leveret/log": GET Monitor log::get_log();
     "leveret/log/level" "the log's level": PUT Admin "set" log::set_level();
     "leveret/backup": GET Admin overview::backup();
-    "leveret/trace/{v}": GET Monitor trace::answer(vhost);
+    "leveret/trace/{v}": GET Monitor trace::trace_response(vhost);
     "leveret/queues/{v}/*/messages" "messages of queue {3} in vhost {2}":
-        GET Any look::messages(vhost, queue), POST Any "act on" pick::answer(vhost, queue);
-    "leveret/queues/{v}/*/rewind" "queue {3} in vhost {2}": POST Any "rewind" look::rewind(vhost, queue);
-    "leveret/queues/{v}/*/settings" "settings of queue {3} in vhost {2}": PUT Any "set" given::answer(vhost, queue);
-    "leveret/connections" "connections": POST Any "act on" connections::many();
+        GET Any peek::messages(vhost, queue), POST Any "act on" message_actions::apply_action(vhost, queue);
+    "leveret/queues/{v}/*/rewind" "queue {3} in vhost {2}": POST Any "rewind" peek::rewind(vhost, queue);
+    "leveret/queues/{v}/*/settings" "settings of queue {3} in vhost {2}": PUT Any "set" queue_settings::put_settings(vhost, queue);
+    "leveret/connections" "connections": POST Any "act on" connections::bulk_action();
     "leveret/shovels/{v}": GET Policy shovels::ended(vhost);
-    "leveret/permissions": GET Any permissions::own();
-    "leveret/receipts": POST Any "" receipts::answer();
-    "leveret/keys" "an access key": GET Any keys::all(), POST Any "make" keys::make();
-    "leveret/keys/*" "access key {2}": GET Any keys::one(id), PUT Any "import" keys::import(id), DELETE Any "end" keys::end(id);
+    "leveret/permissions": GET Any permissions::of_caller();
+    "leveret/receipts": POST Any "" receipts::settle_by_receipt();
+    "leveret/keys" "an access key": GET Any keys::list_all(), POST Any "make" keys::create();
+    "leveret/keys/*" "access key {2}": GET Any keys::get(id), PUT Any "import" keys::import(id), DELETE Any "end" keys::delete(id);
 };
 
-/// The verb that a row gives, if its method needs one.
-const fn verb(method: &str, given: &[&'static str]) -> &'static str {
-    match given {
+/// Returns the audit verb of a method. Compilation fails if a method other than GET has none.
+const fn verb(method: &str, verbs: &[&'static str]) -> &'static str {
+    match verbs {
         [verb] => verb,
         _ => {
             assert!(
                 matches!(method.as_bytes(), b"GET"),
-                "a method that changes something has a verb, or an empty one"
+                "a mutating method must specify an audit verb, which may be empty"
             );
             ""
         }
     }
 }
 
-/// As many of the path's names as a handler takes.
+/// Returns the first `N` matched path segments, as a handler's arguments.
 fn first<'a, const N: usize>(names: &[&'a str]) -> [&'a str; N] {
     array::from_fn(|at| names.get(at).copied().unwrap_or_default())
 }
 
-/// The row of a path.
+/// Finds the route for a path.
 pub fn find(path: &[&str]) -> Option<&'static ApiRoute> {
-    TABLE.iter().find(|route| route.fits(path))
+    TABLE.iter().find(|route| route.is_match(path))
 }
 
 impl ApiRoute {
-    fn fits(&self, path: &[&str]) -> bool {
+    fn is_match(&self, path: &[&str]) -> bool {
         let pattern = self.path.split('/');
-        let fits =
+        let is_match =
             |(part, segment): (&str, &&str)| part == "*" || part == "{v}" || part == *segment;
-        pattern.clone().count() == path.len() && pattern.zip(path).all(fits)
+        pattern.clone().count() == path.len() && pattern.zip(path).all(is_match)
     }
 
-    /// What `Allow` says.
+    /// Returns the value of the `Allow` header.
     pub fn allow(&self) -> String {
-        let mut methods: Vec<&str> = self.ways.iter().map(|way| way.method).collect();
+        let mut methods: Vec<&str> = self
+            .endpoints
+            .iter()
+            .map(|endpoint| endpoint.method)
+            .collect();
         if methods.contains(&"GET") {
             methods.insert(0, "HEAD");
         }
@@ -303,20 +309,22 @@ impl ApiRoute {
         methods.join(", ")
     }
 
-    /// What a method does here, if it is one of the path's.
-    pub fn way(&self, method: &str) -> Option<&'static Way> {
-        self.ways.iter().find(|way| way.method == method)
+    /// Returns the endpoint for a method, if the route supports it.
+    pub fn endpoint(&self, method: &str) -> Option<&'static Endpoint> {
+        self.endpoints
+            .iter()
+            .find(|endpoint| endpoint.method == method)
     }
 
-    /// What a method does to what, where that is told.
-    pub fn deed(&self, way: &Way) -> Option<(&'static str, &'static str)> {
-        (!way.verb.is_empty()).then_some((way.verb, self.object))
+    /// Returns the verb and object of an endpoint's audit event, if it is audited.
+    pub fn audit_action(&self, endpoint: &Endpoint) -> Option<(&'static str, &'static str)> {
+        (!endpoint.verb.is_empty()).then_some((endpoint.verb, self.object))
     }
 
-    /// Answers who may ask.
-    pub async fn answer(&self, way: &Way, context: &Context) -> Handled {
-        if way.tag != Nobody {
-            self.check(way, context)?;
+    /// Authorises the request and runs the handler.
+    pub async fn handle(&self, endpoint: &Endpoint, context: &Context) -> HandlerResult {
+        if endpoint.tag != Public {
+            self.authorize(endpoint, context)?;
         }
         let path = context.path();
         let parts = self.path.split('/').zip(&path);
@@ -324,26 +332,26 @@ impl ApiRoute {
             .filter(|(part, _)| matches!(*part, "*" | "{v}"))
             .map(|(_, name)| *name)
             .collect();
-        (way.handler)(context, &names).await
+        (endpoint.handler)(context, &names).await
     }
 
-    /// The vhost that a path names.
+    /// Returns the virtual host in a path, if any.
     pub fn vhost<'a>(&self, path: &[&'a str]) -> Option<&'a str> {
         let at = self.path.split('/').position(|part| part == "{v}")?;
         path.get(at).copied()
     }
 
-    /// Whether the user may; what is in no vhost is as if it did not exist.
+    /// Checks that the user may use the endpoint.
     ///
     /// # Errors
-    /// 401, 404.
-    fn check(&self, way: &Way, context: &Context) -> Result<(), ApiError> {
-        let (reads, who) = (context.is("GET"), &context.who);
+    /// 401 if not, or 404 if the path's virtual host does not exist.
+    fn authorize(&self, endpoint: &Endpoint, context: &Context) -> Result<(), ApiError> {
+        let (reads, caller) = (context.is_method("GET"), &context.caller);
         let refuse = |reason| Err(ApiError::not_authorised(reason));
-        match way.tag {
-            Admin if !who.is_administrator() => return refuse("Not administrator user"),
-            Monitor if !who.is_monitor() => return refuse("Not monitor user"),
-            Policy if !who.is_policymaker() => {
+        match endpoint.tag {
+            Admin if !caller.is_administrator() => return refuse("Not administrator user"),
+            Monitor if !caller.is_monitor() => return refuse("Not monitor user"),
+            Policy if !caller.is_policymaker() => {
                 return refuse("User not authorised to access object");
             }
             _ => {}
@@ -353,17 +361,17 @@ impl ApiRoute {
             return Ok(());
         };
         if !context.has_vhost(vhost) {
-            return Err(match reads || context.is("DELETE") {
+            return Err(match reads || context.is_method("DELETE") {
                 true => ApiError::not_found(),
                 false => ApiError::missing("vhost_not_found"),
             });
         }
-        let seen = match (reads, way.tag) {
-            (true, Vhost) => context.sees_vhost(vhost),
-            (true, _) => context.sees(vhost),
-            (false, _) => context.may_use(vhost),
+        let allowed = match (reads, endpoint.tag) {
+            (true, Vhost) => context.can_see_vhost(vhost),
+            (true, _) => context.can_see_objects_in(vhost),
+            (false, _) => context.has_vhost_access(vhost),
         };
-        if !seen && !who.is_administrator() {
+        if !allowed && !caller.is_administrator() {
             return refuse("User not authorised to access virtual host");
         }
         Ok(())
@@ -375,16 +383,20 @@ mod test {
     use super::*;
 
     #[test]
-    fn each_route_that_changes_something_is_told_or_known_not_to_be() {
+    fn every_mutating_route_is_audited_or_explicitly_exempt() {
         for route in TABLE {
             let segments = route.path.split('/').count();
             for part in route.object.split('{').skip(1) {
                 let at = part.split('}').next().and_then(|at| at.parse().ok());
                 assert!(at.is_some_and(|at: usize| at < segments), "{}", route.path);
             }
-            for way in route.ways.iter().filter(|way| way.method != "GET") {
-                let silent = way.verb.is_empty();
-                assert_eq!(silent, route.object.is_empty(), "{}", route.path);
+            for endpoint in route
+                .endpoints
+                .iter()
+                .filter(|endpoint| endpoint.method != "GET")
+            {
+                let unaudited = endpoint.verb.is_empty();
+                assert_eq!(unaudited, route.object.is_empty(), "{}", route.path);
             }
         }
     }

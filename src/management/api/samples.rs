@@ -1,10 +1,9 @@
-//! Figures over time, of this node: how fast everything goes, and samples of what somebody looks at.
+//! This node's statistics over time: rates for all objects, and sample histories for the objects that users request.
 //!
-//! Shape: one task reads counters that are there anyway every [`EVERY_S`] seconds, so a message costs nothing more.
-//! Of every queue, exchange, connection, channel and vhost the last values and rates are kept; samples are kept of the
-//! node's totals, and of up to [`WATCHED_MAX`] objects from the moment somebody asks for theirs until nobody has for
-//! [`WATCHED_FOR`] ticks, or others are asked for: then the one goes that nobody has asked for the longest. Not here: the
-//! figures of other nodes.
+//! One task reads the existing counters every [`SAMPLE_INTERVAL_S`] seconds, so there is no cost per message. The last values and rates are
+//! kept for every queue, exchange, connection, channel and virtual host. Histories are kept for the node's totals and for up to
+//! [`WATCHED_MAX`] objects. An object's history starts when it is first requested, and ends after [`WATCH_TICKS`] ticks without a request.
+//! At the limit, the least recently requested object is evicted.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,27 +15,29 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use super::Api;
-use super::history::{BASIC, EVERY_S, GLOBAL, History, Range, Ranges, details};
-use super::movement::Movement;
+use super::history::{
+    BASIC, GLOBAL, History, SAMPLE_INTERVAL_S, SampleRange, SampleRanges, details,
+};
+use super::rates::RateTracker;
 use leveret_base::{Clock, HashMap, QueueId, SessionId, SetId, SystemClock};
 use leveret_cluster::SetHandle;
-use leveret_core::{Client, Count, Counts, Stats, alarm};
-use leveret_http::aside::aside;
-use leveret_queue::set::{Flow, QueueStats};
+use leveret_core::{Client, MessageCounter, MessageCounts, Stats, alarm};
+use leveret_http::http_runtime::spawn_on_http_runtime;
+use leveret_queue::set::{QueueCounters, QueueStats};
 use leveret_runtime::Supervisor;
 
 const WATCHED_MAX: usize = 512;
-/// Ticks: a day.
-const WATCHED_FOR: u32 = 17_280;
+/// One day, in ticks.
+const WATCH_TICKS: u32 = 17_280;
 
-/// What figures are of.
+/// An object that has statistics.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Object {
+pub enum SampledObject {
     /// This node.
     Node,
     /// A queue.
     Queue(QueueId),
-    /// One of several parts of a queue, for nodes that have others of them.
+    /// One partition of a partitioned queue, sampled for the nodes that host its other partitions.
     Part(QueueId, SetId),
     /// An exchange: vhost, name.
     Exchange(Arc<str>, Bytes),
@@ -63,7 +64,7 @@ pub const MESSAGES: [&str; 12] = [
     "ack",
     "deliver_get",
 ];
-/// Of queues, in the order of [`queue_values`].
+/// Queue counters, in the order of [`queue_values`].
 pub const QUEUE: [&str; 8] = [
     "publish",
     "deliver",
@@ -74,14 +75,14 @@ pub const QUEUE: [&str; 8] = [
     "redeliver",
     "ack",
 ];
-/// After them.
+/// Queue lengths, which follow the queue counters.
 pub const LENGTHS: [&str; 3] = ["messages", "messages_ready", "messages_unacknowledged"];
-/// Of exchanges.
+/// Exchange counters.
 pub const EXCHANGE: [&str; 2] = ["publish_in", "publish_out"];
-/// Of connections; after messages of vhosts.
+/// Byte counters of a connection. For a virtual host, they follow the message counters.
 pub const BYTES: [&str; 2] = ["recv_oct", "send_oct"];
-/// Of the node after messages.
-const THROUGH: [&str; 2] = ["publish_in", "publish_out"];
+/// The node's exchange counters, which follow its message counters.
+const EXCHANGE_TOTALS: [&str; 2] = ["publish_in", "publish_out"];
 const CHURN: [&str; 7] = [
     "connection_created",
     "connection_closed",
@@ -103,12 +104,12 @@ const GAUGES: [&str; 8] = [
 ];
 
 /// In the order of [`MESSAGES`].
-pub fn messages(counts: &Counts) -> [u64; 12] {
+pub fn messages(counts: &MessageCounts) -> [u64; 12] {
     let all = [
-        Count::Deliver,
-        Count::DeliverNoAck,
-        Count::Get,
-        Count::GetNoAck,
+        MessageCounter::Deliver,
+        MessageCounter::DeliverNoAck,
+        MessageCounter::Get,
+        MessageCounter::GetNoAck,
     ];
     let all = all.into_iter().map(|count| counts.get(count)).sum();
     let mut values = [0; 12];
@@ -118,7 +119,7 @@ pub fn messages(counts: &Counts) -> [u64; 12] {
 }
 
 fn node_messages(stats: &Stats) -> [u64; 12] {
-    messages(&Counts([
+    messages(&MessageCounts([
         stats.received.get(),
         stats.confirmed.get(),
         stats.unroutable_returned.get(),
@@ -146,7 +147,7 @@ fn churn(stats: &Stats) -> [u64; 7] {
 }
 
 /// In the order of [`QUEUE`] and [`LENGTHS`].
-pub fn queue_values(flow: &Flow, stats: &QueueStats) -> [u64; 11] {
+pub fn queue_values(flow: &QueueCounters, stats: &QueueStats) -> [u64; 11] {
     let all = flow.delivered + flow.delivered_auto + flow.got + flow.got_auto;
     let ready = stats.ready;
     [
@@ -164,7 +165,7 @@ pub fn queue_values(flow: &Flow, stats: &QueueStats) -> [u64; 11] {
     ]
 }
 
-/// Bytes of a connection, in and out.
+/// Returns the bytes received and sent on a connection.
 pub fn bytes(client: &Client) -> [u64; 2] {
     [
         client.bytes_in.load(Ordering::Relaxed),
@@ -175,49 +176,49 @@ pub fn bytes(client: &Client) -> [u64; 2] {
 #[derive(Debug)]
 struct Watched {
     history: History,
-    /// Ticks until it is forgotten.
-    left: u32,
+    /// Ticks until the history is dropped.
+    ticks_left: u32,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct SampleState {
     tick: u64,
-    tracks: HashMap<Object, Movement>,
-    watched: HashMap<Object, Watched>,
-    /// The tick in which as many as can be watched were asked for.
-    crowded: u64,
+    trackers: HashMap<SampledObject, RateTracker>,
+    watched: HashMap<SampledObject, Watched>,
+    /// The last tick in which all watched objects had been requested, so that none could be evicted.
+    full_at_tick: u64,
     node: Option<History>,
     last: Option<Instant>,
-    /// Dead letters of each set when last seen.
-    letters: HashMap<SetId, [u64; 4]>,
+    /// Each broker set's dead-letter counters at the last tick.
+    dead_letters: HashMap<SetId, [u64; 4]>,
 }
 
-impl Kept {
-    fn take(&mut self, object: Object, values: &[u64], (at, seconds): (u64, f64)) {
+impl SampleState {
+    fn record(&mut self, object: SampledObject, values: &[u64], (at, seconds): (u64, f64)) {
         if let Some(watched) = self.watched.get_mut(&object) {
             watched.history.push(at, values);
         }
-        let movement = self.tracks.entry(object);
-        movement
-            .or_insert_with(|| Movement::new(values))
-            .take(values, seconds, self.tick);
+        let tracker = self.trackers.entry(object);
+        tracker
+            .or_insert_with(|| RateTracker::new(values))
+            .update(values, seconds, self.tick);
     }
 }
 
-/// See the module's head.
+/// The rates and sample histories of this node.
 #[derive(Debug, Default)]
-pub struct Samples(Mutex<Kept>);
+pub struct Samples(Mutex<SampleState>);
 
-/// Samples until the node stops, when the wall clock is at a multiple of [`EVERY_S`].
+/// Samples until the node stops, when the wall clock is at a multiple of [`SAMPLE_INTERVAL_S`].
 pub async fn run(api: Arc<Api>, supervisor: Supervisor) {
-    let every = EVERY_S * 1000;
+    let interval_ms = SAMPLE_INTERVAL_S * 1000;
     loop {
-        let wait = every - SystemClock.now().0 % every;
+        let wait = interval_ms - SystemClock.now().0 % interval_ms;
         tokio::select! {
             () = tokio::time::sleep(Duration::from_millis(wait)) => {
                 let api = Arc::clone(&api);
-                // A tick that fails is one less.
-                drop(aside(async move { api.samples.tick(&api) }).await);
+                // If a tick fails, its sample is skipped.
+                drop(spawn_on_http_runtime(async move { api.samples.tick(&api) }).await);
             }
             () = supervisor.stopping() => return,
         }
@@ -228,51 +229,56 @@ impl Samples {
     fn tick(&self, api: &Api) {
         let now = Instant::now();
         let at = SystemClock.now().0;
-        let at = at - at % (EVERY_S * 1000);
+        let at = at - at % (SAMPLE_INTERVAL_S * 1000);
         let node = node_values(api);
-        let mut kept = self.0.lock();
-        kept.tick += 1;
-        let seconds = match kept.last.replace(now) {
+        let mut state = self.0.lock();
+        state.tick += 1;
+        let seconds = match state.last.replace(now) {
             Some(last) => now.duration_since(last).as_secs_f64().max(0.1),
-            None => EVERY_S as f64,
+            None => SAMPLE_INTERVAL_S as f64,
         };
-        kept.node
+        state
+            .node
             .get_or_insert_with(|| History::new(GLOBAL))
             .push(at, &node);
-        kept.take(Object::Node, &node, (at, seconds));
-        count_letters(api, &mut kept.letters);
+        state.record(SampledObject::Node, &node, (at, seconds));
+        count_dead_letters(api, &mut state.dead_letters);
         for client in api.node.clients.all() {
-            let connection = Object::Connection(client.session);
-            kept.take(connection, &bytes(&client), (at, seconds));
+            let connection = SampledObject::Connection(client.session);
+            state.record(connection, &bytes(&client), (at, seconds));
             for meter in client.meters() {
                 let (channel, counts) = ((client.session, meter.number), meter.counts.read());
                 let unacked = meter.unacked.load(Ordering::Relaxed);
                 let trends = &api.doctor.trends;
-                trends.see_channel(channel, unacked, counts.get(Count::Ack), now);
-                let channel = Object::Channel(channel.0, channel.1);
-                kept.take(channel, &messages(&counts), (at, seconds));
+                trends.record_channel(channel, unacked, counts.get(MessageCounter::Ack), now);
+                let channel = SampledObject::Channel(channel.0, channel.1);
+                state.record(channel, &messages(&counts), (at, seconds));
             }
         }
         for (vhost, name, values) in api.node.meters.exchanges() {
-            kept.take(Object::Exchange(vhost, name), &values[..2], (at, seconds));
+            state.record(
+                SampledObject::Exchange(vhost, name),
+                &values[..2],
+                (at, seconds),
+            );
         }
-        drop(kept);
-        let lengths = self.take_queues(api, (at, seconds), now);
-        let mut kept = self.0.lock();
+        drop(state);
+        let lengths = self.sample_queues(api, (at, seconds), now);
+        let mut state = self.0.lock();
         for (name, meter) in api.node.meters.vhosts() {
             let mut values = [0; 17];
             values[..14].copy_from_slice(&vhost_values(&meter));
-            let own = lengths.get(&name).copied().unwrap_or_default();
-            values[14..].copy_from_slice(&own);
-            kept.take(Object::Vhost(name), &values, (at, seconds));
+            let vhost_lengths = lengths.get(&name).copied().unwrap_or_default();
+            values[14..].copy_from_slice(&vhost_lengths);
+            state.record(SampledObject::Vhost(name), &values, (at, seconds));
         }
-        let tick = kept.tick;
-        kept.tracks.retain(|_, track| track.tick == tick);
-        kept.watched.retain(|_, watched| {
-            watched.left = watched.left.saturating_sub(1);
-            watched.left > 0
+        let tick = state.tick;
+        state.trackers.retain(|_, tracker| tracker.tick == tick);
+        state.watched.retain(|_, watched| {
+            watched.ticks_left = watched.ticks_left.saturating_sub(1);
+            watched.ticks_left > 0
         });
-        drop(kept);
+        drop(state);
         let topology = &api.node.cluster.topology;
         topology.read(|topology| {
             api.node.meters.prune(
@@ -282,23 +288,24 @@ impl Samples {
         });
     }
 
-    /// Every queue with a part here; parts of one queue add up. Lengths by vhost of what this node leads.
-    fn take_queues(
+    /// Samples every queue with a local partition, summing the partitions of each queue. Returns the lengths, by virtual host, of the
+    /// queues that this node leads.
+    fn sample_queues(
         &self,
         api: &Api,
         time: (u64, f64),
         now: Instant,
     ) -> HashMap<Arc<str>, [u64; 3]> {
         let mut lengths: HashMap<Arc<str>, [u64; 3]> = HashMap::default();
-        let mut spread: HashMap<QueueId, [u64; 11]> = HashMap::default();
-        let mut watch = api.doctor.trends.watch(now);
+        let mut partition_sums: HashMap<QueueId, [u64; 11]> = HashMap::default();
+        let mut scan = api.doctor.trends.begin_scan(now);
         for (set, handle) in api.node.cluster.sets() {
-            let led = leads(handle);
-            watch.set(set, handle);
-            for some in handle.figures() {
-                watch.queues((set, handle), &some, led);
-                let several: Vec<bool> = api.node.cluster.topology.read(|topology| {
-                    for (queue, stats, _) in some.iter().filter(|_| led) {
+            let is_leader = leads(handle);
+            scan.set(set, handle);
+            for batch in handle.queue_stats() {
+                scan.queues((set, handle), &batch, is_leader);
+                let partitioned: Vec<bool> = api.node.cluster.topology.read(|topology| {
+                    for (queue, stats, _) in batch.iter().filter(|_| is_leader) {
                         if let Some(record) = topology.queue_by_id(*queue) {
                             add_lengths(
                                 lengths.entry(Arc::clone(&record.vhost)).or_default(),
@@ -306,119 +313,142 @@ impl Samples {
                             );
                         }
                     }
-                    let some = some.iter();
-                    some.map(|(queue, ..)| topology.has_parts(*queue)).collect()
+                    let batch = batch.iter();
+                    batch
+                        .map(|(queue, ..)| topology.has_parts(*queue))
+                        .collect()
                 });
-                let mut kept = self.0.lock();
-                for ((queue, stats, flow), several) in some.iter().zip(several) {
+                let mut state = self.0.lock();
+                for ((queue, stats, flow), partitioned) in batch.iter().zip(partitioned) {
                     let values = queue_values(flow, stats);
-                    if several {
-                        kept.take(Object::Part(*queue, set), &values, time);
-                        let sum = spread.entry(*queue).or_default();
+                    if partitioned {
+                        state.record(SampledObject::Part(*queue, set), &values, time);
+                        let sum = partition_sums.entry(*queue).or_default();
                         sum.iter_mut()
                             .zip(values)
                             .for_each(|(sum, one)| *sum += one);
                     } else {
-                        kept.take(Object::Queue(*queue), &values, time);
+                        state.record(SampledObject::Queue(*queue), &values, time);
                     }
                 }
             }
         }
-        watch.end();
-        let mut kept = self.0.lock();
-        for (queue, values) in spread {
-            kept.take(Object::Queue(queue), &values, time);
+        scan.finish();
+        let mut state = self.0.lock();
+        for (queue, values) in partition_sums {
+            state.record(SampledObject::Queue(queue), &values, time);
         }
         lengths
     }
 
-    /// Forgets everything.
+    /// Drops all rates and histories.
     pub fn clear(&self) {
-        *self.0.lock() = Kept::default();
+        *self.0.lock() = SampleState::default();
     }
 
-    /// The rates of an object, as far as they are known.
-    pub fn rates(&self, object: &Object) -> Vec<f32> {
-        let kept = self.0.lock();
-        let track = kept.tracks.get(object);
-        track.map_or_else(Vec::new, |track| track.rates.to_vec())
+    /// Returns an object's rates, which are empty if unknown.
+    pub fn rates(&self, object: &SampledObject) -> Vec<f32> {
+        let state = self.0.lock();
+        let tracker = state.trackers.get(object);
+        tracker.map_or_else(Vec::new, |tracker| tracker.rates.to_vec())
     }
 
-    /// Rates of many queues: what `rate` makes of each, under one lock.
-    pub fn rates_of<T>(
+    /// Applies `rate` to each queue's rates, under a single lock.
+    pub fn queue_rates<T>(
         &self,
         queues: impl Iterator<Item = QueueId>,
         rate: impl Fn(&[f32]) -> T,
     ) -> Vec<T> {
-        let kept = self.0.lock();
+        let state = self.0.lock();
         let rates = queues.map(|queue| {
-            let track = kept.tracks.get(&Object::Queue(queue));
-            rate(track.map_or(&[], |track| &track.rates))
+            let tracker = state.trackers.get(&SampledObject::Queue(queue));
+            rate(tracker.map_or(&[], |tracker| &tracker.rates))
         });
         rates.collect()
     }
 
-    /// Counters with their `_details`: `names` for the columns from `from`, with the values they have now.
+    /// Renders counters with their `_details`. `names` and `values` describe the columns that start at `from`.
     pub fn table(
         &self,
-        object: &Object,
+        object: &SampledObject,
         (names, from): (&[&str], usize),
         values: &[u64],
-        range: Option<Range>,
+        range: Option<SampleRange>,
     ) -> Map<String, Value> {
-        let mut kept = self.0.lock();
-        if range.is_some() && *object != Object::Node {
-            watch(&mut kept, object);
+        let mut state = self.0.lock();
+        if range.is_some() && *object != SampledObject::Node {
+            watch(&mut state, object);
         }
-        let rates = kept.tracks.get(object).map(|track| &track.rates);
+        let rates = state.trackers.get(object).map(|tracker| &tracker.rates);
         let history = match object {
-            Object::Node => kept.node.as_ref(),
-            _ => kept.watched.get(object).map(|watched| &watched.history),
+            SampledObject::Node => state.node.as_ref(),
+            _ => state.watched.get(object).map(|watched| &watched.history),
         };
         let (mut table, now) = (Map::new(), SystemClock.now().0);
         for (at, (name, value)) in names.iter().zip(values).enumerate() {
             let rate = rates.and_then(|rates| rates.get(from + at));
             let rate = rate.map_or(0.0, |rate| f64::from(*rate));
             let gauge = LENGTHS.contains(name) || GAUGES.contains(name);
-            // A counter falls when a replica begins anew.
+            // A counter drops when a replica is restarted or rebuilt.
             let rate = if gauge { rate } else { rate.max(0.0) };
             table.insert((*name).to_owned(), json!(value));
             let history = history.map(|history| (history, from + at));
-            let shown = details(rate, history, range, (now, *value));
-            table.insert(format!("{name}_details"), shown);
+            let rendered = details(rate, history, range, (now, *value));
+            table.insert(format!("{name}_details"), rendered);
         }
         table
     }
 
     /// `message_stats` of this node.
-    pub fn messages(&self, api: &Api, ranges: Ranges) -> Value {
+    pub fn messages(&self, api: &Api, ranges: SampleRanges) -> Value {
         let (values, range) = (node_values(api), ranges.msg_rates);
-        let mut table = self.table(&Object::Node, (&MESSAGES, 0), &values[..12], range);
-        table.extend(self.table(&Object::Node, (&THROUGH, 12), &values[12..14], range));
+        let mut table = self.table(&SampledObject::Node, (&MESSAGES, 0), &values[..12], range);
+        table.extend(self.table(
+            &SampledObject::Node,
+            (&EXCHANGE_TOTALS, 12),
+            &values[12..14],
+            range,
+        ));
         Value::Object(table)
     }
 
     /// `churn_rates` of this node.
-    pub fn churn(&self, api: &Api, ranges: Ranges) -> Map<String, Value> {
+    pub fn churn(&self, api: &Api, ranges: SampleRanges) -> Map<String, Value> {
         let values = churn(&api.node.stats);
-        self.table(&Object::Node, (&CHURN, 14), &values, ranges.msg_rates)
+        self.table(
+            &SampledObject::Node,
+            (&CHURN, 14),
+            &values,
+            ranges.msg_rates,
+        )
     }
 
-    /// `queue_totals` of what this node leads.
-    pub fn lengths(&self, api: &Api, ranges: Ranges) -> Map<String, Value> {
+    /// `queue_totals` of the queues that this node leads.
+    pub fn lengths(&self, api: &Api, ranges: SampleRanges) -> Map<String, Value> {
         let values = led_lengths(api);
-        self.table(&Object::Node, (&LENGTHS, 21), &values, ranges.lengths)
+        self.table(
+            &SampledObject::Node,
+            (&LENGTHS, 21),
+            &values,
+            ranges.lengths,
+        )
     }
 
-    /// What the node uses of the machine it is on.
-    pub fn gauges(&self, api: &Api, ranges: Ranges) -> Map<String, Value> {
+    /// This node's use of host resources.
+    pub fn gauges(&self, api: &Api, ranges: SampleRanges) -> Map<String, Value> {
         let values = gauges(api);
-        self.table(&Object::Node, (&GAUGES, 24), &values, ranges.node_stats)
+        self.table(
+            &SampledObject::Node,
+            (&GAUGES, 24),
+            &values,
+            ranges.node_stats,
+        )
     }
 }
 
-/// Dead letters since the last time, of the sets this node leads: counters of nodes must add up to the cluster's.
-fn count_letters(api: &Api, known: &mut HashMap<SetId, [u64; 4]>) {
+/// Counts the messages dead-lettered since the last tick. Only a broker set's leader counts them, so that the nodes' counters sum to the
+/// cluster's total.
+fn count_dead_letters(api: &Api, previous: &mut HashMap<SetId, [u64; 4]>) {
     for (set, handle) in api.node.cluster.sets() {
         let Some(totals) = handle.with(|replica| replica.machine().totals()) else {
             continue;
@@ -429,7 +459,7 @@ fn count_letters(api: &Api, known: &mut HashMap<SetId, [u64; 4]>) {
             totals.died_rejected,
             totals.died_delivery_limit,
         ];
-        let before = known.insert(set, now).unwrap_or(now);
+        let before = previous.insert(set, now).unwrap_or(now);
         if leads(handle) {
             for (at, counter) in api.node.stats.dead_lettered.iter().enumerate() {
                 counter.inc_by(now[at].saturating_sub(before[at]));
@@ -438,32 +468,35 @@ fn count_letters(api: &Api, known: &mut HashMap<SetId, [u64; 4]>) {
     }
 }
 
-/// Samples of it are kept from now on, unless as many others were asked for since the last tick.
-fn watch(kept: &mut Kept, object: &Object) {
-    if let Some(watched) = kept.watched.get_mut(object) {
-        watched.left = WATCHED_FOR;
+/// Starts or extends an object's history. Does nothing if the limit is reached and every watched object was requested since the last tick.
+fn watch(state: &mut SampleState, object: &SampledObject) {
+    if let Some(watched) = state.watched.get_mut(object) {
+        watched.ticks_left = WATCH_TICKS;
         return;
     }
-    if kept.watched.len() >= WATCHED_MAX {
-        if kept.crowded == kept.tick {
+    if state.watched.len() >= WATCHED_MAX {
+        if state.full_at_tick == state.tick {
             return;
         }
-        let stalest = kept.watched.iter().min_by_key(|(_, watched)| watched.left);
-        let stalest = stalest.filter(|(_, watched)| watched.left < WATCHED_FOR);
+        let stalest = state
+            .watched
+            .iter()
+            .min_by_key(|(_, watched)| watched.ticks_left);
+        let stalest = stalest.filter(|(_, watched)| watched.ticks_left < WATCH_TICKS);
         let Some(stalest) = stalest.map(|(object, _)| object.clone()) else {
-            kept.crowded = kept.tick;
+            state.full_at_tick = state.tick;
             return;
         };
-        kept.watched.remove(&stalest);
+        state.watched.remove(&stalest);
     }
     let watched = Watched {
         history: History::new(BASIC),
-        left: WATCHED_FOR,
+        ticks_left: WATCH_TICKS,
     };
-    kept.watched.insert(object.clone(), watched);
+    state.watched.insert(object.clone(), watched);
 }
 
-/// Messages, bytes.
+/// Returns a virtual host's message counters, followed by its byte counters.
 pub fn vhost_values(meter: &leveret_core::VhostMeter) -> [u64; 14] {
     let mut values = [0; 14];
     values[..12].copy_from_slice(&messages(&meter.counts.read()));
@@ -486,13 +519,13 @@ fn add_lengths(sum: &mut [u64; 3], stats: &QueueStats) {
     }
 }
 
-/// Messages by vhost in the queues this node leads.
+/// Returns the message counts, by virtual host, of the queues that this node leads.
 pub fn lengths_by_vhost(api: &Api, vhost: Option<&str>) -> HashMap<Arc<str>, [u64; 3]> {
     let mut lengths: HashMap<Arc<str>, [u64; 3]> = HashMap::default();
     for (_, handle) in api.node.cluster.sets().filter(|(_, handle)| leads(handle)) {
-        for some in handle.figures() {
+        for batch in handle.queue_stats() {
             api.node.cluster.topology.read(|topology| {
-                for (queue, stats, _) in &some {
+                for (queue, stats, _) in &batch {
                     let record = topology.queue_by_id(*queue);
                     if let Some(record) = record
                         && vhost.is_none_or(|vhost| *vhost == *record.vhost)
@@ -506,7 +539,7 @@ pub fn lengths_by_vhost(api: &Api, vhost: Option<&str>) -> HashMap<Arc<str>, [u6
     lengths
 }
 
-/// Messages of the sets this node leads, and of its own: each message is counted by one node.
+/// Returns the message counts of the broker sets that this node leads and of its local set, so that exactly one node counts each message.
 pub fn led_lengths(api: &Api) -> [u64; 3] {
     let (mut ready, mut unsettled) = (0, 0);
     for (_, handle) in api.node.cluster.sets() {
@@ -536,7 +569,7 @@ fn gauges(api: &Api) -> [u64; 8] {
     ]
 }
 
-/// Messages 0, through 12, churn 14, lengths 21, gauges 24.
+/// Returns the node's columns: messages from index 0, exchange totals from 12, churn from 14, lengths from 21 and gauges from 24.
 fn node_values(api: &Api) -> [u64; 32] {
     let stats = &api.node.stats;
     let mut values = [0; 32];
@@ -554,23 +587,26 @@ mod test {
     use super::*;
 
     #[test]
-    fn who_asks_for_one_more_gets_the_place_of_what_nobody_asks_for() {
-        let mut kept = Kept {
+    fn newly_watched_object_evicts_the_least_recently_requested() {
+        let mut state = SampleState {
             tick: 1,
-            ..Kept::default()
+            ..SampleState::default()
         };
-        let queue = |id: usize| Object::Queue(QueueId(id as u64));
+        let queue = |id: usize| SampledObject::Queue(QueueId(id as u64));
         let all = 0..WATCHED_MAX;
-        all.clone().for_each(|id| watch(&mut kept, &queue(id)));
-        // All were asked for just now.
-        watch(&mut kept, &queue(WATCHED_MAX));
-        assert!(!kept.watched.contains_key(&queue(WATCHED_MAX)));
-        kept.tick += 1;
-        kept.watched.values_mut().for_each(|one| one.left -= 1);
-        all.skip(1).for_each(|id| watch(&mut kept, &queue(id)));
-        watch(&mut kept, &queue(WATCHED_MAX));
-        assert!(kept.watched.contains_key(&queue(WATCHED_MAX)));
-        assert!(!kept.watched.contains_key(&queue(0)));
-        assert_eq!(kept.watched.len(), WATCHED_MAX);
+        all.clone().for_each(|id| watch(&mut state, &queue(id)));
+        // All watched objects were requested in this tick.
+        watch(&mut state, &queue(WATCHED_MAX));
+        assert!(!state.watched.contains_key(&queue(WATCHED_MAX)));
+        state.tick += 1;
+        state
+            .watched
+            .values_mut()
+            .for_each(|one| one.ticks_left -= 1);
+        all.skip(1).for_each(|id| watch(&mut state, &queue(id)));
+        watch(&mut state, &queue(WATCHED_MAX));
+        assert!(state.watched.contains_key(&queue(WATCHED_MAX)));
+        assert!(!state.watched.contains_key(&queue(0)));
+        assert_eq!(state.watched.len(), WATCHED_MAX);
     }
 }

@@ -1,17 +1,17 @@
-//! The broker sets, each with its members and how far they are: `GET /api/leveret/sets`.
+//! `GET /api/leveret/sets`: the broker sets, with their members and replication progress.
 //!
-//! Shape: every node tells of its own replicas ([`own`]); which sets there are and who is to be in them, the topology says.
-//! A set's leader is the one of the highest term that anybody knows. Not here: nodes' own sets, which have no replicas.
+//! Each node reports its own replicas ([`local_replicas`]), and the topology supplies the sets and their intended members. A set's leader
+//! is taken from the replica with the highest term. Local sets are not listed, because they have no replicas.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::{Api, Context, Handled, peers};
+use super::{Api, Context, HandlerResult, peers};
 use leveret_base::{NodeId, SetId};
 
-/// A set as the topology has it.
-struct Planned {
+/// A broker set as recorded in the topology.
+struct PlannedSet {
     id: SetId,
     members: Vec<NodeId>,
     leader: Option<NodeId>,
@@ -19,7 +19,7 @@ struct Planned {
 }
 
 /// This node's replicas.
-pub fn own(api: &Api) -> Value {
+pub fn local_replicas(api: &Api) -> Value {
     let replicas = api.node.cluster.replicas();
     let rows = replicas.map(|one| {
         let progress = one.progress.iter().map(|member| {
@@ -43,11 +43,11 @@ pub fn own(api: &Api) -> Value {
     rows.collect()
 }
 
-pub async fn answer(context: &Context) -> Handled {
-    let told = peers::all(context, &json!({"what": "replicas"})).await;
+pub async fn set_status(context: &Context) -> HandlerResult {
+    let responses = peers::query_all(context, &json!({"what": "replicas"})).await;
     let cluster = &context.node().cluster;
     let voters = cluster.topology_group().members().voters;
-    let topology = Planned {
+    let topology = PlannedSet {
         id: SetId::TOPOLOGY,
         members: voters.into_keys().collect(),
         leader: None,
@@ -55,7 +55,7 @@ pub async fn answer(context: &Context) -> Handled {
     };
     let (names, sets) = cluster.topology.read(|topology| {
         let names = topology.nodes().map(|node| (node.id, node.name.clone()));
-        let sets = topology.sets().map(|set| Planned {
+        let sets = topology.sets().map(|set| PlannedSet {
             id: set.id,
             members: set.members.clone(),
             leader: Some(set.leader),
@@ -63,50 +63,54 @@ pub async fn answer(context: &Context) -> Handled {
         });
         (names.collect::<BTreeMap<_, _>>(), sets.collect::<Vec<_>>())
     });
-    let told: BTreeMap<NodeId, Value> = told
+    let responses: BTreeMap<NodeId, Value> = responses
         .into_iter()
-        .map(|(node, _, answer)| (node, answer))
+        .map(|(node, _, set_status)| (node, set_status))
         .collect();
     let sets = std::iter::once(&topology).chain(&sets);
-    context.all(sets.map(|set| row(set, &names, &told)).collect())
+    context.list_response(sets.map(|set| row(set, &names, &responses)).collect())
 }
 
-/// A node's replica of a set.
-fn replica(answer: &Value, set: SetId) -> Option<&Value> {
-    let mut rows = answer.as_array()?.iter();
+/// Finds a broker set's replica in a node's response.
+fn replica(response: &Value, set: SetId) -> Option<&Value> {
+    let mut rows = response.as_array()?.iter();
     rows.find(|row| row["set"].as_u64() == Some(u64::from(set.0)))
 }
 
-fn row(set: &Planned, names: &BTreeMap<NodeId, String>, told: &BTreeMap<NodeId, Value>) -> Value {
+fn row(
+    set: &PlannedSet,
+    names: &BTreeMap<NodeId, String>,
+    responses: &BTreeMap<NodeId, Value>,
+) -> Value {
     let name = |node: NodeId| names.get(&node).cloned();
     let ids = |list: &Value| -> Vec<NodeId> {
         let list = list.as_array().into_iter().flatten();
         list.filter_map(Value::as_u64).map(NodeId).collect()
     };
-    let replicas = told
+    let replicas = responses
         .iter()
-        .filter_map(|(node, answer)| Some((*node, replica(answer, set.id)?)));
+        .filter_map(|(node, response)| Some((*node, replica(response, set.id)?)));
     let replicas: BTreeMap<NodeId, &Value> = replicas.collect();
     let number = |value: &Value, key: &str| value[key].as_u64().unwrap_or_default();
-    // One that was cut off may still take itself for the leader of an earlier term.
+    // A node on the minority side of a network partition may still consider itself the leader of an earlier term.
     let newest = replicas
         .values()
         .max_by_key(|one| (number(one, "term"), one["leading"] == true));
     let newest = newest.copied().unwrap_or(&Value::Null);
     let leader = newest["leader"].as_u64().map(NodeId);
     let learners = ids(&newest["learners"]);
-    // Whoever is on the way in or out is a member too.
+    // Include the nodes that are joining or leaving the set.
     let mut members: Vec<NodeId> = set.members.clone();
     members.extend(ids(&newest["voters"]).iter().chain(&learners));
     members.sort_unstable();
     members.dedup();
     let progress = newest["progress"].as_array();
     let members = members.into_iter().map(|node| {
-        let own = replicas.get(&node).copied().unwrap_or(&Value::Null);
-        let mut known = progress.into_iter().flatten();
-        let known = known.find(|one| one["node"].as_u64() == Some(node.0));
-        let known = known.unwrap_or(&Value::Null);
-        let state = match (told.contains_key(&node), own.is_null()) {
+        let member_replica = replicas.get(&node).copied().unwrap_or(&Value::Null);
+        let mut member_progress = progress.into_iter().flatten();
+        let member_progress = member_progress.find(|one| one["node"].as_u64() == Some(node.0));
+        let member_progress = member_progress.unwrap_or(&Value::Null);
+        let state = match (responses.contains_key(&node), member_replica.is_null()) {
             (false, _) => "away",
             (true, true) => "starting",
             _ if leader == Some(node) => "leader",
@@ -116,14 +120,14 @@ fn row(set: &Planned, names: &BTreeMap<NodeId, String>, told: &BTreeMap<NodeId, 
         json!({
             "node": name(node),
             "state": state,
-            "entries_behind": known["behind"],
-            "silent_ms": known["silent_ms"],
-            "last_entry": own["last"],
-            "last_applied": own["applied"],
-            "log_bytes": own["log_bytes"],
+            "entries_behind": member_progress["behind"],
+            "silent_ms": member_progress["silent_ms"],
+            "last_entry": member_replica["last"],
+            "last_applied": member_replica["applied"],
+            "log_bytes": member_replica["log_bytes"],
         })
     });
-    let leads = leader.and_then(|leader| replicas.get(&leader));
+    let leader_replica = leader.and_then(|leader| replicas.get(&leader));
     let title = match set.id {
         SetId::TOPOLOGY => "topology".to_owned(),
         id => format!("set {id}"),
@@ -135,7 +139,7 @@ fn row(set: &Planned, names: &BTreeMap<NodeId, String>, told: &BTreeMap<NodeId, 
         "preferred_leader": set.leader.and_then(name),
         "term": newest["term"],
         "queues": set.queues,
-        "log_bytes": leads.map_or(&newest["log_bytes"], |leads| &leads["log_bytes"]),
+        "log_bytes": leader_replica.map_or(&newest["log_bytes"], |leader_replica| &leader_replica["log_bytes"]),
         "members": members.collect::<Value>(),
     })
 }
@@ -144,8 +148,8 @@ fn row(set: &Planned, names: &BTreeMap<NodeId, String>, told: &BTreeMap<NodeId, 
 mod test {
     use super::*;
 
-    fn set() -> Planned {
-        Planned {
+    fn set() -> PlannedSet {
+        PlannedSet {
             id: SetId(1),
             members: vec![NodeId(1), NodeId(2), NodeId(3)],
             leader: Some(NodeId(1)),
@@ -158,32 +162,33 @@ mod test {
     }
 
     #[test]
-    fn the_leader_of_the_highest_term_says_how_far_the_others_are() {
+    fn replication_progress_comes_from_the_leader_of_the_highest_term() {
         let old = json!([{"set": 1, "leading": true, "leader": 1, "term": 4, "last": 9, "log_bytes": 10,
             "voters": [1, 2, 3], "learners": [], "progress": [{"node": 2, "behind": 0, "silent_ms": 9000}]}]);
         let new = json!([{"set": 1, "leading": true, "leader": 2, "term": 5, "last": 20, "log_bytes": 30,
             "voters": [1, 2, 3], "learners": [4], "progress": [
                 {"node": 1, "behind": 11, "silent_ms": 7000}, {"node": 2, "behind": 0, "silent_ms": null},
                 {"node": 3, "behind": 2, "silent_ms": 40}]}]);
-        let told = BTreeMap::from([(NodeId(1), old), (NodeId(2), new), (NodeId(4), json!([]))]);
-        let row = row(&set(), &names(), &told);
-        let seen = (&row["leader"], &row["preferred_leader"], &row["term"]);
-        assert_eq!(seen, (&json!("n2"), &json!("n1"), &json!(5)));
+        let responses =
+            BTreeMap::from([(NodeId(1), old), (NodeId(2), new), (NodeId(4), json!([]))]);
+        let row = row(&set(), &names(), &responses);
+        let actual = (&row["leader"], &row["preferred_leader"], &row["term"]);
+        assert_eq!(actual, (&json!("n2"), &json!("n1"), &json!(5)));
         assert_eq!((&row["log_bytes"], &row["queues"]), (&json!(30), &json!(7)));
         let members = row["members"].as_array().unwrap().iter();
         let members = members.map(|one| (one["state"].as_str().unwrap(), &one["entries_behind"]));
         let (far, near, none) = (json!(11), json!(2), Value::Null);
-        let want = [
+        let expected = [
             ("follower", &far),
             ("leader", &json!(0)),
             ("away", &near),
             ("starting", &none),
         ];
-        assert_eq!(members.collect::<Vec<_>>(), want);
+        assert_eq!(members.collect::<Vec<_>>(), expected);
     }
 
     #[test]
-    fn of_a_set_that_nobody_answers_for_there_are_its_members() {
+    fn set_without_responses_still_lists_its_members() {
         let row = row(&set(), &names(), &BTreeMap::new());
         assert_eq!((&row["leader"], &row["term"]), (&Value::Null, &Value::Null));
         assert_eq!(row["members"][2]["state"], "away");

@@ -1,22 +1,22 @@
-//! Shovels: how each is, wherever it runs; their end, and their start anew; those that copy what a queue keeps.
+//! Shovels: cluster-wide status, deletion and restart, and the shovels that copy a queue's retained messages.
 
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::request::{JsonBody, quote};
-use super::{Api, ApiResponse, Context, Handled, peers, policies};
+use super::{Api, ApiResponse, Context, HandlerResult, peers, policies};
 use leveret_base::{Millis, date_and_time};
-use leveret_shovel::{COMPONENT, Ended, State, View};
+use leveret_shovel::{COMPONENT, FinishedShovel, ShovelState, ShovelView};
 use leveret_topology::{SettingsCommand, TopologyCommand};
 
-/// What defines one, not how it is, as with RabbitMQ.
-pub async fn one(context: &Context, vhost: &str, name: &str) -> Handled {
+/// Returns a shovel's definition rather than its status, as RabbitMQ does.
+pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     let topology = &context.node().cluster.topology;
     let value = topology.read(|topology| {
         let value = topology.parameter(COMPONENT, vhost, name);
         value.map(super::json::from_amqp)
     });
-    context.one(json!({
+    context.object_response(json!({
         "component": COMPONENT,
         "vhost": vhost,
         "name": name,
@@ -24,29 +24,31 @@ pub async fn one(context: &Context, vhost: &str, name: &str) -> Handled {
     }))
 }
 
-pub async fn delete(context: &Context, vhost: &str, name: &str) -> Handled {
-    known(context, vhost, name)?;
+pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    defined(context, vhost, name)?;
     let delete = SettingsCommand::DeleteParameter {
         component: COMPONENT.to_owned(),
         vhost: vhost.to_owned(),
         name: name.to_owned(),
     };
-    context.change(TopologyCommand::Settings(delete)).await?;
-    Ok(ApiResponse::Done)
+    context
+        .change_topology(TopologyCommand::Settings(delete))
+        .await?;
+    Ok(ApiResponse::NoContent)
 }
 
-pub async fn start_anew(context: &Context, vhost: &str, name: &str) -> Handled {
-    known(context, vhost, name)?;
-    let question = json!({"what": "restart shovel", "vhost": vhost, "name": name});
-    let told = peers::all(context, &question).await;
-    match told.iter().any(|(.., restarted)| restarted == true) {
-        true => Ok(ApiResponse::Done),
+pub async fn restart_anywhere(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    defined(context, vhost, name)?;
+    let request = json!({"what": "restart shovel", "vhost": vhost, "name": name});
+    let responses = peers::query_all(context, &request).await;
+    match responses.iter().any(|(.., restarted)| restarted == true) {
+        true => Ok(ApiResponse::NoContent),
         false => Err(ApiError::not_found()),
     }
 }
 
-/// What a rewind names that makes it one of copies.
-const OF_COPIES: [&str; 7] = [
+/// The body keys that turn a rewind request into a copy.
+const COPY_KEYS: [&str; 7] = [
     "target",
     "rate",
     "routing_key",
@@ -56,28 +58,29 @@ const OF_COPIES: [&str; 7] = [
     "text",
 ];
 
-/// Whether a rewind is not of the queue itself, but of copies of what it keeps.
-pub fn asks_for_copies(body: &JsonBody) -> bool {
-    OF_COPIES.iter().any(|key| body.get(key).is_some())
+/// Whether a rewind request is for a copy of the retained messages, instead of a rewind of the queue itself.
+pub fn requests_copy(body: &JsonBody) -> bool {
+    COPY_KEYS.iter().any(|key| body.get(key).is_some())
 }
 
-/// Starts the shovel that copies what a queue keeps since a time, so many messages; its name. `dry` only says whether it could.
+/// Starts a shovel that copies `count` of a queue's retained messages from `since`, and returns its name. With `dry_run`, only validates
+/// the request.
 ///
 /// # Errors
-/// 400 if one copies that queue already, or for a filter that is none; 401 for who may not set parameters.
-pub async fn copy(
+/// 400 if the queue is already being copied or the filter is invalid. 401 if the user may not set parameters.
+pub async fn start_copy(
     context: &Context,
     (vhost, queue): (&str, &str),
     (since, count): (Millis, u64),
     body: &JsonBody,
-    dry: bool,
+    dry_run: bool,
 ) -> Result<String, ApiError> {
-    if !context.who.is_policymaker() {
+    if !context.caller.is_policymaker() {
         let reason = "copying messages creates a shovel, which requires the policymaker tag";
         return Err(ApiError::not_authorised(reason));
     }
     let mut filter = Map::new();
-    for key in &OF_COPIES[2..] {
+    for key in &COPY_KEYS[2..] {
         if let Some(text) = body.text(key)? {
             filter.insert(key.replace('_', "-"), json!(text));
         }
@@ -101,90 +104,92 @@ pub async fn copy(
     }
     let name = format!("rewind {queue}");
     let commands = policies::parameter_commands(COMPONENT, vhost, &name, &value)?;
-    if dry {
+    if dry_run {
         return Ok(name);
     }
-    if known(context, vhost, &name).is_ok() && !is_over(context, vhost, &name).await {
+    if defined(context, vhost, &name).is_ok() && !is_terminated(context, vhost, &name).await {
         let reason = format!("queue '{queue}' is already being copied by the shovel '{name}'");
         return Err(ApiError::bad_request(reason));
     }
     for command in commands {
-        context.change(TopologyCommand::Settings(command)).await?;
+        context
+            .change_topology(TopologyCommand::Settings(command))
+            .await?;
     }
     Ok(name)
 }
 
-/// Whether a shovel has ended and does not start again by itself, or soon.
-async fn is_over(context: &Context, vhost: &str, name: &str) -> bool {
-    let told = peers::all(context, &json!({"what": "shovels"})).await;
-    let mut rows = told
+/// Whether a shovel has terminated, and so will not restart by itself soon.
+async fn is_terminated(context: &Context, vhost: &str, name: &str) -> bool {
+    let responses = peers::query_all(context, &json!({"what": "shovels"})).await;
+    let mut rows = responses
         .iter()
         .flat_map(|(.., rows)| rows.as_array().into_iter().flatten());
     rows.any(|row| row["vhost"] == vhost && row["name"] == name && row["state"] == "terminated")
 }
 
-fn known(context: &Context, vhost: &str, name: &str) -> Result<(), ApiError> {
+fn defined(context: &Context, vhost: &str, name: &str) -> Result<(), ApiError> {
     let topology = &context.node().cluster.topology;
-    let known = topology.read(|topology| topology.parameter(COMPONENT, vhost, name).is_some());
-    known.then_some(()).ok_or_else(ApiError::not_found)
+    let defined = topology.read(|topology| topology.parameter(COMPONENT, vhost, name).is_some());
+    defined.then_some(()).ok_or_else(ApiError::not_found)
 }
 
-pub async fn all(context: &Context) -> Handled {
-    let wanted = context.wanted_vhost();
-    let told = peers::all(context, &json!({"what": "shovels"})).await;
-    let rows = told.into_iter().flat_map(|(.., rows)| match rows {
+pub async fn list_all(context: &Context) -> HandlerResult {
+    let wanted = context.vhost_filter();
+    let responses = peers::query_all(context, &json!({"what": "shovels"})).await;
+    let rows = responses.into_iter().flat_map(|(.., rows)| match rows {
         Value::Array(rows) => rows,
         _ => Vec::new(),
     });
-    let seen = |row: &Value| {
+    let visible = |row: &Value| {
         let vhost = row["vhost"].as_str().unwrap_or_default();
-        wanted.as_ref().is_none_or(|wanted| wanted == vhost) && context.sees(vhost)
+        wanted.as_ref().is_none_or(|wanted| wanted == vhost) && context.can_see_objects_in(vhost)
     };
-    context.all(rows.filter(seen).collect())
+    context.list_response(rows.filter(visible).collect())
 }
 
-/// `GET leveret/shovels/VHOST`: what those did that are gone, the last first.
-pub async fn ended(context: &Context, vhost: &str) -> Handled {
-    let told = peers::all(context, &json!({"what": "ended shovels"})).await;
-    let rows = told.into_iter().flat_map(|(.., rows)| match rows {
+/// `GET leveret/shovels/VHOST`: the results of shovels that have ended, newest first.
+pub async fn ended(context: &Context, vhost: &str) -> HandlerResult {
+    let responses = peers::query_all(context, &json!({"what": "ended shovels"})).await;
+    let rows = responses.into_iter().flat_map(|(.., rows)| match rows {
         Value::Array(rows) => rows,
         _ => Vec::new(),
     });
     let mut rows: Vec<Value> = rows.filter(|row| row["vhost"] == vhost).collect();
     rows.sort_by_key(|row| std::cmp::Reverse(row["ended_at"].as_u64()));
-    context.all(rows)
+    context.list_response(rows)
 }
 
-/// Those that ran on this node.
-pub fn own_ended(api: &Api) -> Value {
-    let ended = api.shovels.ended().into_iter();
-    let row = |one: Ended| {
+/// Returns the ended shovels that ran on this node.
+pub fn local_ended(api: &Api) -> Value {
+    let ended = api.shovels.finished().into_iter();
+    let row = |one: FinishedShovel| {
         json!({
             "vhost": one.vhost,
             "name": one.name,
             "node": api.names.node,
             "ended_at": one.at.0,
-            "stopped": !one.through,
+            "stopped": !one.completed,
             "forwarded": one.forwarded,
-            "stayed": one.stayed,
+            "stayed": one.skipped,
         })
     };
     ended.map(row).collect()
 }
 
-/// Rows of those that run on this node.
-pub fn own(api: &Api) -> Value {
+/// Returns the status of the shovels on this node.
+pub fn local_rows(api: &Api) -> Value {
     let views = api.shovels.all();
     views.iter().map(|view| row(api, view)).collect()
 }
 
-/// Restarts one if it runs on this node.
-pub fn restart(api: &Api, question: &Value) -> Value {
-    let text = |key: &str| question[key].as_str().unwrap_or_default();
+/// Restarts a shovel if it runs on this node.
+pub fn restart_local(api: &Api, request: &Value) -> Value {
+    let text = |key: &str| request[key].as_str().unwrap_or_default();
     json!(api.shovels.restart(text("vhost"), text("name")))
 }
 
-fn row(api: &Api, view: &View) -> Value {
+fn row(api: &Api, view: &ShovelView) -> Value {
     let mut row = json!({
         "node": api.names.node,
         "timestamp": date_and_time(view.since.0 / 1000),
@@ -194,9 +199,9 @@ fn row(api: &Api, view: &View) -> Value {
         "state": view.state.name(),
     });
     match &view.state {
-        State::Starting => {}
-        State::Terminated { reason } => row["reason"] = json!(reason),
-        State::Running {
+        ShovelState::Starting => {}
+        ShovelState::Terminated { reason } => row["reason"] = json!(reason),
+        ShovelState::Running {
             source,
             destination,
             definition,
@@ -207,7 +212,7 @@ fn row(api: &Api, view: &View) -> Value {
             row["dest_uri"] = json!(destination);
             row["src_protocol"] = json!("amqp091");
             row["dest_protocol"] = json!("amqp091");
-            for (key, value) in definition.places() {
+            for (key, value) in definition.fields() {
                 row[key.replace('-', "_")] = json!(value);
             }
             row["blocked_status"] = json!(if view.blocked { "blocked" } else { "running" });
@@ -219,7 +224,7 @@ fn row(api: &Api, view: &View) -> Value {
             }
             row["pending"] = json!(view.progress.pending);
             row["forwarded"] = json!(view.progress.forwarded);
-            row["looked_at"] = json!(view.progress.looked);
+            row["looked_at"] = json!(view.progress.examined);
         }
     }
     row

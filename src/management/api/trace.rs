@@ -2,7 +2,7 @@
 //!
 //! Shape: every node looks in its own trace, a page at a time, and a page ends where the first of them stopped. Who asks for
 //! messages by what their publishers wrote is answered in two steps: which they are, then all that is known of them
-//! ([`super::lives`]). Bounds: [`ANSWER_LIMIT`]; `next` says from when to ask on. Not here: how events are found (`leveret_trace`).
+//! ([`super::timeline`]). Bounds: [`SEARCH_TIMEOUT`]; `next` says from when to ask on. Not here: how events are found (`leveret_trace`).
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -11,28 +11,28 @@ use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::json as values;
-use super::messages::shown;
-use super::{Api, ApiResponse, Context, Handled, lives, moment, peers};
+use super::messages::properties_json;
+use super::{Api, ApiResponse, Context, HandlerResult, peers, time_parser, timeline};
 use leveret_base::{Clock, Millis, WallClock};
-use leveret_trace::{Event, Field, Uid, Value as Told, Wanted};
+use leveret_trace::{Event, Field, TraceQuery, Uid, Value as FieldValue};
 
-/// Events of a page.
-const COUNT: usize = 100;
+/// The default number of events per page.
+const DEFAULT_COUNT: usize = 100;
 const COUNT_MAX: usize = 1_000;
-/// Messages whose lives are told at once.
-const MESSAGES: usize = 10;
+/// The default number of messages whose timelines are returned together.
+const DEFAULT_MESSAGES: usize = 10;
 const MESSAGES_MAX: usize = 100;
-/// Events of their lives.
-const LIVES_MAX: usize = 10_000;
-/// Where no message is named, what was before is not looked at unless it is asked for.
-const RECENT: Millis = Millis(3_600_000);
-const ANSWER_LIMIT: Duration = Duration::from_secs(15);
+/// The maximum total number of events in those timelines.
+const TIMELINE_EVENTS_MAX: usize = 10_000;
+/// How far back to search if the request specifies neither a message nor `since`.
+const DEFAULT_LOOKBACK: Millis = Millis(3_600_000);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What a request asks for; as text, so that another node can be asked the same.
-type TraceQuery = HashMap<String, String>;
+/// A trace request's query parameters, kept as text so that they can be forwarded to another node.
+type TraceParameters = HashMap<String, String>;
 
-/// What a client may ask by.
-const KNOWN: [&str; 11] = [
+/// The query parameters that a client may use.
+const QUERY_PARAMETERS: [&str; 11] = [
     "receipt",
     "message_id",
     "correlation_id",
@@ -46,37 +46,40 @@ const KNOWN: [&str; 11] = [
     "count",
 ];
 
-fn wanted(vhost: &str, asked: &TraceQuery) -> Result<Wanted, ApiError> {
+fn parse_query(vhost: &str, query: &TraceParameters) -> Result<TraceQuery, ApiError> {
     let now = WallClock.now();
     let time = |name| {
-        let text = asked.get(name);
-        text.map(|text| moment::read(text, now)).transpose()
+        let text = query.get(name);
+        text.map(|text| time_parser::parse_time(text, now))
+            .transpose()
     };
-    let header = asked.get("header").map(|header| {
+    let header = query.get("header").map(|header| {
         let pair = header.split_once('=').filter(|(name, _)| !name.is_empty());
         let pair = pair.map(|(name, value)| (name.to_owned(), value.to_owned()));
         pair.ok_or_else(|| ApiError::bad_request("header must have the form NAME=VALUE"))
     });
-    let uids = asked.get("uid").map(|uids| {
-        let uids = uids.split(' ').map(|uid| Uid::of(uid.as_bytes()));
+    let uids = query.get("uid").map(|uids| {
+        let uids = uids.split(' ').map(|uid| Uid::parse(uid.as_bytes()));
         let uids: Option<BTreeSet<Uid>> = uids.collect();
         uids.ok_or_else(|| {
             ApiError::bad_request("uid must be the value of a message's x-message-uid header")
         })
     });
-    let count = asked.get("count").map(|text| {
+    let count = query.get("count").map(|text| {
         let number = text.trim().parse().ok().filter(|count| *count > 0);
         number.ok_or_else(|| {
             ApiError::bad_request(format!("count must be a positive number, not '{text}'"))
         })
     });
-    let lease = asked.get("lease").map(|lease| {
+    let lease = query.get("lease").map(|lease| {
         let lease = lease.split_once('.');
-        let lease = lease.and_then(|(who, which)| Some((who.parse().ok()?, which.parse().ok()?)));
+        let lease = lease.and_then(|(consumer, delivery)| {
+            Some((consumer.parse().ok()?, delivery.parse().ok()?))
+        });
         lease.ok_or_else(|| ApiError::bad_request("lease must have the form CONSUMER.NUMBER"))
     });
-    let queues = asked.get("queues").map(String::as_str).unwrap_or_default();
-    Ok(Wanted {
+    let queues = query.get("queues").map(String::as_str).unwrap_or_default();
+    Ok(TraceQuery {
         vhost: vhost.to_owned(),
         since: time("since")?.unwrap_or_default(),
         until: time("until")?,
@@ -86,116 +89,124 @@ fn wanted(vhost: &str, asked: &TraceQuery) -> Result<Wanted, ApiError> {
             .lines()
             .map(|queue| queue.as_bytes().to_vec())
             .collect(),
-        queue: asked.get("queue").cloned(),
+        queue: query.get("queue").cloned(),
         lease: lease.transpose()?,
-        exchange: asked.get("exchange").cloned(),
-        routing_key: asked.get("routing_key").cloned(),
-        message_id: asked.get("message_id").cloned(),
-        correlation_id: asked.get("correlation_id").cloned(),
+        exchange: query.get("exchange").cloned(),
+        routing_key: query.get("routing_key").cloned(),
+        message_id: query.get("message_id").cloned(),
+        correlation_id: query.get("correlation_id").cloned(),
         header: header.transpose()?,
     })
 }
 
 /// `GET leveret/trace/VHOST`.
-pub async fn answer(context: &Context, vhost: &str) -> Handled {
-    let mut asked = context.request.query.clone();
-    asked.retain(|name, _| KNOWN.contains(&name.as_str()));
-    if let Some(receipt) = asked.remove("receipt") {
+pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
+    let mut query = context.request.query.clone();
+    query.retain(|name, _| QUERY_PARAMETERS.contains(&name.as_str()));
+    if let Some(receipt) = query.remove("receipt") {
         let (consumer, number) = context.direct(vhost).lease_of(&receipt)?;
-        asked.insert("lease".to_owned(), format!("{consumer}.{number}"));
+        query.insert("lease".to_owned(), format!("{consumer}.{number}"));
     }
-    // What is wrong with the question is said before anybody is asked.
-    let wanted = wanted(vhost, &asked)?;
-    let until = Instant::now() + ANSWER_LIMIT;
-    let count = |usual, most| match wanted.count {
-        0 => usual,
-        count => count.min(most),
+    // Validate the query before contacting other nodes.
+    let criteria = parse_query(vhost, &query)?;
+    let deadline = Instant::now() + SEARCH_TIMEOUT;
+    let count = |default_count, max_count| match criteria.count {
+        0 => default_count,
+        count => count.min(max_count),
     };
-    let by_message = wanted.message_id.is_some()
-        || wanted.correlation_id.is_some()
-        || wanted.header.is_some()
-        || wanted.lease.is_some();
+    let by_message = criteria.message_id.is_some()
+        || criteria.correlation_id.is_some()
+        || criteria.header.is_some()
+        || criteria.lease.is_some();
     if !by_message {
-        let recent = WallClock.now().since(RECENT);
-        let since = match asked.contains_key("since") || wanted.uids.is_some() {
-            true => wanted.since,
+        let recent = WallClock.now().since(DEFAULT_LOOKBACK);
+        let since = match query.contains_key("since") || criteria.uids.is_some() {
+            true => criteria.since,
             false => recent,
         };
-        let usual = if wanted.uids.is_some() {
+        let default_count = if criteria.uids.is_some() {
             COUNT_MAX
         } else {
-            COUNT
+            DEFAULT_COUNT
         };
-        let count = count(usual, COUNT_MAX);
-        let mut found = gather(context, vhost, &asked, (since, count, until)).await;
-        if wanted.uids.is_some() && wanted.queue.is_none() && wanted.until.is_none() {
-            let over = found.next.is_none() && since == Millis(0);
-            found.events = lives::told(found.events, over.then(|| WallClock.now()));
+        let count = count(default_count, COUNT_MAX);
+        let mut found = gather(context, vhost, &query, (since, count, deadline)).await;
+        if criteria.uids.is_some() && criteria.queue.is_none() && criteria.until.is_none() {
+            let exhausted = found.next.is_none() && since == Millis(0);
+            found.events = timeline::timeline(found.events, exhausted.then(|| WallClock.now()));
         }
         return Ok(ApiResponse::Json(
             json!({"items": found.events, "next": found.next}),
         ));
     }
-    let count = count(MESSAGES, MESSAGES_MAX);
-    let mut published = gather(context, vhost, &asked, (wanted.since, count, until)).await;
-    if let Some(lease) = asked.get("lease") {
-        // A node of an earlier release does not know that it is asked for one.
+    let count = count(DEFAULT_MESSAGES, MESSAGES_MAX);
+    let mut published = gather(context, vhost, &query, (criteria.since, count, deadline)).await;
+    if let Some(lease) = query.get("lease") {
+        // Nodes of an older release ignore the `lease` parameter.
         published.events.retain(|event| event["lease"] == **lease);
     }
-    let mut of_them = TraceQuery::new();
+    let mut timeline_query = TraceParameters::new();
     let (mut uids, mut queues) = (BTreeSet::new(), BTreeSet::new());
     for event in &published.events {
         uids.extend(event["uid"].as_str());
         let to = event["queues"].as_array().into_iter().flatten();
         queues.extend(to.chain([&event["queue"]]).filter_map(Value::as_str));
     }
-    let (mut events, mut whole) = (Vec::new(), true);
+    let (mut events, mut complete) = (Vec::new(), true);
     if !uids.is_empty() {
-        let joined = |all: BTreeSet<&str>, by| all.into_iter().collect::<Vec<_>>().join(by);
-        of_them.insert("uid".to_owned(), joined(uids, " "));
-        of_them.insert("queues".to_owned(), joined(queues, "\n"));
-        let found = gather(context, vhost, &of_them, (Millis(0), LIVES_MAX, until)).await;
-        whole = found.next.is_none();
-        events = lives::told(found.events, whole.then(|| WallClock.now()));
+        let joined =
+            |all: BTreeSet<&str>, separator| all.into_iter().collect::<Vec<_>>().join(separator);
+        timeline_query.insert("uid".to_owned(), joined(uids, " "));
+        timeline_query.insert("queues".to_owned(), joined(queues, "\n"));
+        let found = gather(
+            context,
+            vhost,
+            &timeline_query,
+            (Millis(0), TIMELINE_EVENTS_MAX, deadline),
+        )
+        .await;
+        complete = found.next.is_none();
+        events = timeline::timeline(found.events, complete.then(|| WallClock.now()));
     }
-    let mut answer = json!({"items": events, "next": published.next});
-    if !whole {
-        answer["incomplete"] = json!(true);
+    let mut trace_response = json!({"items": events, "next": published.next});
+    if !complete {
+        trace_response["incomplete"] = json!(true);
     }
-    Ok(ApiResponse::Json(answer))
+    Ok(ApiResponse::Json(trace_response))
 }
 
-struct Found {
+struct EventPage {
     events: Vec<Value>,
-    /// From when on there may be more.
+    /// The time from which there may be more events.
     next: Option<u64>,
 }
 
-/// When an event was.
+/// Returns an event's timestamp.
 pub fn time(event: &Value) -> u64 {
     event["time"].as_u64().unwrap_or_default()
 }
 
-/// Events of all nodes by time: `count`, and the rest of the last one's millisecond; fewer if that takes too long.
+/// Collects `count` events from all nodes in time order, plus any others in the last one's millisecond. Returns fewer if the deadline
+/// passes.
 async fn gather(
     context: &Context,
     vhost: &str,
-    asked: &TraceQuery,
-    (since, count, until): (Millis, usize, Instant),
-) -> Found {
-    let (mut asked, mut since) = (asked.clone(), since.0);
+    query: &TraceParameters,
+    (since, count, deadline): (Millis, usize, Instant),
+) -> EventPage {
+    let (mut query, mut since) = (query.clone(), since.0);
     let mut events: Vec<Value> = Vec::new();
     loop {
-        let left = count - events.len();
-        asked.insert("since".to_owned(), since.to_string());
-        asked.insert("count".to_owned(), left.to_string());
-        let question = json!({"what": "trace", "vhost": vhost, "asked": asked});
+        let remaining = count - events.len();
+        query.insert("since".to_owned(), since.to_string());
+        query.insert("count".to_owned(), remaining.to_string());
+        let request = json!({"what": "trace", "vhost": vhost, "asked": query});
         let (mut page, mut horizon) = (Vec::new(), None::<u64>);
-        for (_, name, mut told) in peers::all(context, &question).await {
-            if let Some(next) = told["next"].as_u64() {
+        for (_, name, mut response) in peers::query_all(context, &request).await {
+            if let Some(next) = response["next"].as_u64() {
                 horizon = Some(horizon.map_or(next, |before| before.min(next)));
             }
-            if let Value::Array(more) = told["items"].take() {
+            if let Value::Array(more) = response["items"].take() {
                 page.extend(more.into_iter().map(|mut event| {
                     event["node"] = json!(name);
                     event
@@ -206,32 +217,33 @@ async fn gather(
             page.retain(|event| time(event) < horizon);
         }
         page.sort_by_key(time);
-        let last = page.get(left - 1).map(time);
+        let last = page.get(remaining - 1).map(time);
         let more = last.and_then(|last| page.iter().position(|event| time(event) > last));
         if let Some(at) = more {
             let next = page.get(at).map(time);
             events.extend(page.into_iter().take(at));
-            return Found { events, next };
+            return EventPage { events, next };
         }
         events.extend(page);
         match horizon {
-            Some(next) if next > since && events.len() < count && Instant::now() < until => {
+            Some(next) if next > since && events.len() < count && Instant::now() < deadline => {
                 since = next;
             }
-            next => return Found { events, next },
+            next => return EventPage { events, next },
         }
     }
 }
 
-/// This node's share.
-pub async fn told(api: &Api, question: &Value) -> Value {
-    let asked: TraceQuery = serde_json::from_value(question["asked"].clone()).unwrap_or_default();
-    let vhost = question["vhost"].as_str().unwrap_or_default();
-    let Ok(wanted) = wanted(vhost, &asked) else {
+/// Searches this node's trace.
+pub async fn search_local(api: &Api, request: &Value) -> Value {
+    let query: TraceParameters =
+        serde_json::from_value(request["asked"].clone()).unwrap_or_default();
+    let vhost = request["vhost"].as_str().unwrap_or_default();
+    let Ok(criteria) = parse_query(vhost, &query) else {
         return Value::Null;
     };
     let trace = std::sync::Arc::clone(&api.node.trace);
-    let page = tokio::task::spawn_blocking(move || trace.read(&wanted)).await;
+    let page = tokio::task::spawn_blocking(move || trace.read(&criteria)).await;
     page.map_or(Value::Null, |page| {
         let events: Vec<Value> = page.events.iter().map(item).collect();
         json!({"items": events, "next": page.next.map(|next| next.0)})
@@ -246,46 +258,46 @@ fn item(event: &Event) -> Value {
     if !event.uid().is_empty() {
         item.insert("uid".to_owned(), values::text_or_base64(event.uid()));
     }
-    let (mut queues, mut kept) = (Vec::new(), Map::new());
+    let (mut queues, mut ttls) = (Vec::new(), Map::new());
     let mut lease = [None; 2];
     for (field, value) in event.fields() {
         let value = match (field, value) {
             (Field::Properties, _) => event
                 .properties()
-                .map(|raw| shown(&raw))
+                .map(|raw| properties_json(&raw))
                 .unwrap_or_default(),
-            (Field::To, Told::Text(queue)) => {
+            (Field::To, FieldValue::Text(queue)) => {
                 queues.push(String::from_utf8_lossy(queue).into_owned());
                 continue;
             }
-            (Field::TimeToLive, Told::Number(ms)) => {
-                kept.extend(queues.last().map(|queue| (queue.clone(), json!(ms))));
+            (Field::TimeToLive, FieldValue::Number(ms)) => {
+                ttls.extend(queues.last().map(|queue| (queue.clone(), json!(ms))));
                 continue;
             }
-            (Field::Consumer, Told::Number(consumer)) => {
+            (Field::Consumer, FieldValue::Number(consumer)) => {
                 lease[0] = Some(consumer);
                 continue;
             }
-            (Field::Number, Told::Number(number)) => {
+            (Field::Number, FieldValue::Number(number)) => {
                 lease[1] = Some(number);
                 continue;
             }
-            (Field::Redelivered, Told::Number(flag)) => json!(flag != 0),
-            (Field::LeasedFor, Told::Number(ms)) => {
+            (Field::Redelivered, FieldValue::Number(flag)) => json!(flag != 0),
+            (Field::LeasedFor, FieldValue::Number(ms)) => {
                 let until = event.time.plus(Millis(ms)).0;
                 item.insert(Field::LeasedUntil.name().to_owned(), json!(until));
                 continue;
             }
-            (_, Told::Text(text)) => values::text_or_base64(text),
-            (_, Told::Number(number)) => json!(number),
+            (_, FieldValue::Text(text)) => values::text_or_base64(text),
+            (_, FieldValue::Number(number)) => json!(number),
         };
         item.insert(field.name().to_owned(), value);
     }
     if event.kind().is_some_and(leveret_trace::Kind::is_publish) {
         item.insert(Field::To.name().to_owned(), json!(queues));
     }
-    if !kept.is_empty() {
-        item.insert(Field::TimeToLive.name().to_owned(), Value::Object(kept));
+    if !ttls.is_empty() {
+        item.insert(Field::TimeToLive.name().to_owned(), Value::Object(ttls));
     }
     if let [Some(consumer), Some(number)] = lease {
         item.insert("lease".to_owned(), json!(format!("{consumer}.{number}")));

@@ -1,32 +1,32 @@
-//! Users: list, make, change, delete.
+//! Users: list, create, update and delete.
 
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::passwords::Passwords;
+use super::passwords::PasswordPolicy;
 use super::request::JsonBody;
-use super::{ApiResponse, Context, Handled, list, put};
+use super::{ApiResponse, Context, HandlerResult, list, put_response};
 use leveret_core::deadline::has_timed_out;
 use leveret_topology::{Hashing, LimitKind, SettingsCommand, TopologyCommand, User};
 
-/// Tags a user may carry.
+/// The maximum number of tags per user.
 const TAGS_MAX: usize = 32;
 
-pub async fn all(context: &Context) -> Handled {
-    listed(context, |_| true)
+pub async fn list_all(context: &Context) -> HandlerResult {
+    list_matching(context, |_| true)
 }
 
-pub async fn without_permissions(context: &Context) -> Handled {
-    listed(context, |user| user.permissions.is_empty())
+pub async fn without_permissions(context: &Context) -> HandlerResult {
+    list_matching(context, |user| user.permissions.is_empty())
 }
 
-pub async fn one(context: &Context, name: &str) -> Handled {
+pub async fn get(context: &Context, name: &str) -> HandlerResult {
     let topology = &context.node().cluster.topology;
     let row = topology.read(|topology| topology.user(name).map(row));
-    context.one(row.ok_or_else(ApiError::not_found)?)
+    context.object_response(row.ok_or_else(ApiError::not_found)?)
 }
 
-fn listed(context: &Context, wanted: impl Fn(&User) -> bool) -> Handled {
+fn list_matching(context: &Context, wanted: impl Fn(&User) -> bool) -> HandlerResult {
     let topology = &context.node().cluster.topology;
     let users: Vec<Value> = topology.read(|topology| {
         let users = topology.users().filter(|user| wanted(user));
@@ -36,12 +36,12 @@ fn listed(context: &Context, wanted: impl Fn(&User) -> bool) -> Handled {
         let name = row.get("name").and_then(Value::as_str);
         ("", name.unwrap_or_default())
     };
-    let chosen = list::choose(&context.request, users, name)?;
-    let rows = chosen.rest.finish(&context.request, chosen.rows)?;
+    let selection = list::select(&context.request, users, name)?;
+    let rows = selection.pending.finish(&context.request, selection.rows)?;
     Ok(ApiResponse::Json(rows))
 }
 
-/// A user's limits, as listings show them.
+/// Renders a user's limits.
 pub fn limits(user: &User) -> Value {
     let mut limits = Map::new();
     let pairs = [
@@ -54,7 +54,7 @@ pub fn limits(user: &User) -> Value {
     Value::Object(limits)
 }
 
-/// A user as listings and definitions show it.
+/// Renders a user, for lists and definitions.
 pub fn row(user: &User) -> Value {
     json!({
         "name": user.name,
@@ -65,8 +65,8 @@ pub fn row(user: &User) -> Value {
     })
 }
 
-/// Hash and algorithm of what a body says of a password.
-fn password(rules: &Passwords, body: &JsonBody) -> Result<(String, Hashing), ApiError> {
+/// Returns the password hash and its algorithm from a body's `password` or `password_hash`.
+fn password(rules: &PasswordPolicy, body: &JsonBody) -> Result<(String, Hashing), ApiError> {
     let (password, hash) = (body.text("password")?, body.text("password_hash")?);
     match (password, hash) {
         (Some(_), Some(_)) => Err(ApiError::bad_request(
@@ -75,8 +75,8 @@ fn password(rules: &Passwords, body: &JsonBody) -> Result<(String, Hashing), Api
         (Some(password), None) => rules.hash(&password),
         (None, Some(hash)) => {
             let hashing = match body.text("hashing_algorithm")? {
-                // rabbitmqadmin names none of those it makes.
-                None => Hashing::of(&hash).unwrap_or(Hashing::Sha256),
+                // rabbitmqadmin does not specify the algorithm of the hashes that it generates.
+                None => Hashing::detect(&hash).unwrap_or(Hashing::Sha256),
                 Some(name) => Hashing::from_name(&name).ok_or_else(|| {
                     ApiError::bad_request(format!("unknown hashing algorithm '{name}'"))
                 })?,
@@ -92,16 +92,16 @@ fn password(rules: &Passwords, body: &JsonBody) -> Result<(String, Hashing), Api
     }
 }
 
-/// What makes a user of a body of PUT or of a definition.
+/// Builds the command that creates or updates a user from a PUT body or an imported definition.
 pub fn command(
-    rules: &Passwords,
+    rules: &PasswordPolicy,
     name: &str,
     body: &JsonBody,
 ) -> Result<SettingsCommand, ApiError> {
     if name.is_empty() || name.len() > 255 {
         return Err(ApiError::bad_request("user name must be 1 to 255 bytes"));
     }
-    let tags = match body.words("tags")? {
+    let tags = match body.string_list("tags")? {
         Some(tags) => tags,
         None if body.0.contains_key("administrator") => match body.flag("administrator")? {
             true => vec!["administrator".to_owned()],
@@ -122,29 +122,33 @@ pub fn command(
     })
 }
 
-pub async fn write(context: &Context, name: &str) -> Handled {
+pub async fn write(context: &Context, name: &str) -> HandlerResult {
     check_protected(context, name)?;
     let body = context.request.object()?;
     let command = command(&context.api.options.passwords, name, &body)?;
-    let limits = set_limits(name, &body)?;
+    let limits = limit_commands(name, &body)?;
     let topology = &context.node().cluster.topology;
     let existed = topology.read(|topology| topology.user(name).is_some());
-    context.change(TopologyCommand::Settings(command)).await?;
+    context
+        .change_topology(TopologyCommand::Settings(command))
+        .await?;
     for limit in limits {
-        context.change(TopologyCommand::Settings(limit)).await?;
+        context
+            .change_topology(TopologyCommand::Settings(limit))
+            .await?;
     }
     if let Some(Value::Object(permissions)) = body.get("permissions").filter(|_| !existed) {
-        for (vhost, rights) in permissions {
-            let rights = JsonBody(rights.as_object().cloned().unwrap_or_default());
-            let command = super::permissions::command(context, name, vhost, &rights)?;
-            context.change(command).await?;
+        for (vhost, granted) in permissions {
+            let granted = JsonBody(granted.as_object().cloned().unwrap_or_default());
+            let command = super::permissions::command(context, name, vhost, &granted)?;
+            context.change_topology(command).await?;
         }
     }
-    put(existed)
+    put_response(existed)
 }
 
-/// What sets the limits a body names.
-pub fn set_limits(name: &str, body: &JsonBody) -> Result<Vec<SettingsCommand>, ApiError> {
+/// Builds the commands that set the limits in `body`.
+pub fn limit_commands(name: &str, body: &JsonBody) -> Result<Vec<SettingsCommand>, ApiError> {
     let Some(Value::Object(limits)) = body.get("limits") else {
         return Ok(Vec::new());
     };
@@ -166,39 +170,43 @@ pub fn set_limits(name: &str, body: &JsonBody) -> Result<Vec<SettingsCommand>, A
     Ok(commands)
 }
 
-/// Only whoever runs the node changes a protected user.
+/// Refuses changes to a protected user, except through the control socket.
 pub fn check_protected(context: &Context, name: &str) -> Result<(), ApiError> {
     let topology = &context.node().cluster.topology;
     let protected = topology.read(|topology| {
         let user = topology.user(name);
         user.is_some_and(|user| user.has_tag("protected"))
     });
-    match protected && !context.who.operator {
+    match protected && !context.caller.operator {
         true => Err(ApiError::bad_request(format!("user '{name}' is protected"))),
         false => Ok(()),
     }
 }
 
-pub async fn delete(context: &Context, name: &str) -> Handled {
+pub async fn delete(context: &Context, name: &str) -> HandlerResult {
     check_protected(context, name)?;
     let topology = &context.node().cluster.topology;
     if topology.read(|topology| topology.user(name).is_none()) {
         return Err(ApiError::not_found());
     }
     let name = name.to_owned();
-    context.change(TopologyCommand::DeleteUser { name }).await?;
-    Ok(ApiResponse::Done)
+    context
+        .change_topology(TopologyCommand::DeleteUser { name })
+        .await?;
+    Ok(ApiResponse::NoContent)
 }
 
-pub async fn bulk_delete(context: &Context) -> Handled {
+pub async fn bulk_delete(context: &Context) -> HandlerResult {
     let body = context.request.object()?;
-    body.need(&["users"])?;
-    for name in body.words("users")?.unwrap_or_default() {
+    body.require(&["users"])?;
+    for name in body.string_list("users")?.unwrap_or_default() {
         if has_timed_out() {
             return Err(ApiError::unavailable("The deletion timed out."));
         }
         check_protected(context, &name)?;
-        context.change(TopologyCommand::DeleteUser { name }).await?;
+        context
+            .change_topology(TopologyCommand::DeleteUser { name })
+            .await?;
     }
-    Ok(ApiResponse::Done)
+    Ok(ApiResponse::NoContent)
 }

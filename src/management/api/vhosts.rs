@@ -1,4 +1,4 @@
-//! Vhosts.
+//! Virtual hosts: list, create, update and delete.
 
 use std::sync::Arc;
 
@@ -6,32 +6,34 @@ use axum::http::StatusCode;
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::history::{self, Ranges};
-use super::samples::{self, BYTES, LENGTHS, MESSAGES, Object};
-use super::{Api, ApiResponse, Context, Handled, given, list, peers, put};
-use leveret_topology::{SettingsCommand, Topology, TopologyCommand, VhostSettings, drawn_account};
+use super::history::{self, SampleRanges};
+use super::samples::{self, BYTES, LENGTHS, MESSAGES, SampledObject};
+use super::{Api, ApiResponse, Context, HandlerResult, list, peers, put_response, queue_settings};
+use leveret_topology::{
+    SettingsCommand, Topology, TopologyCommand, VhostSettings, default_account,
+};
 
-/// Types a vhost may have for its queues.
-const TYPES: [&str; 3] = ["classic", "quorum", "stream"];
+/// The valid default queue types of a virtual host.
+const QUEUE_TYPES: [&str; 3] = ["classic", "quorum", "stream"];
 
-pub async fn one(context: &Context, name: &str) -> Handled {
+pub async fn get(context: &Context, name: &str) -> HandlerResult {
     let topology = &context.node().cluster.topology;
     let known = topology.read(|topology| topology.vhost_settings(name).cloned());
     let settings = known.ok_or_else(ApiError::not_found)?;
-    let figures = figures(context, Some(name)).await;
-    context.one(row(context, name, &settings, &figures))
+    let stats = cluster_stats(context, Some(name)).await;
+    context.object_response(row(context, name, &settings, &stats))
 }
 
-/// From being deleted.
-pub async fn protect(context: &Context, name: &str) -> Handled {
+/// Protects a virtual host from deletion.
+pub async fn protect(context: &Context, name: &str) -> HandlerResult {
     set_protected(context, name, true).await
 }
 
-pub async fn unprotect(context: &Context, name: &str) -> Handled {
+pub async fn unprotect(context: &Context, name: &str) -> HandlerResult {
     set_protected(context, name, false).await
 }
 
-async fn set_protected(context: &Context, name: &str, protected: bool) -> Handled {
+async fn set_protected(context: &Context, name: &str, protected: bool) -> HandlerResult {
     if !context.has_vhost(name) {
         return Err(ApiError::not_found());
     }
@@ -43,23 +45,25 @@ async fn set_protected(context: &Context, name: &str, protected: bool) -> Handle
         tracing: None,
         protected: Some(protected),
     };
-    context.change(TopologyCommand::Settings(command)).await?;
-    Ok(ApiResponse::Done)
+    context
+        .change_topology(TopologyCommand::Settings(command))
+        .await?;
+    Ok(ApiResponse::NoContent)
 }
 
-/// On a node, where it runs as soon as it is there.
-pub async fn start(context: &Context, name: &str, node: &str) -> Handled {
+/// Handles a request to start a virtual host on a node. There is nothing to do, because it runs as soon as it exists.
+pub async fn start(context: &Context, name: &str, node: &str) -> HandlerResult {
     if !context.has_vhost(name) {
         return Err(ApiError::not_found());
     }
     let nodes = super::queues::node_names(&context.api);
     match nodes.iter().any(|(_, name)| name == node) {
-        true => Ok(ApiResponse::Done),
+        true => Ok(ApiResponse::NoContent),
         false => Err(ApiError::bad_request("unknown node")),
     }
 }
 
-pub async fn all(context: &Context) -> Handled {
+pub async fn list_all(context: &Context) -> HandlerResult {
     let topology = &context.node().cluster.topology;
     let known: Vec<(String, VhostSettings)> = topology.read(|topology| {
         let names = topology.vhosts();
@@ -68,19 +72,19 @@ pub async fn all(context: &Context) -> Handled {
             .map(|name| (name.to_owned(), settings(name)))
             .collect()
     });
-    let seen = known
+    let visible = known
         .into_iter()
-        .filter(|(name, _)| context.sees_vhost(name));
+        .filter(|(name, _)| context.can_see_vhost(name));
     let name: fn(&(String, VhostSettings)) -> (&str, &str) = |(name, _)| ("", name);
-    let chosen = list::choose(&context.request, seen.collect(), name)?;
-    let rows = chosen.rows.iter();
-    let figures = figures(context, None).await;
-    let rows = rows.map(|(name, settings)| row(context, name, settings, &figures));
-    let rows = chosen.rest.finish(&context.request, rows.collect())?;
+    let selection = list::select(&context.request, visible.collect(), name)?;
+    let rows = selection.rows.iter();
+    let stats = cluster_stats(context, None).await;
+    let rows = rows.map(|(name, settings)| row(context, name, settings, &stats));
+    let rows = selection.pending.finish(&context.request, rows.collect())?;
     Ok(ApiResponse::Json(rows))
 }
 
-/// What a vhost is set to, as definitions show it too: its account only if it would not have it anyway.
+/// Renders a virtual host's metadata, also for definitions. The account ID is included only if it differs from the default.
 pub fn metadata(name: &str, settings: &VhostSettings) -> Value {
     let mut metadata = json!({
         "description": settings.description,
@@ -89,9 +93,9 @@ pub fn metadata(name: &str, settings: &VhostSettings) -> Value {
     });
     if settings
         .account
-        .is_some_and(|account| account != drawn_account(name))
+        .is_some_and(|account| account != default_account(name))
     {
-        metadata["account"] = given::account(settings.account);
+        metadata["account"] = queue_settings::account(settings.account);
     }
     metadata
 }
@@ -103,21 +107,21 @@ fn default_type(settings: &VhostSettings) -> &str {
     }
 }
 
-/// What all nodes know of vhosts, by name.
-async fn figures(context: &Context, vhost: Option<&str>) -> Value {
+/// Returns the statistics of virtual hosts by name, summed over all nodes.
+async fn cluster_stats(context: &Context, vhost: Option<&str>) -> Value {
     let mut sum = json!({});
     if context.request.is_set("disable_stats") {
         return sum;
     }
-    let question = json!({"what": "vhosts", "vhost": vhost, "ranges": context.ranges.to_json()});
-    for (_, _, answer) in peers::all(context, &question).await {
-        history::add(&mut sum, &answer);
+    let request = json!({"what": "vhosts", "vhost": vhost, "ranges": context.ranges.to_json()});
+    for (_, _, response) in peers::query_all(context, &request).await {
+        history::add(&mut sum, &response);
     }
     sum
 }
 
-/// What this node knows of one vhost or of all: messages in queues it leads, and what its connections did.
-pub fn own(api: &Api, vhost: Option<&str>, ranges: Ranges) -> Value {
+/// Returns this node's statistics for one virtual host or all: the messages in the queues that it leads, and its connections' traffic.
+pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Value {
     let wanted = |name: &str| vhost.is_none_or(|vhost| vhost == name);
     let names: Vec<Arc<str>> = api.node.cluster.topology.read(|topology| {
         let names = topology.vhosts().filter(|name| wanted(name));
@@ -127,20 +131,20 @@ pub fn own(api: &Api, vhost: Option<&str>, ranges: Ranges) -> Value {
     let mut rows = Map::new();
     for name in names {
         let values = samples::vhost_values(&api.node.meters.vhost(&name));
-        let own = lengths.get(&name).copied().unwrap_or_default();
-        let object = Object::Vhost(Arc::clone(&name));
+        let local_stats = lengths.get(&name).copied().unwrap_or_default();
+        let object = SampledObject::Vhost(Arc::clone(&name));
         let (messages, bytes) = values.split_at(MESSAGES.len());
         let store = &api.samples;
         let stats = store.table(&object, (&MESSAGES, 0), messages, ranges.msg_rates);
         let mut row = store.table(&object, (&BYTES, 12), bytes, ranges.data_rates);
-        row.extend(store.table(&object, (&LENGTHS, 14), &own, ranges.lengths));
+        row.extend(store.table(&object, (&LENGTHS, 14), &local_stats, ranges.lengths));
         row.insert("message_stats".to_owned(), Value::Object(stats));
         rows.insert(name.to_string(), Value::Object(row));
     }
     Value::Object(rows)
 }
 
-fn row(context: &Context, name: &str, settings: &VhostSettings, figures: &Value) -> Value {
+fn row(context: &Context, name: &str, settings: &VhostSettings, stats: &Value) -> Value {
     let nodes = super::queues::node_names(&context.api);
     let states = nodes.into_iter().map(|(_, name)| (name, json!("running")));
     let mut row = json!({
@@ -150,21 +154,21 @@ fn row(context: &Context, name: &str, settings: &VhostSettings, figures: &Value)
         "default_queue_type": default_type(settings),
         "tracing": settings.tracing,
         "protected_from_deletion": settings.protected,
-        "account": given::account(settings.account),
+        "account": queue_settings::account(settings.account),
         "metadata": metadata(name, settings),
         "cluster_state": states.collect::<Map<_, _>>(),
     });
-    if let (Some(row), Some(Value::Object(figures))) = (row.as_object_mut(), figures.get(name)) {
-        row.extend(figures.clone());
+    if let (Some(row), Some(Value::Object(stats))) = (row.as_object_mut(), stats.get(name)) {
+        row.extend(stats.clone());
     }
     row
 }
 
-/// The queue type a body names, checked.
-pub fn checked_type(kind: Option<String>) -> Result<Option<String>, ApiError> {
+/// Validates a default queue type from a request body.
+pub fn validate_queue_type(kind: Option<String>) -> Result<Option<String>, ApiError> {
     match kind {
         Some(kind) if kind.is_empty() || kind == "undefined" => Ok(None),
-        Some(kind) if !TYPES.contains(&kind.as_str()) => {
+        Some(kind) if !QUEUE_TYPES.contains(&kind.as_str()) => {
             let reason = format!("Unsupported default queue type: '{kind}'");
             Err(ApiError::bad_request(reason))
         }
@@ -172,13 +176,13 @@ pub fn checked_type(kind: Option<String>) -> Result<Option<String>, ApiError> {
     }
 }
 
-pub async fn write(context: &Context, name: &str) -> Handled {
+pub async fn write(context: &Context, name: &str) -> HandlerResult {
     if name.is_empty() || name.len() > 255 {
         return Err(ApiError::bad_request("vhost name must be 1 to 255 bytes"));
     }
     let body = context.request.object()?;
     let kind = body.text("default_queue_type")?;
-    let kind = checked_type(kind.or(body.text("defaultqueuetype")?))?;
+    let kind = validate_queue_type(kind.or(body.text("defaultqueuetype")?))?;
     let existed = context.has_vhost(name);
     let tracing = body
         .get("tracing")
@@ -189,15 +193,15 @@ pub async fn write(context: &Context, name: &str) -> Handled {
         .get(protected)
         .map(|_| body.flag(protected))
         .transpose()?;
-    let account = given::account_command(name, &body)?;
+    let account = queue_settings::account_command(name, &body)?;
     if let Some(account) = &account {
-        given::check_account(context, account)?;
+        queue_settings::check_account(context, account)?;
     }
-    check_room(context, name)?;
+    check_vhost_limit(context, name)?;
     let command = SettingsCommand::PutVhost {
         name: name.to_owned(),
         description: body.text("description")?,
-        tags: body.words("tags")?,
+        tags: body.string_list("tags")?,
         default_queue_type: kind.or_else(|| {
             let configured = context.api.names.default_queue_type.clone();
             (!existed).then_some(configured)
@@ -205,25 +209,27 @@ pub async fn write(context: &Context, name: &str) -> Handled {
         tracing,
         protected,
     };
-    context.change(TopologyCommand::Settings(command)).await?;
+    context
+        .change_topology(TopologyCommand::Settings(command))
+        .await?;
     if let Some(account) = account {
-        context.change(account).await?;
+        context.change_topology(account).await?;
     }
     if !existed {
         let defaults = &context.api.options.vhost_defaults;
-        defaults.give(context.node(), name).await?;
+        defaults.apply(context.node(), name).await?;
     }
-    if !existed && !context.who.operator {
-        give_rights(context, name).await?;
+    if !existed && !context.caller.operator {
+        grant_full_permissions(context, name).await?;
     }
-    put(existed)
+    put_response(existed)
 }
 
-/// Whether a vhost may be made, if it is not there.
+/// Checks that the virtual host exists or can be created within the limit.
 ///
 /// # Errors
-/// 400 if there are as many as may be.
-pub fn check_room(context: &Context, name: &str) -> Result<(), ApiError> {
+/// 400 if the limit is reached.
+pub fn check_vhost_limit(context: &Context, name: &str) -> Result<(), ApiError> {
     let Some(max) = context.api.options.vhosts_max else {
         return Ok(());
     };
@@ -240,20 +246,20 @@ pub fn check_room(context: &Context, name: &str) -> Result<(), ApiError> {
     }
 }
 
-/// Whoever makes a vhost by HTTP has all rights there, as in RabbitMQ.
-async fn give_rights(context: &Context, name: &str) -> Result<(), ApiError> {
+/// Grants full permissions to the user who created a virtual host over HTTP, as RabbitMQ does.
+async fn grant_full_permissions(context: &Context, name: &str) -> Result<(), ApiError> {
     let all = || ".*".to_owned();
-    let rights = TopologyCommand::SetPermissions {
-        user: context.who.name.clone(),
+    let command = TopologyCommand::SetPermissions {
+        user: context.caller.name.clone(),
         vhost: name.to_owned(),
         configure: all(),
         write: all(),
         read: all(),
     };
-    context.change(rights).await
+    context.change_topology(command).await
 }
 
-pub async fn delete(context: &Context, name: &str) -> Handled {
+pub async fn delete(context: &Context, name: &str) -> HandlerResult {
     let topology = &context.node().cluster.topology;
     let known = topology.read(|topology: &Topology| topology.vhost_settings(name).cloned());
     let settings = known.ok_or_else(ApiError::not_found)?;
@@ -266,7 +272,7 @@ pub async fn delete(context: &Context, name: &str) -> Handled {
     }
     let name = name.to_owned();
     context
-        .change(TopologyCommand::DeleteVhost { name })
+        .change_topology(TopologyCommand::DeleteVhost { name })
         .await?;
-    Ok(ApiResponse::Done)
+    Ok(ApiResponse::NoContent)
 }

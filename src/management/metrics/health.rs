@@ -1,20 +1,20 @@
-//! What alerts are made of: findings, who is away, certificates, how long messages wait.
+//! Metrics for alerting: doctor findings, unreachable peers, certificate expiry and message age.
 //!
-//! Bounds: a series per severity and kind of finding, per member, and per listener with a certificate.
+//! There is one series per severity and kind of finding, per member, and per listener with a certificate.
 
 use std::collections::BTreeMap;
 
 use super::MetricsState;
-use super::text::{FamilyKind, Text, labels};
+use super::text::{FamilyKind, MetricsWriter, labels};
 use leveret_base::{Clock, Millis, SystemClock};
 
-/// Seconds since a moment.
-pub fn age(since: Millis) -> f64 {
+/// Returns the seconds elapsed since `since`.
+pub fn age_seconds(since: Millis) -> f64 {
     SystemClock.now().since(since).0 as f64 / 1e3
 }
 
-/// As sums: the same on every endpoint.
-pub fn figures(text: &mut Text, state: &MetricsState) {
+/// Writes the health metrics, which are aggregates on every endpoint.
+pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     let help = "Problems that leveret doctor reports for this node, checked every 5 s";
     text.raw_family("leveret_doctor_findings", FamilyKind::Gauge, help);
     for (severity, kind, count) in state.api.doctor.counts() {
@@ -22,19 +22,21 @@ pub fn figures(text: &mut Text, state: &MetricsState) {
         text.sample(&labels, count);
     }
     let cluster = &state.node.cluster;
-    let away = cluster.away();
+    let unreachable = cluster.unreachable_nodes();
     text.single(
         "unreachable_cluster_peers_count",
         FamilyKind::Gauge,
         "Peers that have not responded to this node for at least 5 s",
-        away.len(),
+        unreachable.len(),
     );
     let help =
         "Seconds since an unreachable peer last responded to this node; 0 while it is reachable";
     text.raw_family("leveret_node_silent_seconds", FamilyKind::Gauge, help);
-    for (node, name, _) in cluster.others() {
-        let silent = away.get(&node).map_or(0, std::time::Duration::as_secs);
-        text.sample(&labels(&[("peer", &name)]), silent);
+    for (node, name, _) in cluster.other_nodes() {
+        let unreachable_seconds = unreachable
+            .get(&node)
+            .map_or(0, std::time::Duration::as_secs);
+        text.sample(&labels(&[("peer", &name)]), unreachable_seconds);
     }
     let help = "Earliest expiry time of a listener's certificates, in Unix seconds";
     text.raw_family(
@@ -42,13 +44,15 @@ pub fn figures(text: &mut Text, state: &MetricsState) {
         FamilyKind::Gauge,
         help,
     );
-    let mut ends = BTreeMap::new();
-    for one in crate::api::certificates_served(&state.api) {
-        let end = ends.entry(one.protocol).or_insert(one.ends_s);
-        *end = one.ends_s.min(*end);
+    let mut expiries = BTreeMap::new();
+    for certificate in crate::api::certificates_served(&state.api) {
+        let expiry = expiries
+            .entry(certificate.protocol)
+            .or_insert(certificate.expires_s);
+        *expiry = certificate.expires_s.min(*expiry);
     }
-    for (protocol, end) in ends {
-        text.sample(&labels(&[("protocol", protocol)]), end);
+    for (protocol, expiry) in expiries {
+        text.sample(&labels(&[("protocol", protocol)]), expiry);
     }
     let help = "Age of the oldest ready message in the queues that this node leads";
     text.raw_family(
@@ -56,5 +60,8 @@ pub fn figures(text: &mut Text, state: &MetricsState) {
         FamilyKind::Gauge,
         help,
     );
-    text.sample("", state.api.doctor.trends.oldest().map_or(0.0, age));
+    text.sample(
+        "",
+        state.api.doctor.trends.oldest().map_or(0.0, age_seconds),
+    );
 }

@@ -1,11 +1,12 @@
-//! Metrics for Prometheus, under RabbitMQ's names: `/metrics` (sums), `/metrics/per-object`, `/metrics/detailed` (chosen
-//! families) and `/metrics/memory-breakdown`.
+//! Prometheus metrics under RabbitMQ's names: `/metrics` (aggregated), `/metrics/per-object`, `/metrics/detailed` (selected families) and
+//! `/metrics/memory-breakdown`.
 //!
-//! Need: RabbitMQ's dashboards and alerts work unchanged, and a scrape does not slow messages. Shape: counters of the node
-//! are the crate `prometheus`'s and count as things happen; everything else is read at each scrape and written as text.
-//! Invariants: one `rabbitmq_identity_info` and one `rabbitmq_build_info` per scrape; what a set holds is reported by its
-//! leader only, so that sums over nodes are right. Bounds: `/metrics` is as long with 20 000 queues as with one; the others
-//! have a line per object and family, and at most [`SCRAPES_MAX`] of them are written at a time.
+//! RabbitMQ's dashboards and alerts work unchanged, and a scrape does not slow down messages. The node's counters use the `prometheus`
+//! crate and are updated as events occur. Everything else is read and written as text on each scrape.
+//!
+//! Each scrape has one `rabbitmq_identity_info` and one `rabbitmq_build_info`. Only a broker set's leader reports its queues, so that sums
+//! over nodes are correct. The size of `/metrics` does not depend on the number of queues. The per-object endpoints have a line per object
+//! and family, and at most [`SCRAPES_MAX`] such scrapes are written at a time.
 
 mod health;
 mod node;
@@ -28,43 +29,43 @@ use prometheus::TextEncoder;
 use tokio::sync::Semaphore;
 
 use self::objects::DescribedClients;
-use self::text::Text;
+use self::text::MetricsWriter;
 use super::api::Api;
-use leveret_core::{Failures, Node, alarm};
-use leveret_http::aside::aside;
+use leveret_core::{Broker, LoginFailures, alarm};
+use leveret_http::http_runtime::spawn_on_http_runtime;
 use leveret_http::web::{ClientAddress, WebListener};
 use leveret_shovel::Shovels;
 use leveret_topology::Pattern;
 
 pub(super) use self::node::{max_fds, open_fds, tasks};
 
-/// Long scrapes that run at once; more wait.
+/// The maximum number of concurrent per-object scrapes. Further ones wait.
 const SCRAPES_MAX: usize = 2;
-/// A connection that does not say within this what its channels are like is left out.
-const ASK_LIMIT: Duration = Duration::from_secs(2);
+/// A connection that does not describe its channels within this time is omitted.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PATTERN_MAX: usize = 1_024;
 
-/// What a scrape reads.
+/// The state that a scrape reads.
 pub struct MetricsState {
-    node: Arc<Node>,
+    node: Arc<Broker>,
     api: Arc<Api>,
-    names: Names,
-    limits: alarm::Limits,
+    names: NodeDescription,
+    limits: alarm::AlarmLimits,
     shovels: Arc<Shovels>,
     started: Instant,
     scrapes: Semaphore,
     options: MetricsOptions,
-    brake: Failures,
+    login_throttle: LoginFailures,
 }
 
-/// Where metrics are, for whom, and how long.
+/// Configuration of the metrics endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetricsOptions {
-    /// The path of the sums; the other endpoints are below it. Begins with `/` and does not end with it.
+    /// The path of the aggregated metrics; the other endpoints are below it. Starts with `/` and does not end with one.
     pub path: String,
-    /// Only users with the tag `monitoring` or `administrator` may read them, by HTTP Basic.
+    /// Require HTTP Basic authentication as a user with the `monitoring` or `administrator` tag.
     pub authenticated: bool,
-    /// The sums are as `per-object`.
+    /// Serve the `per-object` metrics in place of the aggregated ones.
     pub per_object: bool,
 }
 
@@ -78,33 +79,33 @@ impl Default for MetricsOptions {
     }
 }
 
-/// What the node says of itself.
+/// The names, version and tags that the node reports about itself.
 #[derive(Clone, Debug)]
-pub struct Names {
+pub struct NodeDescription {
     /// Node name, `rabbit@host`.
     pub node: String,
-    /// What the cluster is called by as long as it exists, on each of its nodes; empty until the node is a member.
+    /// The cluster's permanent ID, which is the same on all nodes. Empty until this node is a member.
     pub cluster_id: String,
     /// The version advertised to clients.
     pub version: String,
     /// The product advertised to clients.
     pub product: String,
-    /// Type of queues declared without one, in vhosts made without one.
+    /// The default queue type of virtual hosts that are created without one.
     pub default_queue_type: String,
-    /// What the operator calls the cluster by: names and values.
+    /// The operator's cluster tags, as names and values.
     pub cluster_tags: Vec<(String, String)>,
-    /// And this node.
+    /// The operator's tags for this node.
     pub node_tags: Vec<(String, String)>,
 }
 
 impl MetricsState {
-    /// Over a started node, and what its API keeps.
+    /// Creates the state for a node that has started, sharing the management API's state.
     #[must_use]
     pub fn new(
-        node: Arc<Node>,
+        node: Arc<Broker>,
         api: Arc<Api>,
-        names: Names,
-        limits: alarm::Limits,
+        names: NodeDescription,
+        limits: alarm::AlarmLimits,
         shovels: Arc<Shovels>,
         options: MetricsOptions,
     ) -> Arc<Self> {
@@ -117,7 +118,7 @@ impl MetricsState {
             started: Instant::now(),
             scrapes: Semaphore::new(SCRAPES_MAX),
             options,
-            brake: Failures::default(),
+            login_throttle: LoginFailures::default(),
         })
     }
 }
@@ -135,18 +136,21 @@ fn router(state: Arc<MetricsState>) -> Router {
         .route(&format!("{path}/per-object"), get(per_object))
         .route(&format!("{path}/detailed"), get(detailed))
         .route(&format!("{path}/memory-breakdown"), get(memory));
-    let router = router.layer(middleware::from_fn(written_aside));
+    let router = router.layer(middleware::from_fn(run_on_http_runtime));
     let router = match state.options.authenticated {
-        true => router.layer(middleware::from_fn_with_state(Arc::clone(&state), watched)),
+        true => router.layer(middleware::from_fn_with_state(
+            Arc::clone(&state),
+            require_monitor,
+        )),
         false => router,
     };
     let router = router.fallback(|| async { (StatusCode::NOT_FOUND, "Unknown Registry") });
     router.with_state(state)
 }
 
-/// A scrape holds up no message.
-async fn written_aside(request: Request, next: Next) -> Response {
-    match aside(next.run(request)).await {
+/// Middleware that runs a scrape on the HTTP runtime, so that it cannot delay messages.
+async fn run_on_http_runtime(request: Request, next: Next) -> Response {
+    match spawn_on_http_runtime(next.run(request)).await {
         Ok(response) => response,
         Err(error) => {
             tracing::error!(%error, "failed to encode metrics");
@@ -155,151 +159,162 @@ async fn written_aside(request: Request, next: Next) -> Response {
     }
 }
 
-/// Lets through who may watch.
-async fn watched(
+/// Middleware that admits only users who may read metrics.
+async fn require_monitor(
     State(state): State<Arc<MetricsState>>,
     ConnectInfo(ClientAddress(peer)): ConnectInfo<ClientAddress>,
     request: Request,
     next: Next,
 ) -> Response {
-    let refused = super::api::watches(&state.node, &state.brake, request.headers(), peer.ip());
-    match refused {
+    let authorization = super::api::authorize_metrics(
+        &state.node,
+        &state.login_throttle,
+        request.headers(),
+        peer.ip(),
+    );
+    match authorization {
         Ok(()) => next.run(request).await,
-        Err(refused) => *refused,
+        Err(authorization) => *authorization,
     }
 }
 
-fn answered(text: String) -> Response {
-    let kind = "text/plain; version=0.0.4; charset=utf-8";
-    ([(header::CONTENT_TYPE, kind)], text).into_response()
+fn text_response(text: String) -> Response {
+    let content_type = "text/plain; version=0.0.4; charset=utf-8";
+    ([(header::CONTENT_TYPE, content_type)], text).into_response()
 }
 
 async fn aggregated(State(state): State<Arc<MetricsState>>) -> Response {
     if state.options.per_object {
         return per_object(State(state)).await;
     }
-    let mut text = Text::new("rabbitmq_");
+    let mut text = MetricsWriter::new("rabbitmq_");
     node::identity(&mut text, &state, "aggregated");
     counters(&mut text, &state, |_| true);
-    node::figures(&mut text, &state);
-    node::sums(&mut text, &state);
-    queues::sums(&mut text, &state);
-    raft::figures(&mut text, &state, false);
-    raft::own(&mut text, &state);
-    health::figures(&mut text, &state);
-    trace::figures(&mut text, &state);
+    node::write_metrics(&mut text, &state);
+    node::write_totals(&mut text, &state);
+    queues::write_totals(&mut text, &state);
+    raft::write_rabbitmq_metrics(&mut text, &state, false);
+    raft::write_leveret_metrics(&mut text, &state);
+    health::write_metrics(&mut text, &state);
+    trace::write_metrics(&mut text, &state);
     node::shovels(&mut text, &state);
-    answered(text.finish())
+    text_response(text.finish())
 }
 
 async fn memory(State(state): State<Arc<MetricsState>>) -> Response {
-    let mut text = Text::new("rabbitmq_");
+    let mut text = MetricsWriter::new("rabbitmq_");
     node::identity(&mut text, &state, "memory-breakdown");
     node::memory(&mut text);
-    answered(text.finish())
+    text_response(text.finish())
 }
 
-/// The node's own counters, those whose family is wanted.
-fn counters(text: &mut Text, state: &MetricsState, wanted: impl Fn(&str) -> bool) {
+/// Writes the node's counters whose family satisfies `wanted`.
+fn counters(text: &mut MetricsWriter, state: &MetricsState, wanted: impl Fn(&str) -> bool) {
     let mut families = state.node.stats.registry.gather();
     families.retain(|family| wanted(family.name()));
     match TextEncoder::new().encode_to_string(&families) {
-        Ok(written) => text.append(&written),
+        Ok(encoded) => text.append(&encoded),
         Err(error) => tracing::error!(%error, "failed to encode metrics"),
     }
 }
 
-/// Which objects are wanted.
+/// The virtual hosts and queues that a scrape includes.
 #[derive(Debug, Default)]
-struct Scope {
+struct ScrapeScope {
     vhosts: Option<Vec<String>>,
     queue: Option<Pattern>,
 }
 
-impl Scope {
+impl ScrapeScope {
     fn has_vhost(&self, vhost: &str) -> bool {
         let wanted = self.vhosts.as_ref();
         wanted.is_none_or(|wanted| wanted.iter().any(|one| one == vhost))
     }
 
     fn has_queue(&self, vhost: &str, queue: &str) -> bool {
-        let fits = |pattern: &Pattern| pattern.search(queue);
-        self.has_vhost(vhost) && self.queue.as_ref().is_none_or(fits)
+        let is_match = |pattern: &Pattern| pattern.search(queue);
+        self.has_vhost(vhost) && self.queue.as_ref().is_none_or(is_match)
     }
 }
 
 async fn per_object(State(state): State<Arc<MetricsState>>) -> Response {
-    let described = described(&state).await;
+    let described = describe_clients(&state).await;
     let write = move |state: &MetricsState| {
-        let mut text = Text::new("rabbitmq_");
+        let mut text = MetricsWriter::new("rabbitmq_");
         node::identity(&mut text, state, "per-object");
-        counters(&mut text, state, |family| !objects::has_objects(family));
-        node::figures(&mut text, state);
-        let scope = Scope::default();
+        counters(&mut text, state, |family| !objects::is_per_object(family));
+        node::write_metrics(&mut text, state);
+        let scope = ScrapeScope::default();
         let rows = queues::rows(state, &scope);
         for family in queues::FAMILIES {
-            queues::objects(&mut text, &rows, family);
+            queues::write_family(&mut text, &rows, family);
         }
         for family in objects::FAMILIES {
-            objects::objects(&mut text, state, family, &scope, &described);
+            objects::write_family(&mut text, state, family, &scope, &described);
         }
-        raft::figures(&mut text, state, true);
-        raft::own(&mut text, state);
-        health::figures(&mut text, state);
+        raft::write_rabbitmq_metrics(&mut text, state, true);
+        raft::write_leveret_metrics(&mut text, state);
+        health::write_metrics(&mut text, state);
         node::shovels(&mut text, state);
         text.finish()
     };
-    in_turn(state, write).await
+    write_with_permit(state, write).await
 }
 
 async fn detailed(State(state): State<Arc<MetricsState>>, RawQuery(query): RawQuery) -> Response {
-    let (families, scope) = match wanted(&state, &query.unwrap_or_default()) {
+    let (families, scope) = match selection(&state, &query.unwrap_or_default()) {
         Ok(wanted) => wanted,
         Err(reason) => return (StatusCode::BAD_REQUEST, reason).into_response(),
     };
-    let asks = families.iter().any(|family| objects::asks(family));
-    let described = if asks {
-        described(&state).await
+    let needs_descriptions = families
+        .iter()
+        .any(|family| objects::needs_descriptions(family));
+    let described = if needs_descriptions {
+        describe_clients(&state).await
     } else {
         Vec::new()
     };
     let write = move |state: &MetricsState| {
-        let mut text = Text::new("rabbitmq_detailed_");
+        let mut text = MetricsWriter::new("rabbitmq_detailed_");
         node::identity(&mut text, state, "detailed");
-        let of_queues = |family: &String| queues::ALL.contains(&family.as_str());
-        let rows = match families.iter().any(of_queues) {
+        let is_queue_family =
+            |family: &String| queues::DETAILED_FAMILIES.contains(&family.as_str());
+        let rows = match families.iter().any(is_queue_family) {
             true => queues::rows(state, &scope),
             false => Vec::new(),
         };
         for family in &families {
-            queues::objects(&mut text, &rows, family);
-            objects::objects(&mut text, state, family, &scope, &described);
+            queues::write_family(&mut text, &rows, family);
+            objects::write_family(&mut text, state, family, &scope, &described);
             match family.as_str() {
                 "connection_churn_metrics" => node::churn(&mut text, state),
                 "node_coarse_metrics" | "node_metrics" | "node_persister_metrics" => {
                     node::detailed(&mut text, state, family);
                 }
                 "auth_attempt_metrics" => node::auth(&mut text, state),
-                "ra_metrics" => raft::figures(&mut text, state, true),
+                "ra_metrics" => raft::write_rabbitmq_metrics(&mut text, state, true),
                 _ => {}
             }
         }
         text.finish()
     };
-    in_turn(state, write).await
+    write_with_permit(state, write).await
 }
 
-/// Families and objects a query names. What is not known is ignored, but a pattern must be one.
-fn wanted(state: &MetricsState, query: &str) -> Result<(Vec<String>, Scope), &'static str> {
-    let (mut families, mut scope) = (Vec::<String>::new(), Scope::default());
+/// Parses the families and objects in a query. Unknown names are ignored, but an invalid queue pattern is an error.
+fn selection(
+    state: &MetricsState,
+    query: &str,
+) -> Result<(Vec<String>, ScrapeScope), &'static str> {
+    let (mut families, mut scope) = (Vec::<String>::new(), ScrapeScope::default());
     let topology = &state.node.cluster.topology;
     for (key, value) in super::api::pairs(query) {
         match key.as_str() {
             "family" if !families.contains(&value) => families.push(value),
             "vhost" => {
-                let wanted = scope.vhosts.get_or_insert_default();
+                let selection = scope.vhosts.get_or_insert_default();
                 if topology.read(|topology| topology.has_vhost(&value)) {
-                    wanted.push(value);
+                    selection.push(value);
                 }
             }
             "queue" if scope.queue.is_some() => return Err("only one queue pattern is allowed"),
@@ -318,25 +333,25 @@ fn wanted(state: &MetricsState, query: &str) -> Result<(Vec<String>, Scope), &'s
     Ok((families, scope))
 }
 
-/// What only connections' tasks know of their channels.
-async fn described(state: &MetricsState) -> DescribedClients {
+/// Requests the channel details that only each connection's task knows.
+async fn describe_clients(state: &MetricsState) -> DescribedClients {
     let mut all = Vec::new();
-    for some in state.node.clients.all().chunks(256) {
-        let asked = some.iter().map(|client| client.describe(ASK_LIMIT));
-        let told = futures_util::future::join_all(asked.collect::<Vec<_>>()).await;
-        let told = told.into_iter().map(Option::unwrap_or_default);
-        all.extend(some.iter().cloned().zip(told));
+    for chunk in state.node.clients.all().chunks(256) {
+        let requests = chunk.iter().map(|client| client.describe(DESCRIBE_TIMEOUT));
+        let descriptions = futures_util::future::join_all(requests.collect::<Vec<_>>()).await;
+        let descriptions = descriptions.into_iter().map(Option::unwrap_or_default);
+        all.extend(chunk.iter().cloned().zip(descriptions));
     }
     all
 }
 
-/// Writes a long scrape when it is its turn.
-async fn in_turn(
+/// Writes a per-object scrape once a permit is available.
+async fn write_with_permit(
     state: Arc<MetricsState>,
     write: impl FnOnce(&MetricsState) -> String + Send + 'static,
 ) -> Response {
-    let Ok(_turn) = state.scrapes.acquire().await else {
+    let Ok(_permit) = state.scrapes.acquire().await else {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     };
-    answered(write(&state))
+    text_response(write(&state))
 }

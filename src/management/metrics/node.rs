@@ -1,14 +1,14 @@
-//! Who the node is, what it uses, and what it has done in all.
+//! Node metrics: identity, resource use and totals.
 
 use std::collections::BTreeMap;
 
 use super::MetricsState;
-use super::text::{FamilyKind, Text, labels};
+use super::text::{FamilyKind, MetricsWriter, labels};
 use leveret_base::{Clock, WallClock};
 use leveret_core::alarm;
 
-/// The two series every panel of RabbitMQ's dashboards joins with.
-pub fn identity(text: &mut Text, state: &MetricsState, endpoint: &str) {
+/// Writes the two series that every panel of RabbitMQ's dashboards joins on.
+pub fn identity(text: &mut MetricsWriter, state: &MetricsState, endpoint: &str) {
     let names = &state.names;
     let cluster = state.node.cluster_name();
     let help = "RabbitMQ node & cluster identity info";
@@ -33,12 +33,12 @@ pub fn identity(text: &mut Text, state: &MetricsState, endpoint: &str) {
     text.sample(&build, 1);
 }
 
-/// What the node uses of the machine it is on, and its alarms.
-pub fn figures(text: &mut Text, state: &MetricsState) {
+/// Writes the node's resource use and alarms.
+pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     coarse(text, state);
     limits(text, state);
     persister(text, state);
-    for (name, help, raised) in [
+    for (name, help, active) in [
         (
             "alarms_memory_used_watermark",
             "is 1 if VM memory watermark alarm is in effect",
@@ -55,12 +55,12 @@ pub fn figures(text: &mut Text, state: &MetricsState) {
             false,
         ),
     ] {
-        text.single(name, FamilyKind::Untyped, help, u8::from(raised));
+        text.single(name, FamilyKind::Untyped, help, u8::from(active));
     }
     let help = "is 1 if another node has an alarm for this resource, which also blocks publishers on this node";
     text.raw_family("leveret_alarms_elsewhere", FamilyKind::Gauge, help);
     for (node, alarm) in state.node.alarms.others() {
-        for resource in alarm.short() {
+        for resource in alarm.raised_names() {
             text.sample(&labels(&[("on", &node), ("resource", resource)]), 1);
         }
     }
@@ -71,8 +71,8 @@ pub fn figures(text: &mut Text, state: &MetricsState) {
     text.sample("", started);
 }
 
-/// One of the families of `/metrics/detailed` that are about the node.
-pub fn detailed(text: &mut Text, state: &MetricsState, family: &str) {
+/// Writes one of the node-level families of `/metrics/detailed`.
+pub fn detailed(text: &mut MetricsWriter, state: &MetricsState, family: &str) {
     match family {
         "node_coarse_metrics" => coarse(text, state),
         "node_metrics" => limits(text, state),
@@ -80,7 +80,7 @@ pub fn detailed(text: &mut Text, state: &MetricsState, family: &str) {
     }
 }
 
-fn coarse(text: &mut Text, state: &MetricsState) {
+fn coarse(text: &mut MetricsWriter, state: &MetricsState) {
     let usage = alarm::measure(&state.limits.data_dir);
     let stats = &state.node.stats;
     let rows = [
@@ -127,7 +127,7 @@ fn coarse(text: &mut Text, state: &MetricsState) {
     }
 }
 
-fn limits(text: &mut Text, state: &MetricsState) {
+fn limits(text: &mut MetricsWriter, state: &MetricsState) {
     let limits = &state.limits;
     let rows = [
         ("process_max_fds", "Open file descriptors limit", max_fds()),
@@ -162,9 +162,8 @@ fn limits(text: &mut Text, state: &MetricsState) {
     text.single("erlang_uptime_seconds", FamilyKind::Gauge, help, uptime);
 }
 
-/// What the logs of this node's sets wrote and read.
-/// What RabbitMQ counted before it kept messages in logs, and shows as 0 since.
-const NOTHING: [&str; 9] = [
+/// Legacy RabbitMQ I/O counters, which RabbitMQ itself now reports as 0.
+const LEGACY_COUNTERS: [&str; 9] = [
     "io_seek_ops_total",
     "io_reopen_ops_total",
     "io_seek_time_seconds_total",
@@ -176,7 +175,7 @@ const NOTHING: [&str; 9] = [
     "queue_index_write_ops_total",
 ];
 
-fn persister(text: &mut Text, state: &MetricsState) {
+fn persister(text: &mut MetricsWriter, state: &MetricsState) {
     let cluster = &state.node.cluster;
     let (mut writes, mut bytes, mut syncs, mut micros, mut reads) = (0, 0, 0, 0, 0);
     let groups = cluster.sets().filter_map(|(_, handle)| handle.group());
@@ -212,7 +211,7 @@ fn persister(text: &mut Text, state: &MetricsState) {
     ] {
         text.single(name, FamilyKind::Counter, help, value);
     }
-    for name in NOTHING {
+    for name in LEGACY_COUNTERS {
         text.single(
             name,
             FamilyKind::Counter,
@@ -230,8 +229,8 @@ fn persister(text: &mut Text, state: &MetricsState) {
     );
 }
 
-/// Connections, channels, queues that came and went.
-pub fn churn(text: &mut Text, state: &MetricsState) {
+/// Writes the churn counters of connections, channels and queues.
+pub fn churn(text: &mut MetricsWriter, state: &MetricsState) {
     let stats = &state.node.stats;
     for (name, help, value) in [
         (
@@ -274,8 +273,8 @@ pub fn churn(text: &mut Text, state: &MetricsState) {
     }
 }
 
-/// Logins by protocol.
-pub fn auth(text: &mut Text, state: &MetricsState) {
+/// Writes the authentication attempts by protocol.
+pub fn auth(text: &mut MetricsWriter, state: &MetricsState) {
     let stats = &state.node.stats;
     for (name, help, amqp, http) in [
         (
@@ -303,10 +302,10 @@ pub fn auth(text: &mut Text, state: &MetricsState) {
     }
 }
 
-/// What RabbitMQ sums up over channels, queues and exchanges. These only rise: they do not fall with a closed channel.
-pub fn sums(text: &mut Text, state: &MetricsState) {
+/// Writes the totals that RabbitMQ aggregates over channels, queues and exchanges. The counters do not fall when a channel closes.
+pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
     let stats = &state.node.stats;
-    for (what, help) in [("channel", "on channels"), ("queue", "from queues")] {
+    for (object, help) in [("channel", "on channels"), ("queue", "from queues")] {
         for (name, value) in [
             ("get_ack_total", stats.get_manual.get()),
             ("get_total", stats.get_auto.get()),
@@ -317,10 +316,15 @@ pub fn sums(text: &mut Text, state: &MetricsState) {
             ("messages_acked_total", stats.acknowledged.get()),
         ] {
             let help = format!("{} {help}", name.replace('_', " "));
-            text.single(&format!("{what}_{name}"), FamilyKind::Counter, &help, value);
+            text.single(
+                &format!("{object}_{name}"),
+                FamilyKind::Counter,
+                &help,
+                value,
+            );
         }
     }
-    for (what, help) in [("channel", "on channels"), ("exchange", "to exchanges")] {
+    for (object, help) in [("channel", "on channels"), ("exchange", "to exchanges")] {
         for (name, value) in [
             ("messages_published_total", stats.received.get()),
             ("messages_confirmed_total", stats.confirmed.get()),
@@ -334,7 +338,12 @@ pub fn sums(text: &mut Text, state: &MetricsState) {
             ),
         ] {
             let help = format!("{} {help}", name.replace('_', " "));
-            text.single(&format!("{what}_{name}"), FamilyKind::Counter, &help, value);
+            text.single(
+                &format!("{object}_{name}"),
+                FamilyKind::Counter,
+                &help,
+                value,
+            );
         }
     }
     let consumers = stats.consumers.get();
@@ -353,7 +362,11 @@ pub fn sums(text: &mut Text, state: &MetricsState) {
     let clients = state.node.clients.all();
     let meters = clients.iter().flat_map(|client| client.meters());
     let publishes = |meter: &std::sync::Arc<leveret_core::ChannelMeter>| {
-        meter.counts.read().get(leveret_core::Count::Publish) > 0
+        meter
+            .counts
+            .read()
+            .get(leveret_core::MessageCounter::Publish)
+            > 0
     };
     let publishers = meters.filter(publishes).count();
     text.family(
@@ -364,8 +377,8 @@ pub fn sums(text: &mut Text, state: &MetricsState) {
     text.sample("protocol=\"amqp091\"", publishers);
 }
 
-/// Memory by part, under RabbitMQ's names. One process without parts has all of it in one.
-pub fn memory(text: &mut Text) {
+/// Writes the memory breakdown under RabbitMQ's names. Leveret has no such breakdown, so one category holds all memory.
+pub fn memory(text: &mut MetricsWriter) {
     const PARTS: [&str; 25] = [
         "code_module",
         "client_connection_reader",
@@ -412,18 +425,18 @@ pub fn memory(text: &mut Text) {
     );
 }
 
-/// Open file descriptors.
+/// Returns the number of open file descriptors.
 pub fn open_fds() -> u64 {
     std::fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64)
 }
 
-/// Tasks of the runtime this is called on: what Erlang's processes are to RabbitMQ, so at least one.
+/// Returns the number of live tasks on the current runtime, which is reported as RabbitMQ's Erlang process count.
 pub fn tasks() -> u64 {
     let runtime = tokio::runtime::Handle::try_current();
     runtime.map_or(0, |runtime| runtime.metrics().num_alive_tasks() as u64)
 }
 
-/// How many there may be.
+/// Returns the limit on open file descriptors.
 pub fn max_fds() -> u64 {
     let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let line = limits
@@ -433,8 +446,8 @@ pub fn max_fds() -> u64 {
         .unwrap_or(0)
 }
 
-/// The shovels that run on this node, by how they are (RabbitMQ's `rabbitmq_shovel_prometheus`); nothing where none is.
-pub fn shovels(text: &mut Text, state: &MetricsState) {
+/// Writes the number of this node's shovels in each state, as `rabbitmq_shovel_prometheus` does. Writes nothing if there are none.
+pub fn shovels(text: &mut MetricsWriter, state: &MetricsState) {
     let mut counts = BTreeMap::new();
     for view in state.shovels.all() {
         *counts.entry(view.state.name()).or_insert(0u32) += 1;

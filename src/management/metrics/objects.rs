@@ -1,14 +1,14 @@
-//! Exchanges, channels, connections and vhosts: a line per object and family.
+//! Per-object metrics of exchanges, channels, connections and virtual hosts.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::text::{FamilyKind, Metric, Text, labels};
-use super::{MetricsState, Scope};
-use leveret_core::{ChannelMeter, Client, Count, Counts};
+use super::text::{FamilyKind, Metric, MetricsWriter, labels};
+use super::{MetricsState, ScrapeScope};
+use leveret_core::{ChannelMeter, Client, MessageCounter, MessageCounts};
 
-/// Connections, and what their tasks say of their channels.
-pub type DescribedClients = Vec<(Arc<Client>, leveret_core::Described)>;
+/// Connections, each with its task's description of its channels.
+pub type DescribedClients = Vec<(Arc<Client>, leveret_core::ConnectionDetails)>;
 
 /// Families of `/metrics/per-object`.
 pub const FAMILIES: &[&str] = &[
@@ -20,8 +20,8 @@ pub const FAMILIES: &[&str] = &[
     "channel_queue_metrics",
 ];
 
-/// Whether a family of the node's own counters has a line per object instead.
-pub fn has_objects(family: &str) -> bool {
+/// Whether one of the node's counter families is replaced by per-object series.
+pub fn is_per_object(family: &str) -> bool {
     const PREFIXES: [&str; 4] = [
         "rabbitmq_channel_",
         "rabbitmq_connection_",
@@ -31,17 +31,17 @@ pub fn has_objects(family: &str) -> bool {
     PREFIXES.iter().any(|prefix| family.starts_with(prefix))
 }
 
-/// Whether connections are asked for a family.
-pub fn asks(family: &str) -> bool {
+/// Whether a family requires the connections to describe their channels.
+pub fn needs_descriptions(family: &str) -> bool {
     family == "channel_metrics"
 }
 
-/// A line per object for each metric of a family.
-pub fn objects(
-    text: &mut Text,
+/// Writes a line per object for each metric of a family.
+pub fn write_family(
+    text: &mut MetricsWriter,
     state: &MetricsState,
     family: &str,
-    scope: &Scope,
+    scope: &ScrapeScope,
     described: &DescribedClients,
 ) {
     match family {
@@ -49,8 +49,8 @@ pub fn objects(
         "connection_coarse_metrics" => connections(text, state, true),
         "connection_metrics" => connections(text, state, false),
         "channel_metrics" => channels(text, state, described),
-        "channel_exchange_metrics" => counted(text, state, PUBLISHING),
-        "channel_queue_metrics" => counted(text, state, CONSUMING),
+        "channel_exchange_metrics" => channel_counters(text, state, PUBLISHING),
+        "channel_queue_metrics" => channel_counters(text, state, CONSUMING),
         "vhost_status" | "exchange_bindings" | "exchange_names" => {
             cluster(text, state, family, scope);
         }
@@ -58,7 +58,7 @@ pub fn objects(
     }
 }
 
-fn exchanges(text: &mut Text, state: &MetricsState, scope: &Scope) {
+fn exchanges(text: &mut MetricsWriter, state: &MetricsState, scope: &ScrapeScope) {
     let mut all = state.node.meters.exchanges();
     all.retain(|(vhost, ..)| scope.has_vhost(vhost));
     let rows: Vec<(String, [u64; 4])> = all
@@ -92,7 +92,7 @@ fn exchanges(text: &mut Text, state: &MetricsState, scope: &Scope) {
     }
 }
 
-fn connections(text: &mut Text, state: &MetricsState, coarse: bool) {
+fn connections(text: &mut MetricsWriter, state: &MetricsState, coarse: bool) {
     const COARSE: &[Metric<Arc<Client>, u64>] = &[
         (
             "connection_incoming_bytes_total",
@@ -105,7 +105,7 @@ fn connections(text: &mut Text, state: &MetricsState, coarse: bool) {
             |client| client.bytes_out.load(Ordering::Relaxed),
         ),
     ];
-    const MORE: &[Metric<Arc<Client>, u64>] = &[
+    const DETAILED: &[Metric<Arc<Client>, u64>] = &[
         (
             "connection_incoming_packets_total",
             "connection incoming packets",
@@ -121,26 +121,26 @@ fn connections(text: &mut Text, state: &MetricsState, coarse: bool) {
         }),
     ];
     let clients = state.node.clients.all();
-    let named = clients.iter();
-    let named = named.map(|client| labels(&[("connection", &client.name())]));
-    let named: Vec<String> = named.collect();
-    let rows = named.iter().map(String::as_str).zip(&clients);
-    text.families(None, if coarse { COARSE } else { MORE }, rows);
+    let label_sets = clients.iter();
+    let label_sets = label_sets.map(|client| labels(&[("connection", &client.name())]));
+    let label_sets: Vec<String> = label_sets.collect();
+    let rows = label_sets.iter().map(String::as_str).zip(&clients);
+    text.families(None, if coarse { COARSE } else { DETAILED }, rows);
 }
 
-fn channel(client: &Client, number: u16) -> String {
+fn channel_labels(client: &Client, number: u16) -> String {
     labels(&[("channel", &format!("{} ({number})", client.name()))])
 }
 
-fn channels(text: &mut Text, state: &MetricsState, described: &DescribedClients) {
+fn channels(text: &mut MetricsWriter, state: &MetricsState, described: &DescribedClients) {
     let mut rows = Vec::new();
     for client in state.node.clients.all() {
         for meter in client.meters() {
-            rows.push((channel(&client, meter.number), meter));
+            rows.push((channel_labels(&client, meter.number), meter));
         }
     }
-    type Held = fn(&ChannelMeter) -> u64;
-    let held: [(&str, &str, Held); 2] = [
+    type MeterValue = fn(&ChannelMeter) -> u64;
+    let meter_gauges: [(&str, &str, MeterValue); 2] = [
         (
             "channel_messages_unacked",
             "Delivered but not yet acknowledged messages",
@@ -152,19 +152,19 @@ fn channels(text: &mut Text, state: &MetricsState, described: &DescribedClients)
             |meter| meter.unconfirmed.load(Ordering::Relaxed),
         ),
     ];
-    for (name, help, value) in held {
+    for (name, help, value) in meter_gauges {
         text.family(name, FamilyKind::Gauge, help);
         for (labels, meter) in &rows {
             text.sample(labels, value(meter));
         }
     }
-    let views = described.iter().flat_map(|(client, told)| {
-        let channels = told.channels.iter();
-        channels.map(|view| (channel(client, view.state.number), view))
+    let views = described.iter().flat_map(|(client, description)| {
+        let channels = description.channels.iter();
+        channels.map(|view| (channel_labels(client, view.state.number), view))
     });
     let views: Vec<_> = views.collect();
-    type Known = fn(&leveret_core::ChannelView) -> u64;
-    let known: [(&str, &str, Known); 5] = [
+    type ViewValue = fn(&leveret_core::ChannelView) -> u64;
+    let view_gauges: [(&str, &str, ViewValue); 5] = [
         ("channel_consumers", "Consumers on a channel", |view| {
             view.consumers.len() as u64
         }),
@@ -189,7 +189,7 @@ fn channels(text: &mut Text, state: &MetricsState, described: &DescribedClients)
             |view| u64::from(view.state.global_prefetch),
         ),
     ];
-    for (name, help, value) in known {
+    for (name, help, value) in view_gauges {
         text.family(name, FamilyKind::Gauge, help);
         for (labels, view) in &views {
             text.sample(labels, value(view));
@@ -197,36 +197,45 @@ fn channels(text: &mut Text, state: &MetricsState, described: &DescribedClients)
     }
 }
 
-type Counted = &'static [(&'static str, Count)];
+type ChannelCounters = &'static [(&'static str, MessageCounter)];
 
-const PUBLISHING: Counted = &[
-    ("channel_messages_published_total", Count::Publish),
-    ("channel_messages_confirmed_total", Count::Confirm),
+const PUBLISHING: ChannelCounters = &[
+    ("channel_messages_published_total", MessageCounter::Publish),
+    ("channel_messages_confirmed_total", MessageCounter::Confirm),
     (
         "channel_messages_unroutable_returned_total",
-        Count::ReturnUnroutable,
+        MessageCounter::ReturnUnroutable,
     ),
     (
         "channel_messages_unroutable_dropped_total",
-        Count::DropUnroutable,
+        MessageCounter::DropUnroutable,
     ),
 ];
 
-const CONSUMING: Counted = &[
-    ("channel_get_ack_total", Count::Get),
-    ("channel_get_total", Count::GetNoAck),
-    ("channel_get_empty_total", Count::GetEmpty),
-    ("channel_messages_delivered_ack_total", Count::Deliver),
-    ("channel_messages_delivered_total", Count::DeliverNoAck),
-    ("channel_messages_redelivered_total", Count::Redeliver),
-    ("channel_messages_acked_total", Count::Ack),
+const CONSUMING: ChannelCounters = &[
+    ("channel_get_ack_total", MessageCounter::Get),
+    ("channel_get_total", MessageCounter::GetNoAck),
+    ("channel_get_empty_total", MessageCounter::GetEmpty),
+    (
+        "channel_messages_delivered_ack_total",
+        MessageCounter::Deliver,
+    ),
+    (
+        "channel_messages_delivered_total",
+        MessageCounter::DeliverNoAck,
+    ),
+    (
+        "channel_messages_redelivered_total",
+        MessageCounter::Redeliver,
+    ),
+    ("channel_messages_acked_total", MessageCounter::Ack),
 ];
 
-fn counted(text: &mut Text, state: &MetricsState, metrics: Counted) {
-    let mut rows: Vec<(String, Counts)> = Vec::new();
+fn channel_counters(text: &mut MetricsWriter, state: &MetricsState, metrics: ChannelCounters) {
+    let mut rows: Vec<(String, MessageCounts)> = Vec::new();
     for client in state.node.clients.all() {
         for meter in client.meters() {
-            rows.push((channel(&client, meter.number), meter.counts.read()));
+            rows.push((channel_labels(&client, meter.number), meter.counts.read()));
         }
     }
     for (name, count) in metrics {
@@ -238,8 +247,8 @@ fn counted(text: &mut Text, state: &MetricsState, metrics: Counted) {
     }
 }
 
-/// What the whole cluster has, whichever node is asked.
-fn cluster(text: &mut Text, state: &MetricsState, family: &str, scope: &Scope) {
+/// Writes a cluster-wide family, which is the same on every node.
+fn cluster(text: &mut MetricsWriter, state: &MetricsState, family: &str, scope: &ScrapeScope) {
     let topology = &state.node.cluster.topology;
     if family == "vhost_status" {
         let help = "Whether a given vhost is running";

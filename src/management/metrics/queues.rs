@@ -1,13 +1,12 @@
-//! Queues: sums for `/metrics`, and a line per queue and family elsewhere.
+//! Queue metrics: totals for `/metrics`, and a line per queue and family for the other endpoints.
 //!
-//! A queue is reported by the node that leads its set, as in RabbitMQ; what it is called is also told by the others, as
-//! followers.
+//! As in RabbitMQ, the leader reports a queue's values. Followers report only its `queue_info` series.
 
-use super::health::age;
-use super::text::{FamilyKind, Metric, Text, labels};
-use super::{MetricsState, Scope};
+use super::health::age_seconds;
+use super::text::{FamilyKind, Metric, MetricsWriter, labels};
+use super::{MetricsState, ScrapeScope};
 use leveret_base::{HashMap, Millis, QueueId};
-use leveret_queue::set::{Flow, QueueStats};
+use leveret_queue::set::{QueueCounters, QueueStats};
 use leveret_topology::QueueKind;
 
 /// Families of `/metrics/per-object`.
@@ -20,8 +19,8 @@ pub const FAMILIES: &[&str] = &[
     "queue_delivery_metrics",
     "channel_queue_exchange_metrics",
 ];
-/// Families that can be asked for.
-pub const ALL: &[&str] = &[
+/// Families that `/metrics/detailed` accepts.
+pub const DETAILED_FAMILIES: &[&str] = &[
     "queue_coarse_metrics",
     "queue_age_metrics",
     "queue_delay_metrics",
@@ -32,28 +31,28 @@ pub const ALL: &[&str] = &[
     "channel_queue_exchange_metrics",
 ];
 
-/// A queue of this node.
+/// A queue that has a partition on this node.
 #[derive(Debug)]
-pub struct Row {
+pub struct QueueMetricsRow {
     labels: String,
     kind: QueueKind,
     durable: bool,
-    led: bool,
+    is_leader: bool,
     stats: QueueStats,
-    flow: Flow,
-    /// Since when its first ready message waits.
-    waits: Option<Millis>,
+    flow: QueueCounters,
+    /// The arrival time of its oldest ready message.
+    oldest_ready: Option<Millis>,
 }
 
-/// Sums over the sets this node leads.
-pub fn sums(text: &mut Text, state: &MetricsState) {
+/// Writes the totals over the broker sets that this node leads.
+pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
     let (mut queues, mut ready, mut unsettled, mut consumers) = (0, 0, 0, 0);
     let (mut ready_bytes, mut unsettled_bytes) = (0, 0);
     for (_, handle) in state.node.cluster.sets() {
-        let led = handle.group().is_none_or(|group| group.is_leader());
+        let is_leader = handle.group().is_none_or(|group| group.is_leader());
         handle.with(|replica| {
             let totals = replica.machine().totals();
-            if led {
+            if is_leader {
                 queues += totals.queues;
                 consumers += totals.consumers;
                 ready += totals.ready;
@@ -101,38 +100,53 @@ pub fn sums(text: &mut Text, state: &MetricsState) {
     }
 }
 
-/// Every queue of this node that is wanted.
-pub fn rows(state: &MetricsState, scope: &Scope) -> Vec<Row> {
-    let (mut rows, mut several) = (Vec::<Row>::new(), HashMap::<QueueId, usize>::default());
+/// Collects this node's queues that are in `scope`.
+pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
+    let (mut rows, mut partitioned) = (
+        Vec::<QueueMetricsRow>::new(),
+        HashMap::<QueueId, usize>::default(),
+    );
     for (set, handle) in state.node.cluster.sets() {
-        let led = handle.group().is_none_or(|group| group.is_leader());
-        for some in handle.figures() {
-            let waits = match led {
-                true => state.api.doctor.trends.waits(set, handle, &some),
-                false => vec![None; some.len()],
+        let is_leader = handle.group().is_none_or(|group| group.is_leader());
+        for batch in handle.queue_stats() {
+            let oldest_ready = match is_leader {
+                true => state
+                    .api
+                    .doctor
+                    .trends
+                    .oldest_ready_times(set, handle, &batch),
+                false => vec![None; batch.len()],
             };
             state.node.cluster.topology.read(|topology| {
-                for ((id, stats, flow), waits) in some.into_iter().zip(waits) {
+                for ((id, stats, flow), oldest_ready) in batch.into_iter().zip(oldest_ready) {
                     let record = topology.queue_by_id(id);
                     let record =
                         record.filter(|record| scope.has_queue(&record.vhost, &record.name));
                     let Some(record) = record else { continue };
                     if topology.has_parts(id)
-                        && let Some(row) = several.get(&id).and_then(|at| rows.get_mut(*at))
+                        && let Some(row) = partitioned.get(&id).and_then(|at| rows.get_mut(*at))
                     {
-                        join(row, led, &stats, &flow);
-                        row.waits = row.waits.into_iter().chain(waits).min();
+                        add_part(row, is_leader, &stats, &flow);
+                        row.oldest_ready = row.oldest_ready.into_iter().chain(oldest_ready).min();
                         continue;
                     }
-                    several.extend(topology.has_parts(id).then_some((id, rows.len())));
-                    rows.push(Row {
+                    partitioned.extend(topology.has_parts(id).then_some((id, rows.len())));
+                    rows.push(QueueMetricsRow {
                         labels: labels(&[("vhost", &record.vhost), ("queue", &record.name)]),
                         kind: record.kind,
                         durable: record.durable,
-                        led,
-                        stats: if led { stats } else { QueueStats::default() },
-                        flow: if led { flow } else { Flow::default() },
-                        waits,
+                        is_leader,
+                        stats: if is_leader {
+                            stats
+                        } else {
+                            QueueStats::default()
+                        },
+                        flow: if is_leader {
+                            flow
+                        } else {
+                            QueueCounters::default()
+                        },
+                        oldest_ready,
                     });
                 }
             });
@@ -141,19 +155,19 @@ pub fn rows(state: &MetricsState, scope: &Scope) -> Vec<Row> {
     rows
 }
 
-/// One more part of a queue, if it is for this node to report.
-fn join(row: &mut Row, led: bool, stats: &QueueStats, flow: &Flow) {
-    if !led {
+/// Adds another partition to a queue's row, if this node leads that partition.
+fn add_part(row: &mut QueueMetricsRow, is_leader: bool, stats: &QueueStats, flow: &QueueCounters) {
+    if !is_leader {
         return;
     }
-    row.led = true;
+    row.is_leader = true;
     row.stats.ready += stats.ready;
     row.stats.delayed += stats.delayed;
     row.stats.unsettled += stats.unsettled;
     row.stats.ready_bytes += stats.ready_bytes;
     row.stats.unsettled_bytes += stats.unsettled_bytes;
-    row.stats.kept += stats.kept;
-    row.flow.repeats += flow.repeats;
+    row.stats.retained += stats.retained;
+    row.flow.duplicates += flow.duplicates;
     row.stats.consumers = row.stats.consumers.max(stats.consumers);
     row.flow.published += flow.published;
     row.flow.delivered += flow.delivered;
@@ -164,19 +178,19 @@ fn join(row: &mut Row, led: bool, stats: &QueueStats, flow: &Flow) {
     row.flow.acked += flow.acked;
 }
 
-fn all(row: &Row) -> u64 {
+fn total_messages(row: &QueueMetricsRow) -> u64 {
     row.stats.ready + row.stats.unsettled
 }
 
-fn bytes(row: &Row) -> u64 {
+fn total_bytes(row: &QueueMetricsRow) -> u64 {
     row.stats.ready_bytes + row.stats.unsettled_bytes
 }
 
-fn has_consumers(row: &Row) -> u64 {
+fn has_consumers(row: &QueueMetricsRow) -> u64 {
     u64::from(row.stats.consumers > 0)
 }
 
-const COARSE: &[Metric<Row, u64>] = &[
+const COARSE: &[Metric<QueueMetricsRow, u64>] = &[
     (
         "queue_messages_ready",
         "Messages ready to be delivered to consumers",
@@ -190,41 +204,42 @@ const COARSE: &[Metric<Row, u64>] = &[
     (
         "queue_messages",
         "Sum of ready and unacknowledged messages - total queue depth",
-        all,
+        total_messages,
     ),
 ];
 
-const WAITS: &[Metric<Row, f64>] = &[(
+const MESSAGE_AGE: &[Metric<QueueMetricsRow, f64>] = &[(
     "queue_oldest_message_age_seconds",
     "Age of the oldest ready message in the queue",
-    |row| row.waits.map_or(0.0, age),
+    |row| row.oldest_ready.map_or(0.0, age_seconds),
 )];
 
-const DELAYED: &[Metric<Row, u64>] = &[(
+const DELAYED: &[Metric<QueueMetricsRow, u64>] = &[(
     "queue_messages_delayed",
     "Messages that are waiting for their delay to end; they do not count as ready",
     |row| row.stats.delayed,
 )];
 
-/// Of queues that have any.
-const PAST: &[Metric<Row, u64>] = &[
+/// Reported only for queues with retained or duplicate messages.
+const RETENTION: &[Metric<QueueMetricsRow, u64>] = &[
     (
         "queue_messages_kept",
         "Messages retained for rewind, including those not yet consumed",
-        |row| row.stats.kept,
+        |row| row.stats.retained,
     ),
     (
         "queue_messages_repeated_total",
         "Duplicate messages discarded by deduplication",
-        |row| row.flow.repeats,
+        |row| row.flow.duplicates,
     ),
 ];
 
-const CONSUMERS: &[Metric<Row, u64>] = &[("queue_consumers", "Consumers on a queue", |row| {
-    u64::from(row.stats.consumers)
-})];
+const CONSUMERS: &[Metric<QueueMetricsRow, u64>] =
+    &[("queue_consumers", "Consumers on a queue", |row| {
+        u64::from(row.stats.consumers)
+    })];
 
-const MORE: &[Metric<Row, u64>] = &[
+const DETAILED: &[Metric<QueueMetricsRow, u64>] = &[
     (
         "queue_consumer_capacity",
         "Consumer capacity: 1 if the queue has consumers, otherwise 0",
@@ -236,17 +251,17 @@ const MORE: &[Metric<Row, u64>] = &[
         has_consumers,
     ),
     ("queue_messages_persistent", "Persistent messages", |row| {
-        if row.durable { all(row) } else { 0 }
+        if row.durable { total_messages(row) } else { 0 }
     }),
     (
         "queue_messages_persistent_bytes",
         "Size in bytes of persistent messages",
-        |row| if row.durable { bytes(row) } else { 0 },
+        |row| if row.durable { total_bytes(row) } else { 0 },
     ),
     (
         "queue_messages_bytes",
         "Size in bytes of ready and unacknowledged messages",
-        bytes,
+        total_bytes,
     ),
     (
         "queue_messages_ready_bytes",
@@ -260,7 +275,7 @@ const MORE: &[Metric<Row, u64>] = &[
     ),
 ];
 
-const DELIVERY: &[Metric<Row, u64>] = &[
+const DELIVERY: &[Metric<QueueMetricsRow, u64>] = &[
     (
         "queue_get_ack_total",
         "Messages fetched with basic.get in manual acknowledgement mode",
@@ -293,34 +308,35 @@ const DELIVERY: &[Metric<Row, u64>] = &[
     ),
 ];
 
-const PUBLISHED: &[Metric<Row, u64>] = &[(
+const PUBLISHED: &[Metric<QueueMetricsRow, u64>] = &[(
     "queue_messages_published_total",
     "Messages published into a queue",
     |row| row.flow.published,
 )];
 
-/// A line per queue for each metric of a family.
-pub fn objects(text: &mut Text, rows: &[Row], family: &str) {
-    let families: &[&[Metric<Row, u64>]] = match family {
+/// Writes a line per queue for each metric of a family.
+pub fn write_family(text: &mut MetricsWriter, rows: &[QueueMetricsRow], family: &str) {
+    let families: &[&[Metric<QueueMetricsRow, u64>]] = match family {
         "queue_coarse_metrics" => &[COARSE],
         "queue_age_metrics" | "queue_delay_metrics" | "queue_past_metrics" => &[],
         "queue_consumer_count" => &[CONSUMERS],
-        "queue_metrics" => &[CONSUMERS, MORE],
+        "queue_metrics" => &[CONSUMERS, DETAILED],
         "queue_delivery_metrics" => &[DELIVERY],
         "channel_queue_exchange_metrics" => &[PUBLISHED],
         _ => return,
     };
-    let led = rows.iter().filter(|row| row.led);
-    let led = led.map(|row| (&*row.labels, row));
+    let led_rows = rows.iter().filter(|row| row.is_leader);
+    let led_rows = led_rows.map(|row| (&*row.labels, row));
     for metrics in families {
-        text.families(None, metrics, led.clone());
+        text.families(None, metrics, led_rows.clone());
     }
     match family {
-        "queue_age_metrics" => text.families(Some("leveret_"), WAITS, led),
-        "queue_delay_metrics" => text.families(Some("leveret_"), DELAYED, led),
+        "queue_age_metrics" => text.families(Some("leveret_"), MESSAGE_AGE, led_rows),
+        "queue_delay_metrics" => text.families(Some("leveret_"), DELAYED, led_rows),
         "queue_past_metrics" => {
-            let kept = led.filter(|(_, row)| row.stats.kept > 0 || row.flow.repeats > 0);
-            text.families(Some("leveret_"), PAST, kept);
+            let kept =
+                led_rows.filter(|(_, row)| row.stats.retained > 0 || row.flow.duplicates > 0);
+            text.families(Some("leveret_"), RETENTION, kept);
         }
         _ => {}
     }
@@ -332,9 +348,9 @@ pub fn objects(text: &mut Text, rows: &[Row], family: &str) {
         );
         for row in rows {
             let kind = row.kind.module();
-            let role = if row.led { "leader" } else { "follower" };
-            let more = format!("{},queue_type=\"{kind}\",membership=\"{role}\"", row.labels);
-            text.sample(&more, 1);
+            let role = if row.is_leader { "leader" } else { "follower" };
+            let info_labels = format!("{},queue_type=\"{kind}\",membership=\"{role}\"", row.labels);
+            text.sample(&info_labels, 1);
         }
     }
 }

@@ -1,14 +1,14 @@
-//! Raft under RabbitMQ's names (those of 4.2, and the older ones dashboards still query), and what is our own: sets, pipes,
-//! leases, logs, the controller.
+//! Raft metrics under RabbitMQ's names (those of 4.2, and older ones that dashboards still query), and Leveret's own metrics for broker
+//! sets, pipes, leases, logs and the controller.
 //!
-//! RabbitMQ has a Raft group per queue; here a broker set has one for all its queues. Its series carry the set, and as
-//! `queue` its name, by which the Raft dashboard groups. Bounds: as many series as the node has replicas.
+//! RabbitMQ has a Raft group per queue, while a broker set is one group for many queues. Each series has a `set` label, and the set's name
+//! as its `queue` label, by which the Raft dashboard groups. The number of series is proportional to the node's replicas.
 
 use super::MetricsState;
-use super::text::{FamilyKind, Metric, Text, labels};
+use super::text::{FamilyKind, Metric, MetricsWriter, labels};
 use leveret_base::SetId;
-use leveret_cluster::{Group, GroupMetrics, Progress, SetHandle};
-use leveret_queue::set::Totals;
+use leveret_cluster::{Group, GroupMetrics, MemberProgress, SetHandle};
+use leveret_queue::set::SetTotals;
 
 struct Replica {
     set: String,
@@ -35,7 +35,7 @@ fn replicas(state: &MetricsState) -> Vec<Replica> {
         .collect()
 }
 
-const FIGURES: &[Metric<Replica, f64>] = &[
+const RABBITMQ_METRICS: &[Metric<Replica, f64>] = &[
     ("raft_term_total", "Current Raft term number", term),
     ("raft_term", "Current Raft term number", term),
     ("raft_commit_index", "Raft commit index", committed),
@@ -70,20 +70,20 @@ const FIGURES: &[Metric<Replica, f64>] = &[
     ),
 ];
 
-/// RabbitMQ's. With objects, terms are told as 4.2 does.
-pub fn figures(text: &mut Text, state: &MetricsState, objects: bool) {
+/// Writes the Raft metrics under RabbitMQ's names. The aggregated form adds the maximum commit latency.
+pub fn write_rabbitmq_metrics(text: &mut MetricsWriter, state: &MetricsState, per_object: bool) {
     let replicas = replicas(state);
-    let named = replicas.iter().map(|replica| {
+    let label_sets = replicas.iter().map(|replica| {
         let queue = match replica.set.as_str() {
             "0" => "topology".to_owned(),
             set => format!("set {set}"),
         };
         labels(&[("set", &replica.set), ("vhost", ""), ("queue", &queue)])
     });
-    let named: Vec<String> = named.collect();
-    let rows = named.iter().map(String::as_str).zip(&replicas);
-    text.families(None, FIGURES, rows);
-    if !objects {
+    let label_sets: Vec<String> = label_sets.collect();
+    let rows = label_sets.iter().map(String::as_str).zip(&replicas);
+    text.families(None, RABBITMQ_METRICS, rows);
+    if !per_object {
         let slowest = replicas.iter().map(|replica| replica.latency);
         let slowest = slowest.fold(0.0, f64::max);
         let help = "Commit latency of the slowest broker set";
@@ -112,10 +112,10 @@ fn applied(replica: &Replica) -> f64 {
     replica.metrics.applied.unwrap_or(0) as f64
 }
 
-/// Our names.
-const OURS: Option<&str> = Some("leveret_");
+/// The prefix of Leveret's own metrics.
+const LEVERET_PREFIX: Option<&str> = Some("leveret_");
 
-const OWN: &[Metric<Replica, u64>] = &[
+const LEVERET_METRICS: &[Metric<Replica, u64>] = &[
     ("set_leading", "1 if this node leads the broker set", |r| {
         u64::from(r.group.is_leader())
     }),
@@ -166,13 +166,13 @@ const OWN: &[Metric<Replica, u64>] = &[
     ),
 ];
 
-/// Our own.
-pub fn own(text: &mut Text, state: &MetricsState) {
+/// Writes Leveret's own metrics.
+pub fn write_leveret_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     let replicas = replicas(state);
-    let named = replicas.iter().map(|one| labels(&[("set", &one.set)]));
-    let named: Vec<String> = named.collect();
-    let rows = named.iter().map(String::as_str).zip(&replicas);
-    text.families(OURS, OWN, rows);
+    let label_sets = replicas.iter().map(|one| labels(&[("set", &one.set)]));
+    let label_sets: Vec<String> = label_sets.collect();
+    let rows = label_sets.iter().map(String::as_str).zip(&replicas);
+    text.families(LEVERET_PREFIX, LEVERET_METRICS, rows);
     syncs(text, &replicas);
     members(text, state);
     pipes(text, state);
@@ -180,16 +180,16 @@ pub fn own(text: &mut Text, state: &MetricsState) {
     controller(text, state);
 }
 
-/// How long the log's groups took to become durable.
-fn syncs(text: &mut Text, replicas: &[Replica]) {
+/// Writes the histogram of the logs' group commit durations.
+fn syncs(text: &mut MetricsWriter, replicas: &[Replica]) {
     let name = "leveret_log_sync_seconds";
     text.append(&format!(
         "# HELP {name} Duration of a log write and its fsync\n# TYPE {name} histogram\n"
     ));
     for Replica { set, metrics, .. } in replicas {
         let (log, mut count) = (&metrics.log, 0);
-        for (bound, own) in log.sync_bounds().iter().zip(&log.sync_micros) {
-            count += own;
+        for (bound, bucket_count) in log.sync_bounds().iter().zip(&log.sync_micros) {
+            count += bucket_count;
             let bound = *bound as f64 / 1e6;
             text.append(&format!(
                 "{name}_bucket{{set=\"{set}\",le=\"{bound}\"}} {count}\n"
@@ -204,14 +204,14 @@ fn syncs(text: &mut Text, replicas: &[Replica]) {
     }
 }
 
-/// How far behind and how silent the members are of the sets this node leads.
-fn members(text: &mut Text, state: &MetricsState) {
+/// Writes each member's replication lag and time since last contact, for the broker sets that this node leads.
+fn members(text: &mut MetricsWriter, state: &MetricsState) {
     let replicas: Vec<_> = state.node.cluster.replicas().collect();
     let members = || {
         let all = replicas.iter();
         all.flat_map(|one| one.progress.iter().map(|member| (one.set, member)))
     };
-    let labels = |set: SetId, member: &Progress| {
+    let labels = |set: SetId, member: &MemberProgress| {
         let (set, node) = (set.to_string(), member.node.to_string());
         labels(&[("set", &set), ("node", &node)])
     };
@@ -223,8 +223,8 @@ fn members(text: &mut Text, state: &MetricsState) {
     let help = "Seconds since the leader last heard from a replica";
     text.raw_family("leveret_set_silent_ms", FamilyKind::Gauge, help);
     for (set, member) in members() {
-        if let Some(silent) = member.silent {
-            text.sample(&labels(set, member), silent.as_millis());
+        if let Some(since_last_contact) = member.silent {
+            text.sample(&labels(set, member), since_last_contact.as_millis());
         }
     }
 }
@@ -237,8 +237,8 @@ fn label(set: SetId) -> String {
     labels(&[("set", &set)])
 }
 
-/// This node's pipes to its sets.
-fn pipes(text: &mut Text, state: &MetricsState) {
+/// Writes the metrics of this node's pipes to its broker sets.
+fn pipes(text: &mut MetricsWriter, state: &MetricsState) {
     const PIPES: &[Metric<SetHandle, f64>] = &[
         (
             "pipe_waiting_bytes",
@@ -264,12 +264,12 @@ fn pipes(text: &mut Text, state: &MetricsState) {
     let sets = state.node.cluster.sets();
     let sets: Vec<(String, &SetHandle)> = sets.map(|(set, handle)| (label(set), handle)).collect();
     let rows = sets.iter().map(|(label, handle)| (label.as_str(), *handle));
-    text.families(OURS, PIPES, rows);
+    text.families(LEVERET_PREFIX, PIPES, rows);
 }
 
-/// What the machines of this node's replicas hold; the same on every replica of a set.
-fn leases(text: &mut Text, state: &MetricsState) {
-    const TOTALS: &[Metric<Totals, u64>] = &[
+/// Writes the totals of this node's state machines, which are the same on every replica of a broker set.
+fn leases(text: &mut MetricsWriter, state: &MetricsState) {
+    const TOTALS: &[Metric<SetTotals, u64>] = &[
         (
             "set_messages_ready",
             "Ready messages in the broker set",
@@ -300,15 +300,15 @@ fn leases(text: &mut Text, state: &MetricsState) {
         let totals = handle.with(|replica| replica.machine().totals())?;
         Some((label(set), totals))
     });
-    let totals: Vec<(String, Totals)> = totals.collect();
+    let totals: Vec<(String, SetTotals)> = totals.collect();
     let rows = totals
         .iter()
         .map(|(label, totals)| (label.as_str(), totals));
-    text.families(OURS, TOTALS, rows);
+    text.families(LEVERET_PREFIX, TOTALS, rows);
 }
 
-/// The cluster as its records say.
-fn controller(text: &mut Text, state: &MetricsState) {
+/// Writes the cluster metrics that come from the topology.
+fn controller(text: &mut MetricsWriter, state: &MetricsState) {
     let cluster = &state.node.cluster;
     let help = "Queues with a partition in the broker set";
     text.raw_family("leveret_set_queues", FamilyKind::Gauge, help);

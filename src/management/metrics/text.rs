@@ -1,34 +1,33 @@
-//! Prometheus text, written straight into one buffer: 20 000 queues are half a million lines, and a tree of them in memory
-//! would cost more than everything else of a scrape.
+//! Writes the Prometheus text format directly into one buffer. 20,000 queues produce half a million lines, and building them as objects
+//! first would dominate the cost of a scrape.
 
 use std::fmt::{Display, Write};
 
-/// What a family is.
+/// The type of a metric family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FamilyKind {
-    /// Only rises.
+    /// Only increases.
     Counter,
     /// Goes up and down.
     Gauge,
-    /// Neither is claimed.
+    /// Has no declared type.
     Untyped,
 }
 
-/// A metric of a table: its name, its help, and what it is of a row. One that ends with `_total` is a counter, another a
-/// gauge.
+/// A metric of a table: its name, help text and value for a row. It is a counter if its name ends with `_total`, and otherwise a gauge.
 pub type Metric<R, V> = (&'static str, &'static str, fn(&R) -> V);
 
-/// See the module's head.
+/// Builds the text of one scrape.
 #[derive(Debug)]
-pub struct Text {
+pub struct MetricsWriter {
     out: String,
     prefix: &'static str,
-    /// The family that samples belong to, with its prefix.
+    /// The full name of the current family.
     family: String,
 }
 
-impl Text {
-    /// Nothing yet; families of RabbitMQ's begin with `prefix`.
+impl MetricsWriter {
+    /// Creates an empty writer. `prefix` is prepended to RabbitMQ's family names.
     pub fn new(prefix: &'static str) -> Self {
         Self {
             out: String::new(),
@@ -37,13 +36,13 @@ impl Text {
         }
     }
 
-    /// Begins a family under the prefix.
+    /// Starts a family whose name gets the prefix.
     pub fn family(&mut self, name: &str, kind: FamilyKind, help: &str) {
         let full = format!("{}{name}", self.prefix);
         self.raw_family(&full, kind, help);
     }
 
-    /// Begins a family of just this name.
+    /// Starts a family with exactly this name.
     pub fn raw_family(&mut self, name: &str, kind: FamilyKind, help: &str) {
         let kind = match kind {
             FamilyKind::Counter => "counter",
@@ -51,10 +50,10 @@ impl Text {
             FamilyKind::Untyped => "untyped",
         };
         name.clone_into(&mut self.family);
-        self.put(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
+        self.write(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
     }
 
-    /// A sample of the family, with labels as [`labels`] writes them.
+    /// Writes a sample of the current family, with labels formatted by [`labels`].
     pub fn sample(&mut self, labels: &str, value: impl Display) {
         self.out.push_str(&self.family);
         if !labels.is_empty() {
@@ -62,17 +61,16 @@ impl Text {
             self.out.push_str(labels);
             self.out.push('}');
         }
-        self.put(format_args!(" {value}\n"));
+        self.write(format_args!(" {value}\n"));
     }
 
-    /// A family of one sample without labels.
+    /// Writes a family that has one sample and no labels.
     pub fn single(&mut self, name: &str, kind: FamilyKind, help: &str, value: impl Display) {
         self.family(name, kind, help);
         self.sample("", value);
     }
 
-    /// A family for each metric of a table, each with a sample for every row: its labels, and what it is. Names begin with
-    /// `prefix`; `None`: with the text's own.
+    /// Writes a family for each metric, with a sample for each row and its labels. `prefix` overrides the writer's prefix.
     pub fn families<'r, R: 'r, V: Display>(
         &mut self,
         prefix: Option<&str>,
@@ -92,19 +90,19 @@ impl Text {
         }
     }
 
-    /// What somebody else wrote.
+    /// Appends text that is already formatted.
     pub fn append(&mut self, text: &str) {
         self.out.push_str(text);
     }
 
-    fn put(&mut self, arguments: std::fmt::Arguments<'_>) {
-        // Text in memory takes everything.
+    fn write(&mut self, arguments: std::fmt::Arguments<'_>) {
+        // Writing to a `String` does not fail.
         if self.out.write_fmt(arguments).is_err() {
             tracing::error!("failed to encode metrics");
         }
     }
 
-    /// All of it.
+    /// Returns the complete text.
     pub fn finish(self) -> String {
         self.out
     }
@@ -119,8 +117,8 @@ pub fn labels(pairs: &[(&str, &str)]) -> String {
         }
         out.push_str(name);
         out.push_str("=\"");
-        for one in value.chars() {
-            match one {
+        for character in value.chars() {
+            match character {
                 '\\' => out.push_str("\\\\"),
                 '"' => out.push_str("\\\""),
                 '\n' => out.push_str("\\n"),
@@ -138,7 +136,7 @@ mod test {
 
     #[test]
     fn labels_are_escaped_and_families_have_their_help_and_type_once() {
-        let mut text = Text::new("rabbitmq_");
+        let mut text = MetricsWriter::new("rabbitmq_");
         text.family("queue_messages", FamilyKind::Gauge, "Messages");
         text.sample(&labels(&[("vhost", "/"), ("queue", "a\"b\\c\nd")]), 3);
         text.single("up", FamilyKind::Untyped, "Up", 0.5);

@@ -1,4 +1,4 @@
-//! TLS of connections the broker makes itself, as an AMQP URI's query says it.
+//! TLS for the broker's outgoing connections, configured by the query parameters of an AMQP URI.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,21 +11,21 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, Signatur
 
 use super::{TlsError, files};
 
-/// What an `amqps` URI may say.
+/// The TLS parameters of an `amqps` URI.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct TlsClientOptions {
-    /// Authorities for the server's certificate.
+    /// The CA certificates that verify the server.
     pub authorities: Option<PathBuf>,
-    /// Our certificate.
+    /// The client certificate.
     pub certificate: Option<PathBuf>,
-    /// Its key.
+    /// The client certificate's private key.
     pub key: Option<PathBuf>,
-    /// What the key is encrypted with; never logged.
+    /// The password of an encrypted key. Never logged.
     pub password: Option<String>,
-    /// The server's certificate must be one of the authorities', for the name asked for. Without it anybody's will do, as
+    /// Whether the server's certificate must be issued by one of the CAs, for the requested name. Otherwise any certificate is accepted, as
     /// in RabbitMQ's client.
     pub verify: bool,
-    /// The name asked for, if not the host's.
+    /// The server name to request, if it differs from the host.
     pub server_name: Option<String>,
 }
 
@@ -38,11 +38,11 @@ impl std::fmt::Debug for TlsClientOptions {
     }
 }
 
-/// Takes any certificate; that the server has its key is still checked.
+/// Accepts any certificate, but still checks that the server holds its private key.
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,
@@ -79,14 +79,14 @@ impl ServerCertVerifier for Anybody {
     }
 }
 
-/// Reads the files and says how to connect.
+/// Reads the files and builds the client configuration.
 ///
 /// # Errors
 /// [`TlsError`].
 pub fn build(options: &TlsClientOptions) -> Result<ClientConfig, TlsError> {
     let provider = Arc::new(ring::default_provider());
     let verifier: Arc<dyn ServerCertVerifier> = match (options.verify, &options.authorities) {
-        (false, _) => Arc::new(Anybody(Arc::clone(&provider))),
+        (false, _) => Arc::new(AcceptAnyCertificate(Arc::clone(&provider))),
         (true, None) => return Err(TlsError::Missing("cacertfile")),
         (true, Some(path)) => {
             let mut roots = RootCertStore::empty();

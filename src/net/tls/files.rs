@@ -1,4 +1,4 @@
-//! Certificates and keys out of PEM files.
+//! Reads certificates and keys from PEM files.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ const ENCRYPTED_BEGIN: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----";
 const ENCRYPTED_END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
 const RSA_BITS_MIN: usize = 2048;
 const EC_BITS_MAX: usize = 384;
-/// Longest chain that is put together; more is a loop.
+/// The maximum length of a completed chain. A longer one indicates a loop.
 const CHAIN_MAX: usize = 10;
 
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
@@ -25,39 +25,39 @@ fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     })
 }
 
-pub(super) fn content(path: &Path, why: &'static str) -> TlsError {
+pub(super) fn content_error(path: &Path, why: &'static str) -> TlsError {
     TlsError::Content {
         path: path.to_owned(),
         why,
     }
 }
 
-/// All certificates of a file, at least one.
+/// Reads all certificates in a file, which must contain at least one.
 ///
 /// # Errors
 /// [`TlsError`].
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let bytes = read(path)?;
     let found: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(&bytes).collect();
-    let found = found.map_err(|_| content(path, "malformed PEM"))?;
+    let found = found.map_err(|_| content_error(path, "malformed PEM"))?;
     for one in &found {
-        parse_x509_certificate(one).map_err(|_| content(path, "a malformed certificate"))?;
+        parse_x509_certificate(one).map_err(|_| content_error(path, "a malformed certificate"))?;
     }
     match found.is_empty() {
-        true => Err(content(path, "no certificate (PEM is expected)")),
+        true => Err(content_error(path, "no certificate (PEM is expected)")),
         false => Ok(found),
     }
 }
 
-/// The first key of a file.
+/// Reads the first private key in a file.
 pub(super) fn key(path: &Path, password: Option<&str>) -> Result<PrivateKeyDer<'static>, TlsError> {
     let bytes = read(path)?;
     let text = String::from_utf8_lossy(&bytes);
     if let Some(at) = text.find(ENCRYPTED_BEGIN) {
         let why = "the key is encrypted; its password is expected in `password`";
-        let password = password.ok_or_else(|| content(path, why))?;
-        return decrypted(&text[at..], password).ok_or_else(|| {
-            content(
+        let password = password.ok_or_else(|| content_error(path, why))?;
+        return decrypt_key(&text[at..], password).ok_or_else(|| {
+            content_error(
                 path,
                 "the key cannot be decrypted: another password, or a method that is not known",
             )
@@ -65,13 +65,13 @@ pub(super) fn key(path: &Path, password: Option<&str>) -> Result<PrivateKeyDer<'
     }
     if text.contains("Proc-Type: 4,ENCRYPTED") {
         let why = "the key is encrypted in an old way; `openssl pkcs8 -topk8` converts it";
-        return Err(content(path, why));
+        return Err(content_error(path, why));
     }
     PrivateKeyDer::from_pem_slice(&bytes)
-        .map_err(|_| content(path, "no private key (PEM is expected)"))
+        .map_err(|_| content_error(path, "no private key (PEM is expected)"))
 }
 
-fn decrypted(text: &str, password: &str) -> Option<PrivateKeyDer<'static>> {
+fn decrypt_key(text: &str, password: &str) -> Option<PrivateKeyDer<'static>> {
     let end = text.find(ENCRYPTED_END)? + ENCRYPTED_END.len();
     let (_, document) = SecretDocument::from_pem(&text[..end]).ok()?;
     let info = EncryptedPrivateKeyInfo::try_from(document.as_bytes()).ok()?;
@@ -79,10 +79,10 @@ fn decrypted(text: &str, password: &str) -> Option<PrivateKeyDer<'static>> {
     Some(PrivatePkcs8KeyDer::from(key.as_bytes().to_vec()).into())
 }
 
-/// Of RSA and ECDSA.
+/// The OIDs of SHA-1 signatures with RSA and with ECDSA.
 const SHA1_SIGNATURES: [&str; 2] = ["1.2.840.113549.1.1.5", "1.2.840.10045.4.1"];
 
-/// How one is made that is served.
+/// Builds the message for an unsupported certificate, with a command that creates a supported one.
 macro_rules! not_served {
     ($why:literal) => {
         concat!(
@@ -93,8 +93,8 @@ macro_rules! not_served {
     };
 }
 
-/// Why a certificate cannot be a listener's own, if it is one of those that people make and rustls has no words for.
-pub(super) fn unserved(certificate: &CertificateDer<'_>) -> Option<&'static str> {
+/// Explains why a listener cannot use a certificate, for common cases in which rustls's error is unhelpful.
+pub(super) fn unsupported_reason(certificate: &CertificateDer<'_>) -> Option<&'static str> {
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
     if parsed.version() != X509Version::V3 {
         return Some(not_served!("a certificate of X.509 version 1"));
@@ -110,27 +110,27 @@ pub(super) fn unserved(certificate: &CertificateDer<'_>) -> Option<&'static str>
     }
 }
 
-/// Why a client's certificate is refused whoever signed it, if it is one of those that people make.
-pub(super) fn refused(certificate: &CertificateDer<'_>) -> Option<&'static str> {
+/// Explains why a client certificate is rejected regardless of its issuer, for common cases.
+pub(super) fn rejection_reason(certificate: &CertificateDer<'_>) -> Option<&'static str> {
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
-    let signed = parsed.signature_algorithm.oid().to_id_string();
-    match SHA1_SIGNATURES.contains(&&*signed) {
+    let algorithm = parsed.signature_algorithm.oid().to_id_string();
+    match SHA1_SIGNATURES.contains(&&*algorithm) {
         true => Some(
-            "it is signed with SHA-1; its authority signs it anew with `openssl x509 -req -sha256 -in REQUEST -CA CA -CAkey KEY \
+            "it is signed with SHA-1; have the CA sign it again with `openssl x509 -req -sha256 -in REQUEST -CA CA -CAkey KEY \
              -out CERTIFICATE`",
         ),
-        false => unserved(certificate),
+        false => unsupported_reason(certificate),
     }
 }
 
-/// The chain with what of it is only among the authorities, as RabbitMQ completes it; roots are left out, whoever trusts
-/// them has them.
-pub(super) fn completed(
+/// Completes a chain with intermediate certificates from the CA file, as RabbitMQ does. Roots are left out, because a peer that trusts them
+/// already has them.
+pub(super) fn complete_chain(
     mut chain: Vec<CertificateDer<'static>>,
     authorities: &[CertificateDer<'static>],
 ) -> Vec<CertificateDer<'static>> {
     while chain.len() < CHAIN_MAX {
-        let Some(next) = chain.last().and_then(|last| issuer(last, authorities)) else {
+        let Some(next) = chain.last().and_then(|last| find_issuer(last, authorities)) else {
             break;
         };
         chain.push(next);
@@ -138,15 +138,15 @@ pub(super) fn completed(
     chain
 }
 
-fn issuer(
-    of: &CertificateDer<'_>,
-    among: &[CertificateDer<'static>],
+fn find_issuer(
+    certificate: &CertificateDer<'_>,
+    candidates: &[CertificateDer<'static>],
 ) -> Option<CertificateDer<'static>> {
-    let (_, of) = parse_x509_certificate(of).ok()?;
-    let found = among.iter().find(|candidate| {
+    let (_, certificate) = parse_x509_certificate(certificate).ok()?;
+    let found = candidates.iter().find(|candidate| {
         parse_x509_certificate(candidate).is_ok_and(|(_, candidate)| {
             let root = candidate.subject() == candidate.issuer();
-            !root && candidate.subject() == of.issuer()
+            !root && candidate.subject() == certificate.issuer()
         })
     });
     found.cloned()

@@ -1,10 +1,11 @@
-//! TLS for whoever listens: from files named in the configuration to what rustls serves, and again when the files change.
+//! TLS for listeners: builds the rustls configuration from the configured files, and reloads it when they change.
 //!
-//! Need: keys, names and meanings of RabbitMQ's `ssl_options.*`. Shape: [`TlsOptions`] says what is wanted, [`build`]
-//! reads and checks it as a whole, [`TlsServer`] holds the current result and swaps it at a reload; connections that are
-//! open keep what they began with. Invariants: a reload that fails changes nothing; a key that does not belong to its
-//! certificate is refused; no secret is in an error. Limits: TLS 1.2 and 1.3 with the suites of ring; keys in PEM, also
-//! encrypted as PKCS #8. Not here: sockets, who a certificate stands for ([`name`]).
+//! The keys and their meanings follow RabbitMQ's `ssl_options.*`. [`TlsOptions`] holds the settings, [`build`] reads and validates the
+//! files together, and [`TlsServer`] holds the current result and swaps it on reload. Open connections keep the configuration that they
+//! started with.
+//!
+//! A failed reload changes nothing, a key that does not match its certificate is refused, and errors never contain secrets. TLS 1.2 and 1.3
+//! are supported, with ring's cipher suites. Keys are in PEM, optionally encrypted as PKCS #8. [`name`] maps certificates to users.
 
 mod client;
 mod files;
@@ -22,30 +23,30 @@ use rustls::{SupportedCipherSuite, SupportedProtocolVersion};
 
 pub use client::{TlsClientOptions, build as build_client};
 pub use files::certificates;
-pub use name::{AlternativeName, CertificateFacts, NameFrom, PeerCertificate};
+pub use name::{AlternativeName, CertificateInfo, NameFrom, PeerCertificate};
 
-/// What a listener's TLS is made of.
+/// The TLS settings of a listener.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct TlsOptions {
-    /// Authorities for clients' certificates, and for the rest of our own chain.
+    /// The CA certificates that verify clients and complete the server's chain.
     pub authorities: Option<PathBuf>,
-    /// Our certificate, and what of its chain is in the same file.
+    /// The server certificate, optionally followed by its chain.
     pub certificate: Option<PathBuf>,
-    /// Its key.
+    /// The server certificate's private key.
     pub key: Option<PathBuf>,
-    /// What the key is encrypted with; never logged.
+    /// The password of an encrypted key. Never logged.
     pub password: Option<String>,
-    /// Clients are asked for a certificate.
+    /// Whether to request a certificate from clients.
     pub verify: bool,
-    /// And must have one.
+    /// Whether clients must present a certificate. Applies only with `verify`.
     pub require: bool,
-    /// Most certificates between a client's and its authority.
+    /// The maximum number of intermediate certificates between a client's and its CA.
     pub depth: Option<usize>,
-    /// Versions served; empty: both.
+    /// The enabled TLS versions. Empty enables both.
     pub versions: Vec<TlsVersion>,
-    /// Cipher suites served, in order, by RabbitMQ's (OpenSSL's) or IANA's name; empty: all.
+    /// The enabled cipher suites in order, by OpenSSL name (as in RabbitMQ) or IANA name. Empty enables all.
     pub ciphers: Vec<String>,
-    /// Our order of suites counts, not the client's.
+    /// Whether the server's order of cipher suites takes precedence over the client's.
     pub server_order: bool,
 }
 
@@ -67,46 +68,46 @@ pub enum TlsVersion {
     V13,
 }
 
-/// Why TLS cannot be served.
+/// An error in the TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A key of the configuration is missing.
+    /// A required configuration key is missing.
     #[error("TLS needs `{0}`")]
     Missing(&'static str),
     /// A file cannot be read.
     #[error("{path}: {error}", path = path.display())]
     Read {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         error: io::Error,
     },
-    /// A file does not hold what it should.
+    /// A file's content is invalid.
     #[error("{path}: {why}", path = path.display())]
     Content {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// A description of the problem.
         why: &'static str,
     },
-    /// No suite is left for these versions.
+    /// None of the cipher suites supports the enabled versions.
     #[error("none of the ciphers named is served for the versions named")]
     Ciphers,
-    /// The authorities cannot verify anybody.
+    /// The CA certificates cannot be used for verification.
     #[error("client certificates cannot be verified: {0}")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
-    /// Certificate and key do not fit, or one is of a kind that is not served.
+    /// The certificate and key do not match, or one is of an unsupported type.
     #[error("certificate and key: {0}")]
     Rustls(#[from] rustls::Error),
 }
 
-/// Whether a suite of this name is served.
+/// Returns whether a cipher suite with this name is supported.
 #[must_use]
 pub fn is_cipher(name: &str) -> bool {
     suite(name).is_some()
 }
 
-/// By IANA's name, or by OpenSSL's for TLS 1.2: `ECDHE-RSA-AES128-GCM-SHA256`.
+/// Finds a cipher suite by its IANA name, or for TLS 1.2 by its OpenSSL name, such as `ECDHE-RSA-AES128-GCM-SHA256`.
 fn suite(name: &str) -> Option<SupportedCipherSuite> {
     let named = |suite: &SupportedCipherSuite| {
         let iana = format!("{:?}", suite.suite()).replace("TLS13_", "TLS_");
@@ -144,36 +145,36 @@ fn versions(options: &TlsOptions) -> Vec<&'static SupportedProtocolVersion> {
         (TlsVersion::V13, &rustls::version::TLS13),
         (TlsVersion::V12, &rustls::version::TLS12),
     ];
-    let wanted = |version| options.versions.is_empty() || options.versions.contains(version);
-    let chosen = all.iter().filter(|(version, _)| wanted(version));
-    chosen.map(|(_, served)| *served).collect()
+    let enabled = |version| options.versions.is_empty() || options.versions.contains(version);
+    let chosen = all.iter().filter(|(version, _)| enabled(version));
+    chosen.map(|(_, config)| *config).collect()
 }
 
-/// Certificates of a listener, each with the moment it ends: seconds since 1970.
+/// A listener's certificates, with their expiry times.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Certificates {
-    /// The file of the listener's own, and what is in it: subject, issuer, end.
-    pub own: (PathBuf, Vec<CertificateFacts>),
-    /// The same of its authorities; none if none are named.
-    pub authorities: Option<(PathBuf, Vec<CertificateFacts>)>,
+pub struct ListenerCertificates {
+    /// The listener's own certificate file, and the certificates in it.
+    pub own: (PathBuf, Vec<CertificateInfo>),
+    /// The same for the CA file, if one is configured.
+    pub authorities: Option<(PathBuf, Vec<CertificateInfo>)>,
 }
 
-impl Certificates {
+impl ListenerCertificates {
     fn read(options: &TlsOptions) -> Result<Self, TlsError> {
-        let facts = |path: &PathBuf| -> Result<_, TlsError> {
+        let read_info = |path: &PathBuf| -> Result<_, TlsError> {
             let found = files::certificates(path)?;
-            let found = found.iter().filter_map(CertificateFacts::of);
+            let found = found.iter().filter_map(CertificateInfo::from_der);
             Ok((path.clone(), found.collect()))
         };
         let own = options.certificate.as_ref();
         Ok(Self {
-            own: own.map(facts).transpose()?.unwrap_or_default(),
-            authorities: options.authorities.as_ref().map(facts).transpose()?,
+            own: own.map(read_info).transpose()?.unwrap_or_default(),
+            authorities: options.authorities.as_ref().map(read_info).transpose()?,
         })
     }
 }
 
-/// Reads all files and checks that they fit together.
+/// Reads all files and checks that they are consistent.
 ///
 /// # Errors
 /// [`TlsError`].
@@ -187,8 +188,8 @@ pub fn build(options: &TlsOptions) -> Result<ServerConfig, TlsError> {
     let certificate = certificate.ok_or(TlsError::Missing("certfile"))?;
     let key = options.key.as_ref().ok_or(TlsError::Missing("keyfile"))?;
     let own = files::certificates(certificate)?;
-    let unserved = own.first().and_then(files::unserved);
-    let chain = files::completed(own, &authorities);
+    let unsupported = own.first().and_then(files::unsupported_reason);
+    let chain = files::complete_chain(own, &authorities);
     let key = files::key(key, options.password.as_deref())?;
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
     let builder = builder
@@ -202,19 +203,19 @@ pub fn build(options: &TlsOptions) -> Result<ServerConfig, TlsError> {
         }
     };
     let config = builder.with_single_cert(chain, key);
-    let mut config = config.map_err(|error| match unserved {
-        Some(why) => files::content(certificate, why),
+    let mut config = config.map_err(|error| match unsupported {
+        Some(why) => files::content_error(certificate, why),
         None => error.into(),
     })?;
     config.ignore_client_order = options.server_order;
     Ok(config)
 }
 
-/// The TLS of listeners, as the files said when they were last read with success.
+/// The current TLS configuration of a listener, from the last successful read of its files.
 #[derive(Debug)]
 pub struct TlsServer {
-    served: ArcSwap<ServerConfig>,
-    certificates: ArcSwap<Certificates>,
+    config: ArcSwap<ServerConfig>,
+    certificates: ArcSwap<ListenerCertificates>,
 }
 
 impl TlsServer {
@@ -224,31 +225,31 @@ impl TlsServer {
     /// [`TlsError`].
     pub fn new(options: &TlsOptions) -> Result<Self, TlsError> {
         Ok(Self {
-            served: ArcSwap::from_pointee(build(options)?),
-            certificates: ArcSwap::from_pointee(Certificates::read(options)?),
+            config: ArcSwap::from_pointee(build(options)?),
+            certificates: ArcSwap::from_pointee(ListenerCertificates::read(options)?),
         })
     }
 
-    /// Reads the files again, for connections from here on.
+    /// Reads the files again. The result applies to new connections.
     ///
     /// # Errors
-    /// [`TlsError`]; then what was served goes on.
+    /// [`TlsError`]. The previous configuration then stays in use.
     pub fn reload(&self, options: &TlsOptions) -> Result<(), TlsError> {
-        let (served, certificates) = (build(options)?, Certificates::read(options)?);
-        self.served.store(Arc::new(served));
+        let (config, certificates) = (build(options)?, ListenerCertificates::read(options)?);
+        self.config.store(Arc::new(config));
         self.certificates.store(Arc::new(certificates));
         Ok(())
     }
 
-    /// What a connection begins with.
+    /// Returns the configuration for a new connection.
     #[must_use]
     pub fn current(&self) -> Arc<ServerConfig> {
-        self.served.load_full()
+        self.config.load_full()
     }
 
-    /// The certificates of what is served.
+    /// Returns the certificates currently in use.
     #[must_use]
-    pub fn certificates(&self) -> Arc<Certificates> {
+    pub fn certificates(&self) -> Arc<ListenerCertificates> {
         self.certificates.load_full()
     }
 }

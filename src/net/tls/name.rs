@@ -1,7 +1,7 @@
-//! Whom a client's certificate stands for, in RabbitMQ's words.
+//! Derives a user name from a client certificate, as RabbitMQ does.
 //!
-//! A distinguished name is written as RFC 4514 has it: the last part first, `O=acme,CN=client`. Only certificates that
-//! were verified come here.
+//! Distinguished names are written as in RFC 4514, with the last component first: `O=acme,CN=client`. Only verified certificates are used
+//! for user names.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -11,7 +11,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 use x509_parser::x509::{AttributeTypeAndValue, X509Name};
 
-/// What of a certificate names the user (`ssl_cert_login_from`).
+/// The certificate field that provides the user name (`ssl_cert_login_from`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum NameFrom {
     /// The subject, in full.
@@ -19,7 +19,7 @@ pub enum NameFrom {
     DistinguishedName,
     /// The subject's common names, joined by commas.
     CommonName,
-    /// An alternative name: its kind, and which of them, from 0.
+    /// A subject alternative name: its type, and its zero-based index among the names of that type.
     AlternativeName(AlternativeName, usize),
 }
 
@@ -29,92 +29,92 @@ pub enum AlternativeName {
     /// A host name.
     #[default]
     Dns,
-    /// An address.
+    /// An IP address.
     Ip,
     /// An e-mail address.
     Email,
     /// A URI.
     Uri,
-    /// A name of another form, its text.
+    /// An `otherName` entry, as text.
     Other,
 }
 
-/// What is shown of a client's certificate, and what it may be taken for.
+/// The displayed details of a client certificate, and the user that it identifies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerCertificate {
     /// Its subject.
     pub subject: String,
-    /// Who issued it.
+    /// Its issuer.
     pub issuer: String,
     /// Its serial number, decimal.
     pub serial: String,
-    /// From when to when, `2026-01-01T00:00:00Z - 2027-01-01T00:00:00Z`.
+    /// Its validity period, as in `2026-01-01T00:00:00Z - 2027-01-01T00:00:00Z`.
     pub validity: String,
-    /// The user it stands for; `None` if it has no such name.
+    /// The user name. `None` if the certificate lacks the configured field.
     pub user: Option<String>,
 }
 
 impl PeerCertificate {
-    /// Of a certificate in DER; `None` if it cannot be read.
+    /// Parses a DER certificate. Returns `None` if it is malformed.
     #[must_use]
     pub fn new(certificate: &CertificateDer<'_>, from: NameFrom) -> Option<Self> {
         let (_, certificate) = parse_x509_certificate(certificate).ok()?;
         let validity = certificate.validity();
         Some(Self {
-            subject: written(certificate.subject()),
-            issuer: written(certificate.issuer()),
+            subject: format_name(certificate.subject()),
+            issuer: format_name(certificate.issuer()),
             serial: certificate.serial.to_string(),
             validity: format!(
                 "{} - {}",
-                stamp(validity.not_before.timestamp()),
-                stamp(validity.not_after.timestamp())
+                format_timestamp(validity.not_before.timestamp()),
+                format_timestamp(validity.not_after.timestamp())
             ),
             user: user(&certificate, from).filter(|name| !name.is_empty()),
         })
     }
 }
 
-/// What is told of a listener's certificate.
+/// The displayed details of a listener's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CertificateFacts {
+pub struct CertificateInfo {
     /// Its subject.
     pub subject: String,
-    /// Who issued it.
+    /// Its issuer.
     pub issuer: String,
     /// Its serial number, decimal.
     pub serial: String,
-    /// From when to when, as in [`PeerCertificate`].
+    /// Its validity period, as in [`PeerCertificate`].
     pub validity: String,
-    /// Its end: seconds since 1970.
-    pub ends_s: i64,
+    /// Its expiry time, in seconds since the Unix epoch.
+    pub expires_s: i64,
 }
 
-impl CertificateFacts {
-    /// Of a certificate in DER; `None` if it cannot be read.
+impl CertificateInfo {
+    /// Parses a DER certificate. Returns `None` if it is malformed.
     #[must_use]
-    pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
-        let shown = PeerCertificate::new(certificate, NameFrom::default())?;
+    pub fn from_der(certificate: &CertificateDer<'_>) -> Option<Self> {
+        let peer = PeerCertificate::new(certificate, NameFrom::default())?;
         let (_, certificate) = parse_x509_certificate(certificate).ok()?;
         Some(Self {
-            subject: shown.subject,
-            issuer: shown.issuer,
-            serial: shown.serial,
-            validity: shown.validity,
-            ends_s: certificate.validity().not_after.timestamp(),
+            subject: peer.subject,
+            issuer: peer.issuer,
+            serial: peer.serial,
+            validity: peer.validity,
+            expires_s: certificate.validity().not_after.timestamp(),
         })
     }
 }
 
-fn stamp(seconds: i64) -> String {
+fn format_timestamp(seconds: i64) -> String {
     let seconds = u64::try_from(seconds).unwrap_or_default();
-    let (year, month, day) = leveret_base::civil(seconds / 86_400);
+    let (year, month, day) = leveret_base::calendar_date(seconds / 86_400);
     let (h, m, s) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
     format!("{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}Z")
 }
 
 fn user(certificate: &X509Certificate<'_>, from: NameFrom) -> Option<String> {
     match from {
-        NameFrom::DistinguishedName => Some(written(certificate.subject())),
+        NameFrom::DistinguishedName => Some(format_name(certificate.subject())),
         NameFrom::CommonName => {
             let names = certificate.subject().iter_common_name();
             let names: Vec<String> = names.filter_map(text).collect();
@@ -123,12 +123,14 @@ fn user(certificate: &X509Certificate<'_>, from: NameFrom) -> Option<String> {
         NameFrom::AlternativeName(kind, index) => {
             let extension = certificate.subject_alternative_name().ok()??;
             let names = extension.value.general_names.iter();
-            names.filter_map(|name| alternative(name, kind)).nth(index)
+            names
+                .filter_map(|name| alternative_name(name, kind))
+                .nth(index)
         }
     }
 }
 
-fn alternative(name: &GeneralName<'_>, kind: AlternativeName) -> Option<String> {
+fn alternative_name(name: &GeneralName<'_>, kind: AlternativeName) -> Option<String> {
     match (kind, name) {
         (AlternativeName::Dns, GeneralName::DNSName(text))
         | (AlternativeName::Email, GeneralName::RFC822Name(text))
@@ -156,8 +158,8 @@ fn text(part: &AttributeTypeAndValue<'_>) -> Option<String> {
     std::str::from_utf8(part.as_slice()).ok().map(str::to_owned)
 }
 
-/// RFC 4514, with RabbitMQ's names of attributes.
-fn written(name: &X509Name<'_>) -> String {
+/// Formats a name as in RFC 4514, with RabbitMQ's attribute names.
+fn format_name(name: &X509Name<'_>) -> String {
     let parts: Vec<String> = name
         .iter_rdn()
         .map(|part| {
@@ -165,8 +167,8 @@ fn written(name: &X509Name<'_>) -> String {
                 let kind = pair.attr_type().to_id_string();
                 format!(
                     "{}={}",
-                    attribute(&kind),
-                    escaped(&text(pair).unwrap_or_default())
+                    attribute_name(&kind),
+                    escape(&text(pair).unwrap_or_default())
                 )
             });
             pairs.collect::<Vec<_>>().join("+")
@@ -175,7 +177,7 @@ fn written(name: &X509Name<'_>) -> String {
     parts.into_iter().rev().collect::<Vec<_>>().join(",")
 }
 
-fn attribute(kind: &str) -> &str {
+fn attribute_name(kind: &str) -> &str {
     match kind {
         "2.5.4.3" => "CN",
         "2.5.4.4" => "SN",
@@ -198,7 +200,7 @@ fn attribute(kind: &str) -> &str {
     }
 }
 
-fn escaped(text: &str) -> String {
+fn escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let last = text.chars().count().saturating_sub(1);
     for (at, c) in text.chars().enumerate() {

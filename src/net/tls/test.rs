@@ -22,7 +22,7 @@ fn authority(name: &str) -> Authority {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-fn below(name: &str, issuer: &Authority) -> Authority {
+fn intermediate_authority(name: &str, issuer: &Authority) -> Authority {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, name);
@@ -45,23 +45,23 @@ fn issued(issuer: &Authority, change: impl FnOnce(&mut CertificateParams)) -> Is
 }
 
 struct Case {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     options: TlsOptions,
 }
 
 impl Case {
-    /// A server whose certificate is from `ca`.
+    /// Creates a server configuration whose certificate is issued by `ca`.
     fn new(ca: &Authority) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let own = issued(ca, |_| {});
         let case = Self {
             options: TlsOptions {
-                authorities: Some(folder.path().join("ca.pem")),
-                certificate: Some(folder.path().join("server.pem")),
-                key: Some(folder.path().join("server.key")),
+                authorities: Some(dir.path().join("ca.pem")),
+                certificate: Some(dir.path().join("server.pem")),
+                key: Some(dir.path().join("server.key")),
                 ..TlsOptions::default()
             },
-            folder,
+            dir,
         };
         case.write("ca.pem", &ca.pem());
         case.write("server.pem", &own.certificate.pem());
@@ -70,7 +70,7 @@ impl Case {
     }
 
     fn write(&self, name: &str, text: &str) {
-        std::fs::write(self.folder.path().join(name), text).unwrap();
+        std::fs::write(self.dir.path().join(name), text).unwrap();
     }
 
     fn error(&self) -> String {
@@ -99,8 +99,8 @@ fn client(trusts: &[&Authority], own: Option<(&[&rcgen::Certificate], &KeyPair)>
     }
 }
 
-/// Both ends after the handshake, or why there is none.
-fn shake(
+/// Runs a handshake in memory, and returns both ends or the error.
+fn handshake(
     server: ServerConfig,
     client: ClientConfig,
 ) -> Result<(ServerConnection, ClientConnection), rustls::Error> {
@@ -128,7 +128,7 @@ fn shake(
 }
 
 #[test]
-fn a_client_that_trusts_the_authority_gets_through_in_either_version() {
+fn client_that_trusts_the_ca_connects_with_either_version() {
     let ca = authority("ca");
     for (version, served) in [
         (TlsVersion::V12, rustls::ProtocolVersion::TLSv1_2),
@@ -136,12 +136,12 @@ fn a_client_that_trusts_the_authority_gets_through_in_either_version() {
     ] {
         let mut case = Case::new(&ca);
         case.options.versions = vec![version];
-        let (server, _) = shake(build(&case.options).unwrap(), client(&[&ca], None)).unwrap();
+        let (server, _) = handshake(build(&case.options).unwrap(), client(&[&ca], None)).unwrap();
         assert_eq!(server.protocol_version(), Some(served));
     }
     let other = authority("other");
     let case = Case::new(&ca);
-    assert!(shake(build(&case.options).unwrap(), client(&[&other], None)).is_err());
+    assert!(handshake(build(&case.options).unwrap(), client(&[&other], None)).is_err());
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn ciphers_are_named_as_openssl_or_iana_names_them() {
     let ca = authority("ca");
     let mut case = Case::new(&ca);
     case.options.ciphers = vec!["ECDHE-ECDSA-AES256-GCM-SHA384".to_owned()];
-    let (server, _) = shake(build(&case.options).unwrap(), client(&[&ca], None)).unwrap();
+    let (server, _) = handshake(build(&case.options).unwrap(), client(&[&ca], None)).unwrap();
     let suite = server.negotiated_cipher_suite().unwrap().suite();
     assert_eq!(
         suite,
@@ -172,13 +172,13 @@ fn ciphers_are_named_as_openssl_or_iana_names_them() {
 }
 
 #[test]
-fn whether_a_certificate_is_asked_for_and_needed_is_as_configured() {
+fn client_certificate_is_requested_and_required_as_configured() {
     let (ca, other) = (authority("ca"), authority("other"));
     let good = issued(&ca, |_| {});
     let bad = issued(&other, |_| {});
     let good: Option<(&[&rcgen::Certificate], _)> = Some((&[&good.certificate], &good.key));
     let bad: Option<(&[&rcgen::Certificate], _)> = Some((&[&bad.certificate], &bad.key));
-    for (verify, require, shown, through, seen) in [
+    for (verify, require, presented, accepted, seen) in [
         (false, false, None, true, false),
         (false, true, None, true, false),
         (false, false, good, true, false),
@@ -191,8 +191,8 @@ fn whether_a_certificate_is_asked_for_and_needed_is_as_configured() {
     ] {
         let mut case = Case::new(&ca);
         (case.options.verify, case.options.require) = (verify, require);
-        let got = shake(build(&case.options).unwrap(), client(&[&ca], shown));
-        assert_eq!(got.is_ok(), through, "verify {verify}, require {require}");
+        let got = handshake(build(&case.options).unwrap(), client(&[&ca], presented));
+        assert_eq!(got.is_ok(), accepted, "verify {verify}, require {require}");
         if let Ok((server, _)) = got {
             assert_eq!(server.peer_certificates().is_some(), seen);
         }
@@ -200,45 +200,45 @@ fn whether_a_certificate_is_asked_for_and_needed_is_as_configured() {
 }
 
 #[test]
-fn depth_bounds_what_stands_between_a_client_and_its_authority() {
+fn depth_limits_intermediate_certificates() {
     let ca = authority("ca");
-    let middle = below("middle", &ca);
+    let middle = intermediate_authority("middle", &ca);
     let leaf = issued(&middle, |_| {});
-    for (depth, through) in [(None, true), (Some(1), true), (Some(0), false)] {
+    for (depth, accepted) in [(None, true), (Some(1), true), (Some(0), false)] {
         let mut case = Case::new(&ca);
         (case.options.verify, case.options.depth) = (true, depth);
         let chain: &[&rcgen::Certificate] = &[&leaf.certificate, middle.as_ref()];
-        let got = shake(
+        let got = handshake(
             build(&case.options).unwrap(),
             client(&[&ca], Some((chain, &leaf.key))),
         );
-        assert_eq!(got.is_ok(), through, "{depth:?}");
+        assert_eq!(got.is_ok(), accepted, "{depth:?}");
     }
 }
 
 #[test]
 fn a_chain_is_completed_from_the_authorities_without_the_root() {
     let ca = authority("ca");
-    let middle = below("middle", &ca);
+    let middle = intermediate_authority("middle", &ca);
     let mut case = Case::new(&ca);
     let own = issued(&middle, |_| {});
     case.write("server.pem", &own.certificate.pem());
     case.write("server.key", &own.key.serialize_pem());
     case.write("ca.pem", &format!("{}{}", ca.pem(), middle.pem()));
-    let (_, seen) = shake(build(&case.options).unwrap(), client(&[&ca], None)).unwrap();
+    let (_, seen) = handshake(build(&case.options).unwrap(), client(&[&ca], None)).unwrap();
     assert_eq!(seen.peer_certificates().unwrap().len(), 2);
     case.options.authorities = None;
-    assert!(shake(build(&case.options).unwrap(), client(&[&ca], None)).is_err());
+    assert!(handshake(build(&case.options).unwrap(), client(&[&ca], None)).is_err());
 }
 
 #[test]
-fn what_is_wrong_with_the_files_is_said_and_no_secret_with_it() {
+fn file_errors_are_descriptive_and_contain_no_secrets() {
     let ca = authority("ca");
-    let check = |change: &dyn Fn(&mut Case), want: &str| {
+    let check = |change: &dyn Fn(&mut Case), expected: &str| {
         let mut case = Case::new(&ca);
         change(&mut case);
         let error = case.error();
-        assert!(error.contains(want), "wanted {want}, got {error}");
+        assert!(error.contains(expected), "wanted {expected}, got {error}");
         assert!(!error.contains("s3cret"));
     };
     check(&|case| case.options.certificate = None, "`certfile`");
@@ -301,37 +301,37 @@ fn an_encrypted_key_needs_its_password() {
     case.options.password = Some("wrong".to_owned());
     assert!(case.error().contains("cannot be decrypted"));
     case.options.password = Some("s3cret".to_owned());
-    shake(build(&case.options).unwrap(), client(&[&ca], None)).unwrap();
+    handshake(build(&case.options).unwrap(), client(&[&ca], None)).unwrap();
     assert!(!format!("{:?}", case.options).contains("s3cret"));
 }
 
 #[test]
-fn a_reload_serves_the_new_files_and_a_failed_one_the_old() {
+fn reload_uses_new_files_and_failed_reload_keeps_old_ones() {
     let (ca, next) = (authority("ca"), authority("next"));
     let case = Case::new(&ca);
     let server = TlsServer::new(&case.options).unwrap();
-    let through = |trusts: &Authority| {
+    let accepted = |trusts: &Authority| {
         let config = ServerConfig::clone(&server.current());
-        shake(config, client(&[trusts], None)).is_ok()
+        handshake(config, client(&[trusts], None)).is_ok()
     };
-    assert!(through(&ca) && !through(&next));
+    assert!(accepted(&ca) && !accepted(&next));
     case.write("server.pem", "half written");
     assert!(server.reload(&case.options).is_err());
-    assert!(through(&ca));
+    assert!(accepted(&ca));
     let own = issued(&next, |_| {});
     case.write("server.pem", &own.certificate.pem());
     case.write("server.key", &own.key.serialize_pem());
     server.reload(&case.options).unwrap();
-    assert!(through(&next) && !through(&ca));
+    assert!(accepted(&next) && !accepted(&ca));
 }
 
 #[test]
-fn a_certificate_stands_for_the_name_that_is_configured() {
+fn user_name_comes_from_the_configured_field() {
     use AlternativeName::{Dns, Email, Ip, Other, Uri};
     use NameFrom::{CommonName, DistinguishedName};
     let ca = authority("ca");
     let san = NameFrom::AlternativeName;
-    let shown = issued(&ca, |params| {
+    let presented = issued(&ca, |params| {
         let name = &mut params.distinguished_name;
         name.push(DnType::CountryName, "XX");
         name.push(DnType::OrganizationName, "a, b + \"c\"");
@@ -349,7 +349,7 @@ fn a_certificate_stands_for_the_name_that_is_configured() {
             )),
         ];
     });
-    for (from, want) in [
+    for (from, expected) in [
         (
             DistinguishedName,
             Some("CN=client,OU=\\ #1\\ ,O=a\\, b \\+ \\\"c\\\",C=XX"),
@@ -363,8 +363,8 @@ fn a_certificate_stands_for_the_name_that_is_configured() {
         (san(Ip, 0), Some("192.0.2.7")),
         (san(Other, 0), Some("other")),
     ] {
-        let peer = PeerCertificate::new(shown.certificate.der(), from).unwrap();
-        assert_eq!(peer.user.as_deref(), want, "{from:?}");
+        let peer = PeerCertificate::new(presented.certificate.der(), from).unwrap();
+        assert_eq!(peer.user.as_deref(), expected, "{from:?}");
         assert!(peer.issuer.contains("CN=ca"));
         assert!(peer.validity.contains("Z - "));
     }
@@ -376,9 +376,9 @@ fn a_certificate_stands_for_the_name_that_is_configured() {
 }
 
 #[test]
-fn a_certificate_that_is_not_served_is_told_with_what_makes_a_good_one() {
-    // Made by OpenSSL: of version 1, on P-521, with 1024 bits of RSA, and a good one.
-    for (certificate, want) in [
+fn unsupported_certificate_error_suggests_an_openssl_command() {
+    // Generated with OpenSSL: X.509 version 1, curve P-521, 1024-bit RSA, and a supported one.
+    for (certificate, expected) in [
         (
             "MIIBEzCBuwIUTaSKaD1OVAveKekEEnHNEjdQRIUwCgYIKoZIzj0EAwIwDDEKMAgGA1UEAwwBYTAgFw0yNjEyMTgxODAwNDJaGA8yMTI2MTEyND\
          E4MDA0MlowDDEKMAgGA1UEAwwBYTBZMBMGByqGSM49AgEGCCqGSM49AwEHA0IABOsGM6w4bc/7iXpGrMrKyyUAT555QmH8uyH/LnwWAIAollSy\
@@ -416,15 +416,17 @@ fn a_certificate_that_is_not_served_is_told_with_what_makes_a_good_one() {
         ),
     ] {
         let bytes = STANDARD.decode(certificate).unwrap();
-        let why = files::unserved(&CertificateDer::from(bytes));
-        assert_eq!(why.is_some(), want.is_some(), "{want:?}");
-        let told = |want| why.is_some_and(|why| why.contains(want) && why.contains("`openssl req"));
-        assert!(want.is_none_or(told), "{why:?}");
+        let why = files::unsupported_reason(&CertificateDer::from(bytes));
+        assert_eq!(why.is_some(), expected.is_some(), "{expected:?}");
+        let explains = |expected| {
+            why.is_some_and(|why| why.contains(expected) && why.contains("`openssl req"))
+        };
+        assert!(expected.is_none_or(explains), "{why:?}");
     }
 }
 
 #[test]
-fn why_a_clients_certificate_is_refused_is_known_if_it_is_for_its_making() {
+fn sha1_client_certificate_has_a_rejection_reason() {
     let sha1 = "MIIBbTCCARSgAwIBAgIUYETm5sLP+VcO8bZ4mfxCZMeoXJcwCQYHKoZIzj0EATAMMQowCAYDVQQDDAFhMCAXDTI2MTIxODIzMDYyOVoYDzIxMj\
          YxMTI0MjMwNjI5WjAMMQowCAYDVQQDDAFhMFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEe19h5trGAZbeG5lHavvCPphOllc4W8hAo22i+rXD\
          AUriemguElEzlFc8s19epCZ5ftKLJiGDZJ8qcjclJ8JZ1qNTMFEwHQYDVR0OBBYEFBtTF5CgvjqTgWI+9bK5M74MWGsUMB8GA1UdIwQYMBaAFB\
@@ -432,11 +434,11 @@ fn why_a_clients_certificate_is_refused_is_known_if_it_is_for_its_making() {
          Vcq4+4ACICuCxZ1xX9BXObBDabZFoIvgWvoxl3SRxBaf/5KEE0XK";
     let certificate = CertificateDer::from(STANDARD.decode(sha1).unwrap());
     assert_eq!(
-        files::unserved(&certificate),
+        files::unsupported_reason(&certificate),
         None,
-        "as a listener's own it is served"
+        "a listener may use it as its own certificate"
     );
-    let why = files::refused(&certificate).unwrap();
+    let why = files::rejection_reason(&certificate).unwrap();
     assert!(
         why.contains("SHA-1") && why.contains("`openssl x509"),
         "{why}"

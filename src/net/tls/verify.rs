@@ -1,4 +1,4 @@
-//! Whether a client's certificate is good: webpki's verdict, and RabbitMQ's `depth`.
+//! Verifies client certificates with webpki, and applies RabbitMQ's `depth` limit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use rustls::{
 
 use super::{TlsError, TlsOptions, files};
 
-/// The verifier that options ask for.
+/// Builds the client certificate verifier for these options.
 pub(super) fn verifier(
     options: &TlsOptions,
     authorities: Vec<CertificateDer<'static>>,
@@ -29,23 +29,23 @@ pub(super) fn verifier(
         builder = builder.allow_unauthenticated();
     }
     let inner = builder.build()?;
-    Ok(Arc::new(Bounded {
+    Ok(Arc::new(DepthLimitedVerifier {
         inner,
         depth: options.depth.unwrap_or(usize::MAX),
         trusted,
     }))
 }
 
-/// Refuses chains that are longer than `depth`: what a client sends between its own certificate and one that is trusted. Of a
-/// certificate that nobody could accept the log says why, as its owner is told next to nothing.
+/// Rejects chains with more than `depth` intermediates between the client's certificate and a trusted one. Also logs why an unsupported
+/// certificate was rejected, because the TLS alert gives the client almost no detail.
 #[derive(Debug)]
-struct Bounded {
+struct DepthLimitedVerifier {
     inner: Arc<dyn ClientCertVerifier>,
     depth: usize,
     trusted: BTreeSet<Vec<u8>>,
 }
 
-impl ClientCertVerifier for Bounded {
+impl ClientCertVerifier for DepthLimitedVerifier {
     fn offer_client_auth(&self) -> bool {
         self.inner.offer_client_auth()
     }
@@ -72,7 +72,7 @@ impl ClientCertVerifier for Bounded {
             .inner
             .verify_client_cert(end_entity, intermediates, now);
         verified.inspect_err(|_| {
-            if let Some(why) = files::refused(end_entity) {
+            if let Some(why) = files::rejection_reason(end_entity) {
                 tracing::warn!(why, "a client's certificate is refused");
             }
         })

@@ -1,7 +1,7 @@
-//! The HTTP client of pushes: one POST, no redirects, an answer within [`TIMEOUT`].
+//! The HTTP client for push deliveries. It sends one POST, follows no redirects, and waits at most [`TIMEOUT`].
 //!
-//! Invariant: a connection is made to no address that the [`Guard`] refuses, whatever a name led to; connections that are kept
-//! were made so. Limits: of an answer's body [`ANSWER_BYTES_MAX`] are read, so that its connection can be used again.
+//! It never connects to an address that the [`AddressGuard`] refuses, whatever a host name resolves to. Pooled connections passed the same
+//! check. It reads up to [`RESPONSE_BYTES_MAX`] of a response body, so that the connection can be reused.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,28 +24,28 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 use tower_service::Service;
 
-use super::guard::Guard;
-use super::trust::{Secure, Trust};
+use super::guard::AddressGuard;
+use super::trust::{PushTlsConnector, TrustedRoots};
 use leveret_runtime::Supervisor;
 
-/// For looking the name up, connecting, and the whole answer.
+/// The total time allowed for name resolution, connecting and the whole response.
 pub const TIMEOUT: Duration = Duration::from_secs(15);
-const ANSWER_BYTES_MAX: usize = 64 << 10;
-const IDLE: Duration = Duration::from_secs(30);
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const IDLE_PER_HOST: usize = 8;
 
 type Future<T> = Pin<Box<dyn std::future::Future<Output = T> + Send>>;
 
 /// An open connection, plain or under TLS.
-struct Wire(TokioIo<Either<TcpStream, TlsStream<TcpStream>>>);
+struct PushConnection(TokioIo<Either<TcpStream, TlsStream<TcpStream>>>);
 
-impl Connection for Wire {
+impl Connection for PushConnection {
     fn connected(&self) -> Connected {
         Connected::new()
     }
 }
 
-impl Read for Wire {
+impl Read for PushConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -55,7 +55,7 @@ impl Read for Wire {
     }
 }
 
-impl Write for Wire {
+impl Write for PushConnection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -73,63 +73,63 @@ impl Write for Wire {
     }
 }
 
-/// Makes connections.
+/// Opens connections for the pool, to permitted addresses only.
 #[derive(Clone)]
 struct Connector {
-    guard: Arc<Guard>,
-    secure: Secure,
+    guard: Arc<AddressGuard>,
+    secure: PushTlsConnector,
 }
 
-fn refused(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::PermissionDenied, why)
+fn permission_denied(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::PermissionDenied, reason)
 }
 
 impl Connector {
-    async fn connect(self, to: Uri) -> io::Result<Wire> {
+    async fn connect(self, to: Uri) -> io::Result<PushConnection> {
         let secure = to.scheme_str() == Some("https");
         let host = to.host().unwrap_or_default();
         let host = host.trim_start_matches('[').trim_end_matches(']');
-        self.guard.check_name(host).map_err(refused)?;
+        self.guard.check_name(host).map_err(permission_denied)?;
         let port = to.port_u16().unwrap_or(if secure { 443 } else { 80 });
         let found = lookup_host((host, port)).await?;
-        let stream = self.reach(host, found).await?;
+        let stream = self.connect_to_any(host, found).await?;
         stream.set_nodelay(true)?;
         if !secure {
-            return Ok(Wire(TokioIo::new(Either::Left(stream))));
+            return Ok(PushConnection(TokioIo::new(Either::Left(stream))));
         }
         let stream = self.secure.connect(host, stream).await?;
-        Ok(Wire(TokioIo::new(Either::Right(stream))))
+        Ok(PushConnection(TokioIo::new(Either::Right(stream))))
     }
 
-    /// The first of these addresses that may be reached and answers.
-    async fn reach(
+    /// Connects to the first address that is permitted and reachable.
+    async fn connect_to_any(
         &self,
         host: &str,
         found: impl Iterator<Item = SocketAddr>,
     ) -> io::Result<TcpStream> {
-        let mut last = io::Error::other("the name has no address");
+        let mut last_error = io::Error::other("the name has no address");
         let found: Vec<SocketAddr> = found.collect();
-        // One that does not answer leaves time for the others.
-        let share = TIMEOUT / u32::try_from(found.len() + 1).unwrap_or(u32::MAX);
+        // Split the timeout, so that an unresponsive address leaves time for the others.
+        let timeout_per_address = TIMEOUT / u32::try_from(found.len() + 1).unwrap_or(u32::MAX);
         for address in found {
-            if let Err(why) = self.guard.check(host, address.ip()) {
-                last = refused(why);
+            if let Err(reason) = self.guard.check(host, address.ip()) {
+                last_error = permission_denied(reason);
                 continue;
             }
-            match tokio::time::timeout(share, TcpStream::connect(address)).await {
+            match tokio::time::timeout(timeout_per_address, TcpStream::connect(address)).await {
                 Ok(Ok(stream)) => return Ok(stream),
-                Ok(Err(error)) => last = error,
-                Err(_) => last = io::ErrorKind::TimedOut.into(),
+                Ok(Err(error)) => last_error = error,
+                Err(_) => last_error = io::ErrorKind::TimedOut.into(),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
 impl Service<Uri> for Connector {
-    type Response = Wire;
+    type Response = PushConnection;
     type Error = io::Error;
-    type Future = Future<io::Result<Wire>>;
+    type Future = Future<io::Result<PushConnection>>;
 
     fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
@@ -140,11 +140,11 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// Runs what connections need as tasks of the node.
+/// Runs hyper's connection tasks under the node's supervisor.
 #[derive(Clone)]
-struct Tasks(Supervisor);
+struct SupervisedExecutor(Supervisor);
 
-impl<F> Executor<F> for Tasks
+impl<F> Executor<F> for SupervisedExecutor
 where
     F: std::future::Future<Output = ()> + Send + 'static,
 {
@@ -159,11 +159,11 @@ where
     }
 }
 
-/// See the module's head.
-pub struct Client(Pool<Connector, Full<Bytes>>);
+/// An HTTP client with a connection pool.
+pub struct PushClient(Pool<Connector, Full<Bytes>>);
 
-/// What an error says, and what it comes from.
-fn reasons(error: &dyn std::error::Error) -> String {
+/// Formats an error together with its sources.
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut all = error.to_string();
     let mut next = error.source();
     while let Some(source) = next {
@@ -176,49 +176,49 @@ fn reasons(error: &dyn std::error::Error) -> String {
     all
 }
 
-/// A URL without a login, and that login as a header.
-fn without_login(url: &Uri) -> Result<(Uri, Option<HeaderValue>), String> {
+/// Removes the credentials from a URL, and returns them as an `Authorization` header value.
+fn split_credentials(url: &Uri) -> Result<(Uri, Option<HeaderValue>), String> {
     let authority = url.authority().map(|authority| authority.as_str());
     let Some((login, host)) = authority.and_then(|authority| authority.rsplit_once('@')) else {
         return Ok((url.clone(), None));
     };
-    let wrong = |_| "the URL is none".to_owned();
+    let invalid = |_| "the URL is invalid".to_owned();
     let mut parts = url.clone().into_parts();
-    parts.authority = Some(host.parse().map_err(wrong)?);
-    let plain = Uri::from_parts(parts).map_err(|_| "the URL is none".to_owned())?;
+    parts.authority = Some(host.parse().map_err(invalid)?);
+    let plain = Uri::from_parts(parts).map_err(|_| "the URL is invalid".to_owned())?;
     let login = percent_encoding::percent_decode_str(login).collect::<Vec<u8>>();
     let login = format!("Basic {}", STANDARD.encode(login));
     Ok((plain, HeaderValue::from_str(&login).ok()))
 }
 
-impl Client {
-    /// One whose connections end with the node.
+impl PushClient {
+    /// Creates a client whose connections close when the node stops.
     #[must_use]
-    pub fn new(guard: Guard, trust: Trust, supervisor: &Supervisor) -> Self {
+    pub fn new(guard: AddressGuard, trust: TrustedRoots, supervisor: &Supervisor) -> Self {
         let connector = Connector {
             guard: Arc::new(guard),
-            secure: Secure::new(trust),
+            secure: PushTlsConnector::new(trust),
         };
-        let mut builder = Pool::builder(Tasks(supervisor.clone()));
+        let mut builder = Pool::builder(SupervisedExecutor(supervisor.clone()));
         builder
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE)
+            .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(IDLE_PER_HOST);
         Self(builder.build(connector))
     }
 
-    /// Sends one request and reads its answer; the status.
+    /// Sends one request and returns the response's status.
     ///
     /// # Errors
-    /// Why there is none.
+    /// The reason why no response was received.
     pub async fn post(
         &self,
         url: &str,
         headers: Vec<(HeaderName, HeaderValue)>,
         body: Bytes,
     ) -> Result<StatusCode, String> {
-        let url: Uri = url.parse().map_err(|_| "the URL is none".to_owned())?;
-        let (url, login) = without_login(&url)?;
+        let url: Uri = url.parse().map_err(|_| "the URL is invalid".to_owned())?;
+        let (url, login) = split_credentials(&url)?;
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = url;
@@ -227,18 +227,18 @@ impl Client {
             request.headers_mut().insert(header::AUTHORIZATION, login);
         }
         let exchange = async {
-            let answer = self
+            let response = self
                 .0
                 .request(request)
                 .await
-                .map_err(|error| reasons(&error))?;
-            let (parts, body) = answer.into_parts();
-            // What it says does not matter, nor that it says too much.
-            drop(Limited::new(body, ANSWER_BYTES_MAX).collect().await);
+                .map_err(|error| error_chain(&error))?;
+            let (parts, body) = response.into_parts();
+            // The response body is ignored, even if it is too large.
+            drop(Limited::new(body, RESPONSE_BYTES_MAX).collect().await);
             Ok(parts.status)
         };
-        let answered = tokio::time::timeout(TIMEOUT, exchange).await;
-        answered.unwrap_or_else(|_| Err(format!("no answer within {} s", TIMEOUT.as_secs())))
+        let result = tokio::time::timeout(TIMEOUT, exchange).await;
+        result.unwrap_or_else(|_| Err(format!("no answer within {} s", TIMEOUT.as_secs())))
     }
 }
 
@@ -247,9 +247,9 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_login_in_a_url_becomes_a_header() {
+    fn url_credentials_become_an_authorization_header() {
         let url = "http://a:b%40c@127.0.0.1:8080/x?y".parse().unwrap();
-        let (plain, login) = without_login(&url).unwrap();
+        let (plain, login) = split_credentials(&url).unwrap();
         assert_eq!(plain, "http://127.0.0.1:8080/x?y");
         assert_eq!(login.unwrap(), "Basic YTpiQGM=");
     }

@@ -1,9 +1,10 @@
-//! Takes a subscription's messages out of its queue and sees each delivered, tried again, or given up.
+//! Drains a subscription's queue. Each message is delivered, retried or given up.
 //!
-//! Need: one slow or dead endpoint costs nobody else anything, and itself little. Shape: a loop with so many deliveries under way;
-//! the time until a next try is the message's lease, so that a backlog costs no task, timer or memory, and other nodes know it
-//! too. While nothing succeeds, fewer messages are begun: [`pause`]. Where messages come from and go to is an [`Ends`].
-//! Invariant: a message leaves the queue only when it was delivered, was not wanted, or was given up.
+//! A slow or dead endpoint must not affect other subscriptions, and must itself cost little. One loop runs a bounded number of deliveries
+//! at a time. The delay before a retry is the message's lease, so a backlog needs no task, timer or memory, and survives a change of node.
+//! While deliveries keep failing, the loop slows down ([`backoff`]). A [`PushTarget`] supplies and delivers the messages.
+//!
+//! A message leaves the queue only when it was delivered, filtered out or given up.
 
 use std::time::Duration;
 
@@ -12,78 +13,78 @@ use futures_util::future::OptionFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio_util::sync::CancellationToken;
 
-use super::message::Message;
-use super::retry::Schedule;
+use super::message::PushMessage;
+use super::retry::RetrySchedule;
 use leveret_base::Millis;
 use leveret_queue::set::Outcome;
 
-/// Failures in a row that change nothing.
-const FAILURES_BORNE: u32 = 20;
+/// The number of consecutive failures after which the loop starts to back off.
+const FAILURES_BEFORE_BACKOFF: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// A message that was received.
 #[derive(Clone, Debug)]
-pub struct Item {
-    /// Ends or extends its lease.
+pub struct PushItem {
+    /// The receipt that settles the message or extends its lease.
     pub receipt: String,
     /// How often it was received, this time included.
-    pub receives: u32,
-    /// It has waited so long that it is not tried any more.
+    pub receive_count: u32,
+    /// Whether it has waited too long to be attempted again.
     pub overdue: bool,
-    /// Itself.
-    pub message: Message,
+    /// The message.
+    pub message: PushMessage,
 }
 
-/// What became of a try.
+/// The result of a delivery attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Tried {
-    /// It is there.
+pub enum DeliveryResult {
+    /// The endpoint accepted the message.
     Delivered,
-    /// The subscription does not want it.
-    Unwanted,
-    /// It may succeed later.
+    /// The subscription's filter excludes the message.
+    Filtered,
+    /// The attempt failed, but a retry may succeed.
     Failed(String),
-    /// It never will.
-    Hopeless(String),
+    /// The attempt failed, and no retry can succeed.
+    PermanentFailure(String),
 }
 
-/// Where messages come from and go to.
-pub trait Ends: Sync {
-    /// Waits for messages; none if there was nothing for long.
-    fn receive(&self, count: u32) -> impl Future<Output = Vec<Item>> + Send;
-    /// Tries to deliver these together; of each what became of it.
-    fn deliver(&self, items: &[Item]) -> impl Future<Output = Vec<Tried>> + Send;
-    /// Takes care of one that is given up; false if it must stay for now.
-    fn give_up(&self, item: &Item, why: &str) -> impl Future<Output = bool> + Send;
-    /// Ends and extends leases.
+/// A subscription's queue and endpoint, as the drain loop uses them.
+pub trait PushTarget: Sync {
+    /// Waits for up to `count` messages. Returns none if the wait times out.
+    fn receive(&self, count: u32) -> impl Future<Output = Vec<PushItem>> + Send;
+    /// Attempts to deliver these messages together, and returns a result for each.
+    fn deliver(&self, items: &[PushItem]) -> impl Future<Output = Vec<DeliveryResult>> + Send;
+    /// Disposes of a message that is given up. Returns false if it must stay in the queue for now.
+    fn give_up(&self, item: &PushItem, reason: &str) -> impl Future<Output = bool> + Send;
+    /// Settles or extends leases.
     fn settle(&self, receipts: Vec<(String, Outcome)>) -> impl Future<Output = ()> + Send;
 }
 
-/// How much is done at once.
+/// The concurrency and rate limits of a drain loop.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
-    /// Messages under way.
-    pub at_once: usize,
-    /// Messages of one delivery.
-    pub together: usize,
-    /// Messages begun in a second, at most.
+pub struct DrainLimits {
+    /// The maximum number of messages in flight.
+    pub in_flight_max: usize,
+    /// The maximum number of messages per delivery.
+    pub batch_size: usize,
+    /// The maximum number of messages started per second.
     pub rate: Option<u32>,
 }
 
-/// How long to wait before more is begun after so many failures in a row.
-fn pause(failures: u32) -> Duration {
-    match failures.checked_sub(FAILURES_BORNE) {
+/// Returns the delay before receiving more messages, after this many consecutive failures.
+fn backoff(failures: u32) -> Duration {
+    match failures.checked_sub(FAILURES_BEFORE_BACKOFF) {
         None => Duration::ZERO,
         Some(more) => Duration::from_secs(1 << more.min(5)).min(PAUSE_MAX),
     }
 }
 
-/// What becomes of an item's lease, and whether its endpoint answered.
-async fn judged(
-    ends: &impl Ends,
-    schedule: &Schedule,
-    item: &Item,
-    tried: &Tried,
+/// Returns the outcome for an item's lease, and whether the attempt succeeded.
+async fn decide_outcome(
+    target: &impl PushTarget,
+    schedule: &RetrySchedule,
+    item: &PushItem,
+    result: &DeliveryResult,
 ) -> (Outcome, bool) {
     let extended = |wait: Duration| match u64::try_from(wait.as_millis()) {
         Ok(0) | Err(_) => Outcome::Requeue { failed: false },
@@ -91,91 +92,103 @@ async fn judged(
             visibility: Millis(ms),
         },
     };
-    let (why, next) = match tried {
-        Tried::Delivered | Tried::Unwanted => return (Outcome::Ack, true),
-        Tried::Failed(why) => (why, schedule.after(item.receives)),
-        Tried::Hopeless(why) => (why, None),
+    let (reason, next) = match result {
+        DeliveryResult::Delivered | DeliveryResult::Filtered => return (Outcome::Ack, true),
+        DeliveryResult::Failed(reason) => (reason, schedule.delay_after(item.receive_count)),
+        DeliveryResult::PermanentFailure(reason) => (reason, None),
     };
     let outcome = match next {
         Some(wait) => extended(wait),
-        None if ends.give_up(item, why).await => Outcome::Ack,
+        None if target.give_up(item, reason).await => Outcome::Ack,
         None => extended(PAUSE_MAX),
     };
     (outcome, false)
 }
 
-/// Deliveries of one run of items; how many messages it was, and whether any endpoint answered.
-async fn handled(ends: &impl Ends, schedule: &Schedule, items: Vec<Item>) -> (usize, bool) {
-    let (late, timely): (Vec<Item>, Vec<Item>) = items.into_iter().partition(|item| item.overdue);
-    let mut settled = Vec::with_capacity(late.len() + timely.len());
-    for item in &late {
-        let hopeless = Tried::Hopeless("it has waited too long".to_owned());
-        let (outcome, _) = judged(ends, schedule, item, &hopeless).await;
-        settled.push((item.receipt.clone(), outcome));
+/// Delivers and settles one batch. Returns its size, and false if every attempted delivery failed.
+async fn deliver_batch(
+    target: &impl PushTarget,
+    schedule: &RetrySchedule,
+    items: Vec<PushItem>,
+) -> (usize, bool) {
+    let (overdue_items, current_items): (Vec<PushItem>, Vec<PushItem>) =
+        items.into_iter().partition(|item| item.overdue);
+    let mut settlements = Vec::with_capacity(overdue_items.len() + current_items.len());
+    for item in &overdue_items {
+        let expired = DeliveryResult::PermanentFailure("it has waited too long".to_owned());
+        let (outcome, _) = decide_outcome(target, schedule, item, &expired).await;
+        settlements.push((item.receipt.clone(), outcome));
     }
-    let mut answered = timely.is_empty();
-    let tried = match timely.is_empty() {
+    let mut any_succeeded = current_items.is_empty();
+    let result = match current_items.is_empty() {
         true => Vec::new(),
-        false => ends.deliver(&timely).await,
+        false => target.deliver(&current_items).await,
     };
-    for (item, tried) in timely.iter().zip(&tried) {
-        let (outcome, good) = judged(ends, schedule, item, tried).await;
-        answered |= good;
-        settled.push((item.receipt.clone(), outcome));
+    for (item, result) in current_items.iter().zip(&result) {
+        let (outcome, succeeded) = decide_outcome(target, schedule, item, result).await;
+        any_succeeded |= succeeded;
+        settlements.push((item.receipt.clone(), outcome));
     }
-    let count = settled.len();
-    ends.settle(settled).await;
-    (count, answered)
+    let count = settlements.len();
+    target.settle(settlements).await;
+    (count, any_succeeded)
 }
 
-/// Goes on until it is stopped; what is under way then is ended first.
-pub async fn drain(ends: &impl Ends, schedule: &Schedule, pace: Pace, stop: &CancellationToken) {
-    let mut under_way = FuturesUnordered::new();
-    let (mut busy, mut failures, mut begun) = (0, 0_u32, 0_usize);
+/// Runs until `stop` is cancelled, and then finishes the deliveries in flight.
+pub async fn drain(
+    target: &impl PushTarget,
+    schedule: &RetrySchedule,
+    limits: DrainLimits,
+    stop: &CancellationToken,
+) {
+    let mut in_flight = FuturesUnordered::new();
+    let (mut busy, mut failures, mut last_received) = (0, 0_u32, 0_usize);
     let mut next = None;
     loop {
         let stopped = stop.is_cancelled();
-        if stopped && under_way.is_empty() {
+        if stopped && in_flight.is_empty() {
             return;
         }
-        let room = match failures < FAILURES_BORNE {
-            true => pace.at_once - busy,
-            // One tells whether it is worth it.
+        let room = match failures < FAILURES_BEFORE_BACKOFF {
+            true => limits.in_flight_max - busy,
+            // While backing off, probe the endpoint with a single message.
             false => 1_usize.saturating_sub(busy),
         };
-        // Not for each message that has left: several come in one go.
-        let worth = room * 2 >= pace.at_once || busy == 0;
-        if next.is_none() && worth && room > 0 && !stopped {
-            let count = pace
+        // Wait until half of the slots are free, so that one receive fetches several messages.
+        let worth_receiving = room * 2 >= limits.in_flight_max || busy == 0;
+        if next.is_none() && worth_receiving && room > 0 && !stopped {
+            let count = limits
                 .rate
                 .map_or(room, |rate| room.min(rate.max(1) as usize));
-            let wait = pace.rate.map_or(Duration::ZERO, |rate| {
-                Duration::from_secs_f64(begun as f64 / f64::from(rate.max(1)))
+            let wait = limits.rate.map_or(Duration::ZERO, |rate| {
+                Duration::from_secs_f64(last_received as f64 / f64::from(rate.max(1)))
             });
-            let wait = wait.max(pause(failures));
+            let wait = wait.max(backoff(failures));
             next = Some(Box::pin(async move {
                 if !wait.is_zero() {
                     tokio::time::sleep(wait).await;
                 }
-                ends.receive(u32::try_from(count).unwrap_or(u32::MAX)).await
+                target
+                    .receive(u32::try_from(count).unwrap_or(u32::MAX))
+                    .await
             }));
         }
         tokio::select! {
             Some(items) = OptionFuture::from(next.as_mut()) => {
                 next = None;
-                begun = items.len();
+                last_received = items.len();
                 busy += items.len();
                 let mut items = items.into_iter().peekable();
                 while items.peek().is_some() {
-                    let run: Vec<Item> = items.by_ref().take(pace.together).collect();
-                    under_way.push(handled(ends, schedule, run));
+                    let run: Vec<PushItem> = items.by_ref().take(limits.batch_size).collect();
+                    in_flight.push(deliver_batch(target, schedule, run));
                 }
             }
-            Some((count, answered)) = under_way.next() => {
+            Some((count, any_succeeded)) = in_flight.next() => {
                 busy -= count;
-                failures = if answered { 0 } else { failures.saturating_add(1) };
+                failures = if any_succeeded { 0 } else { failures.saturating_add(1) };
             }
-            // What it has received by now goes back by itself.
+            // Dropping the pending receive requeues any messages that it has leased.
             () = stop.cancelled(), if !stopped => next = None,
         }
     }

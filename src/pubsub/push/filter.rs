@@ -1,9 +1,10 @@
-//! SNS's filter policies: which messages a subscription wants, by their attributes or by what their JSON body says.
+//! SNS filter policies, which select messages by their attributes or by their JSON body.
 //!
-//! Shape: a policy is read once into rules; attributes are looked at as an object of JSON, so that both scopes are one walk.
-//! Invariant: all keys must fit, and of each any of its conditions; a list fits if any of its members does.
-//! Limits: 5 keys, 150 combinations, numbers of up to 1e9 with five decimals. Errors are in SNS's words, behind
-//! "Invalid parameter: ".
+//! A policy is parsed once into rules. Attributes are converted to a JSON object, so that both scopes use the same matcher. Every key must
+//! match at least one of its conditions, and a list matches if any of its elements does.
+//!
+//! A policy is limited to 5 keys, 150 combinations, and numbers up to 1e9 with five decimals. Errors use SNS's wording, and the caller
+//! prefixes them with "Invalid parameter: ".
 
 use serde_json::{Map, Number, Value};
 
@@ -13,101 +14,101 @@ use leveret_base::network::Network;
 const KEYS_MAX: usize = 5;
 const COMBINATIONS_MAX: usize = 150;
 const NUMBER_MAX: f64 = 1e9;
-/// Numbers are the same if they are in five decimals.
-const DECIMALS: f64 = 1e5;
-const EITHER: &str = "$or";
+/// Numbers are compared to five decimal places.
+const PRECISION_SCALE: f64 = 1e5;
+const OR_KEY: &str = "$or";
 
 type Text = String;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Order {
+enum Comparison {
     Less,
-    LessOrSame,
-    Same,
-    More,
-    MoreOrSame,
+    LessOrEqual,
+    Equal,
+    Greater,
+    GreaterOrEqual,
 }
 
-impl Order {
+impl Comparison {
     fn read(word: &str) -> Option<Self> {
         Some(match word {
             "<" => Self::Less,
-            "<=" => Self::LessOrSame,
-            "=" => Self::Same,
-            ">" => Self::More,
-            ">=" => Self::MoreOrSame,
+            "<=" => Self::LessOrEqual,
+            "=" => Self::Equal,
+            ">" => Self::Greater,
+            ">=" => Self::GreaterOrEqual,
             _ => return None,
         })
     }
 
-    fn holds(self, value: f64, than: f64) -> bool {
-        let same = same(value, than);
+    fn matches(self, value: f64, bound: f64) -> bool {
+        let is_equal = is_equal(value, bound);
         match self {
-            Self::Less => value < than && !same,
-            Self::LessOrSame => value <= than || same,
-            Self::Same => same,
-            Self::More => value > than && !same,
-            Self::MoreOrSame => value >= than || same,
+            Self::Less => value < bound && !is_equal,
+            Self::LessOrEqual => value <= bound || is_equal,
+            Self::Equal => is_equal,
+            Self::Greater => value > bound && !is_equal,
+            Self::GreaterOrEqual => value >= bound || is_equal,
         }
     }
 }
 
-fn same(a: f64, b: f64) -> bool {
-    (a * DECIMALS).round() == (b * DECIMALS).round()
+fn is_equal(a: f64, b: f64) -> bool {
+    (a * PRECISION_SCALE).round() == (b * PRECISION_SCALE).round()
 }
 
-/// What one value may be.
+/// A condition on one value.
 #[derive(Clone, Debug, PartialEq)]
 enum Condition {
-    Is(Value),
+    Equals(Value),
     Exists(bool),
     Prefix(Text),
     Suffix(Text),
     IgnoringCase(Text),
-    /// Parts between any texts.
+    /// The literal parts between the `*` wildcards.
     Wildcard(Vec<Text>),
-    Numeric(Vec<(Order, f64)>),
-    Within(Network),
+    Numeric(Vec<(Comparison, f64)>),
+    Cidr(Network),
     None(Vec<Condition>),
 }
 
 #[derive(Clone, Debug, PartialEq)]
 enum Rule {
     Field(Text, Vec<Condition>),
-    Inside(Text, Vec<Rule>),
-    Either(Vec<Vec<Rule>>),
+    Nested(Text, Vec<Rule>),
+    AnyOf(Vec<Vec<Rule>>),
 }
 
-/// See the module's head.
+/// A parsed SNS filter policy.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FilterPolicy {
     rules: Vec<Rule>,
-    of_body: bool,
+    body_scope: bool,
 }
 
-struct Reader {
-    of_body: bool,
+struct PolicyParser {
+    body_scope: bool,
     combinations: usize,
 }
 
-impl Reader {
+impl PolicyParser {
     fn rules(&mut self, policy: &Map<Text, Value>, depth: usize) -> Result<Vec<Rule>, Text> {
         let mut rules = Vec::with_capacity(policy.len());
         for (key, value) in policy {
             rules.push(match value {
-                Value::Object(inside) if self.of_body => {
-                    Rule::Inside(key.clone(), self.rules(inside, depth + 1)?)
+                Value::Object(inside) if self.body_scope => {
+                    Rule::Nested(key.clone(), self.rules(inside, depth + 1)?)
                 }
                 Value::Object(_) => {
                     return Err("Filter policy scope MessageAttributes does not support nested filter policy".to_owned());
                 }
                 Value::Array(items) => {
-                    self.count(items.len() * depth)?;
-                    match key == EITHER && items.iter().all(Value::is_object) && items.len() > 1 {
+                    self.count_combinations(items.len() * depth)?;
+                    match key == OR_KEY && items.iter().all(Value::is_object) && items.len() > 1 {
                         true => {
                             let objects = items.iter().filter_map(Value::as_object);
                             let either = objects.map(|policy| self.rules(policy, depth + 1));
-                            Rule::Either(either.collect::<Result<_, _>>()?)
+                            Rule::AnyOf(either.collect::<Result<_, _>>()?)
                         }
                         false => {
                             let conditions = items.iter().map(condition);
@@ -125,7 +126,7 @@ impl Reader {
         Ok(rules)
     }
 
-    fn count(&mut self, values: usize) -> Result<(), Text> {
+    fn count_combinations(&mut self, values: usize) -> Result<(), Text> {
         self.combinations = self.combinations.saturating_mul(values);
         match self.combinations <= COMBINATIONS_MAX {
             true => Ok(()),
@@ -139,13 +140,13 @@ fn condition(value: &Value) -> Result<Condition, Text> {
         Value::Number(number) => {
             let number = number.as_f64().unwrap_or(f64::INFINITY);
             match number.abs() <= NUMBER_MAX {
-                true => Ok(Condition::Is(value.clone())),
+                true => Ok(Condition::Equals(value.clone())),
                 false => Err(format!(
                     "FilterPolicy: Value must be between -1e9 and 1e9: {value}"
                 )),
             }
         }
-        Value::String(_) | Value::Bool(_) | Value::Null => Ok(Condition::Is(value.clone())),
+        Value::String(_) | Value::Bool(_) | Value::Null => Ok(Condition::Equals(value.clone())),
         Value::Object(one) => match one.iter().next() {
             Some((word, value)) if one.len() == 1 => keyword(word, value),
             _ => Err("FilterPolicy: Only one key allowed in match expression".to_owned()),
@@ -163,7 +164,7 @@ fn keyword(word: &str, value: &Value) -> Result<Condition, Text> {
     };
     Ok(match word {
         "exists" => match value {
-            Value::Bool(wanted) => Condition::Exists(*wanted),
+            Value::Bool(expected) => Condition::Exists(*expected),
             _ => {
                 return Err(
                     "FilterPolicy: exists match pattern must be either true or false.".to_owned(),
@@ -177,7 +178,7 @@ fn keyword(word: &str, value: &Value) -> Result<Condition, Text> {
         "cidr" => {
             let network = text()?.parse();
             let malformed = |()| "FilterPolicy: Malformed CIDR".to_owned();
-            Condition::Within(network.map_err(malformed)?)
+            Condition::Cidr(network.map_err(malformed)?)
         }
         "anything-but" => Condition::None(match value {
             Value::Array(items) => items.iter().map(condition).collect::<Result<_, _>>()?,
@@ -189,37 +190,46 @@ fn keyword(word: &str, value: &Value) -> Result<Condition, Text> {
 }
 
 fn numeric(value: &Value) -> Result<Condition, Text> {
-    let wrong = |why: Text| Err(format!("Attributes Reason: FilterPolicy: {why}\n at ..."));
+    let invalid = |reason: Text| {
+        Err(format!(
+            "Attributes Reason: FilterPolicy: {reason}\n at ..."
+        ))
+    };
     let items = value.as_array().map_or(&[][..], Vec::as_slice);
-    let mut ranges: Vec<(Order, f64)> = Vec::new();
+    let mut ranges: Vec<(Comparison, f64)> = Vec::new();
     if items.is_empty() {
-        return wrong("Invalid member in numeric match: ]".to_owned());
+        return invalid("Invalid member in numeric match: ]".to_owned());
     }
     for pair in items.chunks(2) {
         let Some(word) = pair[0].as_str() else {
-            return wrong(format!("Invalid member in numeric match: {}", pair[0]));
+            return invalid(format!("Invalid member in numeric match: {}", pair[0]));
         };
-        let order = Order::read(word);
-        let lower = matches!(ranges.first(), Some((Order::More | Order::MoreOrSame, _)));
-        let order = match (order, ranges.len()) {
-            (None, 0) => return wrong(format!("Unrecognized numeric range operator: {word}")),
-            (Some(order), 0) => order,
-            (Some(order @ (Order::Less | Order::LessOrSame)), 1) if lower => order,
-            (_, 1) if lower => return wrong(format!("Bad numeric range operator: {word}")),
-            _ => return wrong("Too many elements in numeric expression".to_owned()),
+        let comparison = Comparison::read(word);
+        let lower = matches!(
+            ranges.first(),
+            Some((Comparison::Greater | Comparison::GreaterOrEqual, _))
+        );
+        let comparison = match (comparison, ranges.len()) {
+            (None, 0) => return invalid(format!("Unrecognized numeric range operator: {word}")),
+            (Some(comparison), 0) => comparison,
+            (Some(comparison @ (Comparison::Less | Comparison::LessOrEqual)), 1) if lower => {
+                comparison
+            }
+            (_, 1) if lower => return invalid(format!("Bad numeric range operator: {word}")),
+            _ => return invalid("Too many elements in numeric expression".to_owned()),
         };
         let Some(bound) = pair.get(1).and_then(Value::as_f64) else {
-            return wrong(format!("Value of {word} must be numeric"));
+            return invalid(format!("Value of {word} must be numeric"));
         };
         if ranges.first().is_some_and(|(_, bottom)| bound <= *bottom) {
-            return wrong("Bottom must be less than top".to_owned());
+            return invalid("Bottom must be less than top".to_owned());
         }
-        ranges.push((order, bound));
+        ranges.push((comparison, bound));
     }
     Ok(Condition::Numeric(ranges))
 }
 
-fn fits_wildcard(parts: &[Text], text: &str) -> bool {
+fn matches_wildcard(parts: &[Text], text: &str) -> bool {
     let [first, middle @ .., last] = parts else {
         return parts.first().is_some_and(|only| only == text);
     };
@@ -236,77 +246,77 @@ fn fits_wildcard(parts: &[Text], text: &str) -> bool {
 }
 
 impl Condition {
-    /// Whether a value that is there is so.
-    fn holds(&self, value: &Value) -> bool {
+    /// Returns whether a value that is present satisfies the condition.
+    fn matches(&self, value: &Value) -> bool {
         let text = value.as_str();
         match self {
-            Self::Is(wanted) => match (wanted.as_f64(), value.as_f64()) {
-                (Some(wanted), Some(value)) => same(wanted, value),
-                _ => wanted == value,
+            Self::Equals(expected) => match (expected.as_f64(), value.as_f64()) {
+                (Some(expected), Some(value)) => is_equal(expected, value),
+                _ => expected == value,
             },
-            Self::Exists(wanted) => *wanted,
+            Self::Exists(expected) => *expected,
             Self::Prefix(begin) => text.is_some_and(|text| text.starts_with(begin.as_str())),
             Self::Suffix(end) => text.is_some_and(|text| text.ends_with(end.as_str())),
             Self::IgnoringCase(lower) => text.is_some_and(|text| text.to_lowercase() == *lower),
-            Self::Wildcard(parts) => text.is_some_and(|text| fits_wildcard(parts, text)),
-            Self::Within(network) => {
+            Self::Wildcard(parts) => text.is_some_and(|text| matches_wildcard(parts, text)),
+            Self::Cidr(network) => {
                 let address = text.and_then(|text| text.parse().ok());
                 address.is_some_and(|address| network.contains(address))
             }
             Self::Numeric(ranges) => value.as_f64().is_some_and(|value| {
                 let mut ranges = ranges.iter();
-                ranges.all(|(order, bound)| order.holds(value, *bound))
+                ranges.all(|(comparison, bound)| comparison.matches(value, *bound))
             }),
-            Self::None(others) => !others.iter().any(|other| other.holds(value)),
+            Self::None(others) => !others.iter().any(|other| other.matches(value)),
         }
     }
 }
 
-/// Values under a key, those of lists one by one.
-fn values<'a>(value: &'a Value, out: &mut Vec<&'a Value>) {
+/// Collects the scalar values under a key, flattening lists.
+fn flatten_values<'a>(value: &'a Value, out: &mut Vec<&'a Value>) {
     match value {
-        Value::Array(items) => items.iter().for_each(|item| values(item, out)),
+        Value::Array(items) => items.iter().for_each(|item| flatten_values(item, out)),
         Value::Object(_) => {}
         value => out.push(value),
     }
 }
 
 impl Rule {
-    fn holds(&self, object: &Map<Text, Value>) -> bool {
+    fn matches(&self, object: &Map<Text, Value>) -> bool {
         match self {
             Self::Field(key, conditions) => {
                 let Some(value) = object.get(key) else {
                     return conditions.contains(&Condition::Exists(false));
                 };
                 let mut found = Vec::new();
-                values(value, &mut found);
+                flatten_values(value, &mut found);
                 conditions.iter().any(|condition| match condition {
-                    Condition::Exists(wanted) => *wanted,
-                    condition => found.iter().any(|value| condition.holds(value)),
+                    Condition::Exists(expected) => *expected,
+                    condition => found.iter().any(|value| condition.matches(value)),
                 })
             }
-            Self::Inside(key, rules) => match object.get(key) {
-                Some(value) => fits(rules, value),
-                // What is to be missing may be missing with all around it.
-                None => fits(rules, &Value::Object(Map::new())),
+            Self::Nested(key, rules) => match object.get(key) {
+                Some(value) => matches_rules(rules, value),
+                // An `exists: false` condition also matches if the enclosing object is missing.
+                None => matches_rules(rules, &Value::Object(Map::new())),
             },
-            Self::Either(all) => all
+            Self::AnyOf(all) => all
                 .iter()
-                .any(|rules| rules.iter().all(|rule| rule.holds(object))),
+                .any(|rules| rules.iter().all(|rule| rule.matches(object))),
         }
     }
 }
 
-fn fits(rules: &[Rule], value: &Value) -> bool {
+fn matches_rules(rules: &[Rule], value: &Value) -> bool {
     match value {
-        Value::Object(object) => rules.iter().all(|rule| rule.holds(object)),
-        Value::Array(items) => items.iter().any(|item| fits(rules, item)),
+        Value::Object(object) => rules.iter().all(|rule| rule.matches(object)),
+        Value::Array(items) => items.iter().any(|item| matches_rules(rules, item)),
         _ => false,
     }
 }
 
-/// Attributes as an object; those that are bytes are left out.
-fn object(attributes: &Attributes) -> Map<Text, Value> {
+/// Converts attributes to a JSON object, leaving out binary ones.
+fn attributes_to_json(attributes: &Attributes) -> Map<Text, Value> {
     let value = |kind: &str, text: &str| match kind {
         "Number" => {
             let number = text.parse().ok().and_then(Number::from_f64);
@@ -324,30 +334,35 @@ fn object(attributes: &Attributes) -> Map<Text, Value> {
 }
 
 impl FilterPolicy {
-    /// Reads a policy; `of_body`: its scope is MessageBody.
+    /// Parses a policy. `body_scope` is set if its scope is `MessageBody`.
     ///
     /// # Errors
-    /// What is wrong with it.
-    pub fn read(text: &str, of_body: bool) -> Result<Self, Text> {
+    /// The policy is invalid.
+    pub fn read(text: &str, body_scope: bool) -> Result<Self, Text> {
         let Ok(Value::Object(policy)) = serde_json::from_str(text) else {
             return Err("FilterPolicy: failed to parse JSON.".to_owned());
         };
         if policy.len() > KEYS_MAX {
             return Err("FilterPolicy: Filter policy can not have more than 5 keys".to_owned());
         }
-        let mut reader = Reader {
-            of_body,
+        let mut parser = PolicyParser {
+            body_scope,
             combinations: 1,
         };
-        let rules = reader.rules(&policy, 1)?;
-        Ok(Self { rules, of_body })
+        let rules = parser.rules(&policy, 1)?;
+        Ok(Self { rules, body_scope })
     }
 
-    /// Whether a message is wanted. `attributes` are asked for only if they matter.
-    pub fn wants(&self, attributes: impl FnOnce() -> Attributes, body: &[u8]) -> bool {
-        match self.of_body {
-            true => serde_json::from_slice(body).is_ok_and(|body| fits(&self.rules, &body)),
-            false => fits(&self.rules, &Value::Object(object(&attributes()))),
+    /// Returns whether a message matches the policy. `attributes` is called only if the policy applies to them.
+    pub fn accepts(&self, attributes: impl FnOnce() -> Attributes, body: &[u8]) -> bool {
+        match self.body_scope {
+            true => {
+                serde_json::from_slice(body).is_ok_and(|body| matches_rules(&self.rules, &body))
+            }
+            false => matches_rules(
+                &self.rules,
+                &Value::Object(attributes_to_json(&attributes())),
+            ),
         }
     }
 }
@@ -371,13 +386,13 @@ mod test {
         all.iter().map(one).collect()
     }
 
-    fn wants(policy: Value, sent: &[(&str, &str, &str)]) -> bool {
+    fn accepts(policy: Value, sent: &[(&str, &str, &str)]) -> bool {
         let policy = FilterPolicy::read(&policy.to_string(), false).unwrap();
-        policy.wants(|| attributes(sent), b"")
+        policy.accepts(|| attributes(sent), b"")
     }
 
     #[test]
-    fn each_key_must_fit_by_any_of_its_conditions() {
+    fn every_key_must_match_one_of_its_conditions() {
         let shop = [
             ("store", "String", "example_corp"),
             ("event", "String", "order_cancelled"),
@@ -386,7 +401,7 @@ mod test {
             ("ip", "String", "10.0.0.7"),
             ("bytes", "Binary", "x"),
         ];
-        for (policy, wanted) in [
+        for (policy, expected) in [
             (json!({}), true),
             (json!({"store": ["example_corp"]}), true),
             (
@@ -429,14 +444,14 @@ mod test {
             ),
             (json!({"$or": [{"store": ["x"]}, {"price": [1]}]}), false),
         ] {
-            assert_eq!(wants(policy.clone(), &shop), wanted, "{policy}");
+            assert_eq!(accepts(policy.clone(), &shop), expected, "{policy}");
         }
     }
 
     #[test]
-    fn a_policy_of_the_body_goes_inside() {
+    fn body_policy_matches_nested_fields() {
         let body = json!({"order": {"items": [{"sku": "a", "n": 1}, {"sku": "b", "n": 2}], "paid": true}, "note": null});
-        for (policy, wanted) in [
+        for (policy, expected) in [
             (json!({"order": {"items": {"sku": ["b"]}}}), true),
             (json!({"order": {"items": {"sku": ["a"], "n": [2]}}}), false),
             (json!({"order": {"paid": [true]}, "note": [null]}), true),
@@ -447,18 +462,18 @@ mod test {
             let read = FilterPolicy::read(&policy.to_string(), true).unwrap();
             let sent = body.to_string();
             assert_eq!(
-                read.wants(Attributes::new, sent.as_bytes()),
-                wanted,
+                read.accepts(Attributes::new, sent.as_bytes()),
+                expected,
                 "{policy}"
             );
-            assert!(!read.wants(Attributes::new, b"no JSON"));
+            assert!(!read.accepts(Attributes::new, b"no JSON"));
         }
     }
 
     #[test]
-    fn a_policy_that_is_none_is_refused_with_the_reason() {
+    fn invalid_policy_is_refused_with_a_reason() {
         let many: Vec<u32> = (0..151).collect();
-        for (policy, why) in [
+        for (policy, reason) in [
             (json!([]), "failed to parse"),
             (json!({"a": "b"}), "must be an object or an array"),
             (json!({"a": {"b": ["c"]}}), "does not support nested"),
@@ -498,7 +513,7 @@ mod test {
         ] {
             let read = FilterPolicy::read(&policy.to_string(), false);
             assert!(
-                read.clone().is_err_and(|text| text.contains(why)),
+                read.clone().is_err_and(|text| text.contains(reason)),
                 "{policy}: {read:?}"
             );
         }

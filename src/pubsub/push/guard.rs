@@ -1,25 +1,26 @@
-//! Where a push may go.
+//! Restricts the addresses that push deliveries may connect to.
 //!
-//! Need: who may subscribe an endpoint makes the broker connect to it, from inside a network that this user may not be in. Shape:
-//! public addresses may be reached; every other one only if the configuration lists it, its network, or the host by name.
-//! Invariant: what decides is the address that is connected to, after the name was looked up ([`super::client`]).
-//! Not here: who may subscribe.
+//! A user who subscribes an endpoint makes the broker connect to it, from inside a network that the user may have no access to. Public
+//! addresses are therefore allowed, and any other only if the configuration lists the address, its network or its host name.
+//!
+//! The check applies to the resolved address that is actually connected to ([`super::client`]). Permission to subscribe is checked
+//! elsewhere.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use leveret_base::network::Network;
 
-/// What the configuration lists.
+/// An entry of `leveret.http.push.listed`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
-    /// A host by its name, whatever its addresses are.
+pub enum AllowedTarget {
+    /// A host name, whatever it resolves to.
     Host(String),
     /// An address, or a network.
     Network(Network),
 }
 
-impl FromStr for Place {
+impl FromStr for AllowedTarget {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
@@ -27,7 +28,7 @@ impl FromStr for Place {
             return Ok(Self::Network(network));
         }
         let plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-        // What ends in a number is an address that is written wrongly.
+        // A name whose last label starts with a digit is a malformed IP address.
         let last = text.rsplit('.').next().unwrap_or_default();
         let number = last.starts_with(|c: char| c.is_ascii_digit());
         match !text.is_empty() && text.chars().all(plain) && !number {
@@ -37,30 +38,30 @@ impl FromStr for Place {
     }
 }
 
-/// See the module's head.
+/// The configured rules for the addresses that may be pushed to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Guard {
-    /// May be reached whatever they are.
-    pub listed: Vec<Place>,
-    /// Nothing else may be, public addresses neither.
+pub struct AddressGuard {
+    /// Targets that are allowed even if they are not public.
+    pub listed: Vec<AllowedTarget>,
+    /// Whether to refuse everything that is not listed, including public addresses.
     pub only_listed: bool,
 }
 
-/// Why an address is not for everybody; `None` if it is.
-fn special(address: IpAddr) -> Option<&'static str> {
+/// Returns the kind of a non-public address, or `None` for a public one.
+fn non_public_kind(address: IpAddr) -> Option<&'static str> {
     match address {
-        IpAddr::V4(address) => special_v4(address),
-        IpAddr::V6(address) => special_v6(address),
+        IpAddr::V4(address) => non_public_kind_v4(address),
+        IpAddr::V6(address) => non_public_kind_v6(address),
     }
 }
 
-fn special_v4(address: Ipv4Addr) -> Option<&'static str> {
+fn non_public_kind_v4(address: Ipv4Addr) -> Option<&'static str> {
     let [a, b, c, _] = address.octets();
     match (a, b, c) {
         (0, ..) => Some("unspecified"),
         (127, ..) => Some("loopback"),
         (10, ..) | (172, 16..=31, _) | (192, 168, _) => Some("private"),
-        // Where clouds tell what a machine may do.
+        // Includes the instance metadata services of cloud providers.
         (169, 254, _) => Some("link-local"),
         (100, 64..=127, _) => Some("shared by a provider's customers"),
         (224..=239, ..) => Some("multicast"),
@@ -71,7 +72,7 @@ fn special_v4(address: Ipv4Addr) -> Option<&'static str> {
     }
 }
 
-fn special_v6(address: Ipv6Addr) -> Option<&'static str> {
+fn non_public_kind_v6(address: Ipv6Addr) -> Option<&'static str> {
     if address.is_loopback() {
         return Some("loopback");
     }
@@ -83,50 +84,48 @@ fn special_v6(address: Ipv6Addr) -> Option<&'static str> {
         [0xfc00..=0xfdff, ..] => Some("unique-local"),
         [0xfe80..=0xfebf, ..] => Some("link-local"),
         [0xff00..=0xffff, ..] => Some("multicast"),
-        // Ways to addresses of IPv4: translation, 6to4, Teredo; and documentation.
+        // 6to4 and Teredo, which lead to IPv4 addresses, and the documentation range.
         [0x2002, ..] | [0x2001, 0 | 0xdb8, ..] => Some("reserved"),
-        // What the internet has given out.
+        // Global unicast.
         [0x2000..=0x3fff, ..] => None,
         _ => Some("reserved"),
     }
 }
 
-impl Guard {
-    fn names(&self, host: &str) -> bool {
-        let named =
-            |place: &Place| matches!(place, Place::Host(name) if host.eq_ignore_ascii_case(name));
+impl AddressGuard {
+    fn lists_host(&self, host: &str) -> bool {
+        let named = |target: &AllowedTarget| matches!(target, AllowedTarget::Host(name) if host.eq_ignore_ascii_case(name));
         self.listed.iter().any(named)
     }
 
-    fn contains(&self, address: IpAddr) -> bool {
-        let within =
-            |place: &Place| matches!(place, Place::Network(network) if network.contains(address));
+    fn lists_address(&self, address: IpAddr) -> bool {
+        let within = |target: &AllowedTarget| matches!(target, AllowedTarget::Network(network) if network.contains(address));
         self.listed.iter().any(within)
     }
 
-    /// Whether `address` may be connected to, to which the name `host` has led.
+    /// Checks whether `address`, which `host` resolved to, may be connected to.
     ///
     /// # Errors
-    /// Why not.
+    /// The reason why the address is refused.
     pub fn check(&self, host: &str, address: IpAddr) -> Result<(), String> {
-        if self.names(host) || self.contains(address) {
+        if self.lists_host(host) || self.lists_address(address) {
             return Ok(());
         }
-        let why = match special(address) {
-            Some(why) => why,
+        let reason = match non_public_kind(address) {
+            Some(reason) => reason,
             None if self.only_listed => "not listed",
             None => return Ok(()),
         };
         Err(format!(
-            "{address} is {why}: nothing is pushed there unless leveret.http.push.listed names it"
+            "{address} is {reason}: nothing is pushed there unless leveret.http.push.listed names it"
         ))
     }
 
-    /// What is known of a host before its name is looked up: refuses addresses, names that are never anything but this machine,
-    /// and all names if nothing that is listed could be theirs.
+    /// Checks a host before it is resolved. Refuses IP literals and `localhost` names that are not allowed, and with `only_listed` any name
+    /// that no listed entry could cover.
     ///
     /// # Errors
-    /// Why not.
+    /// The reason why the host is refused.
     pub fn check_name(&self, host: &str) -> Result<(), String> {
         let bare = host.trim_start_matches('[').trim_end_matches(']');
         if let Ok(address) = bare.parse() {
@@ -137,8 +136,8 @@ impl Guard {
             return self.check(host, Ipv4Addr::LOCALHOST.into());
         }
         let networks = self.listed.iter();
-        let networks = networks.filter(|place| matches!(place, Place::Network(_)));
-        match self.only_listed && !self.names(host) && networks.count() == 0 {
+        let networks = networks.filter(|target| matches!(target, AllowedTarget::Network(_)));
+        match self.only_listed && !self.lists_host(host) && networks.count() == 0 {
             true => Err(format!(
                 "nothing is pushed to {host}: leveret.http.push.listed does not name it"
             )),
@@ -151,15 +150,18 @@ impl Guard {
 mod test {
     use super::*;
 
-    fn guard(listed: &[&str], only_listed: bool) -> Guard {
-        Guard {
-            listed: listed.iter().map(|place| place.parse().unwrap()).collect(),
+    fn guard(listed: &[&str], only_listed: bool) -> AddressGuard {
+        AddressGuard {
+            listed: listed
+                .iter()
+                .map(|target| target.parse().unwrap())
+                .collect(),
             only_listed,
         }
     }
 
     #[test]
-    fn only_public_addresses_are_for_everybody() {
+    fn only_public_addresses_are_allowed_by_default() {
         for inner in [
             "0.0.0.0",
             "0.1.2.3",
@@ -197,7 +199,7 @@ mod test {
             "ff02::1",
         ] {
             let address: IpAddr = inner.parse().unwrap();
-            let refused = Guard::default().check("example.com", address);
+            let refused = AddressGuard::default().check("example.com", address);
             assert!(refused.unwrap_err().contains(inner), "{inner}");
         }
         for public in [
@@ -210,14 +212,17 @@ mod test {
             "2a00:1450::1",
         ] {
             let address: IpAddr = public.parse().unwrap();
-            assert_eq!(Guard::default().check("example.com", address), Ok(()));
+            assert_eq!(
+                AddressGuard::default().check("example.com", address),
+                Ok(())
+            );
             assert!(guard(&[], true).check("example.com", address).is_err());
             assert_eq!(guard(&[public], true).check("x", address), Ok(()));
         }
     }
 
     #[test]
-    fn what_is_listed_may_be_reached() {
+    fn listed_hosts_and_networks_are_allowed() {
         let inner: IpAddr = "10.1.2.3".parse().unwrap();
         assert!(
             guard(&["10.1.2.4", "10.2.0.0/16", "other"], false)
@@ -226,7 +231,7 @@ mod test {
         );
         assert_eq!(guard(&["10.1.0.0/16"], false).check("hooks", inner), Ok(()));
         assert_eq!(guard(&["Hooks"], false).check("hooks", inner), Ok(()));
-        // A network of IPv4 says nothing of the same addresses in another form.
+        // An IPv4 network does not cover the IPv4-mapped form of its addresses.
         let mapped = "::ffff:10.1.2.3".parse().unwrap();
         assert!(
             guard(&["10.1.0.0/16"], false)
@@ -234,12 +239,12 @@ mod test {
                 .is_err()
         );
         for wrong in ["", "10.0.0.0/40", "10.0.0", "a b", "http://x", "a/8"] {
-            assert!(wrong.parse::<Place>().is_err(), "{wrong}");
+            assert!(wrong.parse::<AllowedTarget>().is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn what_a_name_says_by_itself_is_known_at_once() {
+    fn check_name_refuses_without_resolving() {
         for inner in [
             "127.0.0.1",
             "[::1]",
@@ -247,16 +252,19 @@ mod test {
             "LOCALHOST.",
             "a.localhost",
         ] {
-            assert!(Guard::default().check_name(inner).is_err(), "{inner}");
+            assert!(
+                AddressGuard::default().check_name(inner).is_err(),
+                "{inner}"
+            );
             assert_eq!(
                 guard(&["127.0.0.0/8", "::1"], false).check_name(inner),
                 Ok(())
             );
         }
-        assert_eq!(Guard::default().check_name("example.com"), Ok(()));
+        assert_eq!(AddressGuard::default().check_name("example.com"), Ok(()));
         assert!(guard(&["hooks"], true).check_name("example.com").is_err());
         assert_eq!(guard(&["hooks"], true).check_name("hooks"), Ok(()));
-        // Its address may be in there.
+        // The name may resolve to an address in the listed network.
         assert_eq!(
             guard(&["10.0.0.0/8"], true).check_name("example.com"),
             Ok(())

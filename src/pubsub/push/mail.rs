@@ -1,8 +1,7 @@
-//! Messages as e-mail, by the SMTP server that the configuration names.
+//! Sends messages as e-mail through the configured SMTP server.
 //!
-//! Shape: who subscribed with `email` gets the text and a link to leave; with `email-json` what endpoints over HTTP get. What the
-//! server refuses for good is not tried again.
-//! Limits: a connection for each message. Not here: who gets which message.
+//! An `email` subscription gets the text and an unsubscribe link. An `email-json` subscription gets the same JSON as an HTTP endpoint. A
+//! permanent SMTP error is not retried. Each message uses its own connection.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,19 +10,19 @@ use lettre::message::{Mailbox, header::ContentType};
 use lettre::transport::smtp::Error as SmtpError;
 use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
 
-use super::drain::Tried;
+use super::drain::DeliveryResult;
 
 type Transport = AsyncSmtpTransport<Tokio1Executor>;
 
-/// For the whole conversation: less than the lease of what is sent.
+/// The timeout for the whole SMTP exchange. It must be shorter than the message's lease.
 const TIMEOUT: Duration = Duration::from_secs(25);
 
-/// What the configuration says.
+/// The SMTP settings.
 #[derive(Clone, PartialEq, Eq)]
 pub struct MailOptions {
-    /// The server's URL; empty: no e-mail is sent.
+    /// The server's URL. If it is empty, no e-mail is sent.
     pub server: String,
-    /// Who sends.
+    /// The sender's address.
     pub from: String,
 }
 
@@ -36,7 +35,7 @@ impl Default for MailOptions {
     }
 }
 
-/// The URL may hold a password.
+/// Leaves out the URL, which may contain a password.
 impl fmt::Debug for MailOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut shown = f.debug_struct("MailOptions");
@@ -44,41 +43,41 @@ impl fmt::Debug for MailOptions {
     }
 }
 
-/// Whether a text is an address of e-mail.
+/// Returns whether the text is an e-mail address.
 #[must_use]
-pub fn is_address(text: &str) -> bool {
+pub fn is_email_address(text: &str) -> bool {
     text.parse::<Address>().is_ok()
 }
 
-/// Whether a text says who sends: an address, or `Name <address>`.
+/// Returns whether the text is a valid sender: an address, or `Name <address>`.
 #[must_use]
 pub fn is_sender(text: &str) -> bool {
     text.parse::<Mailbox>().is_ok()
 }
 
-/// Whether a text is the URL of an SMTP server.
+/// Returns whether the text is an SMTP server URL.
 #[must_use]
-pub fn is_server(text: &str) -> bool {
+pub fn is_smtp_url(text: &str) -> bool {
     Transport::from_url(text).is_ok()
 }
 
-/// See the module's head.
+/// Sends e-mail through one SMTP server.
 pub struct Mailer {
     transport: Transport,
     from: Mailbox,
 }
 
-/// What one e-mail says.
-pub struct Letter<'a> {
+/// The content of one e-mail.
+pub struct Email<'a> {
     pub to: &'a str,
     pub subject: String,
     pub text: String,
-    /// The same in each try, so that mail servers know a repeat.
+    /// The message ID. It is the same on every attempt, so that mail servers can detect duplicates.
     pub id: &'a str,
 }
 
 impl Mailer {
-    /// `None` if there is no server.
+    /// Returns `None` if no server is configured.
     pub fn new(options: &MailOptions) -> Option<Self> {
         let transport = Transport::from_url(&options.server).ok()?;
         Some(Self {
@@ -87,38 +86,40 @@ impl Mailer {
         })
     }
 
-    pub async fn send(&self, letter: Letter<'_>) -> Tried {
-        let Ok(to) = letter.to.parse::<Address>() else {
-            return Tried::Hopeless("the endpoint is no address of e-mail".to_owned());
+    pub async fn send(&self, email: Email<'_>) -> DeliveryResult {
+        let Ok(to) = email.to.parse::<Address>() else {
+            return DeliveryResult::PermanentFailure(
+                "the endpoint is not an e-mail address".to_owned(),
+            );
         };
-        let id = format!("<{}@{}>", letter.id, self.from.email.domain());
+        let id = format!("<{}@{}>", email.id, self.from.email.domain());
         let message = Message::builder()
             .from(self.from.clone())
             .to(to.into())
-            .subject(letter.subject)
+            .subject(email.subject)
             .message_id(Some(id))
             .header(ContentType::TEXT_PLAIN)
-            .body(letter.text);
+            .body(email.text);
         let message = match message {
             Ok(message) => message,
-            Err(error) => return Tried::Hopeless(error.to_string()),
+            Err(error) => return DeliveryResult::PermanentFailure(error.to_string()),
         };
         match tokio::time::timeout(TIMEOUT, self.transport.send(message)).await {
-            Ok(Ok(_)) => Tried::Delivered,
-            Ok(Err(error)) => refused(&error),
-            Err(_) => Tried::Failed(format!(
-                "the mail server was not done within {} s",
+            Ok(Ok(_)) => DeliveryResult::Delivered,
+            Ok(Err(error)) => classify_error(&error),
+            Err(_) => DeliveryResult::Failed(format!(
+                "the mail server did not finish within {} s",
                 TIMEOUT.as_secs()
             )),
         }
     }
 }
 
-fn refused(error: &SmtpError) -> Tried {
-    let why = format!("the mail server: {error}");
+fn classify_error(error: &SmtpError) -> DeliveryResult {
+    let reason = format!("the mail server: {error}");
     match error.is_permanent() {
-        true => Tried::Hopeless(why),
-        false => Tried::Failed(why),
+        true => DeliveryResult::PermanentFailure(reason),
+        false => DeliveryResult::Failed(reason),
     }
 }
 
@@ -127,8 +128,8 @@ mod test {
     use super::*;
 
     #[test]
-    fn what_the_configuration_may_say_is_known() {
-        for (url, good) in [
+    fn mail_options_are_validated() {
+        for (url, valid) in [
             ("smtp://127.0.0.1:25", true),
             ("smtps://a:b@mail.example.com", true),
             ("smtp://mail.example.com:587?tls=required", true),
@@ -136,11 +137,13 @@ mod test {
             ("http://mail.example.com", false),
             ("", false),
         ] {
-            assert_eq!(is_server(url), good, "{url}");
+            assert_eq!(is_smtp_url(url), valid, "{url}");
         }
         assert!(is_sender("Orders <orders@example.com>") && is_sender("orders@example.com"));
         assert!(
-            !is_sender("orders") && !is_address("a b@example.com") && is_address("a@example.com")
+            !is_sender("orders")
+                && !is_email_address("a b@example.com")
+                && is_email_address("a@example.com")
         );
         let options = MailOptions {
             server: "smtps://a:secret@mail.example.com".to_owned(),

@@ -3,87 +3,87 @@
 use bytes::Bytes;
 
 use crate::topics::header;
-use leveret_amqp::attributes::{self, Attributes, word};
+use leveret_amqp::attributes::{self, Attributes, string_header};
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldTable, RawProperties};
 use leveret_base::Millis;
-use leveret_core::Received;
+use leveret_core::ReceivedMessage;
 use leveret_core::fifo::{DEDUPLICATION, GROUP, SEQUENCE};
 
-/// See the module's head.
+/// A message from a subscription's queue, ready to be filtered and formatted.
 #[derive(Clone, Debug, Default)]
-pub struct Message {
-    /// The same in each try.
+pub struct PushMessage {
+    /// The message ID, which is the same on every attempt.
     pub id: String,
     /// When it was published.
     pub published: Millis,
-    /// As published.
+    /// The properties that it was published with.
     pub properties: RawProperties,
-    /// Those of them that are headers.
+    /// The decoded headers from those properties.
     pub headers: FieldTable,
     /// Its body.
     pub body: Bytes,
-    /// A question whether the endpoint agrees, with the token of the answer.
+    /// The confirmation token, if the message asks the endpoint to confirm its subscription.
     pub token: Option<String>,
-    /// It has left, and is asked whether it would rather stay.
-    pub left: bool,
+    /// Whether the endpoint has unsubscribed, and the message offers to restore the subscription.
+    pub unsubscribed: bool,
 }
 
-impl Message {
-    /// One that was received from a subscription's queue.
+impl PushMessage {
+    /// Converts a message that was received from a subscription's queue.
     #[must_use]
-    pub fn of(received: &Received) -> Self {
-        let got = &received.got;
-        let headers = got.properties.headers().unwrap_or_default();
-        // What came through the topic's exchange is nobody's question.
-        let token = got
+    pub fn from_received(received: &ReceivedMessage) -> Self {
+        let fetched = &received.message;
+        let headers = fetched.properties.headers().unwrap_or_default();
+        // A message that came through the topic's exchange is never a confirmation request, whatever its headers.
+        let token = fetched
             .exchange
             .is_empty()
-            .then(|| word(&headers, header::TOKEN));
+            .then(|| string_header(&headers, header::TOKEN));
         Self {
-            left: headers.inner().contains_key(header::LEFT),
+            unsubscribed: headers.inner().contains_key(header::UNSUBSCRIBED),
             id: received.id().into_owned(),
             published: received.published,
-            properties: got.properties.clone(),
+            properties: fetched.properties.clone(),
             headers,
-            body: got.body.clone(),
+            body: fetched.body.clone(),
             token: token.flatten(),
         }
     }
 
-    /// The headers by which a FIFO queue orders and knows it.
+    /// Returns the headers that a FIFO queue uses for ordering and deduplication.
     #[must_use]
-    pub fn names(&self) -> FieldTable {
-        let mut names = FieldTable::default();
+    pub fn fifo_headers(&self) -> FieldTable {
+        let mut fifo_headers = FieldTable::default();
         for name in [GROUP, DEDUPLICATION, SEQUENCE] {
             if let Some(value) = self.headers.inner().get(name) {
-                names.insert(name.into(), value.clone());
+                fifo_headers.insert(name.into(), value.clone());
             }
         }
-        names
+        fifo_headers
     }
 
     /// Its message group, if it belongs to one.
     #[must_use]
     pub fn group(&self) -> Option<String> {
         let group = self.headers.inner().get(GROUP)?;
-        word(&self.headers, GROUP).or_else(|| as_int(group).map(|id| id.to_string()))
+        string_header(&self.headers, GROUP).or_else(|| as_int(group).map(|id| id.to_string()))
     }
 
-    /// SNS's word for what it is.
+    /// Returns the SNS message type.
     #[must_use]
-    pub fn kind(&self) -> &'static str {
-        match (&self.token, self.left) {
+    pub fn sns_type(&self) -> &'static str {
+        match (&self.token, self.unsubscribed) {
             (None, _) => "Notification",
             (Some(_), false) => "SubscriptionConfirmation",
             (Some(_), true) => "UnsubscribeConfirmation",
         }
     }
 
-    /// Its attributes, but for properties.
+    /// Returns its message attributes, without those that represent AMQP properties.
     #[must_use]
     pub fn attributes(&self) -> Attributes {
-        attributes::of(&self.properties, &["All".to_owned()])
+        attributes::from_properties(&self.properties, &["All".to_owned()])
     }
 
     /// CMQ's tags.
@@ -101,14 +101,15 @@ impl Message {
         }
     }
 
-    /// What is said to endpoints of this protocol.
+    /// Returns the body for endpoints of this protocol.
     #[must_use]
     pub fn body_for(&self, protocol: &str) -> Bytes {
-        let Some(AMQPValue::FieldTable(wordings)) = self.headers.inner().get(header::WORDINGS)
+        let Some(AMQPValue::FieldTable(bodies)) =
+            self.headers.inner().get(header::PROTOCOL_MESSAGES)
         else {
             return self.body.clone();
         };
-        let own = word(wordings, protocol).or_else(|| word(wordings, "default"));
-        own.map_or_else(|| self.body.clone(), Bytes::from)
+        let body = string_header(bodies, protocol).or_else(|| string_header(bodies, "default"));
+        body.map_or_else(|| self.body.clone(), Bytes::from)
     }
 }

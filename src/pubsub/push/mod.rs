@@ -1,25 +1,24 @@
-//! Messages that topics push: out of each subscription's queue, to the queue or URL that it names.
+//! Push delivery: moves messages from each subscription's queue to its endpoint.
 //!
-//! - `guard`: where a push may go; `client`: how it gets there, to endpoints that `trust` knows; `mail`: how e-mail does.
-//! - `post`: one subscription; `drain`: the loop around it; `retry`: when it is tried again; `order`: of message groups.
-//! - `filter`, `message`, `form`, `sign`: which messages, and what they look like.
+//! - `guard`: the addresses that may be pushed to; `client`: the HTTP client; `trust`: its trusted CAs; `mail`: e-mail.
+//! - `post`: one subscription's delivery; `drain`: the loop around it; `retry`: retry schedules; `order`: the order within message groups.
+//! - `filter`, `message`, `form`, `sign`: selecting, formatting and signing messages.
 //!
-//! Shape: a subscription is served by the node that leads the set its queue lives in; another takes over where that one does not.
-//! Invariant: whoever takes over finds all there is to know in the queue, so a failure anywhere repeats messages and loses none.
-//! Two nodes that serve one for a moment share its messages.
-//! Not here: records of topics and subscriptions ([`crate::topics`]).
+//! A subscription is served by the node that leads its queue's broker set, and moves with that leadership. All delivery state is in the
+//! queue, so a failure can duplicate messages but never lose them. If two nodes briefly serve the same subscription, they share its
+//! messages. The topic and subscription records are in [`crate::topics`].
 
 mod client;
 mod drain;
 mod filter;
-mod form;
+mod format;
 mod guard;
 mod mail;
 mod message;
 mod order;
-mod post;
 mod retry;
 mod sign;
+mod subscription_worker;
 mod trust;
 
 use std::collections::BTreeMap;
@@ -31,71 +30,73 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use crate::topics::{SUBSCRIPTIONS, Subscription, TOPICS, Topic, mend, pipe_of};
+use crate::topics::{
+    SUBSCRIPTIONS, Subscription, TOPICS, Topic, reconcile, subscription_queue_name,
+};
 use leveret_amqp::AMQPValue;
 use leveret_base::SetId;
-use leveret_core::Node;
-use leveret_topology::account_text;
+use leveret_core::Broker;
+use leveret_topology::format_account;
 
 pub use filter::FilterPolicy;
-pub use guard::{Guard, Place};
-pub use mail::{MailOptions, is_address, is_sender, is_server};
-pub use post::DeliveryPolicy;
-pub use retry::Phases;
+pub use guard::{AddressGuard, AllowedTarget};
+pub use mail::{MailOptions, is_email_address, is_sender, is_smtp_url};
+pub use retry::RetryPhases;
 pub use sign::Signer;
-pub use trust::Trust;
+pub use subscription_worker::DeliveryPolicy;
+pub use trust::TrustedRoots;
 
-use client::Client;
+use client::PushClient;
 use drain::drain;
 use mail::Mailer;
-use post::{Plan, Post};
+use subscription_worker::{DeliveryPlan, SubscriptionWorker};
 
-/// How soon a new leader takes over, and a change is followed.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How soon records are compared with what is there after a change, and without any.
-const MEND_EVERY: Duration = Duration::from_secs(10);
-const LOOK_AGAIN: Duration = Duration::from_secs(3600);
+/// The interval between checks for changes of leadership and of the topology.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval for reconciling records with their resources: after a topology change, and otherwise.
+const RECONCILE_INTERVAL_CHANGED: Duration = Duration::from_secs(10);
+const RECONCILE_INTERVAL_IDLE: Duration = Duration::from_secs(3600);
 
-/// What the configuration says.
+/// The push settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PushOptions {
-    /// Where a push may go.
-    pub guard: Guard,
-    /// Who may have signed the certificates of endpoints, beside whom the machine trusts.
+    /// The addresses that may be pushed to.
+    pub guard: AddressGuard,
+    /// A file of CA certificates to trust for endpoints, in addition to the system's.
     pub authorities: Option<PathBuf>,
-    /// Who carries e-mail.
+    /// The SMTP settings.
     pub mail: MailOptions,
-    /// The region in ARNs.
+    /// The region used in ARNs.
     pub region: String,
 }
 
-/// What all subscriptions of a node use.
-pub struct Shared {
-    node: Arc<Node>,
-    client: Client,
+/// The state that all subscriptions on a node share.
+pub struct PushService {
+    node: Arc<Broker>,
+    client: PushClient,
     mailer: Option<Mailer>,
-    /// Signs for SNS's topics.
+    /// Signs SNS notifications.
     pub signer: Signer,
-    /// What the configuration says.
+    /// The push settings.
     pub options: PushOptions,
 }
 
-/// Vhost and the parameter's name.
-type Key = (String, String);
-/// What a subscription's record says, and its topic's.
-type Said = (AMQPValue, AMQPValue);
+/// The vhost and parameter name of a subscription.
+type SubscriptionKey = (String, String);
+/// The parameter values of a subscription and of its topic.
+type RecordValues = (AMQPValue, AMQPValue);
 
-struct Running {
-    said: Said,
+struct RunningSubscription {
+    records: RecordValues,
     stop: CancellationToken,
 }
 
-impl Shared {
-    /// For a started node.
+impl PushService {
+    /// Creates the service for a started node.
     #[must_use]
-    pub fn new(node: Arc<Node>, options: PushOptions, trust: Trust) -> Arc<Self> {
+    pub fn new(node: Arc<Broker>, options: PushOptions, trust: TrustedRoots) -> Arc<Self> {
         Arc::new(Self {
-            client: Client::new(options.guard.clone(), trust, &node.supervisor),
+            client: PushClient::new(options.guard.clone(), trust, &node.supervisor),
             mailer: Mailer::new(&options.mail),
             signer: Signer::new(Arc::clone(&node)),
             node,
@@ -103,120 +104,133 @@ impl Shared {
         })
     }
 
-    /// Whether e-mail can be sent.
+    /// Returns whether an SMTP server is configured.
     #[must_use]
     pub const fn sends_mail(&self) -> bool {
         self.mailer.is_some()
     }
 
-    /// Subscriptions with a queue that this node leads, and what is said of those that do not run so already.
-    fn wanted(&self, running: &BTreeMap<Key, Running>) -> BTreeMap<Key, Option<Said>> {
-        let led = self.led();
+    /// Returns the subscriptions whose queue this node leads. Each comes with its records, unless it is already running with the same ones.
+    fn desired(
+        &self,
+        running: &BTreeMap<SubscriptionKey, RunningSubscription>,
+    ) -> BTreeMap<SubscriptionKey, Option<RecordValues>> {
+        let led_sets = self.led_sets();
         self.node.cluster.topology.read(|topology| {
             let all = topology.parameters_of(SUBSCRIPTIONS);
             let own = all.filter_map(|((_, vhost, key), value)| {
-                let queue = topology.queue(vhost, &pipe_of(key))?;
-                if !led.contains(&queue.set()) {
+                let queue = topology.queue(vhost, &subscription_queue_name(key))?;
+                if !led_sets.contains(&queue.set()) {
                     return None;
                 }
                 let topic = key.split_once('/').map_or("", |(topic, _)| topic);
                 let topic = topology.parameter(TOPICS, vhost, topic)?;
-                let known = (vhost.clone(), key.clone());
-                let runs = running.get(&known);
-                let same = runs.is_some_and(|runs| runs.said.0 == *value && runs.said.1 == *topic);
-                let said = (!same).then(|| (value.clone(), topic.clone()));
-                Some((known, said))
+                let id = (vhost.clone(), key.clone());
+                let current = running.get(&id);
+                let same = current.is_some_and(|current| {
+                    current.records.0 == *value && current.records.1 == *topic
+                });
+                let records = (!same).then(|| (value.clone(), topic.clone()));
+                Some((id, records))
             });
             own.collect()
         })
     }
 
-    /// Sets that this node leads.
-    fn led(&self) -> Vec<SetId> {
+    /// Returns the broker sets that this node leads.
+    fn led_sets(&self) -> Vec<SetId> {
         let sets = self.node.cluster.sets();
-        let led = sets.filter(|(_, handle)| handle.group().is_some_and(|group| group.is_leader()));
-        led.map(|(set, _)| set).collect()
+        let led_sets =
+            sets.filter(|(_, handle)| handle.group().is_some_and(|group| group.is_leader()));
+        led_sets.map(|(set, _)| set).collect()
     }
 
     fn start(
         self: &Arc<Self>,
-        (vhost, key): &Key,
-        said: &Said,
+        (vhost, key): &SubscriptionKey,
+        records: &RecordValues,
     ) -> Result<CancellationToken, String> {
-        let subscription = Subscription::read(key, &said.0)?;
-        let topic = Topic::read(&subscription.topic, &said.1)?;
+        let subscription = Subscription::read(key, &records.0)?;
+        let topic = Topic::read(&subscription.topic, &records.1)?;
         let account = self.node.cluster.topology.read(|topology| {
             let settings = topology.vhost_settings(vhost);
             settings.and_then(|settings| settings.account)
         });
-        let account = account_text(account.unwrap_or_default());
+        let account = format_account(account.unwrap_or_default());
         let region = self.options.region.clone();
-        let post = Post {
-            plan: Plan::new(&topic, subscription, region, account)?,
+        let worker = SubscriptionWorker {
+            plan: DeliveryPlan::new(&topic, subscription, region, account)?,
             shared: Arc::clone(self),
             vhost: vhost.clone(),
-            told: Mutex::default(),
+            last_warning: Mutex::default(),
         };
         let (stop, supervisor) = (CancellationToken::new(), self.node.supervisor.clone());
-        let ends = stop.clone();
+        let task_stop = stop.clone();
         self.node.supervisor.spawn("subscription", async move {
-            let Plan { schedule, pace, .. } = &post.plan;
+            let DeliveryPlan {
+                schedule,
+                limits: pace,
+                ..
+            } = &worker.plan;
             tokio::select! {
-                () = drain(&post, schedule, *pace, &ends) => {}
+                () = drain(&worker, schedule, *pace, &task_stop) => {}
                 () = supervisor.stopping() => {}
             }
         });
         Ok(stop)
     }
 
-    fn follow(self: &Arc<Self>, running: &mut BTreeMap<Key, Running>) {
-        let wanted = self.wanted(running);
+    fn sync_subscriptions(
+        self: &Arc<Self>,
+        running: &mut BTreeMap<SubscriptionKey, RunningSubscription>,
+    ) {
+        let desired = self.desired(running);
         running.retain(|key, running| {
-            let stays = matches!(wanted.get(key), Some(None));
-            if !stays {
-                // What is under way is ended there.
+            let unchanged = matches!(desired.get(key), Some(None));
+            if !unchanged {
+                // The task finishes its deliveries in flight before it stops.
                 running.stop.cancel();
             }
-            stays
+            unchanged
         });
-        for (key, said) in wanted {
-            let Some(said) = said else { continue };
-            let stop = self.start(&key, &said).unwrap_or_else(|why| {
+        for (key, records) in desired {
+            let Some(records) = records else { continue };
+            let stop = self.start(&key, &records).unwrap_or_else(|why| {
                 let (vhost, subscription) = &key;
                 tracing::error!(vhost, subscription, why, "a subscription cannot be served");
                 CancellationToken::new()
             });
-            running.insert(key, Running { said, stop });
+            running.insert(key, RunningSubscription { records, stop });
         }
     }
 }
 
 /// Serves subscriptions until the node stops.
-pub async fn run(shared: Arc<Shared>) {
+pub async fn run(shared: Arc<PushService>) {
     let node = Arc::clone(&shared.node);
     let changes = node.cluster.topology.changes();
-    let mut look = tokio::time::interval(LOOK_EVERY);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut running, mut known) = (BTreeMap::new(), None);
-    let (mut mended, mut mended_at) = (0, Instant::now());
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut running, mut last_state) = (BTreeMap::new(), None);
+    let (mut reconciled_version, mut reconciled_at) = (0, Instant::now());
     loop {
         tokio::select! {
-            _ = look.tick() => {}
+            _ = ticker.tick() => {}
             () = node.supervisor.stopping() => return,
         }
         let version = *changes.borrow();
-        let now = Some((version, shared.led()));
-        if now != known {
-            shared.follow(&mut running);
-            known = now;
+        let state = Some((version, shared.led_sets()));
+        if state != last_state {
+            shared.sync_subscriptions(&mut running);
+            last_state = state;
         }
-        let wait = match mended == version {
-            true => LOOK_AGAIN,
-            false => MEND_EVERY,
+        let wait = match reconciled_version == version {
+            true => RECONCILE_INTERVAL_IDLE,
+            false => RECONCILE_INTERVAL_CHANGED,
         };
-        if mended_at.elapsed() > wait && node.cluster.topology_group().is_leader() {
-            mend(&node).await;
-            (mended, mended_at) = (version, Instant::now());
+        if reconciled_at.elapsed() > wait && node.cluster.topology_group().is_leader() {
+            reconcile(&node).await;
+            (reconciled_version, reconciled_at) = (version, Instant::now());
         }
     }
 }

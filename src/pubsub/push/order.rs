@@ -1,44 +1,49 @@
-//! Forwards messages of a FIFO topic so that each group stays in its order.
+//! Forwards the messages of a FIFO topic, preserving the order within each group.
 //!
-//! Shape: in rounds, each with the first message that is left of every group. Invariant: behind one that may succeed later nothing
-//! of its group is sent; it waits for the next try with it, as a queue with message groups hands them out.
+//! Each round sends the first remaining message of every group. After a temporary failure, no later message of that group is sent. Those
+//! messages are retried together with the failed one, in the order in which the queue delivers them.
 
 use std::collections::BTreeSet;
 
-use super::drain::Tried;
-use super::message::Message;
+use super::drain::DeliveryResult;
+use super::message::PushMessage;
 
-/// What became of each message, in their order.
-pub async fn in_order<'a, F: Future<Output = Vec<Tried>>>(
-    messages: Vec<&'a Message>,
-    forward: impl Fn(Vec<&'a Message>) -> F,
-) -> Vec<Tried> {
+/// Forwards the messages, and returns their results in the same order.
+pub async fn forward_in_order<'a, F: Future<Output = Vec<DeliveryResult>>>(
+    messages: Vec<&'a PushMessage>,
+    forward: impl Fn(Vec<&'a PushMessage>) -> F,
+) -> Vec<DeliveryResult> {
     let groups: Vec<Option<String>> = messages.iter().map(|one| one.group()).collect();
-    let behind = || Tried::Failed("an earlier message of its group is not there yet".to_owned());
-    let mut tried: Vec<Tried> = messages.iter().map(|_| behind()).collect();
-    let (mut left, mut stuck) = ((0..messages.len()).collect::<Vec<_>>(), BTreeSet::new());
-    while !left.is_empty() {
-        let mut begun = BTreeSet::new();
+    let blocked = || {
+        DeliveryResult::Failed(
+            "an earlier message of its group has not been delivered yet".to_owned(),
+        )
+    };
+    let mut outcomes: Vec<DeliveryResult> = messages.iter().map(|_| blocked()).collect();
+    let (mut remaining, mut failed_groups) =
+        ((0..messages.len()).collect::<Vec<_>>(), BTreeSet::new());
+    while !remaining.is_empty() {
+        let mut seen_groups = BTreeSet::new();
         let first = |at: &usize| match &groups[*at] {
-            Some(group) => begun.insert(group),
+            Some(group) => seen_groups.insert(group),
             None => true,
         };
-        let (round, later): (Vec<usize>, Vec<usize>) = left.into_iter().partition(first);
+        let (round, later): (Vec<usize>, Vec<usize>) = remaining.into_iter().partition(first);
         let results = forward(round.iter().map(|at| messages[*at]).collect()).await;
         for (at, result) in round.into_iter().zip(results) {
-            if let (Tried::Failed(_), Some(group)) = (&result, &groups[at]) {
-                stuck.insert(group);
+            if let (DeliveryResult::Failed(_), Some(group)) = (&result, &groups[at]) {
+                failed_groups.insert(group);
             }
-            tried[at] = result;
+            outcomes[at] = result;
         }
-        left = later;
-        left.retain(|at| {
+        remaining = later;
+        remaining.retain(|at| {
             groups[*at]
                 .as_ref()
-                .is_none_or(|group| !stuck.contains(group))
+                .is_none_or(|group| !failed_groups.contains(group))
         });
     }
-    tried
+    outcomes
 }
 
 #[cfg(test)]
@@ -48,37 +53,39 @@ mod test {
     use super::*;
     use leveret_amqp::{AMQPValue, FieldTable};
 
-    fn message(id: &str) -> Message {
+    fn message(id: &str) -> PushMessage {
         let mut headers = FieldTable::default();
         let group = AMQPValue::LongString(id[..1].into());
         if !id.starts_with('-') {
             headers.insert("x-group-id".into(), group);
         }
-        Message {
+        PushMessage {
             id: id.to_owned(),
             headers,
-            ..Message::default()
+            ..PushMessage::default()
         }
     }
 
     #[tokio::test]
-    async fn behind_one_that_failed_its_group_waits() {
+    async fn failed_message_blocks_the_rest_of_its_group() {
         let all = ["a1", "b1", "a2", "-1", "b2", "-2", "b3", "a3"].map(message);
         let rounds = Mutex::new(Vec::new());
-        let forward = |round: Vec<&Message>| {
+        let forward = |round: Vec<&PushMessage>| {
             let ids: Vec<String> = round.iter().map(|one| one.id.clone()).collect();
             let result = |id: &String| match id.as_str() {
-                "b2" => Tried::Failed("later".to_owned()),
-                "a1" => Tried::Hopeless("never".to_owned()),
-                _ => Tried::Delivered,
+                "b2" => DeliveryResult::Failed("later".to_owned()),
+                "a1" => DeliveryResult::PermanentFailure("never".to_owned()),
+                _ => DeliveryResult::Delivered,
             };
             let results = ids.iter().map(result).collect();
             rounds.lock().push(ids.join(" "));
             async { results }
         };
-        let tried = in_order(all.iter().collect(), forward).await;
+        let outcomes = forward_in_order(all.iter().collect(), forward).await;
         assert_eq!(*rounds.lock(), ["a1 b1 -1 -2", "a2 b2", "a3"]);
-        let waits = tried.iter().map(|one| matches!(one, Tried::Failed(_)));
+        let waits = outcomes
+            .iter()
+            .map(|one| matches!(one, DeliveryResult::Failed(_)));
         let waits: Vec<bool> = waits.collect();
         assert_eq!(
             waits,

@@ -1,121 +1,121 @@
-//! When a delivery that failed is tried again, and when it is given up: CMQ's two strategies, SNS's delivery policies.
+//! Retry schedules for failed deliveries: CMQ's two strategies and SNS's delivery policies.
 //!
-//! Shape: pure functions of how often a message was tried; the time until the next try is that of its lease, so nothing here is
-//! remembered. Limits: what SNS allows: 100 retries, an hour in all.
+//! A schedule depends only on the number of attempts. The delay until the next attempt becomes the message's lease, so no state is kept
+//! here. As in SNS, a policy is limited to 100 retries and one hour in total.
 
 use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-/// Retries of an endpoint over HTTP, and what they take together, in seconds.
+/// The maximum number of retries for an HTTP endpoint, and their maximum total delay in seconds.
 const RETRIES_MAX: u64 = 100;
-const TOGETHER_S_MAX: u64 = 3_600;
+const TOTAL_SECONDS_MAX: u64 = 3_600;
 
-/// See the module's head.
+/// The delays between the attempts to deliver a message.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Schedule {
+pub enum RetrySchedule {
     /// Three times, each after 10 to 20 s.
     Backoff,
-    /// After 1, 2, 4 … 512 s, then every 512 s, 176 times: for a day.
+    /// After 1, 2, 4 … 512 s and then every 512 s, for 176 retries in total, which is about a day.
     Decay,
-    /// As a delivery policy says.
-    Phases(Phases),
-    /// To queues of this broker: for 23 days.
+    /// As specified by an SNS delivery policy.
+    RetryPhases(RetryPhases),
+    /// For queue endpoints: retries for 23 days.
     Queue,
 }
 
-/// SNS's four phases: at once, at the least distance, growing, at the greatest.
+/// SNS's four retry phases: no delay, the minimum delay, a growing delay, and the maximum delay.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Phases {
-    /// Seconds.
+pub struct RetryPhases {
+    /// The minimum delay in seconds.
     pub min_delay: u64,
-    /// Seconds.
+    /// The maximum delay in seconds.
     pub max_delay: u64,
-    /// Of all phases.
+    /// The total number of retries in all phases.
     pub retries: u64,
-    /// At once.
-    pub no_delay: u64,
-    /// At `min_delay`.
-    pub at_min: u64,
-    /// At `max_delay`.
-    pub at_max: u64,
-    /// Grows by equal factors, not by equal steps.
-    pub by_factors: bool,
+    /// The number of immediate retries.
+    pub no_delay_retries: u64,
+    /// The number of retries after `min_delay`.
+    pub min_delay_retries: u64,
+    /// The number of retries after `max_delay`.
+    pub max_delay_retries: u64,
+    /// Whether the delay grows geometrically instead of linearly.
+    pub geometric: bool,
 }
 
-impl Default for Phases {
+impl Default for RetryPhases {
     fn default() -> Self {
         Self {
             min_delay: 20,
             max_delay: 20,
             retries: 3,
-            no_delay: 0,
-            at_min: 0,
-            at_max: 0,
-            by_factors: false,
+            no_delay_retries: 0,
+            min_delay_retries: 0,
+            max_delay_retries: 0,
+            geometric: false,
         }
     }
 }
 
-/// The place `at` of `count` steps from `least` to `most`.
-fn grown(least: u64, most: u64, (at, count): (u64, u64), by_factors: bool) -> Duration {
-    let (least, most) = (least as f64, most as f64);
+/// Returns the delay for step `at` of `count` steps from `min` to `max` seconds.
+fn interpolate_delay(min: u64, max: u64, (at, count): (u64, u64), geometric: bool) -> Duration {
+    let (min, max) = (min as f64, max as f64);
     let part = match count {
         0 | 1 => 0.0,
         _ => at as f64 / (count - 1) as f64,
     };
-    Duration::from_secs_f64(match by_factors {
-        true => least * (most / least).powf(part),
-        false => least + (most - least) * part,
+    Duration::from_secs_f64(match geometric {
+        true => min * (max / min).powf(part),
+        false => min + (max - min) * part,
     })
 }
 
-impl Phases {
-    /// Of e-mail, where SNS has no policies: for six hours.
+impl RetryPhases {
+    /// The schedule for e-mail, which has no delivery policy in SNS. It lasts about six hours.
     pub const MAIL: Self = Self {
         min_delay: 10,
         max_delay: 600,
         retries: 50,
-        no_delay: 0,
-        at_min: 2,
-        at_max: 38,
-        by_factors: true,
+        no_delay_retries: 0,
+        min_delay_retries: 2,
+        max_delay_retries: 38,
+        geometric: true,
     };
 
-    fn growing(&self) -> u64 {
-        let others = self.no_delay + self.at_min + self.at_max;
+    fn backoff_retries(&self) -> u64 {
+        let others = self.no_delay_retries + self.min_delay_retries + self.max_delay_retries;
         self.retries.saturating_sub(others)
     }
 
-    /// Before the retry of this number, from 0.
+    /// Returns the delay before the retry with this zero-based number.
     fn delay(&self, retry: u64) -> Option<Duration> {
-        let from_min = self.no_delay + self.at_min;
-        let from_max = from_min + self.growing();
+        let from_min = self.no_delay_retries + self.min_delay_retries;
+        let from_max = from_min + self.backoff_retries();
         Some(match retry {
             retry if retry >= self.retries => return None,
-            retry if retry < self.no_delay => Duration::ZERO,
+            retry if retry < self.no_delay_retries => Duration::ZERO,
             retry if retry < from_min => Duration::from_secs(self.min_delay),
             retry if retry < from_max => {
-                let place = (retry - from_min, self.growing());
-                grown(self.min_delay, self.max_delay, place, self.by_factors)
+                let step = (retry - from_min, self.backoff_retries());
+                interpolate_delay(self.min_delay, self.max_delay, step, self.geometric)
             }
             _ => Duration::from_secs(self.max_delay),
         })
     }
 
-    /// Reads `healthyRetryPolicy`, in which each member may be missing.
+    /// Parses `healthyRetryPolicy`, in which every field is optional.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The policy is invalid.
     pub fn read(policy: &Map<String, Value>) -> Result<Self, String> {
-        let usual = Self::default();
-        let number = |name: &str, usual: u64| match policy.get(name) {
-            None | Some(Value::Null) => Ok(usual),
+        let default = Self::default();
+        let number = |name: &str, default: u64| match policy.get(name) {
+            None | Some(Value::Null) => Ok(default),
             Some(value) => value
                 .as_u64()
                 .ok_or_else(|| format!("{name} must be a whole number")),
         };
-        let by_factors = match policy.get("backoffFunction").map(Value::as_str) {
+        let geometric = match policy.get("backoffFunction").map(Value::as_str) {
             None | Some(Some("linear" | "arithmetic")) => false,
             Some(Some("geometric" | "exponential")) => true,
             Some(_) => {
@@ -125,61 +125,65 @@ impl Phases {
                 );
             }
         };
-        let min_delay = number("minDelayTarget", usual.min_delay)?;
+        let min_delay = number("minDelayTarget", default.min_delay)?;
         let phases = Self {
             min_delay,
-            max_delay: number("maxDelayTarget", usual.max_delay.max(min_delay))?,
-            retries: number("numRetries", usual.retries)?,
-            no_delay: number("numNoDelayRetries", 0)?,
-            at_min: number("numMinDelayRetries", 0)?,
-            at_max: number("numMaxDelayRetries", 0)?,
-            by_factors,
+            max_delay: number("maxDelayTarget", default.max_delay.max(min_delay))?,
+            retries: number("numRetries", default.retries)?,
+            no_delay_retries: number("numNoDelayRetries", 0)?,
+            min_delay_retries: number("numMinDelayRetries", 0)?,
+            max_delay_retries: number("numMaxDelayRetries", 0)?,
+            geometric,
         };
         phases.check().map(|()| phases)
     }
 
     fn check(&self) -> Result<(), String> {
-        if !(1..=self.max_delay).contains(&self.min_delay) || self.max_delay > TOGETHER_S_MAX {
+        if !(1..=self.max_delay).contains(&self.min_delay) || self.max_delay > TOTAL_SECONDS_MAX {
             return Err(format!(
-                "1 <= minDelayTarget <= maxDelayTarget <= {TOGETHER_S_MAX} must hold"
+                "1 <= minDelayTarget <= maxDelayTarget <= {TOTAL_SECONDS_MAX} must hold"
             ));
         }
         if self.retries > RETRIES_MAX {
             return Err(format!("numRetries must be at most {RETRIES_MAX}"));
         }
-        let phases = [self.no_delay, self.at_min, self.at_max];
+        let phases = [
+            self.no_delay_retries,
+            self.min_delay_retries,
+            self.max_delay_retries,
+        ];
         let phases = phases.into_iter().try_fold(0_u64, u64::checked_add);
         if phases.is_none_or(|phases| phases > self.retries) {
             return Err("numRetries must be at least the retries of its phases".to_owned());
         }
-        let together: Duration = (0..self.retries)
+        let total: Duration = (0..self.retries)
             .filter_map(|retry| self.delay(retry))
             .sum();
-        match together.as_secs() <= TOGETHER_S_MAX {
+        match total.as_secs() <= TOTAL_SECONDS_MAX {
             true => Ok(()),
             false => Err(format!(
-                "all retries together must not take longer than {TOGETHER_S_MAX} s"
+                "all retries together must not take longer than {TOTAL_SECONDS_MAX} s"
             )),
         }
     }
 }
 
-impl Schedule {
-    /// How long to wait after `tries` that failed; `None`: it is given up.
+impl RetrySchedule {
+    /// Returns the delay after this many failed attempts, or `None` to give up.
     #[must_use]
-    pub fn after(&self, tries: u32) -> Option<Duration> {
-        let retry = u64::from(tries.saturating_sub(1));
+    pub fn delay_after(&self, attempts: u32) -> Option<Duration> {
+        let retry = u64::from(attempts.saturating_sub(1));
         match self {
             Self::Backoff => {
                 let wait = Duration::from_millis(rand::random_range(10_000..=20_000));
                 (retry < 3).then_some(wait)
             }
             Self::Decay => (retry < 176).then(|| Duration::from_secs(1 << retry.min(9))),
-            Self::Phases(phases) => phases.delay(retry),
+            Self::RetryPhases(phases) => phases.delay(retry),
             Self::Queue => match retry {
                 0..3 => Some(Duration::ZERO),
                 3..5 => Some(Duration::from_secs(1)),
-                5..15 => Some(grown(1, 20, (retry - 5, 10), true)),
+                5..15 => Some(interpolate_delay(1, 20, (retry - 5, 10), true)),
                 15..100_015 => Some(Duration::from_secs(20)),
                 _ => None,
             },
@@ -193,21 +197,21 @@ mod test {
 
     use super::*;
 
-    fn seconds(schedule: &Schedule) -> Vec<u64> {
-        let waits = (1..).map_while(|tries| schedule.after(tries));
+    fn seconds(schedule: &RetrySchedule) -> Vec<u64> {
+        let waits = (1..).map_while(|attempts| schedule.delay_after(attempts));
         waits.map(|wait| wait.as_secs()).collect()
     }
 
-    fn read(policy: Value) -> Result<Schedule, String> {
-        Phases::read(policy.as_object().unwrap()).map(Schedule::Phases)
+    fn read(policy: Value) -> Result<RetrySchedule, String> {
+        RetryPhases::read(policy.as_object().unwrap()).map(RetrySchedule::RetryPhases)
     }
 
     #[test]
-    fn the_strategies_of_cmq_are_those_of_its_manual() {
-        let backoff = seconds(&Schedule::Backoff);
+    fn cmq_strategies_match_its_documentation() {
+        let backoff = seconds(&RetrySchedule::Backoff);
         assert_eq!(backoff.len(), 3);
         assert!(backoff.iter().all(|wait| (10..=20).contains(wait)));
-        let decay = seconds(&Schedule::Decay);
+        let decay = seconds(&RetrySchedule::Decay);
         assert_eq!(decay[..11], [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 512]);
         assert_eq!(decay.len(), 176);
         let day = 86_400;
@@ -230,7 +234,7 @@ mod test {
     }
 
     #[test]
-    fn a_policy_that_cannot_be_is_refused() {
+    fn invalid_policy_is_refused() {
         for wrong in [
             json!({"minDelayTarget": 0}),
             json!({"minDelayTarget": 21, "maxDelayTarget": 20}),
@@ -249,18 +253,21 @@ mod test {
 
     #[test]
     fn queues_are_tried_for_three_weeks() {
-        let waits = seconds(&Schedule::Queue);
+        let waits = seconds(&RetrySchedule::Queue);
         assert_eq!(waits[..6], [0, 0, 0, 1, 1, 1]);
         assert_eq!((waits[14], waits.len()), (20, 100_015));
     }
 
     #[test]
-    fn an_endpoint_that_is_back_after_an_hour_gets_what_waited() {
-        let (mut at, mut tries) = (0, 1);
+    fn decay_retries_soon_after_an_hour_long_outage() {
+        let (mut at, mut attempts) = (0, 1);
         while at < 3600 {
-            at += Schedule::Decay.after(tries).unwrap().as_secs();
-            tries += 1;
+            at += RetrySchedule::Decay
+                .delay_after(attempts)
+                .unwrap()
+                .as_secs();
+            attempts += 1;
         }
-        assert_eq!((at, tries), (4095, 17));
+        assert_eq!((at, attempts), (4095, 17));
     }
 }

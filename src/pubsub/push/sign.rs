@@ -1,9 +1,10 @@
-//! Signatures of what SNS's topics push, and the certificate by which subscribers check them.
+//! Signs SNS notifications, and provides the certificate with which subscribers verify them.
 //!
-//! Need: whichever node pushes, the signature is one key's. Shape: an RSA key and its certificate, made by the first node that needs
-//! them, in a global parameter; the key is sealed as the secrets of access keys are. A node whose cluster secret does not open it
-//! makes another. Versions 1 and 2 differ in the digest, SHA-1 and SHA-256.
-//! Limits: the last [`KNOWN_MAX`] signatures are remembered, as a thousand subscriptions get the same.
+//! Every node must sign with the same key. The first node that needs one generates an RSA key and a certificate, and stores them in a
+//! global parameter. The key is encrypted in the same way as the secrets of access keys. A node whose cluster secret cannot decrypt it
+//! generates a new one. Signature version 1 uses SHA-1, and version 2 uses SHA-256.
+//!
+//! Up to [`CACHE_MAX`] signatures are cached, because all subscriptions of a topic get the same one.
 
 use std::sync::Arc;
 
@@ -21,92 +22,92 @@ use sha2::{Digest, Sha256};
 
 use leveret_amqp::{AMQPValue, FieldTable, LongString};
 use leveret_base::HashMap;
-use leveret_core::{Direct, Node};
+use leveret_core::{Broker, DirectClient};
 use leveret_topology::{SettingsCommand, TopologyCommand};
 
 const PARAMETER: &str = "topic_signing_key";
-const BITS: usize = 2048;
-const KNOWN_MAX: usize = 4096;
+const KEY_BITS: usize = 2048;
+const CACHE_MAX: usize = 4096;
 
-/// A key that is open.
-pub struct Key {
-    /// As it is kept.
+/// A decrypted signing key and its certificate.
+pub struct TopicSigningKey {
+    /// The parameter value that it was loaded from.
     value: AMQPValue,
-    first: SigningKey<Sha1>,
-    second: SigningKey<Sha256>,
-    /// PEM.
+    sha1: SigningKey<Sha1>,
+    sha256: SigningKey<Sha256>,
+    /// The certificate, in PEM.
     pub certificate: String,
 }
 
-/// See the module's head.
+/// Signs notifications with the cluster's key.
 pub struct Signer {
-    node: Arc<Node>,
-    key: tokio::sync::Mutex<Option<Arc<Key>>>,
-    /// Signatures by what they are of.
-    known: Mutex<HashMap<[u8; 32], String>>,
+    node: Arc<Broker>,
+    key: tokio::sync::Mutex<Option<Arc<TopicSigningKey>>>,
+    /// Cached signatures, by the digest of the version and the signed text.
+    cache: Mutex<HashMap<[u8; 32], String>>,
 }
 
-fn member(value: &AMQPValue, name: &str) -> Option<String> {
+fn string_field(value: &AMQPValue, name: &str) -> Option<String> {
     match value {
-        AMQPValue::FieldTable(table) => leveret_amqp::attributes::word(table, name),
+        AMQPValue::FieldTable(table) => leveret_amqp::attributes::string_header(table, name),
         _ => None,
     }
 }
 
-impl Key {
+impl TopicSigningKey {
     fn new(value: AMQPValue, pkcs8: &[u8], certificate: String) -> Result<Self, String> {
         let key = RsaPrivateKey::from_pkcs8_der(pkcs8).map_err(|error| error.to_string())?;
         Ok(Self {
             value,
-            first: SigningKey::new(key.clone()),
-            second: SigningKey::new(key),
+            sha1: SigningKey::new(key.clone()),
+            sha256: SigningKey::new(key),
             certificate,
         })
     }
 
-    /// What its certificate is called in URLs.
+    /// Returns the certificate's file name in URLs.
     #[must_use]
-    pub fn name(&self) -> String {
+    pub fn certificate_file_name(&self) -> String {
         let digest = Sha256::digest(&self.certificate);
         let digest = HEXLOWER.encode(&digest[..16]);
         format!("SimpleNotificationService-{digest}.pem")
     }
 
-    /// Of a text, by signature version 1, or 2.
+    /// Signs a text with signature version 1 or 2.
     fn sign(&self, version: u8, text: &str) -> String {
         STANDARD.encode(match version {
-            2 => self.second.sign(text.as_bytes()).to_vec(),
-            _ => self.first.sign(text.as_bytes()).to_vec(),
+            2 => self.sha256.sign(text.as_bytes()).to_vec(),
+            _ => self.sha1.sign(text.as_bytes()).to_vec(),
         })
     }
 }
 
-/// A new key, as PKCS#8, and its certificate.
-fn make() -> Result<(Vec<u8>, String), String> {
-    let key =
-        RsaPrivateKey::new(&mut rsa::rand_core::OsRng, BITS).map_err(|error| error.to_string())?;
+/// Generates a key in PKCS #8 format, and a self-signed certificate for it.
+fn generate_key() -> Result<(Vec<u8>, String), String> {
+    let key = RsaPrivateKey::new(&mut rsa::rand_core::OsRng, KEY_BITS)
+        .map_err(|error| error.to_string())?;
     let der = key.to_pkcs8_der().map_err(|error| error.to_string())?;
     let der = der.as_bytes().to_vec();
     let pair = KeyPair::from_pkcs8_der_and_sign_algo(&der.clone().into(), &PKCS_RSA_SHA256);
     let signed = pair.and_then(|pair| {
-        let mut about = CertificateParams::new(Vec::new())?;
-        about.distinguished_name = DistinguishedName::new();
+        let mut params = CertificateParams::new(Vec::new())?;
+        params.distinguished_name = DistinguishedName::new();
         let name = "Leveret topics";
-        about.distinguished_name.push(DnType::CommonName, name);
-        about.self_signed(&pair)
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.self_signed(&pair)
     });
     let certificate = signed.map_err(|error| error.to_string())?;
     Ok((der, certificate.pem()))
 }
 
 impl Signer {
-    /// With the key of the node's cluster.
+    /// Creates a signer that uses the key of the node's cluster.
     #[must_use]
-    pub fn new(node: Arc<Node>) -> Self {
+    pub fn new(node: Arc<Broker>) -> Self {
         Self {
             node,
             key: tokio::sync::Mutex::default(),
-            known: Mutex::default(),
+            cache: Mutex::default(),
         }
     }
 
@@ -115,22 +116,22 @@ impl Signer {
         topology.read(|topology| topology.global(PARAMETER).cloned())
     }
 
-    fn open(&self, value: AMQPValue) -> Option<Key> {
-        let sealed = STANDARD.decode(member(&value, "key")?).ok()?;
+    fn open(&self, value: AMQPValue) -> Option<TopicSigningKey> {
+        let sealed = STANDARD.decode(string_field(&value, "key")?).ok()?;
         let secret = self.node.cluster.open_secret(PARAMETER, &sealed)?;
-        let certificate = member(&value, "certificate")?;
-        Key::new(value, &STANDARD.decode(secret).ok()?, certificate).ok()
+        let certificate = string_field(&value, "certificate")?;
+        TopicSigningKey::new(value, &STANDARD.decode(secret).ok()?, certificate).ok()
     }
 
-    /// The cluster's key; made if there is none.
+    /// Returns the cluster's key, generating one if necessary.
     ///
     /// # Errors
-    /// Why there is none.
-    pub async fn key(&self) -> Result<Arc<Key>, String> {
-        // Whoever comes while one is made waits for it.
-        let mut known = self.key.lock().await;
+    /// The key could not be generated, stored or decrypted.
+    pub async fn key(&self) -> Result<Arc<TopicSigningKey>, String> {
+        // Concurrent callers wait on this lock while a key is generated.
+        let mut current = self.key.lock().await;
         let stored = self.stored();
-        if let Some(key) = known
+        if let Some(key) = current
             .as_ref()
             .filter(|key| Some(&key.value) == stored.as_ref())
         {
@@ -139,21 +140,21 @@ impl Signer {
         let key = match stored.and_then(|value| self.open(value)) {
             Some(key) => key,
             None => {
-                self.store().await?;
-                // Another node may have been faster, or later.
+                self.generate_and_store().await?;
+                // Read the key back, because another node may have stored its own at the same time.
                 let key = self.stored().and_then(|value| self.open(value));
                 key.ok_or_else(|| "the signing key cannot be opened".to_owned())?
             }
         };
         let key = Arc::new(key);
-        *known = Some(Arc::clone(&key));
-        self.known.lock().clear();
+        *current = Some(Arc::clone(&key));
+        self.cache.lock().clear();
         Ok(key)
     }
 
-    async fn store(&self) -> Result<(), String> {
-        let made = tokio::task::spawn_blocking(make).await;
-        let (key, certificate) = made.map_err(|error| error.to_string())??;
+    async fn generate_and_store(&self) -> Result<(), String> {
+        let generated = tokio::task::spawn_blocking(generate_key).await;
+        let (key, certificate) = generated.map_err(|error| error.to_string())??;
         let sealed = self
             .node
             .cluster
@@ -170,33 +171,33 @@ impl Signer {
             name: PARAMETER.to_owned(),
             value: AMQPValue::FieldTable(value),
         };
-        // A global parameter is in no vhost.
-        let direct = Direct::operator(&self.node, "/");
-        let done = direct.change(TopologyCommand::Settings(put)).await;
-        tracing::info!("a key was made that signs what topics push");
+        // Global parameters belong to no vhost, so any vhost will do.
+        let direct = DirectClient::operator(&self.node, "/");
+        let done = direct.change_topology(TopologyCommand::Settings(put)).await;
+        tracing::info!("generated a key for signing SNS notifications");
         done.map(drop).map_err(|error| error.text)
     }
 
-    /// The signature of a text, by version 1 or 2.
+    /// Signs a text with signature version 1 or 2.
     ///
     /// # Errors
-    /// There is no key.
+    /// No key is available.
     pub async fn sign(&self, version: u8, text: String) -> Result<String, String> {
         let key = self.key().await?;
         let mut digest = Sha256::new_with_prefix([version]);
         digest.update(&text);
         let digest: [u8; 32] = digest.finalize().into();
-        if let Some(known) = self.known.lock().get(&digest) {
-            return Ok(known.clone());
+        if let Some(cache) = self.cache.lock().get(&digest) {
+            return Ok(cache.clone());
         }
-        // Milliseconds that no message should wait for.
+        // RSA signing takes milliseconds, so it must not block the async runtime.
         let signed = tokio::task::spawn_blocking(move || key.sign(version, &text)).await;
         let signed = signed.map_err(|error| error.to_string())?;
-        let mut known = self.known.lock();
-        if known.len() >= KNOWN_MAX {
-            known.clear();
+        let mut cache = self.cache.lock();
+        if cache.len() >= CACHE_MAX {
+            cache.clear();
         }
-        known.insert(digest, signed.clone());
+        cache.insert(digest, signed.clone());
         Ok(signed)
     }
 }
@@ -209,9 +210,9 @@ mod test {
     use super::*;
 
     #[test]
-    fn both_versions_are_checked_by_the_certificate() {
-        let (der, certificate) = make().unwrap();
-        let key = Key::new(AMQPValue::Void, &der, certificate).unwrap();
+    fn both_signature_versions_verify_against_the_certificate() {
+        let (der, certificate) = generate_key().unwrap();
+        let key = TopicSigningKey::new(AMQPValue::Void, &der, certificate).unwrap();
         let (_, pem) = x509_parser::pem::parse_x509_pem(key.certificate.as_bytes()).unwrap();
         let spki = pem
             .parse_x509()
@@ -227,11 +228,15 @@ mod test {
             Signature::try_from(bytes.as_slice()).unwrap()
         };
         let (text, other) = ("Message\nä\n".as_bytes(), b"Message\nb\n");
-        let first = VerifyingKey::<Sha1>::new(public.clone());
-        assert!(first.verify(text, &signature(1)).is_ok());
-        assert!(first.verify(other, &signature(1)).is_err());
-        let second = VerifyingKey::<Sha256>::new(public);
-        assert!(second.verify(text, &signature(2)).is_ok());
-        assert!(key.name().starts_with("SimpleNotificationService-") && key.name().len() == 62);
+        let sha1 = VerifyingKey::<Sha1>::new(public.clone());
+        assert!(sha1.verify(text, &signature(1)).is_ok());
+        assert!(sha1.verify(other, &signature(1)).is_err());
+        let sha256 = VerifyingKey::<Sha256>::new(public);
+        assert!(sha256.verify(text, &signature(2)).is_ok());
+        assert!(
+            key.certificate_file_name()
+                .starts_with("SimpleNotificationService-")
+                && key.certificate_file_name().len() == 62
+        );
     }
 }

@@ -1,6 +1,6 @@
-//! Which certificates an endpoint may have: one from an authority that this machine trusts, or that the configuration names.
+//! The CAs that are trusted for push endpoints: the system's, and those in the configured file.
 //!
-//! Limits: the files are read when the node starts. Not here: AMQP's and the brokers' own TLS ([`leveret_net::tls`]).
+//! The files are read when the node starts. TLS for AMQP and between nodes is in [`leveret_core::tls`].
 
 use std::io;
 use std::path::Path;
@@ -14,22 +14,22 @@ use tokio_rustls::client::TlsStream;
 
 use leveret_net::tls::{TlsError, certificates};
 
-/// See the module's head.
-pub struct Trust(RootCertStore);
+/// The root certificates that verify push endpoints.
+pub struct TrustedRoots(RootCertStore);
 
-impl Trust {
-    /// The machine's authorities, and those of a file.
+impl TrustedRoots {
+    /// Loads the system's CA certificates, and those in `extra_file`.
     ///
     /// # Errors
-    /// The file holds none.
-    pub fn read(more: Option<&Path>) -> Result<Self, TlsError> {
+    /// The file is unreadable or contains no valid certificate.
+    pub fn read(extra_file: Option<&Path>) -> Result<Self, TlsError> {
         let mut roots = RootCertStore::empty();
         let found = rustls_native_certs::load_native_certs();
         for error in &found.errors {
-            tracing::warn!(%error, "authorities that this machine trusts cannot be read");
+            tracing::warn!(%error, "failed to load some of the system's CA certificates");
         }
         roots.add_parsable_certificates(found.certs);
-        if let Some(path) = more {
+        if let Some(path) = extra_file {
             for one in certificates(path)? {
                 roots.add(one)?;
             }
@@ -38,12 +38,12 @@ impl Trust {
     }
 }
 
-/// Talks TLS to endpoints.
+/// Opens TLS connections to push endpoints.
 #[derive(Clone)]
-pub struct Secure(TlsConnector);
+pub struct PushTlsConnector(TlsConnector);
 
-impl Secure {
-    pub fn new(trust: Trust) -> Self {
+impl PushTlsConnector {
+    pub fn new(trust: TrustedRoots) -> Self {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder =
             ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
@@ -51,22 +51,22 @@ impl Secure {
             Ok(builder) => builder
                 .with_root_certificates(trust.0)
                 .with_no_client_auth(),
-            Err(error) => unreachable!("the provider has the versions that are safe: {error}"),
+            Err(error) => unreachable!("the provider supports the default TLS versions: {error}"),
         };
         Self(TlsConnector::from(Arc::new(config)))
     }
 
-    /// Nothing is sent to a host whose certificate is not good.
+    /// Performs the TLS handshake. Fails before any data is sent if the host's certificate is invalid.
     pub async fn connect(&self, host: &str, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         let name = ServerName::try_from(host.to_owned());
-        let name = name.map_err(|_| io::Error::other("no name TLS can ask for"))?;
+        let name = name.map_err(|_| io::Error::other("the host is not a valid TLS server name"))?;
         let connected = self.0.connect(name, stream).await;
-        connected.map_err(|error| explained(host, error))
+        connected.map_err(|error| explain_error(host, error))
     }
 }
 
-/// An error as those read it who can do something about it.
-fn explained(host: &str, error: io::Error) -> io::Error {
+/// Rewrites a certificate error so that an operator can act on it.
+fn explain_error(host: &str, error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
     let why = match inner {
         Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {

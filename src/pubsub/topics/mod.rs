@@ -1,22 +1,22 @@
-//! Topics and their subscriptions, for every API that has them.
+//! Topics and their subscriptions, shared by CMQ, SNS and AMQP publishers.
 //!
-//! Need: CMQ and SNS publish to topics, and AMQP programs to the same ones. Shape: a topic is an exchange of its name and a
-//! record; a subscription is a record and what the exchange is bound to for it. One that wants messages as they are, in a queue,
-//! is a plain binding to that queue. Every other one has a queue of its own ([`Subscription::pipe`]), from which
-//! [`crate::push`] takes them: so a dead endpoint costs the others nothing, and what waits outlives nodes. A topic whose name ends
-//! with [`FIFO`] keeps the order of each message group, and its subscriptions' queues drop what was published before.
-//! Records are runtime parameters of the components [`TOPICS`] and [`SUBSCRIPTIONS`].
+//! A topic is a record plus an exchange of the same name. A subscription is a record plus bindings to that exchange. One that delivers
+//! unchanged messages to a queue is a plain binding to that queue. Any other has its own queue ([`Subscription::pipe`]), which
+//! [`crate::push`] drains. A dead endpoint therefore does not affect other subscriptions, and its backlog survives node failures.
 //!
-//! - `record`: what is known of each, and how it is kept.
-//! - `desk`: topics for somebody; `subscribe`: their subscriptions; `leave`: those that may come back.
-//! - `wiring`: exchange, bindings and queues as the records say.
+//! A topic whose name ends with [`FIFO`] keeps the order within each message group, and its subscription queues drop duplicates. Records
+//! are runtime parameters of the components [`TOPICS`] and [`SUBSCRIPTIONS`].
 //!
-//! Limits: [`SUBSCRIPTIONS_MAX`] of one topic. Two nodes that make or change the same at the same moment: the later one wins.
-//! Not here: the forms of requests, what is sent to endpoints.
+//! - `record`: the records and their encoding.
+//! - `desk`: a user's operations on topics; `subscribe`: on subscriptions; `leave`: confirming and restoring subscriptions.
+//! - `wiring`: keeps exchanges, bindings and queues consistent with the records.
+//!
+//! A topic has at most [`SUBSCRIPTIONS_MAX`] subscriptions. If two nodes create or update the same record at the same time, the later write
+//! wins. Request formats are in the HTTP layer, and the formats sent to endpoints are in `push`.
 
-mod desk;
-mod leave;
+mod confirmation;
 mod record;
+mod service;
 mod subscribe;
 mod wiring;
 
@@ -27,85 +27,84 @@ use thiserror::Error;
 use tokio::sync::{Mutex, MutexGuard};
 
 use leveret_amqp::ProtocolError;
-use leveret_core::Node;
+use leveret_core::Broker;
 
-pub use desk::{Desk, Post};
 pub use record::{
-    FIFO, Format, Protocol, Retry, Routing, SUBSCRIPTIONS, Subscription, TOPICS, Topic, is_pipe,
-    pipe_of,
+    DeliveryFormat, FIFO_SUFFIX, RetryStrategy, SUBSCRIPTIONS, Subscription, SubscriptionProtocol,
+    TOPICS, Topic, TopicRouting, is_subscription_queue, subscription_queue_name,
 };
-pub use wiring::mend;
+pub use service::{TopicMessage, TopicService};
+pub use wiring::reconcile;
 
-/// Headers of published messages that mean something to subscriptions.
+/// Message headers that subscriptions act on.
 pub mod header {
-    /// CMQ's tags, a list of texts.
+    /// CMQ's tags, a list of strings.
     pub const TAGS: &str = "x-tags";
     /// SNS's subject.
     pub const SUBJECT: &str = "x-subject";
-    /// The message in other words, by the protocol they are for; `default` for those that are not named. Where nothing fits, the
-    /// body is right.
-    pub const WORDINGS: &str = "x-protocol-messages";
-    /// The token of a question whether an endpoint agrees; such a message goes to its subscription's queue alone.
+    /// Alternative message bodies by protocol, with `default` for unlisted protocols. If none applies, the message's own body is used.
+    pub const PROTOCOL_MESSAGES: &str = "x-protocol-messages";
+    /// The token of a subscription confirmation request. Such a message goes only to that subscription's queue.
     pub const TOKEN: &str = "x-confirmation-token";
-    /// Stands beside it if the endpoint has left, and is asked whether it would rather stay.
-    pub const LEFT: &str = "x-subscription-left";
+    /// Accompanies the token if the endpoint has unsubscribed and is being offered to restore the subscription.
+    pub const UNSUBSCRIBED: &str = "x-subscription-left";
 }
 
-/// Of one topic.
+/// The maximum number of subscriptions per topic.
 pub const SUBSCRIPTIONS_MAX: usize = 10_000;
-/// Topics that are changed at once on this node; what concerns one happens one after another.
-const CHANGED_AT_ONCE: usize = 32;
+/// The number of locks that topics are hashed to. Changes to one topic on this node are serialised.
+const LOCK_STRIPES: usize = 32;
 
-/// Why not.
+/// An error from an operation on a topic or subscription.
 #[derive(Clone, Debug, Error, PartialEq)]
 pub enum TopicError {
     /// There is no such topic.
     #[error("there is no such topic")]
     NoTopic,
-    /// There is one of this name, which is answered.
+    /// A topic with this name exists. Contains that topic.
     #[error("there is a topic '{}'", .0.name)]
     TopicExists(Box<Topic>),
-    /// It has subscriptions, and was to be deleted without them.
+    /// The topic has subscriptions, and the request did not allow deleting them.
     #[error("the topic has subscriptions")]
     HasSubscriptions,
     /// There is no such subscription.
     #[error("there is no such subscription")]
     NoSubscription,
-    /// There is one of this name, which is answered.
+    /// A subscription with this name exists. Contains that subscription.
     #[error("there is a subscription '{}'", .0.name)]
     SubscriptionExists(Box<Subscription>),
-    /// As many as there may be.
+    /// The topic has reached its subscription limit.
     #[error("the topic has {SUBSCRIPTIONS_MAX} subscriptions, as many as there may be")]
     TooManySubscriptions,
-    /// What keeps an order is kept in it only by queues.
+    /// A FIFO topic can deliver only to queues, because other endpoints cannot preserve order.
     #[error("a FIFO topic sends to queues only")]
-    NoOrder,
-    /// The queue that messages or dead letters are to go to is not there.
+    FifoRequiresQueue,
+    /// The endpoint queue or dead-letter queue does not exist.
     #[error("there is no queue '{0}'")]
     NoQueue(String),
-    /// What the broker says to it, rights among it.
+    /// An error from the broker, such as a missing permission.
     #[error("{0}")]
     Refused(#[from] ProtocolError),
 }
 
-/// The topics of a node: what every [`Desk`] shares.
+/// A node's topic state, shared by every [`TopicService`].
 pub struct Topics {
-    node: Arc<Node>,
-    turns: [Mutex<()>; CHANGED_AT_ONCE],
+    node: Arc<Broker>,
+    locks: [Mutex<()>; LOCK_STRIPES],
 }
 
 impl Topics {
-    /// Over a started node.
+    /// Creates the topic state for a started node.
     #[must_use]
-    pub fn new(node: Arc<Node>) -> Arc<Self> {
-        let turns = Default::default();
-        Arc::new(Self { node, turns })
+    pub fn new(node: Arc<Broker>) -> Arc<Self> {
+        let locks = Default::default();
+        Arc::new(Self { node, locks })
     }
 
-    /// `user` in `vhost`.
+    /// Returns a service that acts as `user` in `vhost`.
     #[must_use]
-    pub fn desk(self: &Arc<Self>, user: &str, vhost: &str) -> Desk {
-        Desk {
+    pub fn service(self: &Arc<Self>, user: &str, vhost: &str) -> TopicService {
+        TopicService {
             topics: Arc::clone(self),
             user: user.to_owned(),
             vhost: vhost.to_owned(),
@@ -118,10 +117,10 @@ impl Topics {
         format!("arn:aws:sns:{region}:{account}:{topic}")
     }
 
-    async fn turn(&self, vhost: &str, topic: &str) -> MutexGuard<'_, ()> {
+    async fn lock_topic(&self, vhost: &str, topic: &str) -> MutexGuard<'_, ()> {
         let mut hasher = DefaultHasher::new();
         (vhost, topic).hash(&mut hasher);
-        let turn = hasher.finish() as usize % CHANGED_AT_ONCE;
-        self.turns[turn].lock().await
+        let lock_topic = hasher.finish() as usize % LOCK_STRIPES;
+        self.locks[lock_topic].lock().await
     }
 }

@@ -1,7 +1,7 @@
-//! What is known of a topic and of a subscription, and how a runtime parameter says it.
+//! The records of topics and subscriptions, and their encoding as runtime parameters.
 //!
-//! Invariant: what is written is read back the same; names of members are those of [`Topic::value`] and [`Subscription::value`].
-//! Not here: whether a text that only one API knows is right.
+//! Decoding an encoded record returns the same record. [`Topic::value`] and [`Subscription::value`] define the stored field names.
+//! API-specific attributes are validated by their API.
 
 use std::collections::BTreeMap;
 
@@ -9,18 +9,18 @@ use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
 use leveret_base::{Digest, Millis};
 
-/// The component of topics; a parameter is called as its topic.
+/// The parameter component for topics. Each parameter is named after its topic.
 pub const TOPICS: &str = "topic";
-/// The component of subscriptions; a parameter is called `TOPIC/SUBSCRIPTION`.
+/// The parameter component for subscriptions. Each parameter is named `TOPIC/SUBSCRIPTION`.
 pub const SUBSCRIPTIONS: &str = "topic-subscription";
-/// What the queues begin with that hold messages for subscriptions.
-const PIPE: &str = "subscription:";
-/// What the names of FIFO topics end with, as those of FIFO queues, and no others.
-pub const FIFO: &str = ".fifo";
-/// Bytes, as AMQP has it.
+/// The name prefix of subscription queues.
+const SUBSCRIPTION_QUEUE_PREFIX: &str = "subscription:";
+/// The name suffix that marks a FIFO topic, as for FIFO queues.
+pub const FIFO_SUFFIX: &str = ".fifo";
+/// The maximum length of a queue name in AMQP, in bytes.
 const QUEUE_NAME_MAX: usize = 255;
 
-/// Words that are kept for the variants of an enum.
+/// Defines the stored name of each variant of an enum.
 macro_rules! words {
     ($name:ident, $($variant:ident = $word:literal),+) => {
         impl $name {
@@ -35,34 +35,39 @@ macro_rules! words {
     };
 }
 
-/// By what subscriptions choose messages; a topic keeps it for life.
+/// The way in which subscriptions select messages. It is fixed when the topic is created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Routing {
+pub enum TopicRouting {
     /// By tags, or not at all: a fanout exchange.
     #[default]
     Tags,
     /// By binding keys: a topic exchange.
     Keys,
 }
-words!(Routing, Tags = "tags", Keys = "keys");
+words!(TopicRouting, Tags = "tags", Keys = "keys");
 
-/// Where a subscription's messages go.
+/// The kind of endpoint that a subscription delivers to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Protocol {
+pub enum SubscriptionProtocol {
     /// To a queue of the same vhost; its endpoint is the queue's name.
     #[default]
     Queue,
     /// By POST to a URL that begins with `http://` or `https://`.
     Http,
-    /// By e-mail to an address: as text if the format is plain, else in its JSON.
+    /// By e-mail to an address: as text if the format is plain, and otherwise as JSON.
     Mail,
 }
-words!(Protocol, Queue = "queue", Http = "http", Mail = "mail");
+words!(
+    SubscriptionProtocol,
+    Queue = "queue",
+    Http = "http",
+    Mail = "mail"
+);
 
-/// In what form.
+/// The format of delivered messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Format {
-    /// The message as it is.
+pub enum DeliveryFormat {
+    /// The unchanged message.
     #[default]
     Plain,
     /// In the JSON of CMQ's topics.
@@ -70,21 +75,21 @@ pub enum Format {
     /// In the JSON of SNS, signed.
     Sns,
 }
-words!(Format, Plain = "plain", Cmq = "cmq", Sns = "sns");
+words!(DeliveryFormat, Plain = "plain", Cmq = "cmq", Sns = "sns");
 
-/// When a delivery that failed is tried again.
+/// The schedule for retrying a failed delivery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Retry {
+pub enum RetryStrategy {
     /// CMQ's BACKOFF_RETRY: three times, each after 10 to 20 s.
     Backoff,
     /// CMQ's EXPONENTIAL_DECAY_RETRY: for a day, less and less often.
     #[default]
     Decay,
-    /// As SNS's delivery policy says: the subscription's text `DeliveryPolicy`, else the topic's, else its defaults.
+    /// The SNS delivery policy: the subscription's `DeliveryPolicy` attribute, otherwise the topic's, otherwise the defaults.
     Policy,
 }
 words!(
-    Retry,
+    RetryStrategy,
     Backoff = "backoff",
     Decay = "decay",
     Policy = "policy"
@@ -95,77 +100,77 @@ words!(
 pub struct Topic {
     /// Its name, which is also that of its exchange.
     pub name: String,
-    /// See [`Routing`].
-    pub routing: Routing,
-    /// Who made it.
+    /// See [`TopicRouting`].
+    pub routing: TopicRouting,
+    /// The user who created it.
     pub owner: String,
-    /// When.
+    /// Its creation time.
     pub created: Millis,
-    /// When it was changed last.
+    /// The time of its last update.
     pub modified: Millis,
-    /// Bytes of its longest message, if somebody said so.
+    /// The maximum message size in bytes, if one is set.
     pub size_max: Option<u64>,
-    /// What only one API knows, as its clients said it, by its name there.
-    pub texts: BTreeMap<String, String>,
-    /// For people and their tools.
+    /// API-specific attributes, under that API's names and as its clients set them.
+    pub attributes: BTreeMap<String, String>,
+    /// User-defined tags.
     pub tags: BTreeMap<String, String>,
 }
 
-/// A subscription. Those who make one fill in what they want and leave the rest as it is by default.
+/// A subscription. Callers set the fields that they need, and leave the rest at their defaults.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Subscription {
-    /// Of which topic.
+    /// The name of its topic.
     pub topic: String,
-    /// Its name, which no other one of its topic has.
+    /// Its name, which is unique within the topic.
     pub name: String,
-    /// See [`Protocol`].
-    pub protocol: Protocol,
-    /// A queue's name, a URL, or an address.
+    /// See [`SubscriptionProtocol`].
+    pub protocol: SubscriptionProtocol,
+    /// A queue name, a URL or an e-mail address.
     pub endpoint: String,
-    /// See [`Format`].
-    pub format: Format,
-    /// See [`Retry`].
-    pub retry: Retry,
-    /// Only messages with one of these tags; without any, all.
+    /// See [`DeliveryFormat`].
+    pub format: DeliveryFormat,
+    /// See [`RetryStrategy`].
+    pub retry: RetryStrategy,
+    /// Only messages with one of these tags are delivered. An empty list matches all.
     pub filter_tags: Vec<String>,
-    /// Only messages with a key that fits one of these, if its topic routes by keys.
+    /// If the topic routes by key, only messages that match one of these keys are delivered.
     pub binding_keys: Vec<String>,
-    /// SNS's filter policy, a text of JSON.
+    /// The SNS filter policy, as JSON text.
     pub filter_policy: Option<String>,
-    /// The filter policy is about the message's body, not its attributes.
+    /// Whether the filter policy applies to the message body instead of its attributes.
     pub filters_body: bool,
-    /// The queue that gets what could not be delivered.
+    /// The queue that receives undeliverable messages.
     pub dead_letter_queue: Option<String>,
-    /// Its endpoint has not agreed yet: it gets no messages.
+    /// Whether the endpoint has yet to confirm the subscription. It gets no messages until then.
     pub pending: bool,
-    /// When its endpoint was asked again whether it agrees; see [`Self::asked_at`].
-    pub asked: Millis,
-    /// It was ended, and pending it waits for its endpoint to take that back. Nobody else sees it any more.
-    pub left: bool,
-    /// It has a queue of its own. Kept for life, so that nothing is lost when it is changed.
-    pub piped: bool,
-    /// What links to this broker begin with in messages to it: the address at which it was subscribed.
+    /// The time at which confirmation was last requested again; see [`Self::confirmation_requested_at`].
+    pub confirmation_requested: Millis,
+    /// Whether the endpoint has unsubscribed. The record stays pending so that the endpoint can restore it, and is hidden otherwise.
+    pub unsubscribed: bool,
+    /// Whether it has its own queue. Once set, this stays set, so that an update loses no messages.
+    pub has_queue: bool,
+    /// The base URL for links to this broker in its messages: the address that the subscribe request was sent to.
     pub base_url: String,
-    /// Who made it.
+    /// The user who created it.
     pub owner: String,
-    /// When.
+    /// Its creation time.
     pub created: Millis,
-    /// When it was changed last.
+    /// The time of its last update.
     pub modified: Millis,
-    /// What only one API knows, as its clients said it, by its name there.
-    pub texts: BTreeMap<String, String>,
+    /// API-specific attributes, under that API's names and as its clients set them.
+    pub attributes: BTreeMap<String, String>,
 }
 
-/// Whether a queue is one that holds messages for a subscription.
+/// Returns whether a queue belongs to a subscription.
 #[must_use]
-pub fn is_pipe(queue: &str) -> bool {
-    queue.starts_with(PIPE)
+pub fn is_subscription_queue(queue: &str) -> bool {
+    queue.starts_with(SUBSCRIPTION_QUEUE_PREFIX)
 }
 
-/// The queue of the subscription whose parameter is called so.
+/// Returns the queue name for the subscription with this parameter name.
 #[must_use]
-pub fn pipe_of(key: &str) -> String {
-    let name = format!("{PIPE}{key}");
+pub fn subscription_queue_name(key: &str) -> String {
+    let name = format!("{SUBSCRIPTION_QUEUE_PREFIX}{key}");
     if name.len() <= QUEUE_NAME_MAX {
         return name;
     }
@@ -179,63 +184,63 @@ pub fn pipe_of(key: &str) -> String {
 }
 
 impl Subscription {
-    /// What its parameter is called.
+    /// Returns the name of its parameter.
     #[must_use]
     pub fn key(&self) -> String {
         format!("{}/{}", self.topic, self.name)
     }
 
-    /// When its endpoint was asked last whether it agrees, if it was.
+    /// Returns the time of the last confirmation request, which is at least the creation time.
     #[must_use]
-    pub fn asked_at(&self) -> Millis {
-        self.asked.max(self.created)
+    pub fn confirmation_requested_at(&self) -> Millis {
+        self.confirmation_requested.max(self.created)
     }
 
     /// Whether its topic keeps the order of messages.
     #[must_use]
     pub fn is_fifo(&self) -> bool {
-        self.topic.ends_with(FIFO)
+        self.topic.ends_with(FIFO_SUFFIX)
     }
 
-    /// Whether it is one of SNS's, and not of CMQ's: only those have delivery policies.
+    /// Returns whether this is an SNS subscription rather than a CMQ one. Only SNS has delivery policies.
     #[must_use]
     pub fn is_sns(&self) -> bool {
-        self.retry == Retry::Policy
+        self.retry == RetryStrategy::Policy
     }
 
-    /// SNS's word for where its messages go.
+    /// Returns SNS's name for its protocol.
     #[must_use]
     pub fn sns_protocol(&self) -> &'static str {
         match self.protocol {
-            Protocol::Queue => "sqs",
-            Protocol::Http if self.endpoint.starts_with("https:") => "https",
-            Protocol::Http => "http",
-            Protocol::Mail if self.format == Format::Plain => "email",
-            Protocol::Mail => "email-json",
+            SubscriptionProtocol::Queue => "sqs",
+            SubscriptionProtocol::Http if self.endpoint.starts_with("https:") => "https",
+            SubscriptionProtocol::Http => "http",
+            SubscriptionProtocol::Mail if self.format == DeliveryFormat::Plain => "email",
+            SubscriptionProtocol::Mail => "email-json",
         }
     }
 
-    /// The queue that holds its messages until they are delivered, if it has one.
+    /// Returns the name of the queue that holds its undelivered messages, if it has one.
     #[must_use]
-    pub fn pipe(&self) -> String {
-        pipe_of(&self.key())
+    pub fn queue_name(&self) -> String {
+        subscription_queue_name(&self.key())
     }
 
-    /// Whether a binding to its queue is not all it takes.
+    /// Returns whether it needs its own queue, because a plain binding is not enough.
     #[must_use]
-    pub fn needs_pipe(&self) -> bool {
-        self.protocol != Protocol::Queue
+    pub fn needs_queue(&self) -> bool {
+        self.protocol != SubscriptionProtocol::Queue
             || self.is_fifo()
-            || self.format != Format::Plain
+            || self.format != DeliveryFormat::Plain
             || !self.filter_tags.is_empty()
             || self.filter_policy.is_some()
             || self.dead_letter_queue.is_some()
     }
 
-    /// As its parameter says it.
+    /// Encodes it as a parameter value.
     #[must_use]
     pub fn value(&self) -> AMQPValue {
-        let mut table = Written::default();
+        let mut table = TableWriter::default();
         table.text("protocol", self.protocol.word());
         table.text("endpoint", &self.endpoint);
         table.text("format", self.format.word());
@@ -247,108 +252,108 @@ impl Subscription {
             self.filter_policy.as_deref().unwrap_or_default(),
         );
         table.flag("filters-body", self.filters_body);
-        let dead = self.dead_letter_queue.as_deref();
-        table.text("dead-letter-queue", dead.unwrap_or_default());
+        let dead_letter_queue = self.dead_letter_queue.as_deref();
+        table.text("dead-letter-queue", dead_letter_queue.unwrap_or_default());
         table.flag("pending", self.pending);
-        table.number("asked", self.asked.0);
-        table.flag("left", self.left);
-        table.flag("piped", self.piped);
+        table.number("asked", self.confirmation_requested.0);
+        table.flag("left", self.unsubscribed);
+        table.flag("piped", self.has_queue);
         table.text("base-url", &self.base_url);
         table.text("owner", &self.owner);
         table.number("created", self.created.0);
         table.number("modified", self.modified.0);
-        table.map("texts", &self.texts);
+        table.map("texts", &self.attributes);
         AMQPValue::FieldTable(table.0)
     }
 
-    /// Reads a parameter.
+    /// Decodes a parameter.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The name or value is malformed.
     pub fn read(key: &str, value: &AMQPValue) -> Result<Self, String> {
         let (topic, name) = key
             .split_once('/')
             .filter(|(topic, name)| !topic.is_empty() && !name.is_empty())
             .ok_or_else(|| format!("'{key}' is not called TOPIC/SUBSCRIPTION"))?;
-        let table = Read::new(value)?;
-        let some = |text: String| Some(text).filter(|text| !text.is_empty());
+        let table = TableReader::new(value)?;
+        let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
         Ok(Self {
             topic: topic.to_owned(),
             name: name.to_owned(),
-            protocol: table.word("protocol", Protocol::read)?,
+            protocol: table.word("protocol", SubscriptionProtocol::read)?,
             endpoint: table.text("endpoint")?,
-            format: table.word("format", Format::read)?,
-            retry: table.word("retry", Retry::read)?,
+            format: table.word("format", DeliveryFormat::read)?,
+            retry: table.word("retry", RetryStrategy::read)?,
             filter_tags: table.list("filter-tags")?,
             binding_keys: table.list("binding-keys")?,
-            filter_policy: some(table.text("filter-policy")?),
+            filter_policy: non_empty(table.text("filter-policy")?),
             filters_body: table.flag("filters-body")?,
-            dead_letter_queue: some(table.text("dead-letter-queue")?),
+            dead_letter_queue: non_empty(table.text("dead-letter-queue")?),
             pending: table.flag("pending")?,
-            asked: Millis(table.number("asked")?),
-            left: table.flag("left")?,
-            piped: table.flag("piped")?,
+            confirmation_requested: Millis(table.number("asked")?),
+            unsubscribed: table.flag("left")?,
+            has_queue: table.flag("piped")?,
             base_url: table.text("base-url")?,
             owner: table.text("owner")?,
             created: Millis(table.number("created")?),
             modified: Millis(table.number("modified")?),
-            texts: table.map("texts")?,
+            attributes: table.map("texts")?,
         })
     }
 }
 
 impl Topic {
-    /// Whether it keeps the order of messages in their groups, and takes each once.
+    /// Returns whether it keeps the order within message groups and drops duplicates.
     #[must_use]
     pub fn is_fifo(&self) -> bool {
-        self.name.ends_with(FIFO)
+        self.name.ends_with(FIFO_SUFFIX)
     }
 
-    /// As its parameter says it.
+    /// Encodes it as a parameter value.
     #[must_use]
     pub fn value(&self) -> AMQPValue {
-        let mut table = Written::default();
+        let mut table = TableWriter::default();
         table.text("routing", self.routing.word());
         table.text("owner", &self.owner);
         table.number("created", self.created.0);
         table.number("modified", self.modified.0);
         table.number("max-message-size", self.size_max.unwrap_or_default());
-        table.map("texts", &self.texts);
+        table.map("texts", &self.attributes);
         table.map("tags", &self.tags);
         AMQPValue::FieldTable(table.0)
     }
 
-    /// Reads a parameter.
+    /// Decodes a parameter.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The name or value is malformed.
     pub fn read(name: &str, value: &AMQPValue) -> Result<Self, String> {
         if name.is_empty() || name.contains('/') {
             return Err(format!("a topic is not called '{name}'"));
         }
-        let table = Read::new(value)?;
+        let table = TableReader::new(value)?;
         Ok(Self {
             name: name.to_owned(),
-            routing: table.word("routing", Routing::read)?,
+            routing: table.word("routing", TopicRouting::read)?,
             owner: table.text("owner")?,
             created: Millis(table.number("created")?),
             modified: Millis(table.number("modified")?),
             size_max: Some(table.number("max-message-size")?).filter(|size| *size > 0),
-            texts: table.map("texts")?,
+            attributes: table.map("texts")?,
             tags: table.map("tags")?,
         })
     }
 }
 
-fn long(text: &str) -> AMQPValue {
+fn long_string(text: &str) -> AMQPValue {
     AMQPValue::LongString(LongString::from(text))
 }
 
-/// A table on its way; what is empty is left out.
+/// Builds a field table, leaving out empty values.
 #[derive(Default)]
-struct Written(FieldTable);
+struct TableWriter(FieldTable);
 
-impl Written {
+impl TableWriter {
     fn put(&mut self, name: &str, value: AMQPValue) {
         if let Ok(name) = ShortString::try_new(name.to_owned()) {
             self.0.insert(name, value);
@@ -357,7 +362,7 @@ impl Written {
 
     fn text(&mut self, name: &str, text: &str) {
         if !text.is_empty() {
-            self.put(name, long(text));
+            self.put(name, long_string(text));
         }
     }
 
@@ -374,30 +379,30 @@ impl Written {
         }
     }
 
-    fn list(&mut self, name: &str, texts: &[String]) {
-        if !texts.is_empty() {
+    fn list(&mut self, name: &str, values: &[String]) {
+        if !values.is_empty() {
             let mut items = FieldArray::default();
-            texts.iter().for_each(|text| items.push(long(text)));
+            values.iter().for_each(|text| items.push(long_string(text)));
             self.put(name, AMQPValue::FieldArray(items));
         }
     }
 
-    fn map(&mut self, name: &str, texts: &BTreeMap<String, String>) {
-        if !texts.is_empty() {
-            // Names may be longer than a table's: pairs.
+    fn map(&mut self, name: &str, entries: &BTreeMap<String, String>) {
+        if !entries.is_empty() {
+            // Stored as a list of pairs, because names may be too long for table keys.
             let mut items = FieldArray::default();
-            for text in texts.iter().flat_map(|(name, text)| [name, text]) {
-                items.push(long(text));
+            for text in entries.iter().flat_map(|(name, text)| [name, text]) {
+                items.push(long_string(text));
             }
             self.put(name, AMQPValue::FieldArray(items));
         }
     }
 }
 
-/// A table that is read; what is missing is empty.
-struct Read<'a>(&'a FieldTable);
+/// Reads a field table. A missing field has its default value.
+struct TableReader<'a>(&'a FieldTable);
 
-impl<'a> Read<'a> {
+impl<'a> TableReader<'a> {
     fn new(value: &'a AMQPValue) -> Result<Self, String> {
         match value {
             AMQPValue::FieldTable(table) => Ok(Self(table)),
@@ -412,7 +417,7 @@ impl<'a> Read<'a> {
     ) -> Result<T, String> {
         match self.0.inner().get(name) {
             None | Some(AMQPValue::Void) => Ok(T::default()),
-            Some(value) => read(value).ok_or_else(|| format!("'{name}' may not be so")),
+            Some(value) => read(value).ok_or_else(|| format!("'{name}' has an invalid value")),
         }
     }
 
@@ -443,8 +448,8 @@ impl<'a> Read<'a> {
     }
 
     fn map(&self, name: &str) -> Result<BTreeMap<String, String>, String> {
-        let texts = self.list(name)?;
-        let pairs = texts.chunks_exact(2);
+        let values = self.list(name)?;
+        let pairs = values.chunks_exact(2);
         Ok(pairs
             .map(|pair| (pair[0].clone(), pair[1].clone()))
             .collect())
@@ -462,22 +467,22 @@ fn text(value: &AMQPValue) -> Option<String> {
 mod test {
     use super::*;
 
-    fn texts(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    fn string_map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         let owned = |(name, text): &(&str, &str)| ((*name).to_owned(), (*text).to_owned());
         pairs.iter().map(owned).collect()
     }
 
     #[test]
-    fn what_is_kept_is_read_back_the_same() {
+    fn records_round_trip() {
         let topic = Topic {
             name: "news".to_owned(),
-            routing: Routing::Keys,
+            routing: TopicRouting::Keys,
             owner: "guest".to_owned(),
             created: Millis(5),
             modified: Millis(6),
             size_max: Some(1024),
-            texts: texts(&[("DisplayName", "Näws"), ("Policy", "")]),
-            tags: texts(&[("k", "")]),
+            attributes: string_map(&[("DisplayName", "Näws"), ("Policy", "")]),
+            tags: string_map(&[("k", "")]),
         };
         assert_eq!(Topic::read("news", &topic.value()), Ok(topic));
         let bare = Subscription {
@@ -489,63 +494,63 @@ mod test {
             Subscription::read("news/web/1", &bare.value()),
             Ok(bare.clone())
         );
-        assert!(!bare.needs_pipe());
+        assert!(!bare.needs_queue());
         let ordered = Subscription {
             topic: "news.fifo".to_owned(),
             ..bare.clone()
         };
-        assert!(ordered.needs_pipe());
+        assert!(ordered.needs_queue());
         let full = Subscription {
-            protocol: Protocol::Http,
+            protocol: SubscriptionProtocol::Http,
             endpoint: "http://127.0.0.1/".to_owned(),
-            format: Format::Sns,
-            retry: Retry::Policy,
+            format: DeliveryFormat::Sns,
+            retry: RetryStrategy::Policy,
             filter_tags: vec!["a".to_owned()],
             binding_keys: vec!["a.#".to_owned(), "b".to_owned()],
             filter_policy: Some("{}".to_owned()),
             filters_body: true,
             dead_letter_queue: Some("dead".to_owned()),
             pending: true,
-            asked: Millis(7),
-            left: true,
-            piped: true,
+            confirmation_requested: Millis(7),
+            unsubscribed: true,
+            has_queue: true,
             base_url: "http://x".to_owned(),
             owner: "guest".to_owned(),
             created: Millis(5),
             modified: Millis(6),
-            texts: texts(&[("DeliveryPolicy", "{}")]),
+            attributes: string_map(&[("DeliveryPolicy", "{}")]),
             ..bare
         };
         assert_eq!(
             Subscription::read(&full.key(), &full.value()),
             Ok(full.clone())
         );
-        assert!(full.needs_pipe() && is_pipe(&full.pipe()));
-        let long = |name: &str| {
+        assert!(full.needs_queue() && is_subscription_queue(&full.queue_name()));
+        let long_queue_name = |name: &str| {
             let (topic, name) = ("ä".repeat(200), name.to_owned());
             let one = Subscription {
                 topic,
                 name,
                 ..Subscription::default()
             };
-            one.pipe()
+            one.queue_name()
         };
-        assert!(long("a").len() <= 255 && long("a") != long("b"));
+        assert!(long_queue_name("a").len() <= 255 && long_queue_name("a") != long_queue_name("b"));
     }
 
     #[test]
-    fn a_parameter_that_is_none_of_ours_is_refused() {
+    fn malformed_parameter_is_refused() {
         let table = |name: &str, value| {
-            let mut table = Written::default();
+            let mut table = TableWriter::default();
             table.put(name, value);
             AMQPValue::FieldTable(table.0)
         };
         for value in [
             AMQPValue::Void,
-            table("protocol", long("pigeon")),
-            table("pending", long("yes")),
+            table("protocol", long_string("pigeon")),
+            table("pending", long_string("yes")),
             table("created", AMQPValue::LongLongInt(-1)),
-            table("filter-tags", long("a")),
+            table("filter-tags", long_string("a")),
         ] {
             assert!(Subscription::read("a/b", &value).is_err(), "{value:?}");
         }

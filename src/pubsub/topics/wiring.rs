@@ -1,39 +1,44 @@
-//! Exchanges, queues and bindings as the records of topics and subscriptions say.
+//! Keeps exchanges, queues and bindings consistent with the topic and subscription records.
 //!
-//! Need: a record and what it stands for are changed one after the other, and a node may end between the two. Invariant: the
-//! records are right; [`mend`] makes what they lack, and deletes queues that belong to no subscription any more.
+//! A record and its resources are changed in separate steps, and a node may fail in between. The records are authoritative: [`reconcile`]
+//! creates missing resources, and deletes queues that no longer belong to a subscription.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::record::{Routing, SUBSCRIPTIONS, Subscription, TOPICS, Topic, is_pipe};
+use super::record::{
+    SUBSCRIPTIONS, Subscription, TOPICS, Topic, TopicRouting, is_subscription_queue,
+};
 use leveret_amqp::{AMQPValue, FieldTable, LongString, ProtocolError};
 use leveret_base::{Clock, Millis, SessionId, WallClock};
-use leveret_core::{Direct, Node};
+use leveret_core::{Broker, DirectClient};
 use leveret_topology::{
     Bind, Destination, ExchangeKind, SettingsCommand, Topology, TopologyCommand,
 };
 
-/// How long a subscription waits for its endpoint to agree.
-const ASKED_FOR: Millis = Millis(3 * 24 * 3_600_000);
-/// What a FIFO topic is sent again within this time is a repeat.
+/// The time that a pending subscription waits for its endpoint's confirmation.
+const CONFIRMATION_TIMEOUT: Millis = Millis(3 * 24 * 3_600_000);
+/// The deduplication window of a FIFO topic.
 const DEDUPLICATION_MS: i32 = 300_000;
-/// Tells the bindings of a subscription from those that somebody else made.
-const MARK: &str = "x-subscription";
+/// The binding argument that distinguishes a subscription's bindings from others.
+const SUBSCRIPTION_ARGUMENT: &str = "x-subscription";
 
-fn long(text: &str) -> AMQPValue {
+fn long_string(text: &str) -> AMQPValue {
     AMQPValue::LongString(LongString::from(text))
 }
 
 fn kind(topic: &Topic) -> ExchangeKind {
     match topic.routing {
-        Routing::Tags => ExchangeKind::Fanout,
-        Routing::Keys => ExchangeKind::Topic,
+        TopicRouting::Tags => ExchangeKind::Fanout,
+        TopicRouting::Keys => ExchangeKind::Topic,
     }
 }
 
-/// Declares a topic's exchange as who asks.
-pub(super) async fn declare(direct: &Direct, topic: &Topic) -> Result<(), ProtocolError> {
+/// Declares a topic's exchange with the caller's permissions.
+pub(super) async fn declare_exchange(
+    direct: &DirectClient,
+    topic: &Topic,
+) -> Result<(), ProtocolError> {
     let kind = kind(topic).name().to_owned();
     let flags = [true, false, false];
     direct
@@ -42,212 +47,233 @@ pub(super) async fn declare(direct: &Direct, topic: &Topic) -> Result<(), Protoc
 }
 
 /// A binding: queue and key.
-type Bound = (String, String);
+type QueueBinding = (String, String);
 
-/// What a topic's exchange is bound to for a subscription.
-fn bindings(topic: &Topic, subscription: &Subscription) -> Vec<Bound> {
+/// Returns the bindings that a subscription needs on its topic's exchange.
+fn bindings(topic: &Topic, subscription: &Subscription) -> Vec<QueueBinding> {
     if subscription.pending {
         return Vec::new();
     }
-    let queue = match subscription.piped {
-        true => subscription.pipe(),
+    let queue = match subscription.has_queue {
+        true => subscription.queue_name(),
         false => subscription.endpoint.clone(),
     };
     let keys = match topic.routing {
-        Routing::Tags => vec![String::new()],
-        Routing::Keys if subscription.binding_keys.is_empty() => vec!["#".to_owned()],
-        Routing::Keys => subscription.binding_keys.clone(),
+        TopicRouting::Tags => vec![String::new()],
+        TopicRouting::Keys if subscription.binding_keys.is_empty() => vec!["#".to_owned()],
+        TopicRouting::Keys => subscription.binding_keys.clone(),
     };
     keys.into_iter().map(|key| (queue.clone(), key)).collect()
 }
 
-fn mark(subscription: &Subscription) -> FieldTable {
+fn binding_arguments(subscription: &Subscription) -> FieldTable {
     let mut arguments = FieldTable::default();
-    arguments.insert(MARK.into(), long(&subscription.name));
+    arguments.insert(
+        SUBSCRIPTION_ARGUMENT.into(),
+        long_string(&subscription.name),
+    );
     arguments
 }
 
 async fn bind(
-    direct: &Direct,
+    direct: &DirectClient,
     subscription: &Subscription,
-    (queue, key): Bound,
+    (queue, key): QueueBinding,
     bind: bool,
 ) -> Result<(), ProtocolError> {
-    let (source, arguments) = (subscription.topic.clone(), mark(subscription));
+    let (source, arguments) = (subscription.topic.clone(), binding_arguments(subscription));
     let queue = Destination::Queue(queue);
     direct.bind(source, queue, key, arguments, bind).await
 }
 
-async fn make_pipe(direct: &Direct, subscription: &Subscription) -> Result<(), ProtocolError> {
+async fn declare_subscription_queue(
+    direct: &DirectClient,
+    subscription: &Subscription,
+) -> Result<(), ProtocolError> {
     let mut arguments = FieldTable::default();
-    // Whatever the vhost's queues are by default.
-    arguments.insert("x-queue-type".into(), long("classic"));
+    // Override the vhost's default queue type.
+    arguments.insert("x-queue-type".into(), long_string("classic"));
     if subscription.is_fifo() {
         arguments.insert("x-message-groups".into(), AMQPValue::Boolean(true));
         let window = AMQPValue::LongInt(DEDUPLICATION_MS);
         arguments.insert("x-deduplication".into(), window);
     }
     direct
-        .declare_queue(subscription.pipe(), true, false, arguments)
+        .declare_queue(subscription.queue_name(), true, false, arguments)
         .await
 }
 
-/// Makes what a subscription needs.
-pub(super) async fn wire(
-    node: &Arc<Node>,
+/// Creates a subscription's queue and bindings.
+pub(super) async fn create_resources(
+    node: &Arc<Broker>,
     vhost: &str,
     topic: &Topic,
     subscription: &Subscription,
 ) -> Result<(), ProtocolError> {
-    let direct = Direct::operator(node, vhost);
-    if subscription.piped {
-        make_pipe(&direct, subscription).await?;
+    let direct = DirectClient::operator(node, vhost);
+    if subscription.has_queue {
+        declare_subscription_queue(&direct, subscription).await?;
     }
-    for bound in bindings(topic, subscription) {
-        bind(&direct, subscription, bound, true).await?;
+    for binding in bindings(topic, subscription) {
+        bind(&direct, subscription, binding, true).await?;
     }
     Ok(())
 }
 
-/// Takes away the bindings that a subscription had and has no more.
-pub(super) async fn unbind(
-    node: &Arc<Node>,
+/// Removes the bindings that a subscription no longer needs after an update.
+pub(super) async fn remove_stale_bindings(
+    node: &Arc<Broker>,
     vhost: &str,
     topic: &Topic,
     (before, after): (&Subscription, &Subscription),
 ) -> Result<(), ProtocolError> {
-    let direct = Direct::operator(node, vhost);
-    let stay = bindings(topic, after);
-    for bound in bindings(topic, before) {
-        if !stay.contains(&bound) {
-            bind(&direct, before, bound, false).await?;
+    let direct = DirectClient::operator(node, vhost);
+    let retained = bindings(topic, after);
+    for binding in bindings(topic, before) {
+        if !retained.contains(&binding) {
+            bind(&direct, before, binding, false).await?;
         }
     }
     Ok(())
 }
 
-/// Takes away all that a subscription had, whatever its topic was like.
-pub(super) async fn unwire(
-    node: &Arc<Node>,
+/// Deletes a subscription's queue or bindings, for either kind of topic routing.
+pub(super) async fn delete_resources(
+    node: &Arc<Broker>,
     vhost: &str,
     subscription: &Subscription,
 ) -> Result<(), ProtocolError> {
-    let direct = Direct::operator(node, vhost);
-    if subscription.piped {
+    let direct = DirectClient::operator(node, vhost);
+    if subscription.has_queue {
         return direct
-            .delete_queue(&subscription.pipe(), false, false)
+            .delete_queue(&subscription.queue_name(), false, false)
             .await;
     }
     let keys = subscription.binding_keys.iter().cloned();
     for key in keys.chain([String::new(), "#".to_owned()]) {
-        let bound = (subscription.endpoint.clone(), key);
-        // Its exchange or queue may be gone, and the binding with it.
-        if let Err(error) = bind(&direct, subscription, bound, false).await {
+        let binding = (subscription.endpoint.clone(), key);
+        // The exchange or queue may have been deleted, and the binding with it.
+        if let Err(error) = bind(&direct, subscription, binding, false).await {
             tracing::debug!(vhost, subscription = subscription.key(), %error, "nothing to unbind");
         }
     }
     Ok(())
 }
 
-/// What is not as the records say.
-enum Fault {
+/// A difference between the records and the actual resources.
+enum Inconsistency {
     NoExchange(Topic),
-    Unwired(Topic, Subscription),
-    Orphan(String),
-    /// Nobody has agreed to it in time.
-    Unanswered(Subscription),
+    MissingResources(Topic, Subscription),
+    OrphanQueue(String),
+    /// The subscription was not confirmed in time.
+    Unconfirmed(Subscription),
 }
 
-fn is_wired(
+fn has_resources(
     topology: &Topology,
     vhost: &str,
     topic: &Topic,
     subscription: &Subscription,
     session: SessionId,
 ) -> bool {
-    let queue_of = |name: &str| topology.queue(vhost, name).is_some();
-    if !subscription.piped && !queue_of(&subscription.endpoint) {
-        // Nothing is to be done until somebody makes it again.
+    let queue_exists = |name: &str| topology.queue(vhost, name).is_some();
+    if !subscription.has_queue && !queue_exists(&subscription.endpoint) {
+        // There is nothing to bind until a client declares the endpoint queue again.
         return true;
     }
-    let bound = |(queue, routing_key): Bound| {
+    let is_bound = |(queue, routing_key): QueueBinding| {
         topology.is_bound(&Bind {
             vhost: vhost.to_owned(),
             source: topic.name.clone(),
             destination: Destination::Queue(queue),
             routing_key,
-            arguments: mark(subscription),
+            arguments: binding_arguments(subscription),
             session,
         })
     };
-    (!subscription.piped || queue_of(&subscription.pipe()))
-        && bindings(topic, subscription).into_iter().all(bound)
+    (!subscription.has_queue || queue_exists(&subscription.queue_name()))
+        && bindings(topic, subscription).into_iter().all(is_bound)
 }
 
-fn faults(topology: &Topology, session: SessionId) -> Vec<(String, Fault)> {
-    let (mut faults, mut pipes) = (Vec::new(), BTreeSet::new());
+fn problems(topology: &Topology, session: SessionId) -> Vec<(String, Inconsistency)> {
+    let (mut problems, mut subscription_queues) = (Vec::new(), BTreeSet::new());
     for ((_, vhost, name), value) in topology.parameters_of(TOPICS) {
         let Ok(topic) = Topic::read(name, value) else {
             continue;
         };
         if topology.exchange(vhost, name).is_none() {
-            faults.push((vhost.clone(), Fault::NoExchange(topic.clone())));
+            problems.push((vhost.clone(), Inconsistency::NoExchange(topic.clone())));
         }
-        let begin = format!("{name}/");
-        for (key, value) in topology.parameters_named(SUBSCRIPTIONS, vhost, &begin) {
+        let prefix = format!("{name}/");
+        for (key, value) in topology.parameters_with_prefix(SUBSCRIPTIONS, vhost, &prefix) {
             let Ok(subscription) = Subscription::read(key, value) else {
                 continue;
             };
-            pipes.insert((vhost.as_str(), subscription.pipe()));
-            if subscription.pending && subscription.asked_at().plus(ASKED_FOR) < WallClock.now() {
-                faults.push((vhost.clone(), Fault::Unanswered(subscription)));
+            subscription_queues.insert((vhost.as_str(), subscription.queue_name()));
+            if subscription.pending
+                && subscription
+                    .confirmation_requested_at()
+                    .plus(CONFIRMATION_TIMEOUT)
+                    < WallClock.now()
+            {
+                problems.push((vhost.clone(), Inconsistency::Unconfirmed(subscription)));
                 continue;
             }
-            if !is_wired(topology, vhost, &topic, &subscription, session) {
-                let unwired = Fault::Unwired(topic.clone(), subscription);
-                faults.push((vhost.clone(), unwired));
+            if !has_resources(topology, vhost, &topic, &subscription, session) {
+                let missing = Inconsistency::MissingResources(topic.clone(), subscription);
+                problems.push((vhost.clone(), missing));
             }
         }
     }
-    for queue in topology.queues().filter(|queue| is_pipe(&queue.name)) {
-        if !pipes.contains(&(&*queue.vhost, queue.name.clone())) {
-            faults.push((queue.vhost.to_string(), Fault::Orphan(queue.name.clone())));
+    for queue in topology
+        .queues()
+        .filter(|queue| is_subscription_queue(&queue.name))
+    {
+        if !subscription_queues.contains(&(&*queue.vhost, queue.name.clone())) {
+            problems.push((
+                queue.vhost.to_string(),
+                Inconsistency::OrphanQueue(queue.name.clone()),
+            ));
         }
     }
-    faults
+    problems
 }
 
-/// Makes everything as the records say, where it is not. For the node that leads the topology: it knows the last of them.
-pub async fn mend(node: &Arc<Node>) {
-    let session = node.cluster.registry.session();
+/// Repairs every difference between the records and the resources. Runs on the topology's leader, which has the latest records.
+pub async fn reconcile(node: &Arc<Broker>) {
+    let session = node.cluster.registry.new_session_id();
     let topology = &node.cluster.topology;
-    let faults = topology.read(|topology| faults(topology, session));
-    for (vhost, fault) in faults {
-        let direct = Direct::operator(node, &vhost);
-        let (what, mended) = match &fault {
-            Fault::NoExchange(topic) => (topic.name.clone(), declare(&direct, topic).await),
-            Fault::Unwired(topic, subscription) => {
-                let mended = wire(node, &vhost, topic, subscription).await;
-                (subscription.key(), mended)
+    let problems = topology.read(|topology| problems(topology, session));
+    for (vhost, problem) in problems {
+        let direct = DirectClient::operator(node, &vhost);
+        let (what, result) = match &problem {
+            Inconsistency::NoExchange(topic) => {
+                (topic.name.clone(), declare_exchange(&direct, topic).await)
             }
-            Fault::Orphan(queue) => {
+            Inconsistency::MissingResources(topic, subscription) => {
+                let result = create_resources(node, &vhost, topic, subscription).await;
+                (subscription.key(), result)
+            }
+            Inconsistency::OrphanQueue(queue) => {
                 let deleted = direct.delete_queue(queue, false, false).await;
                 (queue.clone(), deleted)
             }
-            Fault::Unanswered(subscription) => {
-                let forget = SettingsCommand::DeleteParameter {
+            Inconsistency::Unconfirmed(subscription) => {
+                let delete = SettingsCommand::DeleteParameter {
                     component: SUBSCRIPTIONS.to_owned(),
                     vhost: vhost.clone(),
                     name: subscription.key(),
                 };
-                let forgotten = direct.change(TopologyCommand::Settings(forget)).await;
-                (subscription.key(), forgotten.map(drop))
+                let deleted = direct
+                    .change_topology(TopologyCommand::Settings(delete))
+                    .await;
+                (subscription.key(), deleted.map(drop))
             }
         };
-        match mended {
-            Ok(()) => tracing::info!(vhost, what, "a topic or subscription was made whole"),
+        match result {
+            Ok(()) => tracing::info!(vhost, what, "repaired a topic or subscription"),
             Err(error) => {
-                tracing::warn!(vhost, what, %error, "a topic or subscription cannot be made whole");
+                tracing::warn!(vhost, what, %error, "failed to repair a topic or subscription");
             }
         }
     }

@@ -1,14 +1,14 @@
-//! The bytes of one command: an opcode, then its fields. Varints for ids and counts.
+//! Encoding of one command: an opcode, then its fields. IDs and counts are varints.
 
 use bytes::{BufMut, BytesMut};
 
-use crate::set::{Claim, Command, Outcome, Rewind, Wish};
+use crate::set::{Command, Outcome, ReceiptClaim, ReceiveOptions, Rewind};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ClusterLevel, ConsumerId, Millis, NodeId, Position, QueueId, SessionId};
 
 use super::config::{decode_config, decode_consumer, encode_config, encode_consumer};
 use super::part::{get_change, put_change};
-use super::reader::wide;
+use super::reader::get_u128;
 
 pub(super) const PUBLISH: u8 = 1;
 pub(super) const OPAQUE: u8 = 2;
@@ -28,26 +28,26 @@ const OPEN_PIPE: u8 = 15;
 const DEAD_LETTERED: u8 = 16;
 const TICK: u8 = 17;
 const RETIRE: u8 = 19;
-/// 18 was one without a condition.
+/// Opcode 18 is retired: it was an unconditional variant of this command.
 const CLOSE_NODE: u8 = 20;
-const RETURN: u8 = 21;
-const RAISE: u8 = 22;
+const NODE_RETURNED: u8 = 21;
+const ENABLE_LEVEL: u8 = 22;
 const REWIND: u8 = 23;
-const REDEEM: u8 = 24;
+const SETTLE_BY_RECEIPT: u8 = 24;
 const RECEIVE: u8 = 25;
-/// With a claim.
-const REDEEM_CLAIMED: u8 = 26;
+/// A settlement by receipt that includes a claim.
+const SETTLE_BY_RECEIPT_CLAIMED: u8 = 26;
 const PICK: u8 = 27;
-const AHEAD: u8 = 28;
+const READ_AHEAD: u8 = 28;
 const RECALL: u8 = 29;
 const CHANGE_PART: u8 = 30;
 const INSPECT_PART: u8 = 31;
 const EXPORT_WINDOW: u8 = 32;
 
-/// Writes any command but a publish, which the builder writes with its message.
+/// Encodes any command except a publish, which the builder writes together with its message.
 pub(super) fn encode(out: &mut BytesMut, command: &Command) {
     match command {
-        Command::Enqueue(_) | Command::EnqueueOnce(_) => {
+        Command::Enqueue(_) | Command::EnqueueDeduplicated(_) => {
             unreachable!("publishes are written with their message")
         }
         Command::Create { queue, config } => {
@@ -73,7 +73,11 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_u8(PURGE);
             out.put_varint(queue.0);
         }
-        Command::Rewind { queue, to, dry } => {
+        Command::Rewind {
+            queue,
+            to,
+            dry_run: dry,
+        } => {
             out.put_u8(REWIND);
             out.put_varint(queue.0);
             let time = match to {
@@ -143,15 +147,15 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_varint(last - first);
             encode_outcome(out, *outcome);
         }
-        Command::Redeem {
+        Command::SettleByReceipt {
             consumer,
             no,
             outcome,
             claim,
         } => {
             out.put_u8(match claim {
-                Some(_) => REDEEM_CLAIMED,
-                None => REDEEM,
+                Some(_) => SETTLE_BY_RECEIPT_CLAIMED,
+                None => SETTLE_BY_RECEIPT,
             });
             out.put_varint(consumer.0);
             out.put_varint(*no);
@@ -166,23 +170,25 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             holder,
             session,
             take,
-            places,
+            positions,
         } => {
             out.put_u8(PICK);
             out.put_varint(queue.0);
             out.put_varint(holder.0);
             out.put_varint(session.0);
             out.put_flag(*take);
-            out.put_varint(places.len() as u64);
-            places.iter().for_each(|place| out.put_u64_le(place.0));
+            out.put_varint(positions.len() as u64);
+            positions
+                .iter()
+                .for_each(|position| out.put_u64_le(position.0));
         }
-        Command::Receive { queue, wish } => {
+        Command::Receive { queue, options } => {
             out.put_u8(RECEIVE);
             out.put_varint(queue.0);
-            out.put_varint(u64::from(wish.count));
-            out.put_varint(wish.bytes);
-            put_option(out, wish.visibility.map(|visibility| visibility.0));
-            out.put_flag(wish.wait);
+            out.put_varint(u64::from(options.count));
+            out.put_varint(options.bytes);
+            put_option(out, options.visibility.map(|visibility| visibility.0));
+            out.put_flag(options.wait);
         }
         Command::CloseSession { session, channel } => {
             out.put_u8(CLOSE_SESSION);
@@ -195,8 +201,8 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_varint(queue.0);
             out.put_varint(*id);
         }
-        Command::Ahead { consumer, count } => {
-            out.put_u8(AHEAD);
+        Command::ReadAhead { consumer, count } => {
+            out.put_u8(READ_AHEAD);
             out.put_varint(consumer.0);
             out.put_varint(u64::from(*count));
         }
@@ -240,27 +246,27 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_varint(*incarnation);
             out.put_varint(*returns);
         }
-        Command::Return => out.put_u8(RETURN),
-        Command::Raise { level } => {
-            out.put_u8(RAISE);
+        Command::NodeReturned => out.put_u8(NODE_RETURNED),
+        Command::EnableLevel { level } => {
+            out.put_u8(ENABLE_LEVEL);
             out.put_u8(level.0);
         }
     }
 }
 
-/// Reads what [`encode`] wrote, after the opcode. `None`: no such opcode.
+/// Decodes the fields that [`encode`] wrote after the opcode. Returns `None` for an unknown opcode.
 pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Command>, Truncated> {
     Ok(Some(match opcode {
         CREATE => Command::Create {
-            queue: queue(reader)?,
+            queue: get_queue(reader)?,
             config: decode_config(reader)?,
         },
         CONFIGURE => Command::Configure {
-            queue: queue(reader)?,
+            queue: get_queue(reader)?,
             config: decode_config(reader)?,
         },
         DELETE => {
-            let queue = queue(reader)?;
+            let queue = get_queue(reader)?;
             let flags = reader.u8()?;
             Command::Delete {
                 queue,
@@ -269,20 +275,20 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
             }
         }
         PURGE => Command::Purge {
-            queue: queue(reader)?,
+            queue: get_queue(reader)?,
         },
         REWIND => Command::Rewind {
-            queue: queue(reader)?,
-            to: option(reader)?.map_or(Rewind::Undo, |time| Rewind::Time(Millis(time))),
-            dry: reader.flag()?,
+            queue: get_queue(reader)?,
+            to: get_option(reader)?.map_or(Rewind::Undo, |time| Rewind::Time(Millis(time))),
+            dry_run: reader.flag()?,
         },
         INSPECT => Command::Inspect {
-            queue: queue(reader)?,
+            queue: get_queue(reader)?,
             touch: reader.flag()?,
         },
         SUBSCRIBE => Command::Subscribe {
             consumer: ConsumerId(reader.varint()?),
-            queue: queue(reader)?,
+            queue: get_queue(reader)?,
             config: decode_consumer(reader)?,
         },
         UNSUBSCRIBE => Command::Unsubscribe {
@@ -290,15 +296,15 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
         },
         GRANT => Command::Grant {
             consumer: ConsumerId(reader.varint()?),
-            add: small(reader)?,
+            add: get_varint_u32(reader)?,
         },
         LIMIT_CHANNEL => Command::LimitChannel {
             session: SessionId(reader.varint()?),
             channel: reader.u16()?,
-            limit: small(reader)?,
+            limit: get_varint_u32(reader)?,
         },
         GET => Command::Get {
-            queue: queue(reader)?,
+            queue: get_queue(reader)?,
             holder: ConsumerId(reader.varint()?),
             session: SessionId(reader.varint()?),
             channel: reader.u16()?,
@@ -315,37 +321,37 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
                 outcome: decode_outcome(reader)?,
             }
         }
-        REDEEM | REDEEM_CLAIMED => Command::Redeem {
+        SETTLE_BY_RECEIPT | SETTLE_BY_RECEIPT_CLAIMED => Command::SettleByReceipt {
             consumer: ConsumerId(reader.varint()?),
             no: reader.varint()?,
             outcome: decode_outcome(reader)?,
             claim: match opcode {
-                REDEEM => None,
-                _ => Some(Claim {
+                SETTLE_BY_RECEIPT => None,
+                _ => Some(ReceiptClaim {
                     position: Position(reader.u64()?),
                     at: Millis(reader.varint()?),
                 }),
             },
         },
         PICK => Command::Pick {
-            queue: queue(reader)?,
+            queue: get_queue(reader)?,
             holder: ConsumerId(reader.varint()?),
             session: SessionId(reader.varint()?),
             take: reader.flag()?,
-            places: {
-                let mut places = Vec::new();
+            positions: {
+                let mut positions = Vec::new();
                 for _ in 0..reader.varint()? {
-                    places.push(Position(reader.u64()?));
+                    positions.push(Position(reader.u64()?));
                 }
-                places
+                positions
             },
         },
         RECEIVE => Command::Receive {
-            queue: queue(reader)?,
-            wish: Wish {
-                count: small(reader)?,
+            queue: get_queue(reader)?,
+            options: ReceiveOptions {
+                count: get_varint_u32(reader)?,
                 bytes: reader.varint()?,
-                visibility: option(reader)?.map(Millis),
+                visibility: get_option(reader)?.map(Millis),
                 wait: reader.flag()?,
             },
         },
@@ -359,51 +365,51 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
         }
         OPEN_PIPE => Command::OpenPipe,
         DEAD_LETTERED => Command::DeadLettered {
-            queue: queue(reader)?,
+            queue: get_queue(reader)?,
             id: reader.varint()?,
         },
-        AHEAD => Command::Ahead {
+        READ_AHEAD => Command::ReadAhead {
             consumer: ConsumerId(reader.varint()?),
-            count: small(reader)?,
+            count: get_varint_u32(reader)?,
         },
         RECALL => Command::Recall {
             consumer: ConsumerId(reader.varint()?),
             first: reader.varint()?,
         },
         CHANGE_PART => Command::ChangePart {
-            queue: queue(reader)?,
+            queue: get_queue(reader)?,
             epoch: reader.varint()?,
             change: get_change(reader)?,
         },
         INSPECT_PART => Command::InspectPart {
-            queue: queue(reader)?,
+            queue: get_queue(reader)?,
         },
         EXPORT_WINDOW => Command::ExportWindow {
-            queue: queue(reader)?,
-            after: reader.flag()?.then(|| wide(reader)).transpose()?,
+            queue: get_queue(reader)?,
+            after: reader.flag()?.then(|| get_u128(reader)).transpose()?,
         },
         TICK => Command::Tick,
         RETIRE => Command::Retire {
-            queue: queue(reader)?,
+            queue: get_queue(reader)?,
         },
         CLOSE_NODE => Command::CloseNode {
             node: NodeId(reader.varint()?),
             incarnation: reader.varint()?,
             returns: reader.varint()?,
         },
-        RETURN => Command::Return,
-        RAISE => Command::Raise {
+        NODE_RETURNED => Command::NodeReturned,
+        ENABLE_LEVEL => Command::EnableLevel {
             level: ClusterLevel(reader.u8()?),
         },
         _ => return Ok(None),
     }))
 }
 
-fn queue(reader: &mut Reader<'_>) -> Result<QueueId, Truncated> {
+fn get_queue(reader: &mut Reader<'_>) -> Result<QueueId, Truncated> {
     reader.varint().map(QueueId)
 }
 
-pub(super) fn small(reader: &mut Reader<'_>) -> Result<u32, Truncated> {
+pub(super) fn get_varint_u32(reader: &mut Reader<'_>) -> Result<u32, Truncated> {
     u32::try_from(reader.varint()?).map_err(|_| Truncated)
 }
 
@@ -435,11 +441,11 @@ fn decode_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Truncated> {
     })
 }
 
-/// An optional number as a varint, one higher, 0 for none.
+/// Writes an optional number as a varint: the value plus one, or 0 for `None`.
 pub(super) fn put_option(out: &mut BytesMut, value: Option<u64>) {
     out.put_varint(value.map_or(0, |value| value.saturating_add(1)));
 }
 
-pub(super) fn option(reader: &mut Reader<'_>) -> Result<Option<u64>, Truncated> {
+pub(super) fn get_option(reader: &mut Reader<'_>) -> Result<Option<u64>, Truncated> {
     Ok(reader.varint()?.checked_sub(1))
 }

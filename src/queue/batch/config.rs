@@ -1,37 +1,37 @@
-//! The bytes of how a queue and a consumer are set up, inside a command.
+//! Encoding of queue and consumer configurations inside a command.
 
 use bytes::{BufMut, BytesMut};
 
 use crate::set::{
-    ConsumerConfig, Credit, DelayedRetry, Keeps, Overdue, Overflow, QueueConfig, StreamRules,
-    StreamStart,
+    ConsumerConfig, Credit, DelayedRetry, Overflow, QueueConfig, RetainConfig, StreamRules,
+    StreamStart, TimeoutAction,
 };
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{Millis, SessionId};
 
-use super::command::{option, put_option, small};
+use super::command::{get_option, get_varint_u32, put_option};
 
-/// Version of a queue's configuration inside a command; a later one, if it says what earlier levels do not know.
+/// Base version of an encoded queue configuration. A later version is written only for settings that need a higher feature level.
 const CONFIG_VERSION: u8 = 2;
 const CONFIG_VERSION_SECOND: u8 = 3;
 const CONFIG_VERSION_FOURTH: u8 = 4;
 const CONFIG_VERSION_FIFTH: u8 = 5;
 
-fn overdue(byte: u8) -> Result<Overdue, Truncated> {
+fn decode_timeout_action(byte: u8) -> Result<TimeoutAction, Truncated> {
     match byte {
-        0 => Ok(Overdue::Nothing),
-        1 => Ok(Overdue::Cancel),
-        2 => Ok(Overdue::Close),
+        0 => Ok(TimeoutAction::Nothing),
+        1 => Ok(TimeoutAction::Cancel),
+        2 => Ok(TimeoutAction::Close),
         _ => Err(Truncated),
     }
 }
 
 pub(super) fn encode_config(out: &mut BytesMut, config: &QueueConfig) {
-    let second = config.keeps.is_some() || config.once.is_some();
+    let needs_second_level = config.retain.is_some() || config.deduplication.is_some();
     let version = match config.receive_limit.is_some() {
         _ if config.groups => CONFIG_VERSION_FIFTH,
         true => CONFIG_VERSION_FOURTH,
-        false if second => CONFIG_VERSION_SECOND,
+        false if needs_second_level => CONFIG_VERSION_SECOND,
         false => CONFIG_VERSION,
     };
     out.put_u8(version);
@@ -56,7 +56,7 @@ pub(super) fn encode_config(out: &mut BytesMut, config: &QueueConfig) {
     out.put_u8(config.default_priority);
     put_option(out, config.delivery_limit.map(u64::from));
     out.put_varint(config.visibility.0);
-    out.put_u8(config.overdue as u8);
+    out.put_u8(config.timeout_action as u8);
     match config.delayed_retry {
         None => out.put_u8(0),
         Some(retry) => {
@@ -71,10 +71,10 @@ pub(super) fn encode_config(out: &mut BytesMut, config: &QueueConfig) {
         put_option(out, rules.max_bytes);
     }
     if version >= CONFIG_VERSION_SECOND {
-        put_option(out, config.keeps.map(|keeps| keeps.rewind.0));
-        let retention = config.keeps.and_then(|keeps| keeps.retention);
+        put_option(out, config.retain.map(|retain| retain.rewind.0));
+        let retention = config.retain.and_then(|retain| retain.retention);
         put_option(out, retention.map(|retention| retention.0));
-        put_option(out, config.once.map(|window| window.0));
+        put_option(out, config.deduplication.map(|window| window.0));
     }
     if version >= CONFIG_VERSION_FOURTH {
         put_option(out, config.receive_limit.map(u64::from));
@@ -104,18 +104,18 @@ pub(super) fn decode_config(reader: &mut Reader<'_>) -> Result<Box<QueueConfig>,
         at_least_once: flags & 16 != 0,
         active_by_priority: flags & 32 != 0,
         overflow,
-        message_ttl: option(reader)?.map(Millis),
-        expires: option(reader)?.map(Millis),
-        max_length: option(reader)?,
-        max_length_bytes: option(reader)?,
-        max_priority: option(reader)?.map(|p| u8::try_from(p).unwrap_or(u8::MAX)),
+        message_ttl: get_option(reader)?.map(Millis),
+        expires: get_option(reader)?.map(Millis),
+        max_length: get_option(reader)?,
+        max_length_bytes: get_option(reader)?,
+        max_priority: get_option(reader)?.map(|p| u8::try_from(p).unwrap_or(u8::MAX)),
         default_priority: reader.u8()?,
-        delivery_limit: option(reader)?.map(|l| u32::try_from(l).unwrap_or(u32::MAX)),
+        delivery_limit: get_option(reader)?.map(|l| u32::try_from(l).unwrap_or(u32::MAX)),
         visibility: Millis(reader.varint()?),
-        overdue: overdue(reader.u8()?)?,
+        timeout_action: decode_timeout_action(reader.u8()?)?,
         delayed_retry: None,
-        keeps: None,
-        once: None,
+        retain: None,
+        deduplication: None,
         receive_limit: None,
         groups: false,
         stream: None,
@@ -131,20 +131,20 @@ pub(super) fn decode_config(reader: &mut Reader<'_>) -> Result<Box<QueueConfig>,
     }
     if reader.flag()? {
         config.stream = Some(StreamRules {
-            max_age: option(reader)?.map(Millis),
-            max_bytes: option(reader)?,
+            max_age: get_option(reader)?.map(Millis),
+            max_bytes: get_option(reader)?,
         });
     }
     if version >= CONFIG_VERSION_SECOND {
-        let (rewind, retention) = (option(reader)?, option(reader)?.map(Millis));
-        config.keeps = rewind.map(|rewind| Keeps {
+        let (rewind, retention) = (get_option(reader)?, get_option(reader)?.map(Millis));
+        config.retain = rewind.map(|rewind| RetainConfig {
             rewind: Millis(rewind),
             retention,
         });
-        config.once = option(reader)?.map(Millis);
+        config.deduplication = get_option(reader)?.map(Millis);
     }
     if version >= CONFIG_VERSION_FOURTH {
-        config.receive_limit = option(reader)?.map(|l| u32::try_from(l).unwrap_or(u32::MAX));
+        config.receive_limit = get_option(reader)?.map(|l| u32::try_from(l).unwrap_or(u32::MAX));
     }
     if version >= CONFIG_VERSION_FIFTH {
         config.groups = reader.flag()?;
@@ -160,18 +160,18 @@ pub(super) fn encode_consumer(out: &mut BytesMut, config: &ConsumerConfig) {
         Credit::Window(credit) => (1, credit),
     };
     let (no_ack, exclusive) = (u8::from(config.no_ack), u8::from(config.exclusive));
-    let (until_sent, outlived) = (u8::from(config.until_sent), u8::from(config.outlived));
-    let reads = u8::from(config.reads);
+    let (until_sent, outlived) = (u8::from(config.until_sent), u8::from(config.keep_leases));
+    let reads = u8::from(config.read_only);
     out.put_u8(
         no_ack | exclusive << 1 | window << 2 | until_sent << 3 | outlived << 4 | reads << 5,
     );
     out.put_varint(u64::from(credit));
     out.put_i64_le(i64::from(config.priority));
     put_option(out, config.visibility.map(|visibility| visibility.0));
-    out.put_u8(config.overdue.map_or(0xFF, |overdue| overdue as u8));
+    out.put_u8(config.timeout_action.map_or(0xFF, |overdue| overdue as u8));
     let (start, value) = match config.start {
         StreamStart::Next => (0, 0),
-        StreamStart::First => (1, 0),
+        StreamStart::OriginalPublish => (1, 0),
         StreamStart::Last => (2, 0),
         StreamStart::Offset(offset) => (3, offset),
         StreamStart::Time(time) => (4, time.0),
@@ -185,7 +185,7 @@ fn decode_start(reader: &mut Reader<'_>) -> Result<StreamStart, Truncated> {
     let (start, value) = (reader.u8()?, reader.varint()?);
     Ok(match start {
         0 => StreamStart::Next,
-        1 => StreamStart::First,
+        1 => StreamStart::OriginalPublish,
         2 => StreamStart::Last,
         3 => StreamStart::Offset(value),
         4 => StreamStart::Time(Millis(value)),
@@ -198,25 +198,25 @@ pub(super) fn decode_consumer(reader: &mut Reader<'_>) -> Result<ConsumerConfig,
     let session = SessionId(reader.varint()?);
     let channel = reader.u16()?;
     let flags = reader.u8()?;
-    let credit = small(reader)?;
+    let credit = get_varint_u32(reader)?;
     Ok(ConsumerConfig {
         session,
         channel,
         no_ack: flags & 1 != 0,
         exclusive: flags & 2 != 0,
         until_sent: flags & 8 != 0,
-        outlived: flags & 16 != 0,
-        reads: flags & 32 != 0,
+        keep_leases: flags & 16 != 0,
+        read_only: flags & 32 != 0,
         credit: if flags & 4 == 0 {
             Credit::Prefetch(credit)
         } else {
             Credit::Window(credit)
         },
         priority: i32::try_from(reader.i64()?).map_err(|_| Truncated)?,
-        visibility: option(reader)?.map(Millis),
-        overdue: match reader.u8()? {
+        visibility: get_option(reader)?.map(Millis),
+        timeout_action: match reader.u8()? {
             0xFF => None,
-            byte => Some(overdue(byte)?),
+            byte => Some(decode_timeout_action(byte)?),
         },
         start: decode_start(reader)?,
     })

@@ -1,24 +1,24 @@
-//! One message's record: written once, read by (payload, slot), its crc checked at each read.
+//! The record of one message in an entry. It is written once and read by payload and slot, and every read verifies its CRC.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use leveret_base::Millis;
 use leveret_base::coding::{Reader, Truncated};
 
-use super::{HEADER_SIZE, MAGIC_SURVIVORS, MAGIC_WHOLE, VERSION};
+use super::{HEADER_SIZE, MAGIC_BATCH, MAGIC_COMPACTED, VERSION};
 
-/// What the broker must know of a message besides its bytes.
+/// Flags that the broker stores with a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MessageFlags {
-    /// The x-death headers in the properties are the broker's own, not a client's.
-    pub died: bool,
-    /// A dead-letter routing key has taken the place of its keys: those in CC count no more.
+    /// The `x-death` headers were written by the broker, not by a client.
+    pub dead_lettered: bool,
+    /// A dead-letter routing key has replaced the original keys, so the `CC` header is ignored.
     pub rekeyed: bool,
-    /// What becomes of it is noted in the trace; its header `x-message-uid` says under which name.
+    /// The message is traced, under the ID in its `x-message-uid` header.
     pub traced: bool,
 }
 
-/// A message to be written; bodies come as the frames' slices.
+/// A message to be written. The body is passed as the slices of its frames.
 #[derive(Debug)]
 pub struct MessageParts<'a, Part = Bytes> {
     /// Flags.
@@ -27,11 +27,11 @@ pub struct MessageParts<'a, Part = Bytes> {
     pub exchange: &'a [u8],
     /// Routing key, at most 255 bytes.
     pub routing_key: &'a [u8],
-    /// Further keys that its properties do not show: those of BCC.
-    pub blind_keys: &'a [Bytes],
+    /// The `BCC` routing keys, which are not in the properties.
+    pub bcc_keys: &'a [Bytes],
     /// Property flags and list as on the wire.
     pub properties: &'a [u8],
-    /// Body in order.
+    /// The pieces of the body, in order.
     pub body: &'a [Part],
 }
 
@@ -50,19 +50,19 @@ pub struct Message {
     pub exchange: Bytes,
     /// Routing key.
     pub routing_key: Bytes,
-    /// Further keys that its properties do not show.
-    pub blind_keys: Vec<Bytes>,
+    /// The `BCC` routing keys, which are not in the properties.
+    pub bcc_keys: Vec<Bytes>,
     /// Property flags and list as on the wire.
     pub properties: Bytes,
     /// Body.
     pub body: Bytes,
 }
 
-/// A [`Message`] that borrows from its entry's payload: for who only copies it somewhere.
+/// A [`Message`] that borrows from its entry's payload, for callers that only copy it elsewhere.
 #[derive(Clone, Debug)]
 pub struct MessageView<'a> {
     payload: &'a Bytes,
-    blind_keys: Vec<&'a [u8]>,
+    bcc_keys: Vec<&'a [u8]>,
     /// Flags.
     pub flags: MessageFlags,
     /// Exchange it was published to.
@@ -76,28 +76,28 @@ pub struct MessageView<'a> {
 }
 
 impl MessageView<'_> {
-    /// With shares in the payload.
+    /// Returns an owned message that shares the payload's buffer.
     #[must_use]
-    pub fn shared(&self) -> Message {
+    pub fn to_message(&self) -> Message {
         let share = |part: &[u8]| self.payload.slice_ref(part);
         Message {
             flags: self.flags,
             exchange: share(self.exchange),
             routing_key: share(self.routing_key),
-            blind_keys: self.blind_keys.iter().copied().map(share).collect(),
+            bcc_keys: self.bcc_keys.iter().copied().map(share).collect(),
             properties: share(self.properties),
             body: share(self.body),
         }
     }
 }
 
-/// Why a message cannot be read.
+/// An error reading a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
     /// The entry has no such slot, or a compaction dropped it.
     #[error("entry holds no message in slot {0}")]
     Missing(u32),
-    /// The bytes are not what was published.
+    /// The message failed its checksum.
     #[error("message in slot {0} fails its checksum")]
     Corrupt(u32),
 }
@@ -109,20 +109,23 @@ pub(super) fn encode(
 ) -> (usize, usize) {
     let start = out.len();
     out.put_u64_le(0);
-    let blind = !parts.blind_keys.is_empty();
+    let has_bcc = !parts.bcc_keys.is_empty();
     let MessageFlags {
-        died,
+        dead_lettered,
         rekeyed,
         traced,
     } = parts.flags;
     out.put_u8(
-        u8::from(died) | u8::from(blind) << 1 | u8::from(rekeyed) << 2 | u8::from(traced) << 3,
+        u8::from(dead_lettered)
+            | u8::from(has_bcc) << 1
+            | u8::from(rekeyed) << 2
+            | u8::from(traced) << 3,
     );
     put_short(out, parts.exchange);
     put_short(out, parts.routing_key);
-    if blind {
-        out.put_u32_le(parts.blind_keys.len() as u32);
-        for key in parts.blind_keys {
+    if has_bcc {
+        out.put_u32_le(parts.bcc_keys.len() as u32);
+        for key in parts.bcc_keys {
             out.put_u32_le(key.len() as u32);
             out.put_slice(key);
         }
@@ -147,7 +150,7 @@ fn put_short(out: &mut BytesMut, bytes: &[u8]) {
     out.put_slice(&bytes[..len]);
 }
 
-/// When an entry was proposed, by its leader's clock.
+/// Returns the leader's timestamp in an entry's payload.
 #[must_use]
 pub fn stamp(payload: &[u8]) -> Option<Millis> {
     let stamp = payload.get(8..)?.first_chunk()?;
@@ -159,18 +162,18 @@ pub fn stamp(payload: &[u8]) -> Option<Millis> {
 /// # Errors
 /// [`MessageError::Missing`] if there is none, [`MessageError::Corrupt`] if its bytes changed.
 pub fn message(payload: &Bytes, slot: u32) -> Result<Message, MessageError> {
-    view(payload, slot).map(|view| view.shared())
+    view(payload, slot).map(|view| view.to_message())
 }
 
-/// As [`message`], borrowed.
+/// Like [`message`], but borrows from the payload.
 ///
 /// # Errors
-/// As there.
+/// The same as for [`message`].
 #[inline]
 pub fn view(payload: &Bytes, slot: u32) -> Result<MessageView<'_>, MessageError> {
-    let offset = find(payload, slot).ok_or(MessageError::Missing(slot))?;
+    let offset = find_record(payload, slot).ok_or(MessageError::Missing(slot))?;
     let corrupt = MessageError::Corrupt(slot);
-    let record = record(payload, offset).ok_or(corrupt)?;
+    let record = verified_record(payload, offset).ok_or(corrupt)?;
     decode(payload, Reader::new(&record[8..])).map_err(|Truncated| corrupt)
 }
 
@@ -180,17 +183,17 @@ fn decode<'a>(payload: &'a Bytes, mut reader: Reader<'a>) -> Result<MessageView<
     let long = |reader: &mut Reader<'a>| reader.u32().and_then(|len| reader.bytes(len as usize));
     let flags = reader.u8()?;
     let (exchange, routing_key) = (short(&mut reader)?, short(&mut reader)?);
-    let mut blind_keys = Vec::new();
+    let mut bcc_keys = Vec::new();
     if flags & 2 != 0 {
         for _ in 0..reader.u32()? {
-            blind_keys.push(long(&mut reader)?);
+            bcc_keys.push(long(&mut reader)?);
         }
     }
     Ok(MessageView {
         payload,
-        blind_keys,
+        bcc_keys,
         flags: MessageFlags {
-            died: flags & 1 != 0,
+            dead_lettered: flags & 1 != 0,
             rekeyed: flags & 4 != 0,
             traced: flags & 8 != 0,
         },
@@ -201,17 +204,17 @@ fn decode<'a>(payload: &'a Bytes, mut reader: Reader<'a>) -> Result<MessageView<
     })
 }
 
-/// The whole record at `offset`, crc and length included, if its crc holds.
-fn record(payload: &[u8], offset: usize) -> Option<&[u8]> {
+/// Returns the record at `offset`, including its CRC and length, if the CRC is valid.
+fn verified_record(payload: &[u8], offset: usize) -> Option<&[u8]> {
     let mut reader = Reader::new(payload.get(offset..)?);
     let crc = reader.u32().ok()?;
     let length = reader.u32().ok()? as usize;
-    let record = payload.get(offset..offset.checked_add(8)?.checked_add(length)?)?;
-    (crc32fast::hash(&record[4..]) == crc).then_some(record)
+    let verified_record = payload.get(offset..offset.checked_add(8)?.checked_add(length)?)?;
+    (crc32fast::hash(&verified_record[4..]) == crc).then_some(verified_record)
 }
 
-/// Offset of a slot's record by the directory.
-fn find(payload: &[u8], slot: u32) -> Option<usize> {
+/// Looks up the offset of a slot's record in the directory.
+fn find_record(payload: &[u8], slot: u32) -> Option<usize> {
     let mut header = Reader::new(payload.get(..HEADER_SIZE)?);
     let magic = header.u8().ok()?;
     if header.u8().ok()? != VERSION {
@@ -227,8 +230,8 @@ fn find(payload: &[u8], slot: u32) -> Option<usize> {
             .map(|word| u32::from_le_bytes(*word))
     };
     match magic {
-        MAGIC_WHOLE if slot < slots => word(slot as usize).map(|offset| offset as usize),
-        MAGIC_SURVIVORS => {
+        MAGIC_BATCH if slot < slots => word(slot as usize).map(|offset| offset as usize),
+        MAGIC_COMPACTED => {
             let (mut low, mut high) = (0usize, slots as usize);
             while low < high {
                 let middle = low.midpoint(high);
@@ -248,20 +251,20 @@ fn find(payload: &[u8], slot: u32) -> Option<usize> {
     }
 }
 
-/// What compaction keeps of an entry: the records of `slots` (ascending) with a directory of their own. `None` if a
-/// slot is missing or damaged, in which case the entry must be kept whole.
+/// Builds a compacted payload with only the records of `slots` (ascending), and a directory for them. Returns `None` if a slot is missing
+/// or corrupt, in which case the original entry must be kept.
 #[must_use]
-pub fn survivors(payload: &Bytes, slots: impl Iterator<Item = u32>) -> Option<Bytes> {
+pub fn compact_entry(payload: &Bytes, slots: impl Iterator<Item = u32>) -> Option<Bytes> {
     let stamp = *payload.get(8..16)?.first_chunk::<8>()?;
     let mut out = Vec::with_capacity(256);
-    out.put_u8(MAGIC_SURVIVORS);
+    out.put_u8(MAGIC_COMPACTED);
     out.put_u8(VERSION);
     out.put_bytes(0, 6);
     out.put_slice(&stamp);
     out.put_bytes(0, HEADER_SIZE - 16);
     let mut directory = Vec::new();
     for slot in slots {
-        let record = record(payload, find(payload, slot)?)?;
+        let record = verified_record(payload, find_record(payload, slot)?)?;
         directory.push((slot, u32::try_from(out.len()).ok()?));
         out.put_slice(record);
     }

@@ -6,7 +6,7 @@ use crate::set::{ConsumerChannel, PartChange, PartStatus, WindowEntry};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{Millis, SessionId};
 
-use super::reader::wide;
+use super::reader::get_u128;
 
 pub(super) fn put_change(out: &mut impl BufMut, change: &PartChange) {
     match change {
@@ -60,7 +60,7 @@ pub fn get_window(reader: &mut Reader<'_>) -> Result<Vec<WindowEntry>, Truncated
     let mut entries = Vec::new();
     for _ in 0..reader.varint()? {
         let mut entry = WindowEntry {
-            name: wide(reader)?,
+            name: get_u128(reader)?,
             age: Millis(reader.varint()?),
             last: reader.varint()?,
             gaps: Vec::new(),
@@ -73,7 +73,7 @@ pub fn get_window(reader: &mut Reader<'_>) -> Result<Vec<WindowEntry>, Truncated
     Ok(entries)
 }
 
-/// Writes the status of a queue's part.
+/// Writes the status of a queue partition.
 pub fn put_part_status(out: &mut impl BufMut, status: &PartStatus) {
     out.put_flag(status.sealed);
     out.put_flag(status.held);

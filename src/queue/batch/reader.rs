@@ -1,21 +1,21 @@
-//! Reading an entry: its chunks, and each chunk's commands in order. Bodies are skipped, not touched.
+//! Reads an entry: its chunks, and each chunk's commands in order. Message bodies are skipped without being read.
 
-use crate::set::{Command, First, Key};
+use crate::set::{Command, DeduplicationKey, OriginalPublish};
 use leveret_base::coding::{Reader, Truncated};
 use leveret_base::{Millis, NodeId, PipeId, QueueId};
 
-use super::{HEADER_SIZE, MAGIC_WHOLE, VERSION, command};
+use super::{HEADER_SIZE, MAGIC_BATCH, VERSION, command};
 
-/// Why a payload is no batch. The log's crc held, so this is a fault of ours or of a version we do not know.
+/// An error decoding a batch. The log's CRC was valid, so the cause is a bug or an unknown version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
     /// Not this format, or a newer version of it.
     #[error("payload is no batch of a known version")]
     Unknown,
-    /// A command that is not known.
+    /// An unknown opcode.
     #[error("batch holds an unknown command {0}")]
     Command(u8),
-    /// It ends too early.
+    /// The payload ends too early.
     #[error("batch ends inside a value")]
     Truncated,
 }
@@ -29,7 +29,7 @@ impl From<Truncated> for BatchError {
 /// An entry's payload.
 #[derive(Clone, Copy, Debug)]
 pub struct Batch<'a> {
-    /// The leader's clock when it was sealed.
+    /// The leader's clock when the batch was sealed.
     pub stamp: Millis,
     /// The epoch of the sender's pipe when it sent the batch.
     pub epoch: u64,
@@ -40,33 +40,33 @@ pub struct Batch<'a> {
     slot: u32,
 }
 
-/// What one pipe sent.
+/// The header of the commands that one pipe sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Chunk {
     /// The pipe.
     pub pipe: PipeId,
     /// Sequence number of its first command.
     pub first_seq: u64,
-    /// Commands.
+    /// Number of commands.
     pub commands: u32,
 }
 
 /// A chunk's commands.
 #[derive(Debug)]
-pub struct Items<'b, 'a> {
+pub struct ChunkItems<'b, 'a> {
     batch: &'b mut Batch<'a>,
     reader: Reader<'a>,
-    left: u32,
+    remaining: u32,
 }
 
-/// One command as it stands in the entry.
+/// One decoded command of an entry.
 #[derive(Debug)]
-pub enum Item<'a> {
+pub enum BatchItem<'a> {
     /// A publish.
     Publish(PublishItem<'a>),
-    /// Any other command of a set.
+    /// Any other command of a broker set.
     Command(Command),
-    /// Another machine's command.
+    /// A command of another state machine, not decoded.
     Opaque(&'a [u8]),
 }
 
@@ -85,14 +85,14 @@ pub struct PublishItem<'a> {
     pub priority: Option<u8>,
     /// Delay.
     pub delay: Option<Millis>,
-    /// What it is known by in queues that take a publish once.
-    pub key: Option<Key>,
+    /// The deduplication key.
+    pub key: Option<DeduplicationKey>,
     /// The key of its message group, 0 for none.
     pub group: u32,
 }
 
 impl PublishItem<'_> {
-    /// How many queues it goes to, at least 1.
+    /// Number of target queues, at least 1.
     #[must_use]
     pub fn queue_count(&self) -> u64 {
         self.queue_count
@@ -112,7 +112,7 @@ impl<'a> Batch<'a> {
     /// [`BatchError::Unknown`] or [`BatchError::Truncated`].
     pub fn new(payload: &'a [u8]) -> Result<Self, BatchError> {
         let mut reader = Reader::new(payload);
-        if reader.u8()? != MAGIC_WHOLE || reader.u8()? != VERSION {
+        if reader.u8()? != MAGIC_BATCH || reader.u8()? != VERSION {
             return Err(BatchError::Unknown);
         }
         reader.u16()?;
@@ -139,7 +139,7 @@ impl<'a> Batch<'a> {
     ///
     /// # Errors
     /// [`BatchError::Truncated`].
-    pub fn next_chunk(&mut self) -> Result<Option<(Chunk, Items<'_, 'a>)>, BatchError> {
+    pub fn next_chunk(&mut self) -> Result<Option<(Chunk, ChunkItems<'_, 'a>)>, BatchError> {
         if self.chunks == 0 {
             return Ok(None);
         }
@@ -157,37 +157,38 @@ impl<'a> Batch<'a> {
         };
         Ok(Some((
             chunk,
-            Items {
+            ChunkItems {
                 batch: self,
                 reader,
-                left: commands,
+                remaining: commands,
             },
         )))
     }
 }
 
-pub(super) fn wide(reader: &mut Reader<'_>) -> Result<u128, Truncated> {
+pub(super) fn get_u128(reader: &mut Reader<'_>) -> Result<u128, Truncated> {
     let (low, high) = (reader.u64()?, reader.u64()?);
     Ok(u128::from(high) << 64 | u128::from(low))
 }
 
-impl<'a> Items<'_, 'a> {
+impl<'a> ChunkItems<'_, 'a> {
     /// The encoded commands that have not been read yet.
     pub(super) fn unread(&self) -> &'a [u8] {
         self.reader.rest()
     }
 
-    /// The next command if it is a publish, as most are: an [`Item`] is several times its size.
+    /// Returns the next command only if it is a publish. This is the fast path: most commands are, and a [`BatchItem`] is several times
+    /// larger.
     ///
     /// # Errors
     /// [`BatchError::Truncated`].
     #[inline]
     pub fn next_publish(&mut self) -> Result<Option<PublishItem<'a>>, BatchError> {
-        let mut ahead = self.reader;
-        if self.left == 0 || ahead.u8()? != command::PUBLISH {
+        let mut peek = self.reader;
+        if self.remaining == 0 || peek.u8()? != command::PUBLISH {
             return Ok(None);
         }
-        (self.left, self.reader) = (self.left - 1, ahead);
+        (self.remaining, self.reader) = (self.remaining - 1, peek);
         self.publish().map(Some)
     }
 
@@ -195,17 +196,17 @@ impl<'a> Items<'_, 'a> {
     ///
     /// # Errors
     /// [`BatchError::Truncated`] or [`BatchError::Command`].
-    pub fn next_item(&mut self) -> Result<Option<Item<'a>>, BatchError> {
-        if self.left == 0 {
+    pub fn next_item(&mut self) -> Result<Option<BatchItem<'a>>, BatchError> {
+        if self.remaining == 0 {
             return Ok(None);
         }
-        self.left -= 1;
+        self.remaining -= 1;
         let opcode = self.reader.u8()?;
         Ok(Some(match opcode {
-            command::PUBLISH => Item::Publish(self.publish()?),
-            command::OPAQUE => Item::Opaque(self.reader.blob()?),
+            command::PUBLISH => BatchItem::Publish(self.publish()?),
+            command::OPAQUE => BatchItem::Opaque(self.reader.blob()?),
             _ => match command::decode(opcode, &mut self.reader)? {
-                Some(command) => Item::Command(command),
+                Some(command) => BatchItem::Command(command),
                 None => return Err(BatchError::Command(opcode)),
             },
         }))
@@ -236,13 +237,13 @@ impl<'a> Items<'_, 'a> {
             None
         };
         let key = if flags & 8 != 0 {
-            Some(Key {
-                name: wide(reader)?,
+            Some(DeduplicationKey {
+                name: get_u128(reader)?,
                 number: reader.varint()?,
                 first: match flags & 32 {
                     0 => None,
-                    _ => Some(First {
-                        id: wide(reader)?,
+                    _ => Some(OriginalPublish {
+                        id: get_u128(reader)?,
                         number: reader.u64()?,
                     }),
                 },

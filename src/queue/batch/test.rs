@@ -1,8 +1,9 @@
 use bytes::Bytes;
 
 use crate::set::{
-    Claim, Command, ConsumerConfig, Credit, First, Keeps, Key, Outcome, Overdue, PartChange,
-    QueueConfig, Rewind, StreamRules, StreamStart, WindowEntry, Wish,
+    Command, ConsumerConfig, Credit, DeduplicationKey, OriginalPublish, Outcome, PartChange,
+    QueueConfig, ReceiptClaim, ReceiveOptions, RetainConfig, Rewind, StreamRules, StreamStart,
+    TimeoutAction, WindowEntry,
 };
 use leveret_base::{
     ClusterLevel, ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId,
@@ -18,13 +19,13 @@ const PIPE: PipeId = PipeId {
 fn parts<'a>(key: &'a [u8], body: &'a [Bytes]) -> MessageParts<'a> {
     MessageParts {
         flags: MessageFlags {
-            died: true,
+            dead_lettered: true,
             rekeyed: false,
             traced: true,
         },
         exchange: b"amq.topic",
         routing_key: key,
-        blind_keys: &[],
+        bcc_keys: &[],
         properties: &[0x10, 0, 2],
         body,
     }
@@ -37,10 +38,10 @@ fn sealed() -> Bytes {
         ttl: Some(Millis(5)),
         priority: Some(9),
         delay: None,
-        key: Some(Key {
+        key: Some(DeduplicationKey {
             name: 1 << 100 | 7,
             number: 300,
-            first: Some(First {
+            first: Some(OriginalPublish {
                 id: 1 << 90 | 3,
                 number: 9,
             }),
@@ -54,7 +55,7 @@ fn sealed() -> Bytes {
 }
 
 #[test]
-fn commands_and_messages_come_back_in_order() {
+fn commands_and_messages_round_trip_in_order() {
     let payload = sealed();
     let mut batch = Batch::new(&payload).unwrap();
     assert_eq!(batch.stamp, Millis(1_000));
@@ -67,7 +68,7 @@ fn commands_and_messages_come_back_in_order() {
             commands: 3
         }
     );
-    let Some(Item::Publish(first)) = items.next_item().unwrap() else {
+    let Some(BatchItem::Publish(first)) = items.next_item().unwrap() else {
         panic!("a publish")
     };
     assert_eq!(
@@ -82,9 +83,9 @@ fn commands_and_messages_come_back_in_order() {
     assert_eq!((first.id, first.number), (1 << 90 | 3, 9));
     assert!(matches!(
         items.next_item().unwrap(),
-        Some(Item::Command(Command::Tick))
+        Some(BatchItem::Command(Command::Tick))
     ));
-    let Some(Item::Publish(second)) = items.next_item().unwrap() else {
+    let Some(BatchItem::Publish(second)) = items.next_item().unwrap() else {
         panic!("a publish")
     };
     assert_eq!((second.slot, second.size), (1, 0));
@@ -96,13 +97,13 @@ fn commands_and_messages_come_back_in_order() {
         (&read.routing_key[..], &read.body[..]),
         (&b"a.b"[..], &b"hello world"[..])
     );
-    assert!(read.flags.died);
+    assert!(read.flags.dead_lettered);
     assert_eq!(message(&payload, 1).unwrap().body, Bytes::new());
     assert_eq!(message(&payload, 2), Err(MessageError::Missing(2)));
 }
 
 #[test]
-fn keys_that_the_properties_do_not_show_come_back() {
+fn bcc_keys_round_trip() {
     let mut builder = BatchBuilder::default();
     let (body, keys) = (
         [Bytes::from_static(b"x")],
@@ -111,13 +112,13 @@ fn keys_that_the_properties_do_not_show_come_back() {
     let mut parts = parts(b"a.b", &body);
     parts.flags.rekeyed = true;
     builder.publish(&[QueueId(1)], PublishOptions::default(), &parts);
-    parts.blind_keys = &keys;
+    parts.bcc_keys = &keys;
     builder.publish(&[QueueId(1)], PublishOptions::default(), &parts);
     let payload = builder.seal(PIPE, 1, Millis(0));
     for (slot, keys) in [(0, &[][..]), (1, &keys)] {
         let read = message(&payload, slot).unwrap();
-        assert!(read.flags.died && read.flags.rekeyed);
-        assert_eq!(read.blind_keys, keys);
+        assert!(read.flags.dead_lettered && read.flags.rekeyed);
+        assert_eq!(read.bcc_keys, keys);
         assert_eq!(
             (&read.properties[..], &read.body[..]),
             (parts.properties, &b"x"[..])
@@ -126,26 +127,26 @@ fn keys_that_the_properties_do_not_show_come_back() {
 }
 
 #[test]
-fn survivors_keep_their_slots() {
+fn compaction_preserves_slot_numbers() {
     let payload = sealed();
-    let kept = survivors(&payload, [1].into_iter()).unwrap();
-    assert_eq!(message(&kept, 1), message(&payload, 1));
-    assert_eq!(message(&kept, 0), Err(MessageError::Missing(0)));
+    let compacted = compact_entry(&payload, [1].into_iter()).unwrap();
+    assert_eq!(message(&compacted, 1), message(&payload, 1));
+    assert_eq!(message(&compacted, 0), Err(MessageError::Missing(0)));
     assert!(
-        Batch::new(&kept).is_err(),
-        "survivors are no batch to apply"
+        Batch::new(&compacted).is_err(),
+        "a compacted entry cannot be applied"
     );
 }
 
 #[test]
-fn no_changed_byte_of_a_message_is_delivered() {
+fn corrupt_message_is_never_returned() {
     let payload = sealed();
-    let whole = message(&payload, 0).unwrap();
+    let original = message(&payload, 0).unwrap();
     for at in 0..payload.len() {
         let mut bytes = payload.to_vec();
         bytes[at] ^= 0x40;
         if let Ok(read) = message(&Bytes::from(bytes), 0) {
-            assert_eq!(read, whole, "byte {at} changed unseen");
+            assert_eq!(read, original, "byte {at} changed undetected");
         }
     }
 }
@@ -179,21 +180,21 @@ fn change_part(change: PartChange) -> Command {
 }
 
 #[test]
-fn every_command_comes_back() {
+fn every_command_round_trips() {
     let consumer = ConsumerId(u64::MAX);
     let config = ConsumerConfig {
         session: SessionId(9),
         channel: 65_535,
         no_ack: true,
         until_sent: true,
-        outlived: true,
-        reads: true,
+        keep_leases: true,
+        read_only: true,
         exclusive: true,
         priority: -5,
         credit: Credit::Window(4096),
         visibility: Some(Millis(0)),
         start: StreamStart::Ago(Millis(7)),
-        overdue: Some(Overdue::Nothing),
+        timeout_action: Some(TimeoutAction::Nothing),
     };
     let queue_config = QueueConfig {
         message_ttl: Some(Millis(0)),
@@ -205,7 +206,7 @@ fn every_command_comes_back() {
             max_age: Some(Millis(0)),
             max_bytes: None,
         }),
-        overdue: Overdue::Close,
+        timeout_action: TimeoutAction::Close,
         at_least_once: true,
         active_by_priority: true,
         ..QueueConfig::default()
@@ -218,11 +219,11 @@ fn every_command_comes_back() {
         Command::Configure {
             queue: QueueId(1),
             config: Box::new(QueueConfig {
-                keeps: Some(Keeps {
+                retain: Some(RetainConfig {
                     rewind: Millis(7),
                     retention: Some(Millis(0)),
                 }),
-                once: Some(Millis(300_000)),
+                deduplication: Some(Millis(300_000)),
                 ..queue_config.clone()
             }),
         },
@@ -243,12 +244,12 @@ fn every_command_comes_back() {
         Command::Rewind {
             queue: QueueId(1),
             to: Rewind::Time(Millis(0)),
-            dry: true,
+            dry_run: true,
         },
         Command::Rewind {
             queue: QueueId(300),
             to: Rewind::Undo,
-            dry: false,
+            dry_run: false,
         },
         Command::Delete {
             queue: QueueId(1),
@@ -256,7 +257,7 @@ fn every_command_comes_back() {
             if_empty: false,
         },
         Command::Purge { queue: QueueId(1) },
-        Command::Raise {
+        Command::EnableLevel {
             level: ClusterLevel(9),
         },
         Command::Inspect {
@@ -305,17 +306,17 @@ fn every_command_comes_back() {
             last: 2,
             outcome: Outcome::Requeue { failed: true },
         },
-        Command::Redeem {
+        Command::SettleByReceipt {
             consumer,
             no: 7,
             outcome: Outcome::Reject,
             claim: None,
         },
-        Command::Redeem {
+        Command::SettleByReceipt {
             consumer,
             no: 7,
             outcome: Outcome::Delete,
-            claim: Some(Claim {
+            claim: Some(ReceiptClaim {
                 position: Position::new(1 << 40, 9),
                 at: Millis(1 << 41),
             }),
@@ -325,11 +326,11 @@ fn every_command_comes_back() {
             holder: consumer,
             session: SessionId(9),
             take: true,
-            places: vec![Position::new(1, 2), Position::new(1 << 40, 0)],
+            positions: vec![Position::new(1, 2), Position::new(1 << 40, 0)],
         },
         Command::Receive {
             queue: QueueId(300),
-            wish: Wish {
+            options: ReceiveOptions {
                 count: 10,
                 bytes: u64::MAX,
                 visibility: Some(Millis(0)),
@@ -345,7 +346,7 @@ fn every_command_comes_back() {
             channel: Some(8),
         },
         Command::Recall { consumer, first: 7 },
-        Command::Ahead {
+        Command::ReadAhead {
             consumer,
             count: 128,
         },
@@ -373,7 +374,7 @@ fn every_command_comes_back() {
             incarnation: 4,
             returns: 5,
         },
-        Command::Return,
+        Command::NodeReturned,
         Command::DeadLettered {
             queue: QueueId(3),
             id: 12,
@@ -387,19 +388,19 @@ fn every_command_comes_back() {
     let mut batch = Batch::new(&payload).unwrap();
     let (_, mut items) = batch.next_chunk().unwrap().unwrap();
     for command in &commands {
-        let Some(Item::Command(read)) = items.next_item().unwrap() else {
+        let Some(BatchItem::Command(read)) = items.next_item().unwrap() else {
             panic!("{command:?}")
         };
         assert_eq!(&read, command);
     }
     assert!(matches!(
         items.next_item().unwrap(),
-        Some(Item::Opaque(b"topology"))
+        Some(BatchItem::Opaque(b"topology"))
     ));
 }
 
 #[test]
-fn payloads_lie_side_by_side_but_for_small_and_huge_ones_and_those_taken_apart() {
+fn payloads_share_a_slab_unless_small_huge_or_detached() {
     let mut builder = BatchBuilder::default();
     let mut sealed = |size| {
         let body = [Bytes::from(vec![1; size])];
@@ -415,6 +416,6 @@ fn payloads_lie_side_by_side_but_for_small_and_huge_ones_and_those_taken_apart()
     let [first, small, second, huge] = [300_000, 100, 5_000, 3_000_000].map(&mut sealed);
     assert_eq!(first.as_ptr_range().end, second.as_ptr());
     assert!(small.is_unique() && huge.is_unique() && !first.is_unique());
-    let second = apart(second);
+    let second = detach_payload(second);
     assert!(first.is_unique() && second.is_unique());
 }

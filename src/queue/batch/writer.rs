@@ -1,30 +1,30 @@
-//! Building an entry: commands of one pipe are appended as they come, and sealed once.
+//! Builds an entry: the commands of one pipe are appended as they arrive, and the batch is sealed once.
 //!
-//! Batches are built one behind the other in a slab, and a payload is a slice of it: a body is copied once, and what the tail cache counts
-//! is what it takes. Slabs are of one size, so the allocator hands out the same pages again. Who keeps a payload while later ones go
-//! takes it [`apart`].
+//! Batches are built consecutively in a slab, and a payload is a slice of it. A body is therefore copied only once, and the tail cache's
+//! byte count matches its real memory use. All slabs have the same size, so the allocator reuses their pages. Code that keeps a payload
+//! longer than later ones must call [`detach_payload`].
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::set::{Command, Key};
+use crate::set::{Command, DeduplicationKey};
 #[cfg(doc)]
 use leveret_base::ClusterLevel;
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{Millis, PipeId, QueueId};
 
 use super::message::{self, MessageParts};
-use super::reader::{Batch, BatchError, Item};
-use super::{CHUNK_HEADER_SIZE, HEADER_SIZE, MAGIC_WHOLE, VERSION, command};
+use super::reader::{Batch, BatchError, BatchItem};
+use super::{CHUNK_HEADER_SIZE, HEADER_SIZE, MAGIC_BATCH, VERSION, command};
 
 const SLAB_BYTES: usize = 2 * 1024 * 1024;
-/// Payloads below this are copied into memory of their own: a set with little to do needs no slab.
+/// Smaller payloads are copied into their own allocation, so that a mostly idle broker set needs no slab.
 const COPY_BELOW: usize = 4096;
-/// A batch of this size ends with its slab; a smaller one moves on to the next.
+/// When its slab is full, a batch of at least this size is closed. A smaller one is moved to the next slab.
 const MOVED_MAX: usize = 64 * 1024;
-/// Left free in a slab for what stands around a message, and for commands behind it. If they need more, the batch moves.
+/// Space left free in a slab for a message's framing and for later commands. If they need more, the batch is moved.
 const SLACK_BYTES: usize = 4096;
 
-/// What a publish says besides its message.
+/// The options of a publish command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PublishOptions {
     /// Per-message TTL, ms.
@@ -33,8 +33,8 @@ pub struct PublishOptions {
     pub priority: Option<u8>,
     /// Delay, ms.
     pub delay: Option<Millis>,
-    /// What it is known by in queues that take a publish once.
-    pub key: Option<Key>,
+    /// The deduplication key.
+    pub key: Option<DeduplicationKey>,
     /// The key of its message group, 0 for none (from [`ClusterLevel::FIFTH`] on).
     pub group: u32,
 }
@@ -58,14 +58,14 @@ impl Default for BatchBuilder {
 }
 
 impl BatchBuilder {
-    fn begin(&mut self) {
+    fn reset(&mut self) {
         self.buffer.clear();
         self.buffer.resize(HEADER_SIZE + CHUNK_HEADER_SIZE, 0);
         self.directory.clear();
         self.commands = 0;
     }
 
-    /// Commands so far.
+    /// Number of commands appended so far.
     #[must_use]
     pub fn commands(&self) -> u32 {
         self.commands
@@ -81,17 +81,17 @@ impl BatchBuilder {
         self.size() + bytes + SLACK_BYTES <= self.buffer.capacity()
     }
 
-    /// Whether the batch had better end before this message.
+    /// Whether the batch should be closed before this message is appended.
     #[must_use]
-    pub fn ends_before(&self, parts: &MessageParts<'_, impl AsRef<[u8]>>) -> bool {
+    pub fn should_close_before(&self, parts: &MessageParts<'_, impl AsRef<[u8]>>) -> bool {
         self.size() >= MOVED_MAX && !self.has_room(parts.properties.len() + parts.body_size())
     }
 
     #[inline]
-    fn make_room(&mut self, bytes: usize) {
-        let wanted = self.size() + bytes;
-        if wanted >= COPY_BELOW && !self.has_room(bytes) {
-            let mut slab = BytesMut::with_capacity(SLAB_BYTES.max(wanted + SLACK_BYTES));
+    fn reserve(&mut self, bytes: usize) {
+        let needed = self.size() + bytes;
+        if needed >= COPY_BELOW && !self.has_room(bytes) {
+            let mut slab = BytesMut::with_capacity(SLAB_BYTES.max(needed + SLACK_BYTES));
             slab.extend_from_slice(&self.buffer);
             self.buffer = slab;
         }
@@ -106,7 +106,7 @@ impl BatchBuilder {
     ) {
         assert!(!queues.is_empty(), "a publish without queues is no command");
         let size = parts.body_size();
-        self.make_room(parts.properties.len() + size);
+        self.reserve(parts.properties.len() + size);
         let out = &mut self.buffer;
         out.put_u8(command::PUBLISH);
         let flags = u8::from(options.ttl.is_some())
@@ -154,24 +154,24 @@ impl BatchBuilder {
         self.commands += 1;
     }
 
-    /// Appends bytes another machine understands (the topology's commands).
+    /// Appends an encoded command of another state machine (the topology).
     pub fn opaque(&mut self, bytes: &[u8]) {
         self.buffer.put_u8(command::OPAQUE);
         self.buffer.put_blob(bytes);
         self.commands += 1;
     }
 
-    /// The payload of all that was appended; the builder is empty again. `first_seq` is the sequence number of the
-    /// first command in `pipe`, `stamp` the leader's clock.
+    /// Returns the payload with all appended commands, and resets the builder. `first_seq` is the sequence number of the first command in
+    /// `pipe`, and `stamp` is the leader's clock.
     pub fn seal(&mut self, pipe: PipeId, first_seq: u64, stamp: Millis) -> Bytes {
         self.finish(pipe, first_seq, stamp);
-        self.give().freeze()
+        self.take_payload().freeze()
     }
 
-    /// As [`Self::seal`], but it is not known yet when it goes on its way: [`restamp`] says so then.
+    /// Like [`Self::seal`], but without a timestamp. [`restamp`] sets it when the batch is proposed.
     pub fn close(&mut self, pipe: PipeId, first_seq: u64) -> BytesMut {
         self.finish(pipe, first_seq, Millis(0));
-        self.give()
+        self.take_payload()
     }
 
     fn finish(&mut self, pipe: PipeId, first_seq: u64, stamp: Millis) {
@@ -181,7 +181,7 @@ impl BatchBuilder {
             self.buffer.put_u32_le(*offset);
         }
         let mut head = &mut self.buffer[..HEADER_SIZE + CHUNK_HEADER_SIZE];
-        head.put_u8(MAGIC_WHOLE);
+        head.put_u8(MAGIC_BATCH);
         head.put_u8(VERSION);
         head.put_u16_le(0);
         head.put_u32_le(1);
@@ -196,42 +196,42 @@ impl BatchBuilder {
         head.put_u32_le(bytes as u32);
     }
 
-    /// What is finished; the builder is empty again.
-    fn give(&mut self) -> BytesMut {
-        let given = match self.buffer.len() {
+    /// Takes the finished payload, and resets the builder.
+    fn take_payload(&mut self) -> BytesMut {
+        let payload = match self.buffer.len() {
             ..COPY_BELOW => BytesMut::from(&self.buffer[..]),
             COPY_BELOW..SLAB_BYTES => self.buffer.split(),
-            // What is left of its buffer would keep all of it.
+            // Take the entire buffer, because a remainder would keep all of it allocated.
             _ => std::mem::take(&mut self.buffer),
         };
-        self.begin();
-        given
+        self.reset();
+        payload
     }
 }
 
-/// A sealed payload that keeps no more memory alive than twice its size.
+/// Returns a sealed payload that keeps at most twice its size allocated, copying it out of its slab if necessary.
 #[must_use]
-pub fn apart(payload: Bytes) -> Bytes {
+pub fn detach_payload(payload: Bytes) -> Bytes {
     match (COPY_BELOW..SLAB_BYTES / 2).contains(&payload.len()) {
         true => Bytes::copy_from_slice(&payload),
         false => payload,
     }
 }
 
-/// A copy of a payload that goes again, with the leader's clock of now.
+/// Copies a payload for resending, with a new leader timestamp.
 #[must_use]
 pub fn restamped(payload: &[u8], stamp: Millis) -> Bytes {
     let mut copy = payload.to_vec();
-    let whole = restamp(&mut copy, stamp);
-    debug_assert!(whole, "a batch was sealed");
+    let is_batch = restamp(&mut copy, stamp);
+    debug_assert!(is_batch, "a batch was sealed");
     copy.into()
 }
 
-/// Puts the leader's clock into a payload that another node sealed, or that waited. `false`: it is no payload.
+/// Writes the leader's timestamp into a payload that another node sealed, or that was queued. Returns false if it is not a batch.
 #[must_use]
 pub fn restamp(payload: &mut [u8], stamp: Millis) -> bool {
-    let whole = payload.first() == Some(&MAGIC_WHOLE) && payload.len() >= HEADER_SIZE;
-    if whole && let Some(field) = payload.get_mut(STAMP_AT..STAMP_AT + 8) {
+    let is_batch = payload.first() == Some(&MAGIC_BATCH) && payload.len() >= HEADER_SIZE;
+    if is_batch && let Some(field) = payload.get_mut(STAMP_AT..STAMP_AT + 8) {
         field.copy_from_slice(&stamp.0.to_le_bytes());
         return true;
     }
@@ -263,7 +263,7 @@ pub fn withdraw(
         let Some(item) = items.next_item()? else {
             break;
         };
-        let is_publish = matches!(item, Item::Publish(_));
+        let is_publish = matches!(item, BatchItem::Publish(_));
         let record = is_publish.then(|| directory.u32()).transpose()?;
         if withdrawn(seq) {
             no_op(&mut copy);

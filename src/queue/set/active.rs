@@ -1,44 +1,47 @@
-//! Single active consumer: who it is, and when it hands over.
+//! Single active consumer: selection and handover.
 //!
-//! The first to come is active until it goes. Where priority decides (quorum queues), a consumer with a higher one than the
-//! active becomes its heir: the active gets nothing more, and hands over once it holds nothing of the queue.
+//! The first consumer stays active until it leaves. Where priority decides (quorum queues), a consumer with a higher priority becomes the
+//! successor. The active consumer then gets no more messages, and hands over once it has settled all that it holds.
 //!
-//! Invariant: `heir` is set only where priority decides, and is then attached. Cost: O(consumers) when one comes or goes.
+//! `successor` is set only where priority decides, and is always an attached consumer. Adding or removing a consumer costs O(consumers).
 
-use super::queue::{Ground, Queue};
+use super::queue::{Queue, QueueContext};
 
 impl Queue {
-    /// Whoever came or went: who is active, and who is to be.
-    pub(super) fn elect(&mut self, ground: &Ground) {
-        self.heir = None;
+    /// Selects the active consumer and its successor, after a consumer was added or removed.
+    pub(super) fn elect_active(&mut self, context: &QueueContext) {
+        self.successor = None;
         if self.config.single_active && self.config.active_by_priority {
-            let priority = |id| ground.consumers.get(id).map_or(0, |c| c.priority);
-            // Of equals the first to come; `max_by_key` would take the last.
-            self.heir = self
+            let priority = |id| context.consumers.get(id).map_or(0, |c| c.priority);
+            // Among equal priorities the earliest consumer wins. Without `rev`, `max_by_key` would return the last.
+            self.successor = self
                 .attached
                 .iter()
                 .rev()
                 .max_by_key(|id| priority(id))
                 .copied();
-            if let (Some(active), Some(heir)) = (self.active, self.heir)
-                && priority(&active) == priority(&heir)
+            if let (Some(active), Some(successor)) = (self.active, self.successor)
+                && priority(&active) == priority(&successor)
             {
-                self.heir = Some(active);
+                self.successor = Some(active);
             }
         }
         if self.active.is_none() {
-            self.active = self.heir.or(self.attached.first().copied());
+            self.active = self.successor.or(self.attached.first().copied());
         }
     }
 
-    /// Lets the heir take over if the active consumer holds nothing any more.
-    pub(super) fn hand_over(&mut self, ground: &Ground) {
-        let Some(heir) = self.heir.filter(|heir| self.active != Some(*heir)) else {
+    /// Activates the successor once the active consumer has no unsettled messages.
+    pub(super) fn hand_over(&mut self, context: &QueueContext) {
+        let Some(successor) = self
+            .successor
+            .filter(|successor| self.active != Some(*successor))
+        else {
             return;
         };
-        let active = self.active.and_then(|id| ground.consumers.get(&id));
+        let active = self.active.and_then(|id| context.consumers.get(&id));
         if active.is_none_or(|active| active.unsettled == 0) {
-            self.active = Some(heir);
+            self.active = Some(successor);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What may be asked of a set's queue machine. Time and every outside decision come in with the command.
+//! The commands of a broker set's state machine. The time and every external decision are inputs that arrive with the command.
 
 use super::part::PartChange;
 #[cfg(doc)]
@@ -7,16 +7,16 @@ use leveret_base::{
     ClusterLevel, ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId,
 };
 
-/// One command. Travels in a pipe; its sequence number is [`Source::seq`].
+/// A command, sent through a pipe. Its sequence number is [`Source::seq`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Puts a run of messages of one entry into one queue. The codec makes one of these per queue of a
-    /// published message and joins neighbours, so `count` messages at `first`, `first + 1`, … cost one step.
-    /// Sequence numbers of the run are `seq, seq + 1, …`. A missing queue swallows it (it was deleted).
+    /// Adds a run of messages from one entry to one queue. The decoder creates one of these for each target queue of a publish and merges
+    /// consecutive ones, so `count` messages at `first`, `first + 1`, … cost one step. Their sequence numbers are `seq`, `seq + 1`, …. If
+    /// the queue was deleted, the messages are dropped.
     Enqueue(Enqueue),
-    /// One message that is not taken by a queue that knows its key (`x-deduplication`): the publish is confirmed all the same.
-    EnqueueOnce(Box<(Enqueue, Key)>),
-    /// Makes a queue. Idempotent: an existing queue of this id keeps its messages and its configuration.
+    /// Adds one message, unless the queue has already seen its key (`x-deduplication`). A duplicate is still confirmed.
+    EnqueueDeduplicated(Box<(Enqueue, DeduplicationKey)>),
+    /// Creates a queue. Idempotent: an existing queue with this ID keeps its messages and its configuration.
     Create {
         queue: QueueId,
         config: Box<QueueConfig>,
@@ -26,44 +26,43 @@ pub enum Command {
         queue: QueueId,
         config: Box<QueueConfig>,
     },
-    /// Deletes a queue, its messages and consumers. [`Reply::Count`](super::Reply::Count) or
+    /// Deletes a queue, its messages and consumers. [`Reply::MessageCounter`](super::Reply::Count) or
     /// [`Reply::InUse`](super::Reply::InUse) / [`Reply::NotEmpty`](super::Reply::NotEmpty) (emptiness is tested first).
     Delete {
         queue: QueueId,
         if_unused: bool,
         if_empty: bool,
     },
-    /// Ends a part of a queue that lives elsewhere now: deletes it if nothing at all is left in it, not even on its way to a
-    /// consumer (from [`ClusterLevel::SECOND`] on); publishes that still
-    /// come are refused. From [`ClusterLevel::SIXTH`] on the part must be sealed. `Reply::Count(0)`, `Reply::NotEmpty` or
-    /// `Reply::NoQueue`.
+    /// Deletes a partition of a queue that has moved, if it is empty. From [`ClusterLevel::SECOND`] on, messages on their way to a consumer
+    /// count too. From [`ClusterLevel::SIXTH`] on, the partition must be sealed. Later publishes are refused. `Reply::Count(0)`,
+    /// `Reply::NotEmpty` or `Reply::NoQueue`.
     Retire { queue: QueueId },
-    /// Performs one step of a queue move. `Reply::Part`, `Reply::NotEmpty` or `Reply::NoQueue`; `Reply::Late` if a change with a
+    /// Performs one step of a queue move. `Reply::Part`, `Reply::NotEmpty` or `Reply::NoQueue`; `Reply::Timeout` if a change with a
     /// higher `epoch` was applied, or below [`ClusterLevel::SIXTH`].
     ChangePart {
         queue: QueueId,
         epoch: u64,
         change: PartChange,
     },
-    /// Reads the state of a queue's part (from [`ClusterLevel::SIXTH`] on). `Reply::Part` or `Reply::NoQueue`.
+    /// Reads the state of a queue partition (from [`ClusterLevel::SIXTH`] on). `Reply::Part` or `Reply::NoQueue`.
     InspectPart { queue: QueueId },
-    /// Reads the next [`limits::WINDOW_ENTRIES_AT_ONCE`] keys of a queue's deduplication window (from [`ClusterLevel::SIXTH`] on).
+    /// Reads the next [`limits::DEDUPLICATION_KEYS_PER_COMMAND`] keys of a queue's deduplication window (from [`ClusterLevel::SIXTH`] on).
     /// `Reply::Window` or `Reply::NoQueue`.
     ExportWindow { queue: QueueId, after: Option<u128> },
-    /// Removes the ready messages; unsettled ones stay, but for those that were received without a connection from a queue with
-    /// groups. `Reply::Count`, of the ready ones.
+    /// Removes the ready messages. Unsettled messages stay, except those received over HTTP from a queue with message groups.
+    /// `Reply::MessageCounter`, with the number of ready messages.
     Purge { queue: QueueId },
-    /// Makes what a queue keeps of the past visible again, or takes that back. With `dry` it only answers what would
-    /// happen. `Reply::Rewound` or `Reply::NoQueue`.
+    /// Makes retained messages visible again, or undoes that. With `dry_run`, only reports the effect. `Reply::Rewound` or
+    /// `Reply::NoQueue`.
     Rewind {
         queue: QueueId,
         to: Rewind,
-        dry: bool,
+        dry_run: bool,
     },
-    /// Counts: ready messages and consumers. `Reply::Counts`. `touch` renews the queue's expiry (a declare).
+    /// Counts the ready messages and consumers. `touch` renews the queue's expiry, as a declaration does. `Reply::Counts`.
     Inspect { queue: QueueId, touch: bool },
-    /// Attaches a consumer. `Reply::Subscribed`, `Reply::ExclusiveUse`, `Reply::NoQueue`, or `Reply::Late` if the set does not
-    /// know yet what it asks for.
+    /// Attaches a consumer. `Reply::Subscribed`, `Reply::ExclusiveUse`, `Reply::NoQueue`, or `Reply::Timeout` if its options need a higher
+    /// feature level.
     Subscribe {
         consumer: ConsumerId,
         queue: QueueId,
@@ -72,14 +71,14 @@ pub enum Command {
     /// Detaches a consumer (basic.cancel). Its unsettled messages stay leased to it until they are settled or
     /// the session closes. `Reply::Unsubscribed`.
     Unsubscribe { consumer: ConsumerId },
-    /// Lets a consumer whose credit is [`Credit::Window`] have `add` more messages.
+    /// Adds `add` messages of credit to a consumer with [`Credit::Window`].
     Grant { consumer: ConsumerId, add: u32 },
-    /// Lets a consumer that acknowledges be leased `count` more than its prefetch while no other takes messages: its node keeps
-    /// them until the client has settled others. At most [`limits::LEASES_AHEAD_MAX`]; from [`ClusterLevel::FIFTH`] on.
-    Ahead { consumer: ConsumerId, count: u32 },
-    /// Takes back what a consumer was leased from the number `first` on: no client has seen it, nor will. The messages return
-    /// unmarked, unless another consumer may have received later ones: then they are `redelivered`.
-    /// Nothing more goes ahead until [`Command::Ahead`]. What follows [`Effect::Recalled`](super::Effect::Recalled) is new.
+    /// Allows an acknowledging consumer `count` leases beyond its prefetch while it is the only consumer. Its node buffers them until the
+    /// client has settled others. At most [`limits::LEASES_AHEAD_MAX`]; from [`ClusterLevel::FIFTH`] on.
+    ReadAhead { consumer: ConsumerId, count: u32 },
+    /// Takes back a consumer's leases from delivery number `first` on, which no client has seen or will see. The messages return unmarked,
+    /// or as `redelivered` if another consumer may have received later ones. Read-ahead stops until the next [`Command::ReadAhead`].
+    /// Deliveries after [`Effect::Recalled`](super::Effect::Recalled) are new.
     Recall { consumer: ConsumerId, first: u64 },
     /// basic.qos global=true: all consumers of (session, channel) in this set together hold at most `limit`
     /// unsettled messages; 0 lifts the limit.
@@ -88,9 +87,9 @@ pub enum Command {
         channel: u16,
         limit: u32,
     },
-    /// basic.get. Leases the next message to `holder` (made on first use, owned by `session`), or consumes it at
-    /// once if `no_ack`. `Reply::Got`, `Reply::GotNothing` or `Reply::NoQueue`; from [`ClusterLevel::SIXTH`] on `Reply::Late` if
-    /// the next message is being withheld to keep the order, so that the caller should retry.
+    /// basic.get. Leases the next message to `holder` (created on first use, owned by `session`), or consumes it immediately if `no_ack`.
+    /// `Reply::Got`, `Reply::GetEmpty` or `Reply::NoQueue`. From [`ClusterLevel::SIXTH`] on, `Reply::Timeout` means that the next message
+    /// is withheld to keep the order, and the caller should retry.
     Get {
         queue: QueueId,
         holder: ConsumerId,
@@ -98,64 +97,66 @@ pub enum Command {
         channel: u16,
         no_ack: bool,
     },
-    /// Leases what is next under a holder that is the queue's own and belongs to no session: such a lease ends by a
-    /// [`Command::Redeem`] or by its deadline only. `Reply::Received`, `Reply::NoQueue`, or below [`ClusterLevel::FOURTH`]
-    /// `Reply::Late`.
-    Receive { queue: QueueId, wish: Wish },
-    /// Leases chosen messages that nobody has, wherever they stand, to a holder as [`Command::Get`] does; or without `take`
-    /// only says that they are there. `Reply::Picked`, `Reply::Full`, `Reply::NoQueue`, or below [`ClusterLevel::FOURTH`]
-    /// `Reply::Late`.
+    /// Leases the next messages to a holder that belongs to the queue, not to a session. Such a lease ends only by
+    /// [`Command::SettleByReceipt`] or at its deadline. `Reply::ReceivedMessage`, `Reply::NoQueue`, or `Reply::Timeout` below
+    /// [`ClusterLevel::FOURTH`].
+    Receive {
+        queue: QueueId,
+        options: ReceiveOptions,
+    },
+    /// Leases the unleased messages at `positions`, anywhere in the queue, to a holder as [`Command::Get`] does. Without `take`, only
+    /// reports which are present. `Reply::PickOutcome`, `Reply::HeldLimitReached`, `Reply::NoQueue`, or `Reply::Timeout` below
+    /// [`ClusterLevel::FOURTH`].
     Pick {
         queue: QueueId,
         holder: ConsumerId,
         session: SessionId,
         take: bool,
-        places: Vec<Position>,
+        positions: Vec<Position>,
     },
-    /// Ends the leases `first ..= last` (delivery numbers of `consumer`) that still run. Numbers that do not
-    /// name a running lease (settled, expired) are skipped and counted as late: never an error.
+    /// Ends the active leases of `consumer` with delivery numbers `first..=last`. Numbers that were already settled or have expired are
+    /// skipped and counted as late, which is never an error.
     Settle {
         consumer: ConsumerId,
         first: u64,
         last: u64,
         outcome: Outcome,
     },
-    /// Ends or extends the one lease `no` of `consumer`, asked by whoever has its receipt. `Reply::Done`, or `Reply::Late` if
-    /// it does not run any more (from [`ClusterLevel::THIRD`] on). With a `claim` (from [`ClusterLevel::FOURTH`] on)
-    /// `Reply::Ended` says what became of the message then.
-    Redeem {
+    /// Ends or extends lease `no` of `consumer`, for a client that presents its receipt (from [`ClusterLevel::THIRD`] on). `Reply::Done`,
+    /// or `Reply::Timeout` if the lease has ended. With a `claim` (from [`ClusterLevel::FOURTH`] on), `Reply::Ended` reports the state of a
+    /// message whose lease has ended.
+    SettleByReceipt {
         consumer: ConsumerId,
         no: u64,
         outcome: Outcome,
-        claim: Option<Claim>,
+        claim: Option<ReceiptClaim>,
     },
-    /// A channel or connection is gone: detaches its consumers (all of the session, or those of one channel) and
-    /// makes their leases visible again at once, `failed`. `Reply::Closed` lists the queues that went with it
-    /// (auto-delete).
+    /// Reports a closed channel or connection. Detaches the consumers of the session, or of one channel, and immediately requeues their
+    /// messages as `failed`. `Reply::Closed` lists the queues that were auto-deleted as a result.
     CloseSession {
         session: SessionId,
         channel: Option<u16>,
     },
-    /// A node's pipe begins. A higher incarnation than the last one of that node first releases everything that
-    /// older incarnations held. The first command of an incarnation (seq 1), or, where the set forgot the pipe with all
-    /// its queues (a node's own set, after the node restarted), the first one after that.
+    /// Opens a node's pipe. If the incarnation is higher than the node's last one, everything held by older incarnations is released first.
+    /// This is an incarnation's first command (seq 1). It is also the first command after a broker set has lost the pipe along with all its
+    /// queues, as a node's local set does on restart.
     OpenPipe,
-    /// A node is thought lost: what its incarnations up to this one held is released, their consumers end. Unless this
-    /// incarnation came back more often than `returns`: then nothing is done. `Reply::Done`, or `Reply::Returned`.
-    /// From [`ClusterLevel::SIXTH`] on it also advances the epoch of the node's pipe, which fences the batches that the node sent.
+    /// Declares a node lost: releases everything held by its incarnations up to this one, and ends their consumers. Does nothing if this
+    /// incarnation has returned more than `returns` times. `Reply::Done` or `Reply::Returned`. From [`ClusterLevel::SIXTH`] on, it also
+    /// advances the epoch of the node's pipe, which fences the batches that the node sent.
     CloseNode {
         node: NodeId,
         incarnation: u64,
         returns: u64,
     },
-    /// This pipe's node was silent and is heard again: what was decided before about closing it is void. `Reply::Done`.
-    Return,
-    /// The dead letter `id` of `queue` has been routed and published (or had nowhere to go): forget it.
+    /// Reports that this pipe's node is reachable again, which voids any earlier decision to close it. `Reply::Done`.
+    NodeReturned,
+    /// Removes dead letter `id` of `queue`, after it was published or found unroutable.
     DeadLettered { queue: QueueId, id: u64 },
-    /// Nothing but the entry's time, so that deadlines fire.
+    /// Only advances the time, so that deadlines fire.
     Tick,
-    /// The machine follows the rules of this level from here on; never those of a lower one again.
-    Raise { level: ClusterLevel },
+    /// Switches the state machine to the rules of this feature level. The level never decreases.
+    EnableLevel { level: ClusterLevel },
 }
 
 impl Command {
@@ -177,22 +178,22 @@ impl Command {
         )
     }
 
-    /// A run, or one message that has a key.
+    /// Creates the command for a run, or for one message with a deduplication key.
     #[must_use]
-    pub fn publish(run: Enqueue, key: Option<Key>) -> Self {
+    pub fn publish(run: Enqueue, key: Option<DeduplicationKey>) -> Self {
         match key {
-            Some(key) => Self::EnqueueOnce(Box::new((run, key))),
+            Some(key) => Self::EnqueueDeduplicated(Box::new((run, key))),
             None => Self::Enqueue(run),
         }
     }
 }
 
-/// Where a command comes from.
+/// The origin of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Source {
     /// The pipe.
     pub pipe: PipeId,
-    /// Sequence number in the pipe, from 1. Applied: the next one. A repeat (≤ last) is ignored; a gap is refused.
+    /// Sequence number in the pipe, from 1. Only the next number is applied: a duplicate (≤ last) is ignored, and a gap is refused.
     pub seq: u64,
 }
 
@@ -203,9 +204,9 @@ pub struct Enqueue {
     pub queue: QueueId,
     /// Position of the first message.
     pub first: Position,
-    /// Messages, at least 1, in consecutive slots.
+    /// Number of messages, at least 1, in consecutive slots.
     pub count: u32,
-    /// Body bytes of each of them.
+    /// Body size of each message, in bytes.
     pub size: u32,
     /// Per-message TTL (`expiration`), ms.
     pub ttl: Option<Millis>,
@@ -217,54 +218,54 @@ pub struct Enqueue {
     pub group: u32,
 }
 
-/// Names a publish, so that it is taken once.
+/// The key by which duplicate publishes are detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Key {
-    /// A digest of the message's id, or of its publisher's.
+pub struct DeduplicationKey {
+    /// A digest of the message ID, or of the publisher's ID.
     pub name: u128,
-    /// The publisher's number for it; 0 of an id.
+    /// The publisher's sequence number, or 0 for a message ID.
     pub number: u64,
-    /// What whoever publishes it again is told (from [`ClusterLevel::FIFTH`] on).
-    pub first: Option<First>,
+    /// The identity reported to a client that publishes a duplicate (from [`ClusterLevel::FIFTH`] on).
+    pub first: Option<OriginalPublish>,
 }
 
-/// How the first publish of a key was called by who sent it.
+/// The identity of the first publish with a deduplication key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct First {
+pub struct OriginalPublish {
     /// The message's id, a UUID.
     pub id: u128,
     /// Its sequence number.
     pub number: u64,
 }
 
-/// What is asked for by [`Command::Receive`].
+/// The options of [`Command::Receive`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wish {
-    /// Messages, at most [`limits::RECEIVED_AT_ONCE_MAX`].
+pub struct ReceiveOptions {
+    /// Maximum number of messages, at most [`limits::RECEIVE_BATCH_MAX`].
     pub count: u32,
-    /// Body bytes of all, but always one message.
+    /// Maximum total body size. The first message is returned even if it is larger.
     pub bytes: u64,
-    /// How long the leases run, if not as the queue says; at most [`limits::VISIBILITY_TIMEOUT_MS_MAX`].
+    /// Lease duration, overriding the queue's. At most [`limits::VISIBILITY_TIMEOUT_MS_MAX`].
     pub visibility: Option<Millis>,
-    /// If nothing is ready after it, this pipe's node is told once when something is.
+    /// If no message is ready afterwards, notify this pipe's node once when one is.
     pub wait: bool,
 }
 
-/// What the receipt of a received message says of it, besides its lease.
+/// The information in a received message's receipt, besides its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Claim {
-    /// Where the message is.
+pub struct ReceiptClaim {
+    /// The message's position.
     pub position: Position,
-    /// When it was received: its lease is extended to at most [`limits::VISIBILITY_TIMEOUT_MS_MAX`] from then on.
+    /// Time of the receive. The lease can be extended to at most [`limits::VISIBILITY_TIMEOUT_MS_MAX`] after it.
     pub at: Millis,
 }
 
-/// How far a queue goes back.
+/// The target of a rewind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rewind {
-    /// Everything that became visible at this moment or later comes again, except what is with consumers.
+    /// Redelivers every message that became visible at or after this time, except those currently leased.
     Time(Millis),
-    /// What the last rewind brought and nobody has got yet goes again.
+    /// Removes the messages that the last rewind restored and that have not been delivered since.
     Undo,
 }
 
@@ -273,10 +274,10 @@ pub enum Rewind {
 pub enum Outcome {
     /// Deleted.
     Ack,
-    /// As `Ack`; redeemed with a claim, also if the lease has ended and nobody has had the message since.
+    /// Like `Ack`. With a receipt claim it also succeeds after the lease has ended, if the message has not been delivered since.
     Delete,
-    /// Visible again at its place, `redelivered`. `failed` raises the delivery count (basic.reject, a lost
-    /// channel), otherwise only the acquired count rises (basic.nack, basic.recover).
+    /// Visible again at its original position, as `redelivered`. `failed` increments the delivery count (basic.reject, a lost channel).
+    /// Otherwise only the acquired count is incremented (basic.nack, basic.recover).
     Requeue { failed: bool },
     /// Dead-lettered with reason `rejected`, or dropped.
     Reject,
@@ -289,7 +290,7 @@ pub enum Outcome {
 pub struct QueueConfig {
     /// `x-message-ttl`, ms.
     pub message_ttl: Option<Millis>,
-    /// `x-expires`, ms: the queue goes after this long without use.
+    /// `x-expires`, ms: the queue is deleted after this long without use.
     pub expires: Option<Millis>,
     /// `x-max-length`, ready messages.
     pub max_length: Option<u64>,
@@ -297,9 +298,9 @@ pub struct QueueConfig {
     pub max_length_bytes: Option<u64>,
     /// `x-overflow`.
     pub overflow: Overflow,
-    /// Whether there is a dead-letter exchange; where to is the topology's business.
+    /// Whether the queue has a dead-letter exchange. The destination is in the topology.
     pub dead_letters: bool,
-    /// `x-dead-letter-strategy: at-least-once`: dead letters count as part of the queue until they have gone.
+    /// `x-dead-letter-strategy: at-least-once`: dead letters count as part of the queue until they have been forwarded.
     pub at_least_once: bool,
     /// Priority levels above 0 (`x-max-priority`); `None` = one level.
     pub max_priority: Option<u8>,
@@ -311,40 +312,40 @@ pub struct QueueConfig {
     pub active_by_priority: bool,
     /// `x-delivery-limit`; `None` = unlimited.
     pub delivery_limit: Option<u32>,
-    /// `x-receive-limit`: a message that was received so often is dead-lettered when it would be received again (from
+    /// `x-receive-limit`: a message received this many times is dead-lettered instead of being received again (from
     /// [`ClusterLevel::FOURTH`] on).
     pub receive_limit: Option<u32>,
     /// Every return counts towards the delivery limit, nack too (RabbitMQ before 4.3).
     pub count_every_return: bool,
     /// Lease length, ms: `x-visibility-timeout`, or the consumer timeout.
     pub visibility: Millis,
-    /// What a consumer hears when a lease ends by its deadline.
-    pub overdue: Overdue,
-    /// Deleted when its last consumer goes.
+    /// The effect on a consumer when one of its leases times out.
+    pub timeout_action: TimeoutAction,
+    /// The queue is deleted when its last consumer leaves.
     pub auto_delete: bool,
     /// `x-delayed-retry-*`.
     pub delayed_retry: Option<DelayedRetry>,
-    /// `x-rewind`: it keeps what was consumed (from [`ClusterLevel::SECOND`] on).
-    pub keeps: Option<Keeps>,
-    /// `x-message-groups`: the messages of a group are handed out one after another (from [`ClusterLevel::FIFTH`] on). A queue
-    /// never gets nor loses this.
+    /// `x-rewind`: the queue retains consumed messages (from [`ClusterLevel::SECOND`] on).
+    pub retain: Option<RetainConfig>,
+    /// `x-message-groups`: the messages of a group are delivered one at a time (from [`ClusterLevel::FIFTH`] on). This never changes for an
+    /// existing queue.
     pub groups: bool,
-    /// `x-deduplication`, ms: how long a publish is known (from [`ClusterLevel::SECOND`] on).
-    pub once: Option<Millis>,
-    /// It is a stream, and what it keeps. A queue never becomes one, and a stream stays one.
+    /// `x-deduplication`, ms: how long a deduplication key is remembered (from [`ClusterLevel::SECOND`] on).
+    pub deduplication: Option<Millis>,
+    /// Set for a stream, with its retention rules. A queue never becomes a stream, nor a stream a queue.
     pub stream: Option<StreamRules>,
 }
 
-/// How long a queue keeps messages, counted from when they became visible.
+/// How long a queue retains messages, counted from when they became visible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keeps {
-    /// `x-rewind`, ms: how long they can come again.
+pub struct RetainConfig {
+    /// `x-rewind`, ms: how long a message can be restored by a rewind.
     pub rewind: Millis,
-    /// `x-retention`, ms: after this nothing of a message is left, even if it has come again.
+    /// `x-retention`, ms: after this time a message is deleted, even if a rewind has restored it.
     pub retention: Option<Millis>,
 }
 
-/// What a stream keeps; without a rule, everything.
+/// The retention rules of a stream. Without any, it keeps all messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamRules {
     /// `x-max-age`, ms.
@@ -356,37 +357,37 @@ pub struct StreamRules {
 /// Where a stream's consumer begins (`x-stream-offset`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StreamStart {
-    /// The oldest message there is.
-    First,
-    /// The newest run there is.
+    /// The oldest stored message.
+    OriginalPublish,
+    /// The start of the newest run.
     Last,
-    /// What comes after the consumer.
+    /// The next message published after the consumer attaches.
     #[default]
     Next,
-    /// This offset, or the oldest message if that is younger.
+    /// This offset, or the oldest stored message if the offset has been dropped.
     Offset(u64),
     /// The first message at or after this moment, ms.
     Time(Millis),
-    /// The first message of the last so many ms.
+    /// The first message within this many ms before now.
     Ago(Millis),
 }
 
-/// What a consumer hears when one of its leases ends by its deadline. The message is visible again in any case.
+/// The effect on a consumer when one of its leases times out. The message becomes visible again in every case.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Overdue {
-    /// Nothing: it goes on, and a late settle is harmless.
+pub enum TimeoutAction {
+    /// The consumer continues, and a late settlement is harmless.
     #[default]
     Nothing,
-    /// It is cancelled (`x-consumer-timeout`, as RabbitMQ 4.3).
+    /// The consumer is cancelled (`x-consumer-timeout`, as in RabbitMQ 4.3).
     Cancel,
-    /// Its channel is closed (`x-strict-lease`, as RabbitMQ before 4.3).
+    /// The consumer's channel is closed (`x-strict-lease`, as in RabbitMQ before 4.3).
     Close,
 }
 
-/// What happens to a publish that exceeds a length limit.
+/// The handling of a publish that exceeds a length limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Overflow {
-    /// Oldest ready messages go, dead-lettered with reason `maxlen`.
+    /// The oldest ready messages are dropped, or dead-lettered with reason `maxlen`.
     #[default]
     DropHead,
     /// The publish is refused (basic.nack).
@@ -400,55 +401,55 @@ pub enum Overflow {
 pub struct DelayedRetry {
     /// Applies to returns that count as failed.
     pub failed: bool,
-    /// Applies to returns that do not.
+    /// Applies to returns that do not count as failed.
     pub returned: bool,
-    /// ms.
+    /// Minimum delay, ms.
     pub min: Millis,
-    /// ms.
+    /// Maximum delay, ms.
     pub max: Millis,
 }
 
-/// How a consumer takes messages.
+/// The settings of a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConsumerConfig {
-    /// Owner.
+    /// The session that owns the consumer.
     pub session: SessionId,
     /// Channel of the owner.
     pub channel: u16,
-    /// Delivered means consumed: no lease.
+    /// Messages are consumed on delivery, without a lease.
     pub no_ack: bool,
-    /// With `no_ack` and [`Credit::Window`]: what was delivered is kept until [`Command::Grant`] says that it was sent. What
-    /// was not when the consumer ends goes back to the queue (from [`ClusterLevel::SECOND`] on).
+    /// With `no_ack` and [`Credit::Window`]: a delivered message is kept until [`Command::Grant`] confirms that it was sent. Unsent
+    /// messages return to the queue when the consumer ends (from [`ClusterLevel::SECOND`] on).
     pub until_sent: bool,
     /// No other consumer on the queue.
     pub exclusive: bool,
     /// `x-priority`, higher first.
     pub priority: i32,
-    /// What bounds it.
+    /// The consumer's flow control.
     pub credit: Credit,
     /// Lease length, ms, if not the queue's.
     pub visibility: Option<Millis>,
-    /// Where it begins, in a stream or in the past.
+    /// The start position in a stream, or in a queue's retained messages.
     pub start: StreamStart,
-    /// It reads the past of a queue that is no stream, and takes nothing. Below [`ClusterLevel::THIRD`] it is not attached:
-    /// [`Reply::Late`](super::Reply::Late).
-    pub reads: bool,
-    /// Its leases go on when it is gone, until they are redeemed or their time is over. Below the same level it is not attached.
-    pub outlived: bool,
-    /// What it hears of a lease that ended by its deadline, if not what the queue says.
-    pub overdue: Option<Overdue>,
+    /// The consumer reads a queue's retained messages, and removes nothing. Below [`ClusterLevel::THIRD`] it is refused with
+    /// [`Reply::Timeout`](super::Reply::Late).
+    pub read_only: bool,
+    /// The leases outlive the consumer, until they are settled by receipt or time out. Refused below the same feature level.
+    pub keep_leases: bool,
+    /// The effect of a lease timeout, overriding the queue's setting.
+    pub timeout_action: Option<TimeoutAction>,
 }
 
 impl QueueConfig {
-    /// Whether a message of this level may be handed out before it is its turn: where there are priorities, a more important one
-    /// may come meanwhile. In quorum queues that is so rare that only the less important ones wait.
-    pub(super) fn goes_ahead(&self, level: u8) -> bool {
+    /// Whether a message of this priority may be leased ahead, given that one with a higher priority may arrive meanwhile. In quorum queues
+    /// that is so rare that only priorities below the default are excluded.
+    pub(super) fn allows_read_ahead(&self, level: u8) -> bool {
         let ordinary = self.default_priority > 0 && level >= self.default_priority;
         !self.groups && (self.max_priority.is_none() || ordinary)
     }
 }
 
-/// What bounds the messages a consumer gets.
+/// The limit on the messages delivered to a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Credit {
     /// At most this many unsettled (prefetch ≥ 1, not for `no_ack`).

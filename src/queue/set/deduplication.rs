@@ -5,14 +5,14 @@
 //! its last one is a duplicate, except for its *gaps*: numbers that the queue is known not to have stored.
 //!
 //! Invariant (from feature level 6 on): the retry of a refused publish is never a duplicate.
-//! Limits: [`limits::REPEATS_KNOWN_MAX`] keys per queue, about 100 bytes each; beyond that the oldest key is dropped.
+//! Limits: [`limits::DEDUPLICATION_KEYS_MAX`] keys per queue, about 100 bytes each; beyond that the oldest key is dropped.
 //! [`GAPS_MAX`] gaps per publisher. Exceeding either limit can cause a duplicate, never a loss.
 //! The broker derives keys from message properties (`leveret_core`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use super::command::{First, Key};
+use super::command::{DeduplicationKey, OriginalPublish};
 use leveret_base::{Millis, limits};
 
 /// Gaps remembered per publisher. Beyond this the two lowest are merged.
@@ -49,18 +49,18 @@ pub(super) enum PublishOutcome {
 
 /// The keys that one queue remembers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct DeduplicationWindow {
     /// For each key, the time of its last use and its highest number.
     pub keys: BTreeMap<u128, (Millis, u64)>,
     /// The same keys, ordered by age.
     pub ages: BTreeSet<(Millis, u128)>,
     /// The id and sequence number of the first publish, which SQS and SNS report for a duplicate.
-    pub firsts: BTreeMap<u128, First>,
+    pub originals: BTreeMap<u128, OriginalPublish>,
     /// Gaps of the publishers that have any.
     pub gaps: BTreeMap<u128, Gaps>,
 }
 
-impl Known {
+impl DeduplicationWindow {
     /// Drops the keys that are older than `window`.
     pub fn expire(&mut self, window: Millis, now: Millis) {
         while let Some(&(since, old)) = self.ages.first()
@@ -72,15 +72,15 @@ impl Known {
     }
 
     /// Whether the queue has already stored this publish.
-    pub fn is_duplicate(&self, key: Key) -> bool {
+    pub fn is_duplicate(&self, key: DeduplicationKey) -> bool {
         let mut gaps = self.gaps.get(&key.name).into_iter().flatten();
         self.last(key.name).is_some_and(|last| key.number <= last)
             && !gaps.any(|(first, last)| (*first..=*last).contains(&key.number))
     }
 
     /// Records a publish that was not a duplicate.
-    pub fn record(&mut self, key: Key, outcome: PublishOutcome, now: Millis) {
-        let Key { name, number, .. } = key;
+    pub fn record(&mut self, key: DeduplicationKey, outcome: PublishOutcome, now: Millis) {
+        let DeduplicationKey { name, number, .. } = key;
         let last = self.last(name);
         match (outcome, last) {
             (PublishOutcome::Refused, None) if number == 0 => return,
@@ -100,7 +100,7 @@ impl Known {
         }
         self.insert(name, now, number.max(last.unwrap_or(0)));
         if let Some(first) = key.first.filter(|_| outcome != PublishOutcome::Refused) {
-            self.firsts.insert(name, first);
+            self.originals.insert(name, first);
         }
     }
 
@@ -117,7 +117,7 @@ impl Known {
         .collect()
     }
 
-    /// Adds a key from the queue's previous broker set. A publisher that has got further here is left alone.
+    /// Adds a key from the queue's previous broker set, unless the publisher already has a higher number here.
     pub fn import(&mut self, entry: &WindowEntry, now: Millis) {
         if self.last(entry.name).is_some_and(|last| last > entry.last) {
             return;
@@ -129,7 +129,7 @@ impl Known {
             self.add_gap(entry.name, *first, *last);
         }
         if let Some(next) = entry.last.checked_add(1).filter(|_| entry.last > 0) {
-            // The sealed part may still refuse this publisher's next numbers.
+            // The sealed partition may still refuse this publisher's next numbers.
             self.add_gap(entry.name, next, u64::MAX);
         }
     }
@@ -141,7 +141,7 @@ impl Known {
     fn insert(&mut self, name: u128, since: Millis, last: u64) {
         if let Some((before, _)) = self.keys.get(&name) {
             self.ages.remove(&(*before, name));
-        } else if self.keys.len() >= limits::REPEATS_KNOWN_MAX
+        } else if self.keys.len() >= limits::DEDUPLICATION_KEYS_MAX
             && let Some((_, oldest)) = self.ages.pop_first()
         {
             self.forget(oldest);
@@ -152,7 +152,7 @@ impl Known {
 
     fn forget(&mut self, name: u128) {
         self.keys.remove(&name);
-        self.firsts.remove(&name);
+        self.originals.remove(&name);
         self.gaps.remove(&name);
     }
 
@@ -198,53 +198,57 @@ mod test {
 
     /// Publishes with a window of 10 ms, and returns whether it was a duplicate.
     fn publish(
-        known: &mut Known,
+        window: &mut DeduplicationWindow,
         name: u128,
         number: u64,
         at: u64,
         outcome: PublishOutcome,
     ) -> bool {
-        let first = Some(First { id: name, number });
-        let key = Key {
+        let first = Some(OriginalPublish { id: name, number });
+        let key = DeduplicationKey {
             name,
             number,
             first,
         };
-        known.expire(Millis(10), Millis(at));
-        let duplicate = known.is_duplicate(key);
+        window.expire(Millis(10), Millis(at));
+        let duplicate = window.is_duplicate(key);
         if !duplicate {
-            known.record(key, outcome, Millis(at));
+            window.record(key, outcome, Millis(at));
         }
         duplicate
     }
 
     #[test]
     fn a_message_id_is_remembered_for_one_window_from_its_first_publish() {
-        let mut known = Known::default();
-        let mut repeats = |name, at| publish(&mut known, name, 0, at, PublishOutcome::Stored);
-        assert!(!repeats(1, 100));
-        assert!(repeats(1, 109), "a duplicate does not extend the window");
-        assert!(!repeats(2, 109));
-        assert!(!repeats(1, 110));
-        assert!(repeats(2, 118));
+        let mut window = DeduplicationWindow::default();
+        let mut is_duplicate = |name, at| publish(&mut window, name, 0, at, PublishOutcome::Stored);
+        assert!(!is_duplicate(1, 100));
+        assert!(
+            is_duplicate(1, 109),
+            "a duplicate does not extend the window"
+        );
+        assert!(!is_duplicate(2, 109));
+        assert!(!is_duplicate(1, 110));
+        assert!(is_duplicate(2, 118));
     }
 
     #[test]
     fn a_publisher_is_remembered_by_its_last_number() {
-        let mut known = Known::default();
-        let mut repeats = |number, at| publish(&mut known, 7, number, at, PublishOutcome::Stored);
-        assert!(!repeats(5, 100));
-        assert!(repeats(5, 101));
-        assert!(repeats(3, 101));
-        assert!(!repeats(6, 109), "a new number renews the window");
-        assert!(repeats(6, 118));
-        assert!(!repeats(6, 119));
+        let mut window = DeduplicationWindow::default();
+        let mut is_duplicate =
+            |number, at| publish(&mut window, 7, number, at, PublishOutcome::Stored);
+        assert!(!is_duplicate(5, 100));
+        assert!(is_duplicate(5, 101));
+        assert!(is_duplicate(3, 101));
+        assert!(!is_duplicate(6, 109), "a new number renews the window");
+        assert!(is_duplicate(6, 118));
+        assert!(!is_duplicate(6, 119));
     }
 
     #[test]
     fn a_refused_number_can_be_retried_once_after_later_numbers_were_stored() {
         for refused in [0, 1, 2] {
-            let mut known = Known::default();
+            let mut window = DeduplicationWindow::default();
             for number in 0..4 {
                 let full = number == refused;
                 let outcome = if full {
@@ -252,39 +256,54 @@ mod test {
                 } else {
                     PublishOutcome::Stored
                 };
-                assert!(!publish(&mut known, 7, number, 100, outcome));
+                assert!(!publish(&mut window, 7, number, 100, outcome));
             }
             for number in 0..4 {
-                let duplicate = publish(&mut known, 7, number, 101, PublishOutcome::Stored);
+                let duplicate = publish(&mut window, 7, number, 101, PublishOutcome::Stored);
                 assert_eq!(duplicate, number != refused, "{number} of {refused}");
             }
-            assert!(publish(&mut known, 7, refused, 102, PublishOutcome::Stored));
+            assert!(publish(
+                &mut window,
+                7,
+                refused,
+                102,
+                PublishOutcome::Stored
+            ));
         }
     }
 
     #[test]
     fn too_many_gaps_cause_duplicates_and_no_loss() {
-        let mut known = Known::default();
+        let mut window = DeduplicationWindow::default();
         for number in (1..1_000).step_by(2) {
-            publish(&mut known, 7, number, 100, PublishOutcome::Refused);
-            publish(&mut known, 7, number + 1, 100, PublishOutcome::Stored);
+            publish(&mut window, 7, number, 100, PublishOutcome::Refused);
+            publish(&mut window, 7, number + 1, 100, PublishOutcome::Stored);
         }
-        assert_eq!(known.gaps[&7].len(), GAPS_MAX);
+        assert_eq!(window.gaps[&7].len(), GAPS_MAX);
         for number in (1..1_000).step_by(2) {
-            assert!(!publish(&mut known, 7, number, 101, PublishOutcome::Stored));
-            assert!(known.gaps[&7].len() <= GAPS_MAX);
+            assert!(!publish(
+                &mut window,
+                7,
+                number,
+                101,
+                PublishOutcome::Stored
+            ));
+            assert!(window.gaps[&7].len() <= GAPS_MAX);
         }
     }
 
     #[test]
     fn numbers_that_the_old_broker_set_refused_during_a_move_can_be_retried() {
-        let (mut old, mut new) = (Known::default(), Known::default());
+        let (mut old, mut new) = (
+            DeduplicationWindow::default(),
+            DeduplicationWindow::default(),
+        );
         publish(&mut old, 7, 1, 100, PublishOutcome::Stored);
         for entry in old.export(None, 10, Millis(104)) {
             new.import(&entry, Millis(5_000));
         }
         assert_eq!(new.keys[&7], (Millis(4_996), 1));
-        let mut repeats = |name, number| {
+        let mut is_duplicate = |name, number| {
             publish(
                 &mut new,
                 name,
@@ -293,23 +312,23 @@ mod test {
                 PublishOutcome::StoredAfterMove,
             )
         };
-        assert!(repeats(7, 1));
-        assert!(!repeats(7, 4) && !repeats(8, 4));
-        assert!(!repeats(7, 2) && !repeats(8, 2));
-        assert!(repeats(7, 2) && repeats(7, 4));
+        assert!(is_duplicate(7, 1));
+        assert!(!is_duplicate(7, 4) && !is_duplicate(8, 4));
+        assert!(!is_duplicate(7, 2) && !is_duplicate(8, 2));
+        assert!(is_duplicate(7, 2) && is_duplicate(7, 4));
     }
 
     #[test]
     fn no_more_keys_are_remembered_than_the_limit() {
-        let mut known = Known::default();
-        let most = limits::REPEATS_KNOWN_MAX as u128;
-        for name in 0..=most {
-            assert!(!publish(&mut known, name, 0, 1, PublishOutcome::Stored));
+        let mut window = DeduplicationWindow::default();
+        let limit = limits::DEDUPLICATION_KEYS_MAX as u128;
+        for name in 0..=limit {
+            assert!(!publish(&mut window, name, 0, 1, PublishOutcome::Stored));
         }
-        assert_eq!(known.keys.len(), limits::REPEATS_KNOWN_MAX);
-        assert_eq!(known.ages.len(), limits::REPEATS_KNOWN_MAX);
-        assert_eq!(known.firsts.len(), limits::REPEATS_KNOWN_MAX);
-        assert!(publish(&mut known, most, 0, 1, PublishOutcome::Stored));
-        assert!(!publish(&mut known, 0, 0, 1, PublishOutcome::Stored));
+        assert_eq!(window.keys.len(), limits::DEDUPLICATION_KEYS_MAX);
+        assert_eq!(window.ages.len(), limits::DEDUPLICATION_KEYS_MAX);
+        assert_eq!(window.originals.len(), limits::DEDUPLICATION_KEYS_MAX);
+        assert!(publish(&mut window, limit, 0, 1, PublishOutcome::Stored));
+        assert!(!publish(&mut window, 0, 0, 1, PublishOutcome::Stored));
     }
 }

@@ -1,68 +1,68 @@
-//! What must be done after a command: of a pipe (by that pipe's own replica), or of the set (by the leader).
+//! The actions that follow from a command. A pipe effect is handled by that pipe's node, and a set effect by the broker set's leader.
 //!
-//! Safe to repeat or to lose: the leases in the state are the truth. A confirm is no effect: when the replica has
+//! Effects are safe to repeat or lose, because the leases in the state are authoritative. A confirm is not an effect: once the replica has
 //! applied sequence number `n` of a pipe, every publish up to `n` that was not [`Effect::Refused`] is confirmed.
 
 use leveret_base::{ConsumerId, Millis, PipeId, Position, QueueId};
 
-use super::command::{First, Source};
+use super::command::{OriginalPublish, Source};
 use super::deduplication::WindowEntry;
 use super::part::PartStatus;
 
-/// One thing to do.
+/// An action that follows from a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Pipe: send messages to a consumer.
     Deliver(Delivery),
     /// Pipe: the publish at this sequence number was refused by a queue (basic.nack).
     Refused(Source),
-    /// Pipe: the publish at this sequence number was a repeat, of this.
-    Repeats(Source, First),
-    /// Pipe: the answer to a command that has one.
+    /// Pipe: the publish at this sequence number was a duplicate of this original.
+    Duplicate(Source, OriginalPublish),
+    /// Pipe: the reply to a command.
     Reply(Source, Reply),
-    /// Pipe: the set ended this consumer (its queue is gone); basic.cancel to the client.
+    /// Pipe: the broker set ended this consumer, for example because its queue was deleted. The client gets basic.cancel.
     Cancelled(ConsumerId),
-    /// Pipe: a lease of this consumer ended by its deadline, and with it the consumer.
+    /// Pipe: a lease of this consumer timed out, which ends the consumer.
     TimedOut(TimedOut),
-    /// Pipe: this lease of a consumer was ended by somebody with its receipt.
-    Redeemed(ConsumerId, u64),
-    /// Pipe: what this consumer was leased and not sent before this was taken back.
+    /// Pipe: this lease of a consumer was settled by its receipt.
+    SettledByReceipt(ConsumerId, u64),
+    /// Pipe: the consumer's earlier leases that were not sent yet have been recalled.
     Recalled(ConsumerId),
-    /// Pipe: its node waits for messages of this queue, and there are some, or the queue is gone.
+    /// Pipe: a queue that this node is waiting on has messages, or was deleted.
     Available(PipeId, QueueId),
-    /// Set: dead letter `id` of `queue` waits to be routed and published, then `DeadLettered`.
+    /// Set: a dead letter must be routed and published, and then reported with `DeadLettered`.
     DeadLetter(DeadLetter),
-    /// Set: the queue deleted itself (auto-delete, expiry); the topology must forget it.
-    QueueGone(QueueId),
+    /// Set: the queue deleted itself (auto-delete or expiry), so its topology record must be removed.
+    QueueDeleted(QueueId),
 }
 
 /// A run of messages leased to one consumer: delivery numbers `first_no ..`, positions `first ..`, `count` of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// To whom.
+    /// The consumer.
     pub consumer: ConsumerId,
-    /// Delivery number of the first; with the consumer it is the lease's fencing token. From 1, never reused.
+    /// Delivery number of the first message. Together with the consumer, it is the lease's fencing token. Starts at 1 and is never reused.
     pub first_no: u64,
-    /// Position of the first.
+    /// Position of the first message.
     pub first: Position,
-    /// How many, at least 1.
+    /// Number of messages, at least 1.
     pub count: u32,
-    /// Body bytes of each.
+    /// Body size of each message, in bytes.
     pub size: u32,
-    /// Handed out before.
+    /// Whether the messages were delivered before.
     pub redelivered: bool,
     /// Earlier deliveries (x-acquired-count).
     pub acquired: u32,
     /// Earlier failed deliveries (x-delivery-count).
     pub failed: u32,
-    /// They are more than the consumer may have: its node keeps them until others were settled.
-    pub ahead: bool,
-    /// Offset of the first, if they come from a stream; its place in the past, if they are only read there.
+    /// The messages exceed the consumer's prefetch, so its node buffers them until others are settled.
+    pub read_ahead: bool,
+    /// Offset of the first message in a stream, or among the retained messages for a read-only consumer.
     pub offset: Option<u64>,
 }
 
 impl Delivery {
-    /// Without what came before delivery number `no`; `None` if nothing is left.
+    /// Returns the messages from delivery number `no` on, or `None` if there are none.
     #[must_use]
     pub fn from_no(&self, no: u64) -> Option<Self> {
         let before = no.saturating_sub(self.first_no);
@@ -77,27 +77,27 @@ impl Delivery {
     }
 }
 
-/// A consumer, or a channel's holder of basic.get leases, that was too slow.
+/// A consumer, or a channel's holder of basic.get leases, whose lease timed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimedOut {
-    /// Who. A consumer is detached by now.
+    /// The consumer, which is already detached.
     pub consumer: ConsumerId,
-    /// Its channel is to be closed; otherwise it is told basic.cancel.
+    /// Whether to close its channel, rather than send basic.cancel.
     pub close: bool,
-    /// How long its leases were, ms.
+    /// The lease duration, ms.
     pub timeout: Millis,
 }
 
 /// A message that must move to the dead-letter exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeadLetter {
-    /// The queue it died in.
+    /// The source queue.
     pub queue: QueueId,
-    /// Names the dead letter in the queue's outbox.
+    /// The dead letter's ID in the queue's outbox.
     pub id: u64,
-    /// Where its bytes are.
+    /// The message's position in the log.
     pub position: Position,
-    /// Why.
+    /// The reason for dead-lettering.
     pub reason: DeathReason,
 }
 
@@ -114,12 +114,12 @@ pub enum DeathReason {
     DeliveryLimit,
 }
 
-/// The answer to a command.
+/// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// Done.
     Done,
-    /// CloseNode of a node that came back so many times.
+    /// CloseNode was ignored, because the node has returned this many times.
     Returned(u64),
     /// Messages removed (purge, delete).
     Count(u64),
@@ -129,7 +129,7 @@ pub enum Reply {
         unsettled: u64,
         consumers: u32,
     },
-    /// Rewind: what came again, or with `dry` what would.
+    /// Rewind: the messages that were restored, or would be in a dry run.
     Rewound(Rewound),
     /// Delete with if_unused.
     InUse,
@@ -139,34 +139,35 @@ pub enum Reply {
     NoQueue,
     /// Subscribed; deliveries follow.
     Subscribed,
-    /// Another consumer is exclusive, or this one asked to be and is not alone.
+    /// Another consumer is exclusive, or this one requested exclusive access to a queue that has consumers.
     ExclusiveUse,
-    /// Unsubscribed. `deleted`: the queue went with its last consumer (auto-delete).
+    /// Unsubscribed. `deleted` is the queue, if it was auto-deleted with its last consumer.
     Unsubscribed { deleted: Option<QueueId> },
-    /// The session or channel is closed; queues that went with it.
+    /// The session or channel is closed. `deleted` lists the queues that were auto-deleted with it.
     Closed { deleted: Vec<QueueId> },
     /// basic.get: the message, and how many are ready after it.
     Got { delivery: Delivery, ready: u64 },
     /// basic.get on an empty queue.
     GotNothing,
-    /// Redeem of a lease that had ended; Subscribe and Receive of what is not known yet; Get of a withheld message; a stale ChangePart.
+    /// The command did not apply: a receipt whose lease has ended, a command that needs a higher feature level, a Get of a withheld
+    /// message, or a stale ChangePart.
     Late,
-    /// Receive: the messages, in their order; none if there were none.
+    /// Receive: the messages in order, possibly none.
     Received {
-        /// In runs.
+        /// The messages, as runs.
         runs: Vec<ReceivedRun>,
-        /// When, by the set's clock.
+        /// Time of the receive, by the broker set's clock.
         at: Millis,
-        /// Messages that are ready after it.
+        /// Number of messages that are still ready.
         ready: u64,
     },
-    /// Redeem with a claim, of a lease that had ended.
-    Ended(Ended),
-    /// Pick: those that were there, one by one, in the queue's order.
+    /// A settlement by receipt with a claim, whose lease had already ended.
+    EndedLease(EndedLease),
+    /// Pick: the messages that were found, one per delivery, in queue order.
     Picked(Vec<Delivery>),
-    /// Pick: so many were taken out of the middle of the queue that no more can be remembered.
+    /// Pick: the limit on messages removed from the middle of the queue has been reached.
     Full,
-    /// ChangePart and InspectPart: the state of the part after the command.
+    /// ChangePart and InspectPart: the state of the partition after the command.
     Part(PartStatus),
     /// ExportWindow: the next keys, in the order of their names; none after the last.
     Window(Vec<WindowEntry>),
@@ -177,33 +178,33 @@ pub enum Reply {
 pub struct ReceivedRun {
     /// The messages, and their leases.
     pub delivery: Delivery,
-    /// How often each was received, this time included.
+    /// Receive count of each message, including this receive.
     pub receives: u32,
-    /// When that was for the first time.
+    /// Time of the first receive.
     pub first: Millis,
 }
 
-/// What became of a received message whose lease had ended.
+/// The state of a received message whose lease has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
-    /// It is in its queue, and nobody has had it since.
-    Free,
-    /// Somebody has it, or has had it since.
-    Taken,
-    /// It is not in its queue any more.
-    Gone,
+pub enum EndedLease {
+    /// It is back in its queue, and has not been delivered since.
+    Requeued,
+    /// It has been delivered again.
+    Redelivered,
+    /// It is no longer in its queue.
+    Removed,
 }
 
-/// What a rewind brings.
+/// The result of a rewind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rewound {
-    /// Messages that become visible, or go.
+    /// Number of messages that are restored, or removed by an undo.
     pub messages: u64,
     /// Their body bytes.
     pub bytes: u64,
-    /// When the first and the last of all that comes again were published.
+    /// Publish time of the oldest message that will be replayed.
     pub first: Option<Millis>,
-    /// See `first`.
+    /// Publish time of the newest message that will be replayed.
     pub last: Option<Millis>,
 }
 

@@ -1,48 +1,47 @@
-//! Messages come in: taken to the end of their level, handed on at once, delayed, or refused.
+//! Enqueueing: a published message is appended to its priority level, delivered immediately, delayed or refused.
 //!
-//! Invariant: a refused message leaves no trace but its refusal (and its dead letter).
-//! Not here: what a full queue drops (deliver.rs).
+//! A refused message has no effect other than the refusal and its dead letter. Dropping from a full queue is in deliver.rs.
 
 use super::Source;
-use super::command::{Enqueue, Key, Overflow};
+use super::command::{DeduplicationKey, Enqueue, Overflow};
 use super::deduplication::PublishOutcome;
 use super::effect::{DeathReason, Effect, Effects};
 use super::lease::Piece;
 use super::machine::SetMachine;
 use super::pages::{NEVER, Run};
-use super::queue::{Ground, Queue};
+use super::queue::{Queue, QueueContext};
 use leveret_base::{ClusterLevel, Millis, Position};
 
 impl SetMachine {
     /// Enqueues one message, unless the queue's deduplication window contains its key.
-    pub(super) fn enqueue_once(
+    pub(super) fn enqueue_deduplicated(
         &mut self,
         source: Source,
         run: Enqueue,
-        mut key: Key,
+        mut key: DeduplicationKey,
         effects: &mut Effects,
     ) {
         let queue = self.queues.get_mut(&run.queue);
         if let Some(queue) = queue.filter(|queue| !queue.part.sealed)
-            && let Some(window) = queue.config.once
+            && let Some(window) = queue.config.deduplication
         {
-            let refuses = queue.refuses_when_full() && queue.room(run.size) == 0;
+            let refuses = queue.refuses_when_full() && queue.remaining_capacity(run.size) == 0;
             let outcome = match (self.level >= ClusterLevel::SIXTH, refuses) {
                 (false, _) => PublishOutcome::Unchecked,
                 (true, true) => PublishOutcome::Refused,
                 (true, false) if queue.part.moved_in => PublishOutcome::StoredAfterMove,
                 (true, false) => PublishOutcome::Stored,
             };
-            let known = queue.known.get_or_insert_default();
-            known.expire(window, self.ground.now);
-            if known.is_duplicate(key) {
-                queue.flow.repeats += 1;
-                let first = key.first.and(known.firsts.get(&key.name));
-                effects.extend(first.map(|first| Effect::Repeats(source, *first)));
+            let seen_keys = queue.deduplication.get_or_insert_default();
+            seen_keys.expire(window, self.context.now);
+            if seen_keys.is_duplicate(key) {
+                queue.counters.duplicates += 1;
+                let first = key.first.and(seen_keys.originals.get(&key.name));
+                effects.extend(first.map(|first| Effect::Duplicate(source, *first)));
                 return;
             }
             key.first = key.first.filter(|_| self.level >= ClusterLevel::FIFTH);
-            known.record(key, outcome, self.ground.now);
+            seen_keys.record(key, outcome, self.context.now);
         }
         self.enqueue(source, 0, run, effects);
     }
@@ -70,14 +69,14 @@ impl SetMachine {
             }
             return;
         };
-        let ground = &mut self.ground;
+        let context = &mut self.context;
         let ttl = match (queue.config.message_ttl, run.ttl) {
             _ if queue.is_stream() => None,
             (Some(a), Some(b)) => Some(a.min(b)),
             (a, b) => a.or(b),
         };
         let delay = run.delay.filter(|delay| delay.0 > 0);
-        let visible_at = ground.now.plus(delay.unwrap_or_default());
+        let visible_at = context.now.plus(delay.unwrap_or_default());
         let priority = run.priority.unwrap_or(queue.config.default_priority);
         let level = priority.min(queue.config.max_priority.unwrap_or(0));
         let fresh = Run {
@@ -90,25 +89,32 @@ impl SetMachine {
         let mut piece = Piece::new(fresh, level);
         if !queue.refuses_when_full() {
             let due = delay.map(|_| visible_at);
-            admit_all(queue, piece, due, ttl, ground, effects);
+            admit_drop_head(queue, piece, due, ttl, context, effects);
             return;
         }
         let mut seq = source.seq + u64::from(skip);
         loop {
-            let room = queue.room(piece.run.size);
+            let room = queue.remaining_capacity(piece.run.size);
             let all = room >= u64::from(piece.run.count);
             if room == 0 {
                 break;
             }
             let part = if all { piece } else { piece.split(room as u32) };
             seq += u64::from(part.run.count);
-            admit(queue, part, delay.map(|_| visible_at), ttl, ground, effects);
-            queue.settle_down(ground, effects);
+            admit(
+                queue,
+                part,
+                delay.map(|_| visible_at),
+                ttl,
+                context,
+                effects,
+            );
+            queue.dispatch(context, effects);
             if all {
                 return;
             }
         }
-        refuse(queue, Source { seq, ..source }, piece, ground, effects);
+        refuse(queue, Source { seq, ..source }, piece, context, effects);
     }
 }
 
@@ -118,16 +124,16 @@ impl Queue {
     }
 }
 
-/// Takes a run into a queue that makes room by dropping its head.
+/// Adds a run to a queue that makes room by dropping its head.
 ///
-/// Without time to live a message expires at once only at the head, and whether it comes there is decided by what a limit
-/// drops in front of it: such messages go one by one.
-fn admit_all(
+/// With a TTL of 0, a message expires immediately only if it is at the head, and that depends on what the length limit drops before it.
+/// Such messages are therefore added one at a time.
+fn admit_drop_head(
     queue: &mut Queue,
     mut piece: Piece,
     due: Option<Millis>,
     ttl: Option<Millis>,
-    ground: &mut Ground,
+    context: &mut QueueContext,
     effects: &mut Effects,
 ) {
     let limited = queue.config.max_length.is_some() || queue.config.max_length_bytes.is_some();
@@ -135,63 +141,63 @@ fn admit_all(
         true => piece.run.count,
         false => 1,
     };
-    for left in (1..=parts).rev() {
-        let part = if left > 1 { piece.split(1) } else { piece };
-        admit(queue, part, due, ttl, ground, effects);
-        queue.settle_down(ground, effects);
+    for remaining in (1..=parts).rev() {
+        let part = if remaining > 1 { piece.split(1) } else { piece };
+        admit(queue, part, due, ttl, context, effects);
+        queue.dispatch(context, effects);
     }
 }
 
-/// Takes a run in: late, straight to consumers, or to the end of its level.
+/// Adds a run: delays it, delivers it directly, or appends it to its priority level.
 fn admit(
     queue: &mut Queue,
     mut piece: Piece,
     due: Option<Millis>,
     ttl: Option<Millis>,
-    ground: &mut Ground,
+    context: &mut QueueContext,
     effects: &mut Effects,
 ) {
     let count = u64::from(piece.run.count);
-    ground.live.add(piece.run.first, count);
-    ground.totals.enqueued += count;
-    queue.flow.published += count;
+    context.live.add(piece.run.first, count);
+    context.totals.enqueued += count;
+    queue.counters.published += count;
     if let Some(due) = due {
-        queue.delay(piece, due, ground);
+        queue.delay(piece, due, context);
         return;
     }
-    queue.remember(&mut piece, ground);
+    queue.retain_run(&mut piece, context);
     let rest = if queue.ready == 0 && !queue.is_stream() {
-        queue.serve(piece, ground, effects)
+        queue.deliver_directly(piece, context, effects)
     } else {
         Some(piece)
     };
-    // Behind another message it waits until it is at the head, as all that has expired does.
+    // Behind another message, it stays until it reaches the head, like any expired message.
     let expires = ttl == Some(Millis(0)) && queue.ready == 0;
     let stays = rest.filter(|_| !expires).map_or(0, |rest| rest.run.count);
-    queue.skipped_the_queue(piece.level, piece.run.count - stays);
+    queue.mark_delivered_directly(piece.level, piece.run.count - stays);
     match rest {
-        Some(rest) if expires => queue.retire(rest, DeathReason::Expired, ground, effects),
-        Some(rest) => queue.push(rest, ground),
+        Some(rest) if expires => queue.dead_letter(rest, DeathReason::Expired, context, effects),
+        Some(rest) => queue.push(rest, context),
         None => {}
     }
 }
 
-/// Turns a run away from a full queue; `source` is that of its first message.
+/// Refuses a run because the queue is full. `source` is that of its first message.
 fn refuse(
     queue: &mut Queue,
     source: Source,
     piece: Piece,
-    ground: &mut Ground,
+    context: &mut QueueContext,
     effects: &mut Effects,
 ) {
     let count = piece.run.count;
-    ground.totals.refused += u64::from(count);
+    context.totals.refused += u64::from(count);
     for slot in 0..count {
         let seq = source.seq + u64::from(slot);
         effects.push(Effect::Refused(Source { seq, ..source }));
     }
     if queue.config.overflow == Overflow::RejectPublishDlx && queue.config.dead_letters {
-        ground.live.add(piece.run.first, u64::from(count));
-        queue.retire(piece, DeathReason::MaxLen, ground, effects);
+        context.live.add(piece.run.first, u64::from(count));
+        queue.dead_letter(piece, DeathReason::MaxLen, context, effects);
     }
 }

@@ -9,7 +9,7 @@
 //! and then the group is out until all of them are deleted or visible again.
 //! Invariants: a message is out while somebody has it and will say what became of it, or while it waits for its next try. What
 //! came back or was passed over stands there one by one. Behind `last` there is nothing in the ready index.
-//! Limits: [`limits::GROUPS_AHEAD_MAX`] messages are passed over; who stands behind them waits, whatever its group. Two groups may
+//! Limits: [`limits::GROUP_BLOCKED_MAX`] messages are passed over; who stands behind them waits, whatever its group. Two groups may
 //! have the same key, and then wait for each other. Such a queue has one level of priority, and keeps nothing of the past.
 //! Not here: which key a group has (`leveret_core`).
 
@@ -17,155 +17,167 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::command::QueueConfig;
 use super::lease::Piece;
-use super::level::Level;
 use super::pages::Run;
-use super::queue::{Ground, Queue};
-use super::ready::Store;
+use super::priority_level::PriorityLevel;
+use super::queue::{Queue, QueueContext};
+use super::ready::PageStore;
 use leveret_base::{Position, limits};
 
-/// See the module's head.
+/// The message group state of one queue.
 #[derive(Debug, Default)]
-pub(super) struct Groups {
-    /// Of each group, messages that are out.
-    out: BTreeMap<u32, u64>,
-    /// What came back or was passed over.
-    back: BTreeSet<(u32, Position)>,
-    /// Of each group that is not out, the first of those.
-    free: BTreeSet<Position>,
-    /// The last message that went to the ready index.
+pub(super) struct MessageGroups {
+    /// For each locked group, the number of messages that lock it.
+    locked: BTreeMap<u32, u64>,
+    /// The returned and skipped messages, by group.
+    waiting: BTreeSet<(u32, Position)>,
+    /// The first waiting message of each unlocked group.
+    eligible: BTreeSet<Position>,
+    /// The last message that was appended to the ready index.
     pub last: Position,
-    /// The group of which a receive under way has a message: it may have more of them.
-    open: Option<u32>,
+    /// The group from which the current receive has taken a message. It may take more, although the group is locked.
+    receiving: Option<u32>,
 }
 
-impl Groups {
-    /// Whether nobody may have a message of this group.
-    pub fn is_out(&self, group: u32) -> bool {
-        self.out.contains_key(&group)
+impl MessageGroups {
+    /// Whether no message of this group can be delivered.
+    pub fn is_locked(&self, group: u32) -> bool {
+        self.locked.contains_key(&group)
     }
 
     fn first(&self, group: u32) -> Option<Position> {
         let all = (group, Position(0))..=(group, Position(u64::MAX));
-        self.back.range(all).next().map(|(_, at)| *at)
+        self.waiting.range(all).next().map(|(_, at)| *at)
     }
 
-    /// Changes what is known of a group, and after it which of its messages may go.
+    /// Applies a change to a group, and then updates its entry in `eligible`.
     fn change(&mut self, group: u32, change: impl FnOnce(&mut Self)) {
         if let Some(at) = self.first(group) {
-            self.free.remove(&at);
+            self.eligible.remove(&at);
         }
         change(self);
-        if let Some(at) = self.first(group).filter(|_| !self.is_out(group)) {
-            self.free.insert(at);
+        if let Some(at) = self.first(group).filter(|_| !self.is_locked(group)) {
+            self.eligible.insert(at);
         }
     }
 
-    fn stands(&mut self, group: u32, at: Position) {
+    fn add_waiting(&mut self, group: u32, at: Position) {
         self.change(group, |groups| {
-            groups.back.insert((group, at));
+            groups.waiting.insert((group, at));
         });
     }
 
-    fn goes(&mut self, group: u32, at: Position) {
+    fn remove_waiting(&mut self, group: u32, at: Position) {
         self.change(group, |groups| {
-            groups.back.remove(&(group, at));
+            groups.waiting.remove(&(group, at));
         });
     }
 
-    /// So many more messages are out; what has no group never is.
-    fn add_out(&mut self, group: u32, count: u64) {
+    /// Adds `count` messages to a group's lock. Messages without a group lock nothing.
+    fn lock(&mut self, group: u32, count: u64) {
         if group > 0 {
             self.change(group, |groups| {
-                *groups.out.entry(group).or_default() += count
+                *groups.locked.entry(group).or_default() += count
             });
         }
     }
 
-    fn end_out(&mut self, group: u32, count: u64) {
+    fn unlock(&mut self, group: u32, count: u64) {
         if group > 0 {
             self.change(group, |groups| {
-                let left = groups.out.remove(&group).unwrap_or_default();
-                assert!(left >= count, "{left} of a group are out, {count} end");
-                if left > count {
-                    groups.out.insert(group, left - count);
+                let remaining = groups.locked.remove(&group).unwrap_or_default();
+                assert!(
+                    remaining >= count,
+                    "{remaining} of a group are out, {count} end"
+                );
+                if remaining > count {
+                    groups.locked.insert(group, remaining - count);
                 }
             });
         }
     }
 
-    /// Puts the first message of the ready index to those that came back.
-    fn pass_over(&mut self, level: &mut Level, run: Run, store: &mut Store) {
+    /// Moves the first message of the ready index to the returned messages.
+    fn skip_message(&mut self, level: &mut PriorityLevel, run: Run, store: &mut PageStore) {
         level.ready.advance(1);
         level.trim(store);
         let one = Piece::new(Run { count: 1, ..run }, 0);
         level.returned.insert(run.first, one);
-        self.stands(run.group, run.first);
+        self.add_waiting(run.group, run.first);
     }
 
-    /// What is next: of the group of which a receive has a message, or else of any that may go.
-    fn next(&mut self, level: &mut Level, store: &mut Store) -> Option<Piece> {
+    /// The next message: from the group that the current receive is taking, or else from any unlocked group.
+    fn next(&mut self, level: &mut PriorityLevel, store: &mut PageStore) -> Option<Piece> {
         let more = self
-            .open
-            .and_then(|group| self.next_of(group, level, store));
-        more.or_else(|| self.next_of_any(level, store))
+            .receiving
+            .and_then(|group| self.next_in_group(group, level, store));
+        more.or_else(|| self.next_in_any_group(level, store))
     }
 
-    fn next_of(&mut self, group: u32, level: &mut Level, store: &mut Store) -> Option<Piece> {
+    fn next_in_group(
+        &mut self,
+        group: u32,
+        level: &mut PriorityLevel,
+        store: &mut PageStore,
+    ) -> Option<Piece> {
         loop {
-            let back = self.first(group);
+            let waiting = self.first(group);
             let ready = level.ready.front(store);
-            let Some(run) = ready.filter(|run| back.is_none_or(|at| run.first < at)) else {
-                return back.and_then(|at| level.returned.get(&at).copied());
+            let Some(run) = ready.filter(|run| waiting.is_none_or(|at| run.first < at)) else {
+                return waiting.and_then(|at| level.returned.get(&at).copied());
             };
             if run.group == group {
                 return Some(Piece::new(run, 0));
             }
-            if level.returned.len() >= limits::GROUP_MORE_MAX {
-                return back.and_then(|at| level.returned.get(&at).copied());
+            if level.returned.len() >= limits::GROUP_LOOKAHEAD_MAX {
+                return waiting.and_then(|at| level.returned.get(&at).copied());
             }
-            self.pass_over(level, run, store);
+            self.skip_message(level, run, store);
         }
     }
 
-    fn next_of_any(&mut self, level: &mut Level, store: &mut Store) -> Option<Piece> {
+    fn next_in_any_group(
+        &mut self,
+        level: &mut PriorityLevel,
+        store: &mut PageStore,
+    ) -> Option<Piece> {
         loop {
-            let back = self.free.first().copied();
+            let waiting = self.eligible.first().copied();
             let ready = level.ready.front(store);
-            let Some(run) = ready.filter(|run| back.is_none_or(|at| run.first < at)) else {
-                return back.and_then(|at| level.returned.get(&at).copied());
+            let Some(run) = ready.filter(|run| waiting.is_none_or(|at| run.first < at)) else {
+                return waiting.and_then(|at| level.returned.get(&at).copied());
             };
-            if !self.is_out(run.group) {
+            if !self.is_locked(run.group) {
                 return Some(Piece::new(run, 0));
             }
-            if level.returned.len() >= limits::GROUPS_AHEAD_MAX {
-                return back.and_then(|at| level.returned.get(&at).copied());
+            if level.returned.len() >= limits::GROUP_BLOCKED_MAX {
+                return waiting.and_then(|at| level.returned.get(&at).copied());
             }
-            self.pass_over(level, run, store);
+            self.skip_message(level, run, store);
         }
     }
 }
 
 impl QueueConfig {
-    /// Without what a queue with groups does not have. A stream has none.
+    /// Removes the settings that cannot be combined with message groups. A stream has no groups.
     #[must_use]
-    pub fn consistent(mut self) -> Self {
+    pub fn normalized(mut self) -> Self {
         self.groups &= self.stream.is_none();
         if self.groups {
-            (self.max_priority, self.keeps) = (None, None);
+            (self.max_priority, self.retain) = (None, None);
         }
         self
     }
 }
 
 impl Queue {
-    /// Whether nobody may have a message of this group now.
-    pub(super) fn holds_back(&self, group: u32) -> bool {
+    /// Whether no message of this group can be delivered now.
+    pub(super) fn is_group_locked(&self, group: u32) -> bool {
         let groups = self.groups.as_ref();
-        groups.is_some_and(|groups| groups.is_out(group))
+        groups.is_some_and(|groups| groups.is_locked(group))
     }
 
-    /// What of a level is next for whoever asks.
-    pub(super) fn head(&mut self, level: u8, store: &mut Store) -> Option<Piece> {
+    /// The next deliverable run of a priority level.
+    pub(super) fn head(&mut self, level: u8, store: &mut PageStore) -> Option<Piece> {
         let slot = self.levels.get_mut(usize::from(level))?;
         match &mut self.groups {
             Some(groups) => groups.next(slot, store),
@@ -173,36 +185,41 @@ impl Queue {
         }
     }
 
-    /// The first message of a level, what a rewind brings again aside, whoever may have it.
-    pub(super) fn own_head(&mut self, level: u8, store: &mut Store) -> Option<Piece> {
+    /// The first run of a priority level, ignoring group locks and messages restored by a rewind.
+    pub(super) fn regular_head(&mut self, level: u8, store: &mut PageStore) -> Option<Piece> {
         let slot = self.levels.get_mut(usize::from(level))?;
         if self.groups.is_none() {
-            return slot.own_head(level, store);
+            return slot.regular_head(level, store);
         }
         let ready = slot.ready.front(store).map(|run| Piece::new(run, 0));
-        let back = slot.returned.first_key_value().map(|(_, piece)| *piece);
-        let both = ready.into_iter().chain(back);
+        let waiting = slot.returned.first_key_value().map(|(_, piece)| *piece);
+        let both = ready.into_iter().chain(waiting);
         both.min_by_key(|piece| piece.run.first)
     }
 
-    /// Takes up to `max` messages from the beginning of `piece`, a head in a queue with groups.
-    pub(super) fn take_piece(&mut self, mut piece: Piece, max: u64, ground: &mut Ground) -> Piece {
+    /// Takes up to `max` messages from the start of `piece`, which is a head of a queue with groups.
+    pub(super) fn take_piece(
+        &mut self,
+        mut piece: Piece,
+        max: u64,
+        context: &mut QueueContext,
+    ) -> Piece {
         piece.run.count = u64::from(piece.run.count).min(max) as u32;
         let (group, first) = (piece.run.group, piece.run.first);
         if let (Some(groups), Some(level)) = (&mut self.groups, self.levels.first_mut()) {
             if level.returned.remove(&first).is_some() {
-                groups.goes(group, first);
+                groups.remove_waiting(group, first);
             } else {
                 level.ready.advance(piece.run.count);
-                level.trim(ground.store.get_mut());
+                level.trim(context.store.get_mut());
             }
         }
-        self.shrink(&piece, ground);
+        self.remove_ready(&piece, context);
         piece
     }
 
-    /// Messages come to where they stand by when they were published. `false`: this queue has no groups.
-    pub(super) fn stand_back(&mut self, mut piece: Piece) -> bool {
+    /// Inserts messages among the returned ones, in publish order. Returns false if the queue has no groups.
+    pub(super) fn insert_waiting(&mut self, mut piece: Piece) -> bool {
         if self.groups.is_none() {
             return false;
         }
@@ -211,7 +228,7 @@ impl Queue {
             let one = if more { piece.split(1) } else { piece };
             self.level(0).returned.insert(one.run.first, one);
             if let Some(groups) = &mut self.groups {
-                groups.stands(one.run.group, one.run.first);
+                groups.add_waiting(one.run.group, one.run.first);
             }
             if !more {
                 return true;
@@ -219,8 +236,8 @@ impl Queue {
         }
     }
 
-    /// Whether a run that becomes visible may go to the end of the ready index: it does not if later ones are there.
-    pub(super) fn is_last(&mut self, run: &Run) -> bool {
+    /// Whether a newly visible run can be appended to the ready index, which it cannot if later messages are there. Advances `last` if so.
+    pub(super) fn try_extend_ready(&mut self, run: &Run) -> bool {
         let Some(groups) = &mut self.groups else {
             return true;
         };
@@ -231,100 +248,106 @@ impl Queue {
         last
     }
 
-    /// One message was taken from those that came back, wherever it stood.
-    pub(super) fn pulled(&mut self, piece: &Piece) {
+    /// Updates the groups after a returned message was removed from any position.
+    pub(super) fn on_returned_removed(&mut self, piece: &Piece) {
         if let Some(groups) = &mut self.groups {
-            groups.goes(piece.run.group, piece.run.first);
+            groups.remove_waiting(piece.run.group, piece.run.first);
         }
     }
 
-    /// Nothing is ready any more.
-    pub(super) fn stand_empty(&mut self) {
+    /// Clears the waiting messages when the queue is purged.
+    pub(super) fn clear_waiting(&mut self) {
         if let Some(groups) = &mut self.groups {
-            groups.back.clear();
-            groups.free.clear();
+            groups.waiting.clear();
+            groups.eligible.clear();
         }
     }
 
-    /// These are out from now on.
-    pub(super) fn go_out(&mut self, piece: &Piece) {
+    /// Locks the group of these messages.
+    pub(super) fn lock_group(&mut self, piece: &Piece) {
         if let Some(groups) = &mut self.groups {
-            groups.add_out(piece.run.group, u64::from(piece.run.count));
+            groups.lock(piece.run.group, u64::from(piece.run.count));
         }
     }
 
-    /// These are not out any more.
-    pub(super) fn come_in(&mut self, piece: &Piece) {
+    /// Releases these messages' lock on their group.
+    pub(super) fn unlock_group(&mut self, piece: &Piece) {
         if let Some(groups) = &mut self.groups {
-            groups.end_out(piece.run.group, u64::from(piece.run.count));
+            groups.unlock(piece.run.group, u64::from(piece.run.count));
         }
     }
 
-    /// Messages of this group are for the receive under way, though some are out; or that is over.
-    pub(super) fn open_group(&mut self, group: Option<u32>) {
+    /// Sets the group from which the current receive may take messages despite its lock. `None` ends that.
+    pub(super) fn set_receiving_group(&mut self, group: Option<u32>) {
         if let Some(groups) = &mut self.groups {
-            groups.open = group.filter(|group| *group > 0);
+            groups.receiving = group.filter(|group| *group > 0);
         }
     }
 
-    /// Ready messages; 0 if nobody may have one.
-    pub(super) fn left(&mut self, ground: &mut Ground) -> u64 {
-        let blocked = self.groups.is_some() && self.head(0, ground.store.get_mut()).is_none();
+    /// The number of ready messages, or 0 if none can be delivered.
+    pub(super) fn deliverable(&mut self, context: &mut QueueContext) -> u64 {
+        let blocked = self.groups.is_some() && self.head(0, context.store.get_mut()).is_none();
         if blocked || self.part.held {
             return 0;
         }
         self.ready
     }
 
-    /// Finds out again what follows from what stands where; `out` is what consumers have.
-    pub(super) fn regroup(&mut self, last: Position, out: &[Piece]) {
-        self.groups = Some(Box::new(Groups {
+    /// Rebuilds the group state from the queue's messages. `locked` are the leased ones.
+    pub(super) fn rebuild_groups(&mut self, last: Position, locked: &[Piece]) {
+        self.groups = Some(Box::new(MessageGroups {
             last,
-            ..Groups::default()
+            ..MessageGroups::default()
         }));
-        let tries = self.delayed.came_back().filter(|piece| piece.acquired > 0);
-        let out: Vec<Piece> = out.iter().chain(tries).copied().collect();
-        out.iter().for_each(|piece| self.go_out(piece));
+        let retries = self
+            .delayed
+            .iter_full_runs()
+            .filter(|piece| piece.acquired > 0);
+        let locked: Vec<Piece> = locked.iter().chain(retries).copied().collect();
+        locked.iter().for_each(|piece| self.lock_group(piece));
         let Some(groups) = &mut self.groups else {
             return;
         };
         for piece in self.levels.iter().flat_map(|level| level.returned.values()) {
-            groups.stands(piece.run.group, piece.run.first);
+            groups.add_waiting(piece.run.group, piece.run.first);
         }
     }
 }
 
 #[cfg(test)]
 impl Queue {
-    /// Panics if what is at hand does not follow from what stands where; `leased` is what consumers have.
+    /// Panics if the group state does not match the queue's messages. `leased` are those that consumers hold.
     pub(super) fn check_groups(&self, leased: &[Piece]) {
         let Some(groups) = &self.groups else { return };
-        let mut out: BTreeMap<u32, u64> = BTreeMap::new();
-        let tries = self.delayed.came_back().filter(|piece| piece.acquired > 0);
-        for piece in leased.iter().chain(tries).filter(|p| p.run.group > 0) {
-            *out.entry(piece.run.group).or_default() += u64::from(piece.run.count);
+        let mut locked: BTreeMap<u32, u64> = BTreeMap::new();
+        let retries = self
+            .delayed
+            .iter_full_runs()
+            .filter(|piece| piece.acquired > 0);
+        for piece in leased.iter().chain(retries).filter(|p| p.run.group > 0) {
+            *locked.entry(piece.run.group).or_default() += u64::from(piece.run.count);
         }
         assert_eq!(
-            (&groups.out, groups.open),
-            (&out, None),
+            (&groups.locked, groups.receiving),
+            (&locked, None),
             "queue {}",
             self.id
         );
         let returned = self.levels.iter().flat_map(|level| level.returned.values());
         let returned: Vec<_> = returned.collect();
         assert!(returned.iter().all(|piece| piece.run.count == 1));
-        let back = returned
+        let waiting = returned
             .iter()
             .map(|piece| (piece.run.group, piece.run.first));
-        assert_eq!(groups.back, back.collect());
+        assert_eq!(groups.waiting, waiting.collect());
         let mut firsts: BTreeMap<u32, Position> = BTreeMap::new();
         for (group, at) in groups
-            .back
+            .waiting
             .iter()
-            .filter(|(group, _)| !out.contains_key(group))
+            .filter(|(group, _)| !locked.contains_key(group))
         {
             firsts.entry(*group).or_insert(*at);
         }
-        assert_eq!(groups.free, firsts.into_values().collect());
+        assert_eq!(groups.eligible, firsts.into_values().collect());
     }
 }

@@ -11,20 +11,19 @@ use super::lease::Consumer;
 use super::machine::SetMachine;
 use leveret_base::{ConsumerId, NodeId, PipeId, SessionId};
 
-/// What one consumer, or holder of basic.get leases, has.
+/// The messages held by one consumer, or by a holder of basic.get leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
-    /// It gets deliveries, or is a holder.
+pub struct HeldMessages {
+    /// Whether it is still attached, or is a basic.get holder.
     pub attached: bool,
     /// The number its next delivery will have.
     pub next_no: u64,
-    /// What it was given and has not settled (or, without acks, not been sent), by number. Not told of a stream's, nor of the past.
+    /// Its unsettled deliveries (or, without acknowledgements, its unsent ones), by number. Empty for streams and read-only consumers.
     pub deliveries: Vec<Delivery>,
 }
 
 impl SetMachine {
-    /// The nodes that have something here, be it a consumer, a lease or a channel's limit, with their last incarnation.
-    /// O(nodes).
+    /// The nodes that have a consumer, lease or channel limit here, with their last incarnation. O(nodes).
     #[must_use]
     pub fn holders(&self) -> Vec<(NodeId, u64)> {
         let pipes = self.pipes.iter();
@@ -44,10 +43,10 @@ impl SetMachine {
             .collect()
     }
 
-    /// What the consumers of `pipe` hold, by session. O(consumers of the set + what they hold).
+    /// The messages held by the consumers of `pipe`, by session. O(consumers of the broker set + their leases).
     #[must_use]
-    pub fn held(&self, pipe: PipeId) -> BTreeMap<(SessionId, ConsumerId), Held> {
-        let consumers = self.ground.consumers.iter();
+    pub fn held(&self, pipe: PipeId) -> BTreeMap<(SessionId, ConsumerId), HeldMessages> {
+        let consumers = self.context.consumers.iter();
         let own = consumers.filter(|(_, consumer)| consumer.pipe == pipe);
         own.map(|(id, consumer)| ((consumer.session, *id), consumer.held(*id)))
             .collect()
@@ -55,26 +54,26 @@ impl SetMachine {
 }
 
 impl Consumer {
-    fn held(&self, id: ConsumerId) -> Held {
+    fn held(&self, id: ConsumerId) -> HeldMessages {
         let mut deliveries: Vec<Delivery> = Vec::new();
-        if self.cursor.is_none() && !self.reads {
+        if self.cursor.is_none() && !self.read_only {
             let leases = self.leases.all();
             deliveries.extend(leases.map(|(no, lease)| lease.piece.delivery(id, *no)));
-            let on_way = self.on_way.iter();
-            let on_way: u64 = on_way.map(|piece| u64::from(piece.run.count)).sum();
-            let mut no = self.next_no - on_way;
-            for piece in self.on_way.iter() {
+            let in_flight = self.in_flight.iter();
+            let in_flight: u64 = in_flight.map(|piece| u64::from(piece.run.count)).sum();
+            let mut no = self.next_no - in_flight;
+            for piece in self.in_flight.iter() {
                 deliveries.push(piece.delivery(id, no));
                 no += u64::from(piece.run.count);
             }
             deliveries.sort_unstable_by_key(|delivery| delivery.first_no);
-            // Which of them are ahead is not kept; its node knows what its client may have.
+            // The state does not record which leases are read-ahead. The node enforces its client's prefetch.
             for delivery in &mut deliveries {
-                delivery.ahead = self.ahead > 0;
+                delivery.read_ahead = self.read_ahead > 0;
             }
         }
-        Held {
-            attached: self.attached || self.getter,
+        HeldMessages {
+            attached: self.attached || self.is_get_holder,
             next_no: self.next_no,
             deliveries,
         }

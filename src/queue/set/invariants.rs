@@ -1,21 +1,21 @@
-//! What must hold after every command, checked the slow way. For tests: O(everything).
+//! Exhaustive checks of the invariants that hold after every command. For tests only: they walk the entire state.
 
 use std::collections::{BTreeSet, VecDeque};
 
+use super::history::History;
 use super::lease::Piece;
 use super::machine::SetMachine;
 use super::pages::NEVER;
-use super::past::Past;
 use super::queue::Queue;
-use super::ready::{PageRef, whole};
-use super::stream::{Span, Stream};
+use super::ready::{PageRef, for_each_live_run};
+use super::stream::{OffsetRun, StreamIndex};
 use super::{Credit, Overflow, receiver_of};
 use leveret_base::{Position, QueueId, SessionId, limits};
 
 impl SetMachine {
-    /// Panics with the values of whatever does not hold.
+    /// Panics with the offending values if an invariant is violated.
     pub(super) fn check(&self) {
-        assert_eq!(self.fault(), None);
+        assert_eq!(self.page_error(), None);
         let mut live = 0;
         let mut sums = [0u64; 4];
         for (id, queue) in &self.queues {
@@ -29,25 +29,25 @@ impl SetMachine {
                 }
             };
             let (mut ready, mut ready_bytes) = (0, 0);
-            let (mut again, mut kept) = (0, 0);
+            let (mut replay, mut retained) = (0, 0);
             if let Some(stream) = &queue.stream {
                 (ready, ready_bytes) = check_stream(stream, &mut add);
                 live += stream.middle.iter().map(|page| page.messages).sum::<u64>();
             }
             for level in &queue.levels {
                 let mut runs: Vec<_> = level.returned.values().map(|p| p.run).collect();
-                let struck = &level.ready.struck;
+                let tombstones = &level.ready.tombstones;
                 let mut own: Vec<_> = level.ready.head.iter().chain(&level.ready.tail).collect();
                 let first = level.ready.head.front();
-                assert!(first.is_none_or(|run| !struck.contains(&run.first)));
+                assert!(first.is_none_or(|run| !tombstones.contains(&run.first)));
                 let pages = level.ready.middle.iter();
                 let (opened, pages): (Vec<&PageRef>, Vec<&PageRef>) =
-                    pages.partition(|page| page.may_hold(struck));
-                let mut store = self.ground.store.lock();
+                    pages.partition(|page| page.may_hold(tombstones));
+                let mut store = self.context.store.lock();
                 let opened: Vec<_> = opened.iter().flat_map(|page| store.read(page.id)).collect();
                 own.extend(&opened);
                 for run in own {
-                    whole(struck, *run, &mut |run| runs.push(run));
+                    for_each_live_run(tombstones, *run, &mut |run| runs.push(run));
                 }
                 for run in runs {
                     ready += u64::from(run.count);
@@ -59,17 +59,20 @@ impl SetMachine {
                     ready_bytes += page.bytes;
                     live += page.messages;
                 }
-                if let Some(past) = &level.past {
-                    assert_eq!(past.kept.next - past.fresh, level.ready.messages());
-                    let (count, bytes) = check_again(past);
+                if let Some(history) = &level.history {
+                    assert_eq!(
+                        history.retained.next - history.first_undelivered,
+                        level.ready.messages()
+                    );
+                    let (count, bytes) = check_replay(history);
                     ready += count;
                     ready_bytes += bytes;
-                    again += count;
-                    kept += past.kept.size().0;
+                    replay += count;
+                    retained += history.retained.size().0;
                 }
             }
-            assert_eq!(queue.again, again, "queue {id}");
-            live += kept;
+            assert_eq!(queue.replay_count, replay, "queue {id}");
+            live += retained;
             assert_eq!(
                 (queue.ready, queue.ready_bytes),
                 (ready, ready_bytes),
@@ -81,18 +84,20 @@ impl SetMachine {
                 delayed += u64::from(piece.run.count);
             }
             assert_eq!(queue.delayed_count, delayed);
-            if queue.places == 0 && queue.levels.iter().all(|level| level.past.is_none()) {
+            if queue.last_history_offset == 0
+                && queue.levels.iter().all(|level| level.history.is_none())
+            {
                 let dead = queue.outbox.values();
                 dead.for_each(|(position, ..)| add(*position, 1));
             } else {
-                // A dead letter that has not gone may have come again.
+                // A rewind may have restored a message that is also a pending dead letter.
                 live += queue.outbox.len() as u64;
             }
             assert_eq!(
                 queue.outbox_bytes,
                 queue.outbox.values().map(|o| u64::from(o.2)).sum::<u64>()
             );
-            assert!(queue.readers.hungry.is_empty(), "queue {id}");
+            assert!(queue.readers.runnable.is_empty(), "queue {id}");
             let leased: Vec<Piece> = self.leased(*id);
             if queue.is_stream() {
                 live += leased.iter().map(|p| u64::from(p.run.count)).sum::<u64>();
@@ -118,7 +123,7 @@ impl SetMachine {
                 && queue.config.overflow == Overflow::DropHead
                 && let Some(max) = queue.config.max_length
             {
-                let own = ready - again;
+                let own = ready - replay;
                 assert!(own <= max, "{own} ready, at most {max}");
             }
         }
@@ -132,21 +137,27 @@ impl SetMachine {
                 totals.queues
             ]
         );
-        let on_way = self.ground.consumers.values().flat_map(|c| c.on_way.iter());
-        live += on_way.map(|piece| u64::from(piece.run.count)).sum::<u64>();
-        let readers = self.ground.consumers.values().filter(|c| c.reads);
+        let in_flight = self
+            .context
+            .consumers
+            .values()
+            .flat_map(|c| c.in_flight.iter());
+        live += in_flight
+            .map(|piece| u64::from(piece.run.count))
+            .sum::<u64>();
+        let readers = self.context.consumers.values().filter(|c| c.read_only);
         live += readers.map(|reader| reader.unsettled).sum::<u64>();
         live += self
-            .ground
-            .litter
+            .context
+            .garbage
             .iter()
-            .map(|kept| kept.size().0)
+            .map(|retained| retained.size().0)
             .sum::<u64>();
         assert_eq!(self.live().total(), live);
         self.check_consumers();
     }
 
-    /// What is tracked is what was received and came back, wherever it is now.
+    /// Checks that the tracked messages are exactly those that were received and returned, wherever they are now.
     fn check_tracked(&self, queue: &Queue) {
         let mut tracked = BTreeSet::new();
         let mut add = |piece: &Piece, least: u32| {
@@ -156,9 +167,9 @@ impl SetMachine {
         };
         let levels = queue.levels.iter();
         let returned = levels.flat_map(|level| level.returned.values());
-        let waits = returned.chain(queue.delayed.came_back());
+        let waits = returned.chain(queue.delayed.iter_full_runs());
         waits.for_each(|piece| add(piece, 1));
-        for (id, consumer) in &self.ground.consumers {
+        for (id, consumer) in &self.context.consumers {
             let own = u32::from(*id == receiver_of(queue.id));
             let leases = consumer.leases.all().map(|(_, lease)| lease);
             let leases = leases.filter(|lease| lease.queue == queue.id);
@@ -169,7 +180,7 @@ impl SetMachine {
     }
 
     fn leased(&self, queue: QueueId) -> Vec<Piece> {
-        let consumers = self.ground.consumers.values().filter(|c| !c.reads);
+        let consumers = self.context.consumers.values().filter(|c| !c.read_only);
         let leases = consumers.flat_map(|c| c.leases.all().map(|(_, lease)| lease));
         leases
             .filter(|lease| lease.queue == queue)
@@ -177,12 +188,12 @@ impl SetMachine {
             .collect()
     }
 
-    /// Whether a ready message is there that a consumer may have.
-    fn any_free(&self, queue: &Queue) -> bool {
+    /// Whether any ready message can be delivered.
+    fn has_deliverable(&self, queue: &Queue) -> bool {
         if queue.groups.is_none() {
             return queue.ready > 0;
         }
-        let mut store = self.ground.store.lock();
+        let mut store = self.context.store.lock();
         let mut levels = queue.levels.iter();
         levels.any(|level| {
             let ready = &level.ready;
@@ -190,21 +201,21 @@ impl SetMachine {
             runs.extend(ready.middle.iter().flat_map(|page| store.read(page.id)));
             let mut own: Vec<_> = level.returned.values().map(|piece| piece.run).collect();
             for run in runs {
-                whole(&ready.struck, run, &mut |run| own.push(run));
+                for_each_live_run(&ready.tombstones, run, &mut |run| own.push(run));
             }
-            own.iter().any(|run| !queue.holds_back(run.group))
+            own.iter().any(|run| !queue.is_group_locked(run.group))
         })
     }
 
     fn check_consumers(&self) {
-        for (id, consumer) in &self.ground.consumers {
+        for (id, consumer) in &self.context.consumers {
             let held = consumer
                 .leases
                 .all()
                 .map(|(_, l)| u64::from(l.piece.run.count))
                 .sum::<u64>();
             assert_eq!(consumer.unsettled, held, "consumer {id}");
-            if let (Credit::Prefetch(limit), false) = (consumer.credit, consumer.getter) {
+            if let (Credit::Prefetch(limit), false) = (consumer.credit, consumer.is_get_holder) {
                 assert!(
                     consumer.no_ack || held <= u64::from(limit + limits::LEASES_AHEAD_MAX),
                     "consumer {id} holds {held}"
@@ -217,20 +228,20 @@ impl SetMachine {
                 );
             }
             let member = (consumer.session, consumer.channel, *id);
-            let unowned = consumer.outlived || *id == receiver_of(consumer.queue);
-            let outlived = unowned && consumer.session == SessionId(0);
+            let unowned = consumer.keep_leases || *id == receiver_of(consumer.queue);
+            let detached = unowned && consumer.session == SessionId(0);
             assert!(
-                self.members.contains(&member) != outlived,
+                self.members.contains(&member) != detached,
                 "consumer {id} has no session"
             );
             let queue = self.queues.get(&consumer.queue);
             let Some(queue) = queue.filter(|_| consumer.attached) else {
                 continue;
             };
-            if consumer.reads {
+            if consumer.read_only {
                 assert!(
-                    consumer.room() == 0 || queue.readers.waiting.contains(id),
-                    "consumer {id} could have more of the past"
+                    consumer.available_credit() == 0 || queue.readers.waiting.contains(id),
+                    "consumer {id} has capacity for more retained messages"
                 );
                 continue;
             }
@@ -238,48 +249,56 @@ impl SetMachine {
                 let at = consumer.cursor.map(|at| at.max(stream.first()));
                 let behind = at.is_some_and(|at| at < stream.next);
                 assert!(
-                    !behind || consumer.room() == 0,
-                    "consumer {id} could have more of the stream"
+                    !behind || consumer.available_credit() == 0,
+                    "consumer {id} has capacity for more stream messages"
                 );
                 continue;
             }
             let limited = consumer.limited && !consumer.no_ack;
-            let heir = queue.heir.is_none_or(|heir| heir == *id);
-            let turn = !queue.config.single_active || (queue.active == Some(*id) && heir);
-            let delivers = !queue.withholds(&self.ground);
-            let waiting = turn && delivers && !limited && self.any_free(queue);
-            let next = queue.top().filter(|_| waiting && queue.contended.is_none());
-            if next.is_some_and(|level| queue.config.goes_ahead(level)) {
+            let successor = queue.successor.is_none_or(|successor| successor == *id);
+            let eligible = !queue.config.single_active || (queue.active == Some(*id) && successor);
+            let delivers = !queue.withholds_deliveries(&self.context);
+            let waiting = eligible && delivers && !limited && self.has_deliverable(queue);
+            let next = queue
+                .highest_priority()
+                .filter(|_| waiting && queue.contended.is_none());
+            if next.is_some_and(|level| queue.config.allows_read_ahead(level)) {
                 assert!(
-                    queue.only_taker() != Some(*id) || consumer.room_ahead() == 0,
-                    "consumer {id} could have a message ahead"
+                    queue.sole_consumer() != Some(*id) || consumer.read_ahead_capacity() == 0,
+                    "consumer {id} has read-ahead capacity left"
                 );
             }
             assert!(
-                !waiting || consumer.room() == 0,
-                "consumer {id} could have a ready message"
+                !waiting || consumer.available_credit() == 0,
+                "consumer {id} has capacity for a ready message"
             );
         }
     }
 }
 
-/// What is to come again is kept, and counted; how much it is.
-fn check_again(past: &Past) -> (u64, u64) {
-    let Some(again) = &past.again else {
+/// Checks that the messages to replay are retained and counted correctly. Returns their count and bytes.
+fn check_replay(history: &History) -> (u64, u64) {
+    let Some(replay) = &history.replay else {
         return (0, 0);
     };
-    assert!(again.next >= past.kept.first(), "{again:?} is not kept");
-    assert!(again.end <= past.fresh && again.left > 0, "{again:?}");
-    let skipped = again.skips.iter();
+    assert!(
+        replay.next >= history.retained.first(),
+        "{replay:?} is not retained"
+    );
+    assert!(
+        replay.end <= history.first_undelivered && replay.remaining > 0,
+        "{replay:?}"
+    );
+    let skipped = replay.skips.iter();
     let skipped: u64 = skipped.map(|(_, (count, _))| u64::from(*count)).sum();
-    assert_eq!(again.left, again.end - again.next - skipped);
-    (again.left, again.left_bytes)
+    assert_eq!(replay.remaining, replay.end - replay.next - skipped);
+    (replay.remaining, replay.remaining_bytes)
 }
 
-/// Offsets touch from the first to the next; the messages and bytes there are. Gives what is decoded to `add`.
-fn check_stream(stream: &Stream, add: &mut dyn FnMut(Position, u32)) -> (u64, u64) {
+/// Checks that a stream's offsets are contiguous, and returns its message count and bytes. Passes the decoded runs to `add`.
+fn check_stream(stream: &StreamIndex, add: &mut dyn FnMut(Position, u32)) -> (u64, u64) {
     let (mut next, mut bytes) = (stream.first(), 0);
-    let mut spans = |list: &VecDeque<Span>, next: &mut u64| {
+    let mut spans = |list: &VecDeque<OffsetRun>, next: &mut u64| {
         for span in list {
             assert_eq!(span.offset, *next);
             *next = span.end();

@@ -1,62 +1,62 @@
-//! Consumers and what is leased to them.
+//! Consumers and their leases.
 //!
-//! A lease run is neighbours of one delivery with one deadline. Deadlines of plain leases rise with the delivery
-//! number, so the first one is the earliest and an ack moves no timer; a lease that was extended, or whose
-//! deadline would fall before the last, lives in an ordered structure of its own.
+//! A leased run is consecutive messages of one delivery, with one deadline. The deadlines of plain leases increase with the delivery
+//! number, so the first is the earliest and an ack never moves a timer. A lease that was extended, or whose deadline is earlier than the
+//! previous one, is kept in a separate ordered structure.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::command::{Credit, Overdue};
+use super::command::{Credit, TimeoutAction};
 use super::effect::Delivery;
 use super::pages::{NEVER, Run};
 use leveret_base::{ConsumerId, Millis, PipeId, Position, QueueId, SessionId, limits};
 
-/// A run with its history.
+/// A run of messages with its priority and delivery counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Piece {
     pub run: Run,
     pub acquired: u32,
     pub failed: u32,
     pub level: u8,
-    /// Place of the first in what the level keeps ([`super::past`]), 0 if it does not.
-    pub place: u64,
-    /// How often it was received without a connection, and when for the first time.
+    /// Offset of the first message in its priority level's history ([`super::past`]), or 0 if it is not retained.
+    pub history_offset: u64,
+    /// Number of HTTP receives. `received` is the time of the first.
     pub receives: u32,
     pub received: Millis,
 }
 
-/// The place of the message `count` behind the one at `place`.
-fn place_after(place: u64, count: u32) -> u64 {
-    match place {
+/// Returns the history offset `count` messages later. An offset of 0 (not retained) stays 0.
+fn offset_after(history_offset: u64, count: u32) -> u64 {
+    match history_offset {
         0 => 0,
-        place => place + u64::from(count),
+        history_offset => history_offset + u64::from(count),
     }
 }
 
 impl Piece {
-    /// A run that was never handed out, in a queue that keeps nothing.
+    /// Creates a piece for a run that was never delivered and is not retained.
     pub fn new(run: Run, level: u8) -> Self {
         Self {
             run,
             acquired: 0,
             failed: 0,
             level,
-            place: 0,
+            history_offset: 0,
             receives: 0,
             received: Millis(0),
         }
     }
 
-    pub fn joins(&self, next: &Self) -> bool {
-        self.run.joins(&next.run)
+    pub fn is_continued_by(&self, next: &Self) -> bool {
+        self.run.is_continued_by(&next.run)
             && self.acquired == next.acquired
             && self.failed == next.failed
             && self.level == next.level
             && (self.receives, self.received) == (next.receives, next.received)
-            && next.place == place_after(self.place, self.run.count)
+            && next.history_offset == offset_after(self.history_offset, self.run.count)
     }
 
-    /// What `consumer` hears of it, numbered from `first_no`.
+    /// Returns its delivery to `consumer`, numbered from `first_no`.
     pub fn delivery(&self, consumer: ConsumerId, first_no: u64) -> Delivery {
         Delivery {
             consumer,
@@ -67,28 +67,28 @@ impl Piece {
             redelivered: self.acquired > 0,
             acquired: self.acquired,
             failed: self.failed,
-            ahead: false,
+            read_ahead: false,
             offset: None,
         }
     }
 
-    /// What `run`, which begins behind `before` of its messages, is of it.
-    pub fn part(&self, run: Run, before: u32) -> Self {
+    /// Returns the piece for `run`, which starts `before` messages into this one.
+    pub fn slice(&self, run: Run, before: u32) -> Self {
         Self {
             run,
-            place: place_after(self.place, before),
+            history_offset: offset_after(self.history_offset, before),
             ..*self
         }
     }
 
-    /// Cuts off and returns the first `count`, fewer than it has.
+    /// Splits off and returns the first `count` messages, which must be fewer than all.
     pub fn split(&mut self, count: u32) -> Self {
         assert!(count < self.run.count, "{count} of {}", self.run.count);
         let mut front = *self;
         front.run.count = count;
         self.run.first = self.run.first.plus(count);
         self.run.count -= count;
-        self.place = place_after(self.place, count);
+        self.history_offset = offset_after(self.history_offset, count);
         front
     }
 }
@@ -101,7 +101,7 @@ pub(super) struct LeasedRun {
     pub deadline: Millis,
 }
 
-/// What a consumer holds, by delivery number.
+/// A consumer's leases, by delivery number.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Leases {
     pub plain: BTreeMap<u64, LeasedRun>,
@@ -127,7 +127,7 @@ impl Leases {
             if start + u64::from(old.piece.run.count) == no
                 && old.queue == lease.queue
                 && old.deadline == lease.deadline
-                && old.piece.joins(&lease.piece)
+                && old.piece.is_continued_by(&lease.piece)
             {
                 old.piece.run.count += lease.piece.run.count;
                 return;
@@ -151,7 +151,7 @@ impl Leases {
         }
     }
 
-    /// The entry of the message with the lowest number.
+    /// The log index of the message with the lowest delivery number.
     pub fn first(&self) -> Option<u64> {
         let firsts = [&self.plain, &self.extended].map(BTreeMap::first_key_value);
         let first = firsts.into_iter().flatten().min_by_key(|(no, _)| **no);
@@ -179,7 +179,7 @@ impl Leases {
         }
     }
 
-    /// Where the message of this number is, if its lease runs.
+    /// The position of the message with this delivery number, if its lease is active.
     pub fn position(&self, no: u64) -> Option<Position> {
         let in_run = |leases: &BTreeMap<u64, LeasedRun>| {
             let (first, lease) = leases.range(..=no).next_back()?;
@@ -206,7 +206,7 @@ impl Leases {
         }
     }
 
-    /// All of them, in order of number.
+    /// Iterates over the plain leases and then the extended ones, each by delivery number.
     pub fn all(&self) -> impl Iterator<Item = (&u64, &LeasedRun)> {
         self.plain.iter().chain(&self.extended)
     }
@@ -224,13 +224,14 @@ impl Leases {
     }
 }
 
-/// `moved` hears of every run touched: its old number, itself, and the numbers of what stays of it.
+/// Moves the leases `first..=last` to `out`. Calls `on_split` for each affected run, with its old number, the run, and the numbers of its
+/// remainders.
 fn take_range(
     leases: &mut BTreeMap<u64, LeasedRun>,
     first: u64,
     last: u64,
     out: &mut Vec<(u64, LeasedRun)>,
-    moved: &mut dyn FnMut(u64, &LeasedRun, [Option<u64>; 2]),
+    on_split: &mut dyn FnMut(u64, &LeasedRun, [Option<u64>; 2]),
 ) {
     let mut from = leases
         .range(..=first)
@@ -261,20 +262,20 @@ fn take_range(
             leases.insert(last + 1, after);
             rest[1] = Some(last + 1);
         }
-        moved(no, &lease, rest);
+        on_split(no, &lease, rest);
         out.push((start, middle));
     }
 }
 
-/// Runs that were delivered without a lease, in their order.
+/// Runs that were delivered without a lease and are not yet written to the socket, in order.
 #[derive(Clone, Debug, Default)]
-pub(super) struct OnWay(pub VecDeque<Piece>);
+pub(super) struct InFlightRuns(pub VecDeque<Piece>);
 
-impl OnWay {
-    /// One more is on its way.
+impl InFlightRuns {
+    /// Appends a run.
     pub fn push(&mut self, piece: Piece) {
         match self.0.back_mut() {
-            Some(last) if last.joins(&piece) => last.run.count += piece.run.count,
+            Some(last) if last.is_continued_by(&piece) => last.run.count += piece.run.count,
             _ => self.0.push_back(piece),
         }
     }
@@ -296,8 +297,8 @@ impl OnWay {
         self.0.is_empty()
     }
 
-    /// Where they are, neighbours as one: all that a snapshot of the first level has of them.
-    pub fn places(&self) -> VecDeque<(Position, u32)> {
+    /// Their positions, with adjacent runs merged. A snapshot at feature level 1 stores only these.
+    pub fn positions(&self) -> VecDeque<(Position, u32)> {
         let mut list: VecDeque<(Position, u32)> = VecDeque::new();
         for Run { first, count, .. } in self.iter().map(|piece| piece.run) {
             match list.back_mut() {
@@ -312,8 +313,8 @@ impl OnWay {
         list
     }
 
-    /// Runs of which only the places are known.
-    pub fn at(places: VecDeque<(Position, u32)>) -> Self {
+    /// Creates runs for which only the positions are known.
+    pub fn from_positions(positions: VecDeque<(Position, u32)>) -> Self {
         let piece = |(first, count)| {
             let run = Run {
                 first,
@@ -324,7 +325,7 @@ impl OnWay {
             };
             Piece::new(run, 0)
         };
-        Self(places.into_iter().map(piece).collect())
+        Self(positions.into_iter().map(piece).collect())
     }
 }
 
@@ -335,38 +336,38 @@ pub(super) struct Consumer {
     pub session: SessionId,
     pub channel: u16,
     pub pipe: PipeId,
-    /// Gets deliveries. False for holders of basic.get and after basic.cancel.
+    /// Whether it gets deliveries. False for holders of basic.get leases, and after basic.cancel.
     pub attached: bool,
-    pub getter: bool,
+    pub is_get_holder: bool,
     pub no_ack: bool,
     pub until_sent: bool,
     pub priority: i32,
     pub credit: Credit,
     pub visibility: Option<Millis>,
-    pub overdue: Option<Overdue>,
-    /// Out of its queue's rotation because it had no capacity when its turn came.
+    pub timeout_action: Option<TimeoutAction>,
+    /// Removed from its queue's rotation, because it had no capacity when it was next.
     pub parked: bool,
     /// Its channel has a limit.
     pub limited: bool,
     pub next_no: u64,
     pub unsettled: u64,
     pub leases: Leases,
-    /// Delivered without a lease, and kept until it was sent; in order.
-    pub on_way: OnWay,
+    /// Messages delivered without a lease, kept in order until they have been sent.
+    pub in_flight: InFlightRuns,
     pub armed: Option<Millis>,
     /// Offset of the next message it gets, in a stream.
     pub cursor: Option<u64>,
-    /// It reads the past of its queue ([`super::reader`]).
-    pub reads: bool,
+    /// It only reads its queue's retained messages ([`super::reader`]).
+    pub read_only: bool,
     /// Its leases outlive it.
-    pub outlived: bool,
-    /// What it may be leased beyond its prefetch ([`super::ahead`]).
-    pub ahead: u32,
+    pub keep_leases: bool,
+    /// Number of leases allowed beyond its prefetch ([`super::read_ahead`]).
+    pub read_ahead: u32,
 }
 
 impl Consumer {
-    /// Messages it may get, its channel's limit aside.
-    pub fn room(&self) -> u64 {
+    /// Number of messages that it can get, ignoring its channel's limit.
+    pub fn available_credit(&self) -> u64 {
         let credit = match self.credit {
             Credit::Prefetch(limit) if !self.no_ack => {
                 u64::from(limit).saturating_sub(self.unsettled)
@@ -388,14 +389,14 @@ pub(super) struct ChannelLimit {
     pub unsettled: u64,
 }
 
-/// What a deadline is of.
+/// The subject of a deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
     Leases(ConsumerId),
     Delayed(QueueId),
-    Heads(QueueId),
-    Expires(QueueId),
-    Past(QueueId),
-    Litter,
+    MessageExpiry(QueueId),
+    QueueExpiry(QueueId),
+    Retention(QueueId),
+    Garbage,
     Recall(QueueId),
 }

@@ -1,9 +1,8 @@
-//! Which entries of the log still hold messages somebody needs.
+//! Tracks which log entries still hold live messages.
 //!
-//! A message counts while it is ready, leased, returned, delayed or a dead letter. Counted per bucket of 64
-//! entries: a segment may go when no bucket that touches it is left.
-//!
-//! Not here: which messages of an entry live ([`SetMachine::live_positions`](super::SetMachine::live_positions)).
+//! A message is live while it is ready, leased, returned, delayed or a pending dead letter. Messages are counted per bucket of 64 entries,
+//! and a segment can be deleted once no bucket overlaps it. For the exact positions, see
+//! [`SetMachine::live_positions`](super::SetMachine::live_positions).
 
 use std::collections::BTreeMap;
 
@@ -20,8 +19,7 @@ impl LiveMap {
     /// Entry indexes in a bucket.
     pub const BUCKET_ENTRIES: u64 = 64;
 
-    /// Whether any entry of the buckets touching `from_index ..= to_index` holds a live message. May say yes
-    /// for up to 63 entries either side.
+    /// Whether any bucket that overlaps `from_index..=to_index` has a live message. The message may be up to 63 entries outside the range.
     #[must_use]
     pub fn any(&self, from_index: u64, to_index: u64) -> bool {
         self.range(from_index, to_index).next().is_some()
@@ -60,11 +58,14 @@ impl LiveMap {
 
     pub(super) fn remove(&mut self, position: Position, count: u64) {
         let bucket = position.index() / Self::BUCKET_ENTRIES;
-        let left = self.buckets.get(&bucket).copied().unwrap_or_default();
-        assert!(left >= count, "bucket {bucket} holds {left}, {count} end");
+        let live = self.buckets.get(&bucket).copied().unwrap_or_default();
+        assert!(
+            live >= count,
+            "bucket {bucket} holds {live} messages, but {count} are removed"
+        );
         self.total -= count;
-        if left > count {
-            self.buckets.insert(bucket, left - count);
+        if live > count {
+            self.buckets.insert(bucket, live - count);
         } else {
             self.buckets.remove(&bucket);
         }

@@ -1,13 +1,14 @@
-//! The machine of one set: takes commands in order, keeps the clock, and answers questions about its state.
+//! The state machine of one broker set: applies commands in order, keeps the clock, and serves queries about its state.
 //!
 //! Call [`SetMachine::begin`] once per entry, then [`SetMachine::apply`] for each of its commands.
 //!
-//! Invariants
-//!   a pipe's numbers are applied once each, in order    a repeat changes nothing, a gap is refused
-//!   the clock never goes back                           now = max(last, stamped)
-//!   no command leaves a ready message beside a consumer that may have it
-//! Limits: `limits::DEADLINES_PER_APPLY_MAX` runs are moved by deadlines per entry, the rest by the next.
-//! Not here: what each command does (perform.rs), the bytes of a snapshot (snapshot.rs).
+//! Invariants:
+//! - A pipe's sequence numbers are applied once each, in order. A duplicate changes nothing, and a gap is refused.
+//! - The clock never goes back: `now = max(last, stamp)`.
+//! - No command leaves a message ready while an eligible consumer has capacity.
+//!
+//! Deadlines process at most `limits::DEADLINES_PER_APPLY_MAX` runs per entry, and leave the rest to the next. The commands are implemented
+//! in perform.rs, and the snapshot format in snapshot.rs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -15,33 +16,33 @@ use std::ops::Bound;
 use parking_lot::Mutex;
 
 use super::lease::Timer;
-use super::queue::{Ground, Queue};
-use super::ready::Store;
+use super::queue::{Queue, QueueContext};
+use super::ready::PageStore;
 use super::{
-    Command, DeadLetter, Effect, Effects, Enqueue, Flow, Key, LiveMap, PageError, Pages,
-    QueueConfig, QueueStats, Source, Totals,
+    Command, DeadLetter, DeduplicationKey, Effect, Effects, Enqueue, LiveMap, PageError, Pages,
+    QueueConfig, QueueCounters, QueueStats, SetTotals, Source,
 };
 use crate::Meta;
 use leveret_base::{
     ClusterLevel, ConsumerId, Digest, Millis, NodeId, PipeId, Position, QueueId, SessionId, limits,
 };
 
-/// What became of a command.
+/// The result of applying a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applied {
-    /// It was the pipe's next one.
+    /// It was the pipe's next command, and was applied.
     Done,
     /// It had been applied before; nothing happened.
-    Repeat,
-    /// Refused: numbers before it are missing, the pipe is of an older incarnation or was not opened, or the
-    /// machine has stopped ([`SetMachine::fault`]).
+    Duplicate,
+    /// Refused: earlier sequence numbers are missing, the pipe is of an older incarnation or was not opened, or the state machine has
+    /// stopped ([`SetMachine::page_error`]).
     Gap,
 }
 
-/// Why a snapshot cannot be restored.
+/// An error restoring a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    /// The bytes end early, or are not a snapshot of this machine, or contradict themselves.
+    /// The data is truncated, inconsistent, or not a snapshot of this state machine.
     #[error("snapshot is damaged")]
     Damaged,
     /// Written by a version this one does not know.
@@ -57,28 +58,28 @@ pub struct SetMachine {
     pub(super) index: u64,
     pub(super) level: ClusterLevel,
     pub(super) pipes: BTreeMap<NodeId, Pipe>,
-    /// In boxes: ids rise, so the nodes of the map stay half empty.
+    /// Boxed, because IDs only increase and the map's nodes therefore stay half empty.
     pub(super) queues: BTreeMap<QueueId, Box<Queue>>,
     pub(super) members: BTreeSet<(SessionId, u16, ConsumerId)>,
     pub(super) opened: BTreeSet<(PipeId, SessionId)>,
-    /// Queues of which a part was here and was retired.
+    /// Queues whose partition in this broker set was retired.
     pub(super) moved: BTreeSet<QueueId>,
-    /// For each node that the cluster has given up: its incarnation, and how often that happened ([`Self::epoch`]).
+    /// For each node that was declared lost: its incarnation, and how often that has happened ([`Self::epoch`]).
     pub(super) epochs: BTreeMap<NodeId, (u64, u64)>,
-    pub(super) ground: Ground,
+    pub(super) context: QueueContext,
 }
 
-/// How far a node's pipe has come.
+/// The progress of a node's pipe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pipe {
     pub incarnation: u64,
     pub last_seq: u64,
-    /// How often the node was silent and came back.
+    /// How often the node was unreachable and returned.
     pub returns: u64,
 }
 
 impl SetMachine {
-    /// A machine without queues.
+    /// Creates a state machine without queues.
     #[must_use]
     pub fn new(pages: Box<dyn Pages>) -> Self {
         Self {
@@ -90,44 +91,44 @@ impl SetMachine {
             opened: BTreeSet::new(),
             moved: BTreeSet::new(),
             epochs: BTreeMap::new(),
-            ground: Ground {
+            context: QueueContext {
                 now: Millis(0),
                 consumers: BTreeMap::new(),
                 channels: BTreeMap::new(),
                 live: LiveMap::default(),
-                totals: Totals::default(),
+                totals: SetTotals::default(),
                 timers: BTreeSet::new(),
-                store: Mutex::new(Store {
+                store: Mutex::new(PageStore {
                     pages,
                     next_id: 1,
-                    fault: None,
+                    error: None,
                     hot: VecDeque::new(),
                 }),
-                kept: 0,
-                kept_bytes: 0,
-                litter: Vec::new(),
-                litter_armed: None,
+                retained: 0,
+                retained_bytes: 0,
+                garbage: Vec::new(),
+                garbage_armed: None,
             },
         }
     }
 
-    /// Begins an entry: advances the clock and fires what is due, a bounded number.
+    /// Begins an entry: advances the clock, and fires a bounded number of due timers.
     pub fn begin(&mut self, meta: Meta, effects: &mut Effects) {
-        if self.fault().is_some() {
+        if self.page_error().is_some() {
             return;
         }
         self.index = self.index.max(meta.index);
-        self.ground.now = self.ground.now.max(meta.now);
+        self.context.now = self.context.now.max(meta.now);
         let mut budget = limits::DEADLINES_PER_APPLY_MAX;
         while budget > 0 {
-            let Some(&(at, timer)) = self.ground.timers.first() else {
+            let Some(&(at, timer)) = self.context.timers.first() else {
                 return;
             };
-            if at > self.ground.now {
+            if at > self.context.now {
                 return;
             }
             budget -= 1;
-            self.ground.timers.pop_first();
+            self.context.timers.pop_first();
             self.fire(at, timer, &mut budget, effects);
         }
     }
@@ -135,33 +136,33 @@ impl SetMachine {
     fn fire(&mut self, at: Millis, timer: Timer, budget: &mut usize, effects: &mut Effects) {
         match timer {
             Timer::Leases(id) => self.expire_leases(id, at, budget, effects),
-            Timer::Heads(id) => {
+            Timer::MessageExpiry(id) => {
                 if let Some(queue) = self.queues.get_mut(&id) {
                     queue.heads_armed = None;
                     if queue.is_stream() {
-                        queue.drop_aged(at, budget, &mut self.ground);
+                        queue.drop_aged(at, budget, &mut self.context);
                     } else {
-                        queue.drop_expired(at, budget, &mut self.ground, effects);
+                        queue.drop_expired(at, budget, &mut self.context, effects);
                     }
-                    queue.settle_down(&mut self.ground, effects);
+                    queue.dispatch(&mut self.context, effects);
                 }
             }
             Timer::Delayed(id) => {
                 if let Some(queue) = self.queues.get_mut(&id) {
                     queue.delayed_armed = None;
-                    queue.wake(at, budget, &mut self.ground);
-                    queue.settle_down(&mut self.ground, effects);
+                    queue.release_due(at, budget, &mut self.context);
+                    queue.dispatch(&mut self.context, effects);
                 }
             }
-            Timer::Expires(id) => self.expire_queue(id, at, effects),
-            Timer::Past(id) => {
+            Timer::QueueExpiry(id) => self.expire_queue(id, at, effects),
+            Timer::Retention(id) => {
                 if let Some(queue) = self.queues.get_mut(&id) {
-                    queue.past_armed = None;
-                    queue.drop_past(budget, &mut self.ground);
-                    queue.settle_down(&mut self.ground, effects);
+                    queue.retention_armed = None;
+                    queue.expire_history(budget, &mut self.context);
+                    queue.dispatch(&mut self.context, effects);
                 }
             }
-            Timer::Litter => self.ground.sweep(budget),
+            Timer::Garbage => self.context.collect_garbage(budget),
             Timer::Recall(id) => self.end_contention(id, effects),
         }
     }
@@ -180,16 +181,16 @@ impl SetMachine {
         let due = queue.last_used.plus(expires);
         if due > at {
             let armed = &mut queue.expires_armed;
-            Ground::arm(&mut self.ground.timers, armed, due, Timer::Expires(id));
+            QueueContext::arm(&mut self.context.timers, armed, due, Timer::QueueExpiry(id));
             return;
         }
         self.delete(id, effects);
-        effects.push(Effect::QueueGone(id));
+        effects.push(Effect::QueueDeleted(id));
     }
 
-    /// Applies one command of the entry begun last.
+    /// Applies one command of the current entry.
     pub fn apply(&mut self, source: Source, command: Command, effects: &mut Effects) -> Applied {
-        if self.fault().is_some() {
+        if self.page_error().is_some() {
             return Applied::Gap;
         }
         let count = match &command {
@@ -212,7 +213,7 @@ impl SetMachine {
             return Applied::Gap;
         };
         if end <= last {
-            return Applied::Repeat;
+            return Applied::Duplicate;
         }
         if source.seq > last + 1 {
             return Applied::Gap;
@@ -223,32 +224,32 @@ impl SetMachine {
             returns: known.map_or(0, |known| known.returns),
         };
         self.pipes.insert(source.pipe.node, pipe);
-        // A run sent again may have been cut differently: only what is new of it is applied.
+        // A resent run may have been split differently, so only its new messages are applied.
         let skip = (last + 1).saturating_sub(source.seq) as u32;
         self.perform(source, skip, command, effects);
         Applied::Done
     }
 
-    /// Puts the message of the publish applied last into one more of its queues: one publish, one sequence number.
+    /// Adds the message of the last applied publish to another of its target queues, under the same sequence number.
     pub fn enqueue_also(
         &mut self,
         source: Source,
         run: Enqueue,
-        key: Option<Key>,
+        key: Option<DeduplicationKey>,
         effects: &mut Effects,
     ) {
-        if self.fault().is_none() {
+        if self.page_error().is_none() {
             self.perform(source, 0, Command::publish(run, key), effects);
         }
     }
 
-    /// When the machine next wants a tick; in the past if deadlines are left over.
+    /// The time at which the state machine next needs a tick. It is in the past if due timers remain.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Millis> {
-        self.ground.timers.first().map(|(at, _)| *at)
+        self.context.timers.first().map(|(at, _)| *at)
     }
 
-    /// Dead letters not published yet, for a new leader; of a queue that retains them only as many as are tried at once.
+    /// Returns the pending dead letters, for a new leader. For an at-least-once queue, returns only as many as may be in flight at once.
     /// O(queues + dead letters).
     #[must_use]
     pub fn pending_dead_letters(&self) -> Vec<DeadLetter> {
@@ -258,7 +259,7 @@ impl SetMachine {
             } else {
                 usize::MAX
             };
-            queue.letters_after(0, max)
+            queue.dead_letters_after(0, max)
         };
         self.queues.values().map(Box::as_ref).flat_map(of).collect()
     }
@@ -267,10 +268,10 @@ impl SetMachine {
     #[must_use]
     pub fn dead_letters_after(&self, queue: QueueId, id: u64, max: usize) -> Vec<DeadLetter> {
         let queue = self.queues.get(&queue);
-        queue.map_or_else(Vec::new, |queue| queue.letters_after(id, max))
+        queue.map_or_else(Vec::new, |queue| queue.dead_letters_after(id, max))
     }
 
-    /// Ids of the pages outside that the state names.
+    /// IDs of the external pages that the state refers to.
     pub fn page_ids(&self) -> impl Iterator<Item = u64> + '_ {
         let levels = self.queues.values().flat_map(|queue| &queue.levels);
         let ready = levels.flat_map(|level| level.ready.middle.iter().map(|page| page.id));
@@ -279,24 +280,25 @@ impl SetMachine {
             .values()
             .filter_map(|queue| queue.stream.as_deref());
         let levels = self.queues.values().flat_map(|queue| &queue.levels);
-        let kept = levels.filter_map(|level| level.past.as_ref().map(|past| &past.kept));
-        let streams = streams.chain(kept).chain(&self.ground.litter);
+        let retained =
+            levels.filter_map(|level| level.history.as_ref().map(|history| &history.retained));
+        let streams = streams.chain(retained).chain(&self.context.garbage);
         ready.chain(streams.flat_map(|stream| stream.middle.iter().map(|page| page.id)))
     }
 
     /// Which entries still hold live messages.
     #[must_use]
     pub fn live(&self) -> &LiveMap {
-        &self.ground.live
+        &self.context.live
     }
 
-    /// Live messages of entries `from_index ..= to_index`, sorted and merged: (first position, how many). Reads only pages
-    /// that may hold some, but walks all leases and returns; litter, which nobody reads, it leaves out. Check
-    /// [`Self::fault`] afterwards: after a page that could not be read the answer is not complete.
+    /// Returns the live messages of entries `from_index..=to_index`, as sorted and merged runs of (first position, count). Reads only the
+    /// pages that may hold some, but walks all leases and returned messages. Garbage is left out, since it is never read. Check
+    /// [`Self::page_error`] afterwards: the result is incomplete if a page could not be read.
     #[must_use]
     pub fn live_positions(&self, from_index: u64, to_index: u64) -> Vec<(Position, u32)> {
         let mut found: Vec<(Position, u32)> = Vec::new();
-        let mut store = self.ground.store.lock();
+        let mut store = self.context.store.lock();
         let mut add = |first: Position, count: u32| {
             if (from_index..=to_index).contains(&first.index()) {
                 found.push((first, count));
@@ -314,8 +316,10 @@ impl SetMachine {
                     .returned
                     .values()
                     .for_each(|p| add(p.run.first, p.run.count));
-                if let Some(past) = &level.past {
-                    past.kept.visit(from_index, to_index, &mut store, &mut add);
+                if let Some(history) = &level.history {
+                    history
+                        .retained
+                        .visit(from_index, to_index, &mut store, &mut add);
                 }
             }
             let delayed = queue.delayed.iter();
@@ -325,13 +329,13 @@ impl SetMachine {
                 .values()
                 .for_each(|(position, ..)| add(*position, 1));
         }
-        for consumer in self.ground.consumers.values() {
+        for consumer in self.context.consumers.values() {
             consumer
                 .leases
                 .all()
                 .for_each(|(_, l)| add(l.piece.run.first, l.piece.run.count));
-            let on_way = consumer.on_way.iter();
-            on_way.for_each(|piece| add(piece.run.first, piece.run.count));
+            let in_flight = consumer.in_flight.iter();
+            in_flight.for_each(|piece| add(piece.run.first, piece.run.count));
         }
         found.sort_unstable();
         let mut merged: Vec<(Position, u32)> = Vec::with_capacity(found.len());
@@ -349,7 +353,7 @@ impl SetMachine {
         merged
     }
 
-    /// A hash of the whole state; equal on replicas at the same index. O(state), cold pages aside.
+    /// A hash of the entire state, which is equal on replicas at the same index. O(state), excluding cold pages.
     #[must_use]
     pub fn digest(&self) -> u64 {
         let mut digest = Digest::default();
@@ -357,71 +361,71 @@ impl SetMachine {
         digest.value()
     }
 
-    /// Figures of a queue, O(log queues).
+    /// Statistics of a queue. O(log queues).
     #[must_use]
     pub fn queue_stats(&self, queue: QueueId) -> Option<QueueStats> {
         self.queues.get(&queue).map(|queue| queue.stats())
     }
 
-    /// Figures of the queues whose ids are above `after`, by id: for who reads them in portions.
-    pub fn figures_after(
+    /// Statistics of the queues with IDs above `after`, in ID order, for callers that read them in batches.
+    pub fn stats_after(
         &self,
         after: Option<QueueId>,
-    ) -> impl Iterator<Item = (QueueId, QueueStats, Flow)> + '_ {
+    ) -> impl Iterator<Item = (QueueId, QueueStats, QueueCounters)> + '_ {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let queues = self.queues.range((from, Bound::Unbounded));
-        queues.map(|(id, queue)| (*id, queue.stats(), queue.flow))
+        queues.map(|(id, queue)| (*id, queue.stats(), queue.counters))
     }
 
-    /// The entry by which the ready message came that has waited longest in a queue. A stream's wait for nobody.
+    /// The log index of the ready message that has waited longest in a queue. `None` for a stream.
     #[must_use]
     pub fn oldest(&self, queue: QueueId) -> Option<u64> {
         self.queues.get(&queue).and_then(|queue| queue.oldest())
     }
 
-    /// What a consumer holds unsettled: how many messages, and the entry by which the one came that it was given first. O(log).
+    /// The number of a consumer's unsettled messages, and the log index of the one delivered first. O(log).
     #[must_use]
     pub fn unsettled(&self, consumer: ConsumerId) -> Option<(u64, Option<u64>)> {
-        let consumer = self.ground.consumers.get(&consumer)?;
+        let consumer = self.context.consumers.get(&consumer)?;
         Some((consumer.unsettled, consumer.leases.first()))
     }
 
-    /// What went through a queue.
+    /// A queue's message counters.
     #[must_use]
-    pub fn flow(&self, queue: QueueId) -> Option<Flow> {
-        self.queues.get(&queue).map(|queue| queue.flow)
+    pub fn queue_counters(&self, queue: QueueId) -> Option<QueueCounters> {
+        self.queues.get(&queue).map(|queue| queue.counters)
     }
 
-    /// What a queue is told to do.
+    /// A queue's configuration.
     #[must_use]
     pub fn queue_config(&self, queue: QueueId) -> Option<&QueueConfig> {
         self.queues.get(&queue).map(|queue| &*queue.config)
     }
 
-    /// Every queue with its figures, by id.
+    /// Every queue with its statistics, in ID order.
     pub fn queues(&self) -> impl Iterator<Item = (QueueId, QueueStats)> + '_ {
         self.queues.iter().map(|(id, queue)| (*id, queue.stats()))
     }
 
-    /// Body bytes of a message on average, of those that are ready, leased or kept. O(1).
+    /// Average body size of the ready, leased and retained messages. O(1).
     #[must_use]
     pub fn average_size(&self) -> u64 {
-        let totals = &self.ground.totals;
-        let count = totals.ready + totals.unsettled + self.ground.kept;
-        let bytes = totals.ready_bytes + totals.unsettled_bytes + self.ground.kept_bytes;
+        let totals = &self.context.totals;
+        let count = totals.ready + totals.unsettled + self.context.retained;
+        let bytes = totals.ready_bytes + totals.unsettled_bytes + self.context.retained_bytes;
         bytes.checked_div(count).unwrap_or(0)
     }
 
-    /// Messages that rewinds can bring again, and their body bytes. O(1).
+    /// The number of retained messages, and their body bytes. O(1).
     #[must_use]
-    pub fn kept(&self) -> (u64, u64) {
-        (self.ground.kept, self.ground.kept_bytes)
+    pub fn retained(&self) -> (u64, u64) {
+        (self.context.retained, self.context.retained_bytes)
     }
 
     /// Sums over all queues, O(1).
     #[must_use]
-    pub fn totals(&self) -> Totals {
-        self.ground.totals
+    pub fn totals(&self) -> SetTotals {
+        self.context.totals
     }
 
     /// Whether the queue is here.
@@ -436,8 +440,8 @@ impl SetMachine {
         self.pipe(pipe).map_or(0, |known| known.last_seq)
     }
 
-    /// The current epoch of a pipe. A batch from an earlier epoch is *fenced*: it was sent before the cluster gave its node up, and
-    /// must not be applied. The node sends it again without the commands that its clients have abandoned.
+    /// The current epoch of a pipe. A batch from an earlier epoch is *fenced*: it was sent before the cluster declared its node lost, and
+    /// must not be applied. The node resends it without the commands that its clients have abandoned.
     #[must_use]
     pub fn epoch(&self, pipe: PipeId) -> u64 {
         match self.epochs.get(&pipe.node) {
@@ -453,21 +457,21 @@ impl SetMachine {
             .copied()
     }
 
-    /// Whose rules it follows.
+    /// The feature level whose rules the state machine follows.
     #[must_use]
     pub fn level(&self) -> ClusterLevel {
         self.level
     }
 
-    /// Queues of which a part was here and was retired, and that may exist no more.
+    /// Queues whose partition in this broker set was retired. They may have been deleted since.
     pub fn moved(&self) -> impl Iterator<Item = QueueId> + '_ {
         self.moved.iter().copied()
     }
 
-    /// The machine's clock.
+    /// The state machine's clock.
     #[must_use]
-    pub fn last_now(&self) -> Millis {
-        self.ground.now
+    pub fn clock(&self) -> Millis {
+        self.context.now
     }
 
     /// Index of the last entry begun.
@@ -476,9 +480,9 @@ impl SetMachine {
         self.index
     }
 
-    /// Why the machine has stopped: a page could not be read. This replica must be restored from a snapshot.
+    /// The page read error that stopped the state machine, if any. This replica must then be restored from a snapshot.
     #[must_use]
-    pub fn fault(&self) -> Option<PageError> {
-        self.ground.store.lock().fault
+    pub fn page_error(&self) -> Option<PageError> {
+        self.context.store.lock().error
     }
 }

@@ -1,9 +1,9 @@
-//! The queue machine of one broker set: every queue of the set, its leases, consumers and clock.
+//! The state machine of one broker set: its queues, leases, consumers and clock.
 
 mod active;
-mod ahead;
+mod browse;
 mod command;
-mod dead;
+mod dead_letters;
 mod deduplication;
 mod delayed;
 mod deliver;
@@ -11,19 +11,19 @@ mod effect;
 mod enqueue;
 mod groups;
 mod held;
+mod history;
 #[cfg(test)]
 mod invariants;
 mod lease;
-mod level;
 mod live;
-mod look;
 mod machine;
 mod pages;
 mod part;
-mod past;
 mod perform;
 mod pick;
+mod priority_level;
 mod queue;
+mod read_ahead;
 mod reader;
 mod ready;
 mod receive;
@@ -37,20 +37,21 @@ mod stream_rules;
 mod test;
 mod totals;
 
+pub use browse::{BrowsedRun, MessageState};
 pub use command::{
-    Claim, Command, ConsumerConfig, Credit, DelayedRetry, Enqueue, First, Keeps, Key, Outcome,
-    Overdue, Overflow, QueueConfig, Rewind, Source, StreamRules, StreamStart, Wish,
+    Command, ConsumerConfig, Credit, DeduplicationKey, DelayedRetry, Enqueue, OriginalPublish,
+    Outcome, Overflow, QueueConfig, ReceiptClaim, ReceiveOptions, RetainConfig, Rewind, Source,
+    StreamRules, StreamStart, TimeoutAction,
 };
 pub use deduplication::WindowEntry;
 pub use effect::{
-    DeadLetter, DeathReason, Delivery, Effect, Effects, Ended, ReceivedRun, Reply, Rewound,
+    DeadLetter, DeathReason, Delivery, Effect, Effects, EndedLease, ReceivedRun, Reply, Rewound,
     TimedOut,
 };
-pub use held::Held;
+pub use held::HeldMessages;
 pub use live::LiveMap;
-pub use look::{Seen, State};
 pub use machine::{Applied, SetMachine, SnapshotError};
 pub use pages::{MemoryPages, PageError, Pages};
 pub use part::{ConsumerChannel, PartChange, PartStatus};
 pub use receive::receiver_of;
-pub use totals::{Flow, QueueStats, Totals};
+pub use totals::{QueueCounters, QueueStats, SetTotals};

@@ -1,29 +1,29 @@
-//! Cold pages of a ready index or a stream: where the middle of a deep queue waits outside the machine.
+//! Cold pages of a ready index or a stream: the middle of a long queue is stored outside the state machine.
 //!
-//! A page is written once, read once (or again by compaction, purge and a stream's readers), and discarded. Its bytes are a
-//! function of the commands alone, so every replica writes the same page under the same id.
+//! A page is written once, read once (or again by compaction, purge and a stream's readers), and discarded. Its bytes depend only on the
+//! commands, so every replica writes the same page under the same ID.
 //!
-//! Format of a page, little-endian:
+//! The format is little-endian:
 //!
-//! | field | size | why |
+//! | Field | Size | Meaning |
 //! | --- | --- | --- |
-//! | crc32 | 4 | of all that follows; a page that fails is never believed |
-//! | runs | varint | at most [`RUNS_MAX`] |
-//! | per run: position delta | zigzag varint | from the previous run's first position |
-//! | count, size | varint each | messages (higher by [`GROUPED`] if a group follows), body bytes of each |
-//! | moment | varint | when they expire, in a stream when they came: 0 = never, else moment + 1, in ms |
-//! | group | varint | only if they have one |
+//! | CRC-32 | 4 | Covers everything after it; a page that fails the check is never used |
+//! | Runs | varint | At most [`RUNS_MAX`] |
+//! | Per run: position delta | zigzag varint | From the previous run's first position |
+//! | Count, size | varint each | Messages (plus [`GROUPED`] if a group follows), and body bytes of each |
+//! | Time | varint | Expiry, or arrival in a stream, in ms plus 1; 0 for never |
+//! | Group | varint | Only if the run has one |
 //!
-//! Not here: when pages are made and taken back (ready.rs).
+//! ready.rs decides when pages are written and read back.
 
 use std::collections::BTreeMap;
 
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{Millis, Position};
 
-/// Runs in a page; also the most a page may claim to hold.
+/// Number of runs in a page. A page that claims more is corrupt.
 pub(super) const RUNS_MAX: usize = 4096;
-/// See the module's head.
+/// Flag in a run's count, set if a message group follows.
 const GROUPED: u64 = 1 << 24;
 /// The expiry of a message that has none.
 pub(super) const NEVER: Millis = Millis(u64::MAX);
@@ -31,26 +31,26 @@ pub(super) const NEVER: Millis = Millis(u64::MAX);
 /// Messages of one entry, one size, one expiry and one group, in consecutive slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Run {
-    /// Position of the first.
+    /// Position of the first message.
     pub first: Position,
-    /// How many.
+    /// Number of messages.
     pub count: u32,
-    /// Body bytes of each.
+    /// Body size of each message, in bytes.
     pub size: u32,
-    /// When they expire, [`NEVER`] if they do not; in a stream, when they came.
+    /// Expiry time, or [`NEVER`]. In a stream, this is the arrival time instead.
     pub expires_at: Millis,
     /// Their message group ([`super::groups`]), 0 for none.
     pub group: u32,
 }
 
 impl Run {
-    /// Body bytes of all.
+    /// Total body bytes.
     pub fn bytes(&self) -> u64 {
         u64::from(self.count) * u64::from(self.size)
     }
 
     /// Whether `next` continues this run.
-    pub fn joins(&self, next: &Self) -> bool {
+    pub fn is_continued_by(&self, next: &Self) -> bool {
         self.first.0 + u64::from(self.count) == next.first.0
             && self.first.index() == next.first.index()
             && self.size == next.size
@@ -59,7 +59,7 @@ impl Run {
     }
 }
 
-/// Why a page cannot be had.
+/// An error reading a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PageError {
     /// There is no page of this id.
@@ -76,19 +76,18 @@ pub enum PageError {
     },
 }
 
-/// Cold index pages, outside the machine but the same bytes on every replica.
+/// Storage for cold index pages. It is outside the state machine, but has the same bytes on every replica.
 pub trait Pages: Send {
-    /// Stores a page. Ids are minted by the machine and never reused.
+    /// Stores a page. The state machine assigns the IDs, and never reuses one.
     fn write(&mut self, id: u64, bytes: &[u8]);
 
-    /// The bytes of a page.
+    /// Reads a page.
     ///
     /// # Errors
-    /// [`PageError`] if they are not there or known to be wrong. The machine stops: see
-    /// [`SetMachine::fault`](super::SetMachine::fault).
+    /// [`PageError`] if it is missing or corrupt. The state machine then stops: see [`SetMachine::fault`](super::SetMachine::fault).
     fn read(&mut self, id: u64) -> Result<Vec<u8>, PageError>;
 
-    /// The machine no longer needs the page. A durable snapshot may; that is the implementation's business.
+    /// The state machine no longer needs the page. The implementation must keep it while a durable snapshot refers to it.
     fn discard(&mut self, id: u64);
 
     /// The page will be read soon.
@@ -229,7 +228,7 @@ mod test {
     }
 
     #[test]
-    fn a_page_comes_back_as_it_was_whatever_the_order_of_its_positions() {
+    fn page_round_trips_with_positions_in_any_order() {
         let runs = sample();
         assert_eq!(decode(7, &encode(runs.iter())), Ok(runs));
     }

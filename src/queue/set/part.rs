@@ -9,16 +9,16 @@
 use super::deduplication::WindowEntry;
 use super::effect::{Effects, Reply};
 use super::machine::SetMachine;
-use super::queue::{Ground, Queue};
+use super::queue::{Queue, QueueContext};
 use leveret_base::{ClusterLevel, ConsumerId, QueueId, SessionId, limits};
 
-/// The channel of a consumer. A consumer has a different id in each part of its queue, and the same channel.
+/// The channel of a consumer. A consumer has a different ID in each partition of its queue, but the same channel.
 pub type ConsumerChannel = (SessionId, u16);
 
-/// A change of the part of a queue in one broker set.
+/// A change to a queue's partition in one broker set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PartChange {
-    /// Accept publishes and stop delivering. Fails with `Reply::NotEmpty` if the part has ready or leased messages of its own.
+    /// Accept publishes and stop delivering. Fails with `Reply::NotEmpty` if the partition has ready or leased messages.
     Hold,
     /// Add keys to the deduplication window.
     Import(Vec<WindowEntry>),
@@ -30,7 +30,7 @@ pub enum PartChange {
     Open,
 }
 
-/// The state of a queue's part, as a move needs it.
+/// The state of a queue partition, as needed by a move.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PartStatus {
     /// Whether it refuses publishes.
@@ -51,7 +51,7 @@ pub struct PartStatus {
     pub active: Option<ConsumerChannel>,
 }
 
-/// The replicated flags of a queue's part.
+/// The replicated flags of a queue partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct PartFlags {
     /// The epoch of the last change applied.
@@ -63,13 +63,13 @@ pub(super) struct PartFlags {
 }
 
 impl SetMachine {
-    /// Returns the state of a queue's part in this set. O(consumers).
+    /// Returns the state of a queue's partition in this broker set. O(consumers).
     #[must_use]
     pub fn part_status(&self, queue: QueueId) -> Option<PartStatus> {
-        Some(self.queues.get(&queue)?.part_status(&self.ground))
+        Some(self.queues.get(&queue)?.part_status(&self.context))
     }
 
-    /// For every queue in this set, whether its part is sealed and whether it is held.
+    /// For every queue in this broker set, whether its partition is sealed and whether it is held.
     pub fn part_flags(&self) -> impl Iterator<Item = (QueueId, (bool, bool))> + '_ {
         let queues = self.queues.iter();
         queues.map(|(id, queue)| (*id, (queue.part.sealed, queue.part.held)))
@@ -88,61 +88,61 @@ impl SetMachine {
         if self.level < ClusterLevel::SIXTH || epoch < queue.part.epoch {
             return Reply::Late;
         }
-        let ground = &mut self.ground;
+        let context = &mut self.context;
         match change {
             PartChange::Hold => {
-                let status = queue.part_status(ground);
+                let status = queue.part_status(context);
                 if status.undelivered + status.leased > 0 {
                     return Reply::NotEmpty;
                 }
                 (queue.part.sealed, queue.part.held) = (false, true);
                 queue.part.moved_in = true;
             }
-            PartChange::Import(entries) if queue.config.once.is_some() => {
-                let known = queue.known.get_or_insert_default();
+            PartChange::Import(entries) if queue.config.deduplication.is_some() => {
+                let window = queue.deduplication.get_or_insert_default();
                 for entry in &entries {
-                    known.import(entry, ground.now);
+                    window.import(entry, context.now);
                 }
             }
             PartChange::Import(_) => {}
             PartChange::Release { active } => {
                 if std::mem::take(&mut queue.part.held)
-                    && let Some(id) = active.and_then(|active| queue.consumer_on(active, ground))
+                    && let Some(id) = active.and_then(|active| queue.consumer_on(active, context))
                 {
                     queue.active = Some(id);
-                    queue.elect(ground);
+                    queue.elect_active(context);
                 }
             }
             PartChange::Seal => queue.part.sealed = true,
             PartChange::Open => queue.part.sealed = false,
         }
         queue.part.epoch = epoch;
-        queue.settle_down(ground, effects);
-        Reply::Part(queue.part_status(ground))
+        queue.dispatch(context, effects);
+        Reply::Part(queue.part_status(context))
     }
 
     pub(super) fn export_window(&self, id: QueueId, after: Option<u128>) -> Reply {
         let Some(queue) = self.queues.get(&id) else {
             return Reply::NoQueue;
         };
-        let (max, now) = (limits::WINDOW_ENTRIES_AT_ONCE, self.ground.now);
-        let known = queue.known.as_deref();
-        Reply::Window(known.map_or_else(Vec::new, |known| known.export(after, max, now)))
+        let (max, now) = (limits::DEDUPLICATION_KEYS_PER_COMMAND, self.context.now);
+        let window = queue.deduplication.as_deref();
+        Reply::Window(window.map_or_else(Vec::new, |window| window.export(after, max, now)))
     }
 }
 
 impl Queue {
-    fn part_status(&self, ground: &Ground) -> PartStatus {
+    fn part_status(&self, context: &QueueContext) -> PartStatus {
         let holders = self.holders.iter();
-        let holders = holders.filter_map(|id| ground.consumers.get(id));
+        let holders = holders.filter_map(|id| context.consumers.get(id));
         let (mut ahead, mut unwritten) = (0, 0);
         for consumer in holders {
             ahead += consumer.leased_ahead();
-            let runs = consumer.on_way.iter();
+            let runs = consumer.in_flight.iter();
             unwritten += runs.map(|piece| u64::from(piece.run.count)).sum::<u64>();
         }
         let active = self.active.filter(|_| self.config.single_active);
-        let active = active.and_then(|id| ground.consumers.get(&id));
+        let active = active.and_then(|id| context.consumers.get(&id));
         PartStatus {
             sealed: self.part.sealed,
             held: self.part.held,
@@ -150,14 +150,14 @@ impl Queue {
             leased: self.unsettled + unwritten,
             delayed: self.delayed_count,
             dead_letters: self.outbox.len() as u64,
-            retained: self.kept(),
+            retained: self.retained_count(),
             active: active.map(|consumer| (consumer.session, consumer.channel)),
         }
     }
 
-    fn consumer_on(&self, channel: ConsumerChannel, ground: &Ground) -> Option<ConsumerId> {
+    fn consumer_on(&self, channel: ConsumerChannel, context: &QueueContext) -> Option<ConsumerId> {
         self.attached.iter().copied().find(|id| {
-            let consumer = ground.consumers.get(id);
+            let consumer = context.consumers.get(id);
             consumer.is_some_and(|consumer| (consumer.session, consumer.channel) == channel)
         })
     }

@@ -1,12 +1,12 @@
-//! What each command does: the way to its verb, and what concerns whole queues (create, purge, delete, get).
+//! Dispatches each command to its handler, and implements those that act on a queue as a unit (create, purge, delete, get).
 //!
-//! Every command ends with `settle_down` of the queues it touched, which keeps the machine's main invariant.
+//! Every command ends by calling `dispatch` on the queues that it touched, which maintains the state machine's main invariant.
 
 use std::sync::Arc;
 
 use super::command::QueueConfig;
 use super::effect::{Effect, Effects, Reply};
-use super::lease::{Consumer, Leases, OnWay, Timer};
+use super::lease::{Consumer, InFlightRuns, Leases, Timer};
 use super::machine::SetMachine;
 use super::queue::Queue;
 use super::{Command, Credit, Rewind, Source, receiver_of};
@@ -25,9 +25,9 @@ impl SetMachine {
                 self.enqueue(source, skip, run, effects);
                 return;
             }
-            Command::EnqueueOnce(publish) => {
+            Command::EnqueueDeduplicated(publish) => {
                 let (run, key) = *publish;
-                self.enqueue_once(source, run, key, effects);
+                self.enqueue_deduplicated(source, run, key, effects);
                 return;
             }
             Command::Settle {
@@ -39,15 +39,15 @@ impl SetMachine {
                 self.settle(consumer, first, last, outcome, effects);
                 return;
             }
-            Command::Redeem {
+            Command::SettleByReceipt {
                 consumer,
                 no,
                 outcome,
                 claim,
             } => {
-                let reply = self.redeem(consumer, no, outcome, claim, effects);
+                let reply = self.settle_by_receipt(consumer, no, outcome, claim, effects);
                 if reply != Reply::Done {
-                    // Who publishes receipts waits for a confirm.
+                    // A client that settles by publishing a receipt waits for a confirm, so it must get a nack.
                     effects.push(Effect::Refused(source));
                 }
                 reply
@@ -56,8 +56,8 @@ impl SetMachine {
                 self.grant(consumer, add, effects);
                 return;
             }
-            Command::Ahead { consumer, count } => {
-                self.let_ahead(consumer, count, effects);
+            Command::ReadAhead { consumer, count } => {
+                self.set_read_ahead(consumer, count, effects);
                 return;
             }
             Command::Recall { consumer, first } => {
@@ -66,7 +66,7 @@ impl SetMachine {
             }
             Command::DeadLettered { queue, id } => {
                 if let Some(queue) = self.queues.get_mut(&queue) {
-                    queue.forget_dead(id, &mut self.ground);
+                    queue.remove_dead_letter(id, &mut self.context);
                 }
                 return;
             }
@@ -75,8 +75,8 @@ impl SetMachine {
                 return;
             }
             Command::Tick => return,
-            Command::Raise { level } => {
-                self.raise(level);
+            Command::EnableLevel { level } => {
+                self.enable_level(level);
                 return;
             }
             Command::Subscribe {
@@ -87,14 +87,23 @@ impl SetMachine {
                 self.subscribe(source, consumer, queue, config, effects);
                 return;
             }
-            Command::Receive { queue, wish } => self.receive(source.pipe, queue, wish, effects),
+            Command::Receive { queue, options } => {
+                self.receive(source.pipe, queue, options, effects)
+            }
             Command::Pick {
                 queue,
                 holder,
                 session,
                 take,
-                places,
-            } => self.pick_out(source.pipe, queue, (holder, session), take, places, effects),
+                positions,
+            } => self.pick_messages(
+                source.pipe,
+                queue,
+                (holder, session),
+                take,
+                positions,
+                effects,
+            ),
             Command::Create { queue, config } => self.create(queue, *config),
             Command::Configure { queue, config } => self.configure(queue, *config, effects),
             Command::Delete {
@@ -116,9 +125,9 @@ impl SetMachine {
                 Some(queue) if queue.is_stream() => Reply::Count(0),
                 Some(queue) => {
                     if queue.config.at_least_once {
-                        queue.forget_all_dead(&mut self.ground);
+                        queue.clear_dead_letters(&mut self.context);
                     }
-                    let (count, groups) = (queue.purge(&mut self.ground), queue.groups.is_some());
+                    let (count, groups) = (queue.purge(&mut self.context), queue.groups.is_some());
                     if groups {
                         self.drop_received(id, effects);
                     }
@@ -126,7 +135,7 @@ impl SetMachine {
                 }
                 None => Reply::NoQueue,
             },
-            Command::Rewind { queue, to, dry } => self.rewind(queue, to, dry, effects),
+            Command::Rewind { queue, to, dry_run } => self.rewind(queue, to, dry_run, effects),
             Command::Inspect { queue, touch } => self.inspect(queue, touch),
             Command::CloseNode {
                 node,
@@ -139,7 +148,7 @@ impl SetMachine {
                     Reply::Done
                 }
             },
-            Command::Return => {
+            Command::NodeReturned => {
                 if let Some(pipe) = self.pipes.get_mut(&source.pipe.node) {
                     pipe.returns = pipe.returns.saturating_add(1);
                 }
@@ -175,62 +184,62 @@ impl SetMachine {
         effects.push(Effect::Reply(source, reply));
     }
 
-    fn rewind(&mut self, id: QueueId, to: Rewind, dry: bool, effects: &mut Effects) -> Reply {
+    fn rewind(&mut self, id: QueueId, to: Rewind, dry_run: bool, effects: &mut Effects) -> Reply {
         let Some(queue) = self.queues.get_mut(&id) else {
             return Reply::NoQueue;
         };
-        let reply = queue.rewind(to, dry, &mut self.ground);
-        queue.settle_down(&mut self.ground, effects);
+        let reply = queue.rewind(to, dry_run, &mut self.context);
+        queue.dispatch(&mut self.context, effects);
         reply
     }
 
-    /// What a queue is told that the set's level does not know yet, it is told again once that is raised.
-    fn known_rules(&self, mut config: QueueConfig) -> QueueConfig {
+    /// Removes the settings that need a higher feature level. The queue is configured again once that level is enabled.
+    fn supported_config(&self, mut config: QueueConfig) -> QueueConfig {
         if self.level < ClusterLevel::SECOND {
-            (config.keeps, config.once) = (None, None);
+            (config.retain, config.deduplication) = (None, None);
         }
         if self.level < ClusterLevel::FOURTH {
             config.receive_limit = None;
         }
         config.groups &= self.level >= ClusterLevel::FIFTH;
-        config.consistent()
+        config.normalized()
     }
 
-    fn raise(&mut self, level: ClusterLevel) {
+    fn enable_level(&mut self, level: ClusterLevel) {
         if self.level < ClusterLevel::SECOND && level >= ClusterLevel::SECOND {
-            // Replicas that began with a snapshot of the first level know no more of what is on its way.
-            for consumer in self.ground.consumers.values_mut() {
-                consumer.on_way = OnWay::at(consumer.on_way.places());
+            // Replicas restored from a level 1 snapshot know only the positions of in-flight messages, so all replicas discard the rest.
+            for consumer in self.context.consumers.values_mut() {
+                consumer.in_flight = InFlightRuns::from_positions(consumer.in_flight.positions());
             }
         }
         self.level = self.level.max(level);
     }
 
     pub(super) fn grant(&mut self, id: ConsumerId, add: u32, effects: &mut Effects) {
-        let Some(consumer) = self.ground.consumers.get_mut(&id) else {
+        let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return;
         };
         if let Credit::Window(window) = &mut consumer.credit {
             *window = window.saturating_add(add);
         }
-        let mut left = add;
-        while left > 0
-            && let Some(sent) = consumer.on_way.take(left)
+        let mut remaining = add;
+        while remaining > 0
+            && let Some(sent) = consumer.in_flight.take(remaining)
         {
-            left -= sent.run.count;
+            remaining -= sent.run.count;
             let count = u64::from(sent.run.count);
-            self.ground.live.remove(sent.run.first, count);
+            self.context.live.remove(sent.run.first, count);
         }
         let mut touched = Vec::new();
         self.unpark(id, &mut touched);
         for queue in touched {
-            self.settle_down(queue, effects);
+            self.dispatch(queue, effects);
         }
-        self.forget_if_idle(id);
+        self.remove_if_idle(id);
     }
 
-    /// Queues that are declared one after another mostly have the same rules, and keep them once.
-    fn shared(&self, id: QueueId, config: QueueConfig) -> Arc<QueueConfig> {
+    /// Shares the previous queue's configuration if it is equal, as it usually is for queues declared in a row.
+    fn shared_config(&self, id: QueueId, config: QueueConfig) -> Arc<QueueConfig> {
         match self.queues.range(..id).next_back() {
             Some((_, before)) if *before.config == config => Arc::clone(&before.config),
             _ => Arc::new(config),
@@ -239,12 +248,12 @@ impl SetMachine {
 
     pub(super) fn create(&mut self, id: QueueId, config: QueueConfig) -> Reply {
         self.moved.remove(&id);
-        let config = self.known_rules(config);
+        let config = self.supported_config(config);
         if !self.queues.contains_key(&id) {
-            let mut queue = Queue::new(id, self.shared(id, config), self.ground.now);
-            queue.touch(&mut self.ground);
+            let mut queue = Queue::new(id, self.shared_config(id, config), self.context.now);
+            queue.touch(&mut self.context);
             self.queues.insert(id, Box::new(queue));
-            self.ground.totals.queues += 1;
+            self.context.totals.queues += 1;
         }
         Reply::Done
     }
@@ -255,34 +264,34 @@ impl SetMachine {
         config: QueueConfig,
         effects: &mut Effects,
     ) -> Reply {
-        let config = self.known_rules(config);
+        let config = self.supported_config(config);
         let config = self.queues.get(&id).map(|queue| {
             let stream = queue.is_stream().then(|| config.stream.unwrap_or_default());
             let groups = queue.config.groups;
-            self.shared(
+            self.shared_config(
                 id,
                 QueueConfig {
                     stream,
                     groups,
                     ..config
                 }
-                .consistent(),
+                .normalized(),
             )
         });
         let Some((queue, config)) = self.queues.get_mut(&id).zip(config) else {
             return Reply::NoQueue;
         };
         queue.config = config;
-        if queue.config.keeps.is_none() {
-            queue.forget_past(&mut self.ground);
+        if queue.config.retain.is_none() {
+            queue.discard_history(&mut self.context);
         }
-        if queue.config.once.is_none() {
-            queue.known = None;
+        if queue.config.deduplication.is_none() {
+            queue.deduplication = None;
         }
-        queue.arm_past(false, &mut self.ground);
-        queue.elect(&self.ground);
-        queue.touch(&mut self.ground);
-        queue.settle_down(&mut self.ground, effects);
+        queue.arm_retention_timer(false, &mut self.context);
+        queue.elect_active(&self.context);
+        queue.touch(&mut self.context);
+        queue.dispatch(&mut self.context, effects);
         Reply::Done
     }
 
@@ -291,7 +300,7 @@ impl SetMachine {
             return Reply::NoQueue;
         };
         if touch {
-            queue.touch(&mut self.ground);
+            queue.touch(&mut self.context);
         }
         let stats = queue.stats();
         Reply::Counts {
@@ -310,7 +319,7 @@ impl SetMachine {
     ) -> Reply {
         let Some(queue) = self.queues.get(&id) else {
             if self.level >= ClusterLevel::SECOND {
-                // It exists nowhere any more: what still comes for it goes the way of all that comes too late.
+                // The queue no longer exists anywhere, so late publishes are dropped as for any deleted queue.
                 self.moved.remove(&id);
             }
             return Reply::Count(0);
@@ -329,58 +338,60 @@ impl SetMachine {
             return Reply::NoQueue;
         };
         let stats = queue.stats();
-        let on_way = |id: &ConsumerId| {
-            let consumer = self.ground.consumers.get(id);
-            consumer.is_some_and(|consumer| !consumer.on_way.is_empty())
+        let has_in_flight = |id: &ConsumerId| {
+            let consumer = self.context.consumers.get(id);
+            consumer.is_some_and(|consumer| !consumer.in_flight.is_empty())
         };
-        let some_on_way = self.level >= ClusterLevel::SECOND && queue.holders.iter().any(on_way);
-        let held = stats.ready + stats.unsettled + stats.delayed + stats.dead_letters + stats.kept;
-        // A late command must not retire a part that has become active again.
+        let any_in_flight =
+            self.level >= ClusterLevel::SECOND && queue.holders.iter().any(has_in_flight);
+        let held =
+            stats.ready + stats.unsettled + stats.delayed + stats.dead_letters + stats.retained;
+        // A late command must not retire a partition that has become active again.
         let open = self.level >= ClusterLevel::SIXTH && !queue.part.sealed;
-        if held > 0 || some_on_way || open {
+        if held > 0 || any_in_flight || open {
             return Reply::NotEmpty;
         }
         self.moved.insert(id);
         Reply::Count(self.delete(id, effects))
     }
 
-    /// Takes a queue away with all it holds; returns how many were ready. Its consumers hear of it.
+    /// Deletes a queue with all its messages, and cancels its consumers. Returns the number of ready messages.
     pub(super) fn delete(&mut self, id: QueueId, effects: &mut Effects) -> u64 {
         let Some(mut queue) = self.queues.remove(&id) else {
             return 0;
         };
-        let ground = &mut self.ground;
-        let count = queue.purge(ground);
-        queue.forget_past(ground);
+        let context = &mut self.context;
+        let count = queue.purge(context);
+        queue.discard_history(context);
         for (_, piece) in queue.delayed.iter() {
-            ground
+            context
                 .live
                 .remove(piece.run.first, u64::from(piece.run.count));
         }
-        queue.forget_all_dead(ground);
+        queue.clear_dead_letters(context);
         let timers = [
-            (queue.heads_armed, Timer::Heads(id)),
+            (queue.heads_armed, Timer::MessageExpiry(id)),
             (queue.delayed_armed, Timer::Delayed(id)),
-            (queue.expires_armed, Timer::Expires(id)),
+            (queue.expires_armed, Timer::QueueExpiry(id)),
             (queue.contended.map(|(_, until)| until), Timer::Recall(id)),
         ];
         for (armed, timer) in timers {
             if let Some(at) = armed {
-                ground.timers.remove(&(at, timer));
+                context.timers.remove(&(at, timer));
             }
         }
-        ground.totals.queues -= 1;
-        ground.totals.consumers -= queue.attached.len() as u64;
-        for consumer in queue.attached.iter().chain(queue.readers.places.keys()) {
+        context.totals.queues -= 1;
+        context.totals.consumers -= queue.attached.len() as u64;
+        for consumer in queue.attached.iter().chain(queue.readers.offsets.keys()) {
             effects.push(Effect::Cancelled(*consumer));
         }
-        queue.tell_awaiting(effects);
+        queue.notify_waiting_nodes(effects);
         let mut touched = Vec::new();
         for holder in std::mem::take(&mut queue.holders) {
             self.drop_holder(holder, &mut queue, &mut touched);
         }
         for queue in touched {
-            self.settle_down(queue, effects);
+            self.dispatch(queue, effects);
         }
         count
     }
@@ -391,31 +402,31 @@ impl SetMachine {
         queue: &mut Queue,
         touched: &mut Vec<QueueId>,
     ) {
-        let Some(consumer) = self.ground.consumers.get_mut(&id) else {
+        let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return;
         };
         let mut taken = Vec::new();
-        let reads = consumer.reads;
+        let read_only = consumer.read_only;
         consumer.leases.take_queue(queue.id, &mut taken);
-        if !consumer.getter {
+        if !consumer.is_get_holder {
             consumer.attached = false;
-            for piece in std::mem::take(&mut consumer.on_way).0 {
+            for piece in std::mem::take(&mut consumer.in_flight).0 {
                 let count = u64::from(piece.run.count);
-                self.ground.live.remove(piece.run.first, count);
+                self.context.live.remove(piece.run.first, count);
             }
         }
         let mut count = 0;
         for (_, lease) in taken {
-            if !reads {
-                queue.unlease(&lease.piece, &mut self.ground);
+            if !read_only {
+                queue.end_lease(&lease.piece, &mut self.context);
             }
-            self.ground.let_go(&lease.piece);
+            self.context.release_entries(&lease.piece);
             count += u64::from(lease.piece.run.count);
         }
-        self.free(id, count, touched);
+        self.return_credit(id, count, touched);
         match id == receiver_of(queue.id) {
-            true => self.forget(id),
-            false => self.forget_if_idle(id),
+            true => self.remove_consumer(id),
+            false => self.remove_if_idle(id),
         }
     }
 
@@ -430,46 +441,46 @@ impl SetMachine {
         if !self.queues.contains_key(&queue_id) {
             return Reply::NoQueue;
         }
-        if !self.hold(pipe, queue_id, (holder, session, channel), no_ack) {
+        if !self.ensure_holder(pipe, queue_id, (holder, session, channel), no_ack) {
             return Reply::GotNothing;
         }
         let Some(queue) = self.queues.get_mut(&queue_id) else {
             return Reply::NoQueue;
         };
-        queue.touch(&mut self.ground);
+        queue.touch(&mut self.context);
         if self.level >= ClusterLevel::SIXTH {
-            queue.contend(&mut self.ground);
+            queue.start_contention(&mut self.context);
         }
-        if queue.awaits_recall(&self.ground) || (queue.part.held && queue.ready > 0) {
+        if queue.awaits_recall(&self.context) || (queue.part.held && queue.ready > 0) {
             return Reply::Late;
         }
-        let got = queue.get(holder, no_ack, &mut self.ground, effects);
+        let got = queue.get(holder, no_ack, &mut self.context, effects);
         if got.is_some() {
-            // What has expired right behind it does not count as ready.
-            queue.serving(&mut self.ground, effects);
+            // Drop the expired messages right behind it, so that they do not count as ready.
+            queue.next_priority(&mut self.context, effects);
         }
-        queue.settle_down(&mut self.ground, effects);
+        queue.dispatch(&mut self.context, effects);
         if let Some(delivery) = got {
             return Reply::Got {
                 delivery,
                 ready: queue.ready,
             };
         }
-        self.ground.totals.got_nothing += 1;
+        self.context.totals.got_nothing += 1;
         Reply::GotNothing
     }
 
-    /// Makes the holder of what a channel takes one by one, on first use. False if the id is a consumer's.
-    pub(super) fn hold(
+    /// Creates the holder of a channel's basic.get leases on first use. Returns false if the ID belongs to a consumer.
+    pub(super) fn ensure_holder(
         &mut self,
         pipe: PipeId,
         queue: QueueId,
         (holder, session, channel): (ConsumerId, SessionId, u16),
         no_ack: bool,
     ) -> bool {
-        let limited = self.ground.channels.contains_key(&(session, channel));
+        let limited = self.context.channels.contains_key(&(session, channel));
         let known = self
-            .ground
+            .context
             .consumers
             .entry(holder)
             .or_insert_with(|| Consumer {
@@ -478,27 +489,27 @@ impl SetMachine {
                 channel,
                 pipe,
                 attached: false,
-                getter: true,
+                is_get_holder: true,
                 no_ack,
                 until_sent: false,
                 priority: 0,
                 credit: Credit::Prefetch(0),
                 visibility: None,
-                overdue: None,
+                timeout_action: None,
                 parked: false,
                 limited,
                 next_no: 1,
                 unsettled: 0,
                 leases: Leases::default(),
-                on_way: OnWay::default(),
+                in_flight: InFlightRuns::default(),
                 armed: None,
                 cursor: None,
-                reads: false,
-                outlived: false,
-                ahead: 0,
+                read_only: false,
+                keep_leases: false,
+                read_ahead: 0,
             });
-        // An id that is a consumer's is not a holder's; the node never mints it twice.
-        if !known.getter {
+        // A node never uses one ID for both a consumer and a holder.
+        if !known.is_get_holder {
             return false;
         }
         self.members.insert((session, channel, holder));

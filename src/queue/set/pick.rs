@@ -3,51 +3,51 @@
 //! Need: an operator deletes or moves some of a million messages. Shape: they are found by their positions first, then each is
 //! taken out of where it is; the index of what was never handed out stays as it is, and notes what was struck out of it until
 //! that would be next ([`super::ready`]). One that comes back is served first, as all that comes back; a delayed one waits on.
-//! Limits: [`limits::STRUCK_MAX`] struck messages of a queue, then nothing more is taken. It reads the index pages that may hold
+//! Limits: [`limits::REMOVED_AHEAD_MAX`] struck messages of a queue, then nothing more is taken. It reads the index pages that may hold
 //! one of the messages, at most [`PAGES_MAX`], and looks through delayed messages only for what is not elsewhere.
 //! Not here: what becomes of them (`leveret_core`).
 
 use std::collections::BTreeSet;
 
 use super::effect::{Effects, Reply};
+use super::history::History;
 use super::lease::Piece;
 use super::machine::SetMachine;
 use super::pages::{NEVER, Run};
-use super::past::Past;
-use super::queue::{Ground, Queue};
-use super::ready::{Ready, Store};
+use super::queue::{Queue, QueueContext};
+use super::ready::{PageStore, ReadyIndex};
 use leveret_base::{
     ClusterLevel, ConsumerId, Millis, PipeId, Position, QueueId, SessionId, limits,
 };
 
-/// Index pages that are read for one command: a million runs.
+/// Maximum index pages read for one command: a million runs.
 const PAGES_MAX: usize = 256;
 
 /// Where a message was found.
 #[derive(Clone, Copy)]
-enum Spot {
-    /// Among those that came back.
-    Back,
-    /// Among those that a rewind brought again.
-    Again,
-    /// Among those that were never handed out.
-    Fresh,
-    /// It becomes visible then.
+enum Location {
+    /// Among the returned messages.
+    Returned,
+    /// Among the messages restored by a rewind.
+    Replay,
+    /// Among the messages that were never delivered.
+    Undelivered,
+    /// Among the delayed messages, with this due time.
     Delayed(Millis),
 }
 
 /// A search for messages.
 struct Search<'a> {
-    /// What was not found yet.
+    /// The positions that have not been found yet.
     wanted: BTreeSet<Position>,
     pages: usize,
-    store: &'a mut Store,
-    found: Vec<(Piece, Spot)>,
+    store: &'a mut PageStore,
+    found: Vec<(Piece, Location)>,
 }
 
 impl Search<'_> {
-    /// Those that are in a run; `piece` makes them of what they are there, and how many stand before them in it.
-    fn run(&mut self, run: &Run, spot: Spot, piece: impl Fn(Run, u32) -> Piece) {
+    /// Finds the wanted messages in a run. `piece` builds each result from a one-message run and its index in `run`.
+    fn run(&mut self, run: &Run, location: Location, piece: impl Fn(Run, u32) -> Piece) {
         let end = run.first.plus(run.count);
         while let Some(&first) = self.wanted.range(run.first..end).next() {
             self.wanted.remove(&first);
@@ -57,72 +57,74 @@ impl Search<'_> {
                 count: 1,
                 ..*run
             };
-            self.found.push((piece(one, before), spot));
+            self.found.push((piece(one, before), location));
         }
     }
 
-    /// Whether a page of these entries is worth a look, and may be had.
-    fn opens(&mut self, index_min: u64, index_max: u64) -> bool {
+    /// Whether a page covering these entries may hold a wanted message and is within the page budget, which is then charged.
+    fn should_read_page(&mut self, index_min: u64, index_max: u64) -> bool {
         let ends = Position::new(index_min, 0)..Position::new(index_max + 1, 0);
-        let opens = self.pages > 0 && self.wanted.range(ends).next().is_some();
-        self.pages -= usize::from(opens);
-        opens
+        let should_read_page = self.pages > 0 && self.wanted.range(ends).next().is_some();
+        self.pages -= usize::from(should_read_page);
+        should_read_page
     }
 
-    /// What was never handed out of a level; `place` is that of the first, where places are kept.
-    fn ready(&mut self, level: u8, ready: &Ready, mut place: Option<u64>) {
-        // What was struck is elsewhere, or nowhere.
-        let elsewhere = self.wanted.intersection(&ready.struck).copied();
-        let elsewhere: Vec<Position> = elsewhere.collect();
-        for place in &elsewhere {
-            self.wanted.remove(place);
+    /// Searches the ready index of a priority level. `offset` is the history offset of its first message, if messages are retained.
+    fn ready(&mut self, level: u8, ready: &ReadyIndex, mut offset: Option<u64>) {
+        // Tombstoned messages are somewhere else, or deleted.
+        let tombstoned = self.wanted.intersection(&ready.tombstones).copied();
+        let tombstoned: Vec<Position> = tombstoned.collect();
+        for offset in &tombstoned {
+            self.wanted.remove(offset);
         }
         for run in &ready.head {
-            self.fresh(level, run, &mut place);
+            self.search_undelivered(level, run, &mut offset);
         }
         for page in &ready.middle {
-            if self.opens(page.index_min, page.index_max) {
+            if self.should_read_page(page.index_min, page.index_max) {
                 for run in self.store.read(page.id) {
-                    self.fresh(level, &run, &mut place);
+                    self.search_undelivered(level, &run, &mut offset);
                 }
-            } else if let Some(place) = &mut place {
-                *place += page.messages;
+            } else if let Some(offset) = &mut offset {
+                *offset += page.messages;
             }
         }
         for run in &ready.tail {
-            self.fresh(level, run, &mut place);
+            self.search_undelivered(level, run, &mut offset);
         }
-        self.wanted.extend(elsewhere);
+        self.wanted.extend(tombstoned);
     }
 
-    fn fresh(&mut self, level: u8, run: &Run, place: &mut Option<u64>) {
-        let first = *place;
-        self.run(run, Spot::Fresh, |one, before| Piece {
-            place: first.map_or(0, |first| first + u64::from(before)),
+    fn search_undelivered(&mut self, level: u8, run: &Run, offset: &mut Option<u64>) {
+        let first = *offset;
+        self.run(run, Location::Undelivered, |one, before| Piece {
+            history_offset: first.map_or(0, |first| first + u64::from(before)),
             ..Piece::new(one, level)
         });
-        if let Some(place) = place {
-            *place += u64::from(run.count);
+        if let Some(offset) = offset {
+            *offset += u64::from(run.count);
         }
     }
 
-    /// What a rewind brought again of a level.
-    fn again(&mut self, level: u8, past: &Past) {
-        let Some(again) = &past.again else { return };
-        let kept = &past.kept;
-        let mut spots = Vec::new();
-        let decoded = kept.head.iter().chain(&kept.tail);
-        spots.extend(decoded.map(|span| (span.offset, span.end())));
-        for page in &kept.middle {
-            if self.opens(page.index_min, page.index_max) {
-                spots.push((page.offset, page.offset + page.messages));
+    /// Searches the messages of a priority level that a rewind restored.
+    fn replay(&mut self, level: u8, history: &History) {
+        let Some(replay) = &history.replay else {
+            return;
+        };
+        let retained = &history.retained;
+        let mut ranges = Vec::new();
+        let decoded = retained.head.iter().chain(&retained.tail);
+        ranges.extend(decoded.map(|span| (span.offset, span.end())));
+        for page in &retained.middle {
+            if self.should_read_page(page.index_min, page.index_max) {
+                ranges.push((page.offset, page.offset + page.messages));
             }
         }
-        spots.sort_unstable();
-        for (mut next, end) in spots {
-            next = next.max(again.next);
-            while next < end.min(again.end)
-                && let Some(span) = kept.find(next, self.store)
+        ranges.sort_unstable();
+        for (mut next, end) in ranges {
+            next = next.max(replay.next);
+            while next < end.min(replay.end)
+                && let Some(span) = retained.find(next, self.store)
             {
                 next = span.end();
                 let wanted = self
@@ -130,8 +132,8 @@ impl Search<'_> {
                     .range(span.run.first..span.run.first.plus(span.run.count));
                 let wanted: Vec<Position> = wanted.copied().collect();
                 for first in wanted {
-                    let place = span.offset + (first.0 - span.run.first.0);
-                    if !again.brings(place) {
+                    let offset = span.offset + (first.0 - span.run.first.0);
+                    if !replay.contains(offset) {
                         continue;
                     }
                     self.wanted.remove(&first);
@@ -144,10 +146,10 @@ impl Search<'_> {
                     };
                     let piece = Piece {
                         acquired: 1,
-                        place,
+                        history_offset: offset,
                         ..Piece::new(run, level)
                     };
-                    self.found.push((piece, Spot::Again));
+                    self.found.push((piece, Location::Replay));
                 }
             }
         }
@@ -155,8 +157,8 @@ impl Search<'_> {
 }
 
 impl Queue {
-    /// Those of `wanted` that nobody has, in the queue's order.
-    fn find(&self, wanted: BTreeSet<Position>, store: &mut Store) -> Vec<(Piece, Spot)> {
+    /// Finds the unleased messages among `wanted`, in queue order.
+    fn find(&self, wanted: BTreeSet<Position>, store: &mut PageStore) -> Vec<(Piece, Location)> {
         let mut search = Search {
             wanted,
             pages: PAGES_MAX,
@@ -169,24 +171,27 @@ impl Queue {
                 true => Vec::new(),
                 false => search.wanted.iter().copied().collect(),
             };
-            for place in wanted {
-                let before = level.returned.range(..=place).next_back();
+            for position in wanted {
+                let before = level.returned.range(..=position).next_back();
                 if let Some((_, piece)) = before {
-                    search.run(&piece.run, Spot::Back, |one, before| {
-                        piece.part(one, before)
+                    search.run(&piece.run, Location::Returned, |one, before| {
+                        piece.slice(one, before)
                     });
                 }
             }
-            if let Some(past) = &level.past {
-                search.again(at, past);
+            if let Some(history) = &level.history {
+                search.replay(at, history);
             }
-            let fresh = level.past.as_ref().map(|past| past.fresh);
-            search.ready(at, &level.ready, fresh);
+            let first_undelivered = level
+                .history
+                .as_ref()
+                .map(|history| history.first_undelivered);
+            search.ready(at, &level.ready, first_undelivered);
         }
         if !search.wanted.is_empty() {
             for (due, piece) in self.delayed.iter() {
-                let spot = Spot::Delayed(due);
-                search.run(&piece.run, spot, |one, before| piece.part(one, before));
+                let location = Location::Delayed(due);
+                search.run(&piece.run, location, |one, before| piece.slice(one, before));
                 if search.wanted.is_empty() {
                     break;
                 }
@@ -194,68 +199,68 @@ impl Queue {
         }
         let mut found = search.found;
         if self.groups.is_some() {
-            // There they stand by when they were published, but for delayed ones.
-            found.sort_by_key(|(piece, spot)| match spot {
-                Spot::Delayed(_) => Position(u64::MAX),
+            // A queue with groups is in publish order, with the delayed messages last.
+            found.sort_by_key(|(piece, location)| match location {
+                Location::Delayed(_) => Position(u64::MAX),
                 _ => piece.run.first,
             });
         }
         found
     }
 
-    /// Takes a message out of where it was found.
-    fn take_out(&mut self, piece: &Piece, spot: Spot, ground: &mut Ground) {
-        let place = piece.run.first;
-        if let Spot::Delayed(due) = spot {
-            self.delayed.pull(due, place);
+    /// Removes a message from where it was found.
+    fn remove_found(&mut self, piece: &Piece, location: Location, context: &mut QueueContext) {
+        let position = piece.run.first;
+        if let Location::Delayed(due) = location {
+            self.delayed.remove(due, position);
             if piece.acquired > 0 {
-                self.come_in(piece);
+                self.unlock_group(piece);
             }
             self.delayed_count -= 1;
             self.delayed_bytes -= piece.run.bytes();
-            self.early.insert(place, due);
+            self.picked_delayed.insert(position, due);
             return;
         }
-        self.shrink(piece, ground);
+        self.remove_ready(piece, context);
         let level = self.level(piece.level);
-        match spot {
-            Spot::Back => {
-                level.pull(place);
-                self.pulled(piece);
+        match location {
+            Location::Returned => {
+                level.remove_returned(position);
+                self.on_returned_removed(piece);
             }
-            Spot::Again => {
-                if let Some(past) = &mut level.past {
-                    past.skip(piece);
+            Location::Replay => {
+                if let Some(history) = &mut level.history {
+                    history.skip(piece);
                 }
-                self.again -= 1;
-                self.again_bytes -= piece.run.bytes();
-                ground.live.add(place, 1);
+                self.replay_count -= 1;
+                self.replay_bytes -= piece.run.bytes();
+                context.live.add(position, 1);
             }
-            Spot::Fresh | Spot::Delayed(_) => {
-                level.ready.struck.insert(place);
-                level.trim(ground.store.get_mut());
+            Location::Undelivered | Location::Delayed(_) => {
+                level.ready.tombstones.insert(position);
+                level.trim(context.store.get_mut());
             }
         }
     }
 
-    /// Messages that are remembered as taken out of the middle.
-    pub(super) fn struck(&self) -> usize {
+    /// Number of tombstones in the ready indexes.
+    pub(super) fn tombstone_count(&self) -> usize {
         self.levels
             .iter()
-            .map(|level| level.ready.struck.len())
+            .map(|level| level.ready.tombstones.len())
             .sum()
     }
 }
 
 impl SetMachine {
-    /// Leases those of `places` that nobody has to `holder`, or (without `take`) only names them.
-    pub(super) fn pick_out(
+    /// Leases the unleased messages at `positions` to the holder. Without `take`, only reports them.
+    pub(super) fn pick_messages(
         &mut self,
         pipe: PipeId,
         id: QueueId,
         owner: (ConsumerId, SessionId),
         take: bool,
-        places: Vec<Position>,
+        positions: Vec<Position>,
         effects: &mut Effects,
     ) -> Reply {
         if self.level < ClusterLevel::FOURTH {
@@ -264,31 +269,31 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id).filter(|queue| !queue.is_stream()) else {
             return Reply::NoQueue;
         };
-        if take && queue.struck() + places.len() > limits::STRUCK_MAX {
+        if take && queue.tombstone_count() + positions.len() > limits::REMOVED_AHEAD_MAX {
             return Reply::Full;
         }
         let (holder, session) = owner;
-        let wanted = places.into_iter().collect();
-        let found = queue.find(wanted, self.ground.store.get_mut());
+        let wanted = positions.into_iter().collect();
+        let found = queue.find(wanted, self.context.store.get_mut());
         if !take {
-            let name = |(piece, _): (Piece, Spot)| piece.delivery(holder, 0);
+            let name = |(piece, _): (Piece, Location)| piece.delivery(holder, 0);
             return Reply::Picked(found.into_iter().map(name).collect());
         }
-        if !self.hold(pipe, id, (holder, session, 1), false) {
+        if !self.ensure_holder(pipe, id, (holder, session, 1), false) {
             return Reply::NoQueue;
         }
         let Some(queue) = self.queues.get_mut(&id) else {
             return Reply::NoQueue;
         };
-        if let Some(holder) = self.ground.consumers.get_mut(&holder) {
+        if let Some(holder) = self.context.consumers.get_mut(&holder) {
             holder.no_ack = false;
         }
         let mut picked = Vec::with_capacity(found.len());
-        for (piece, spot) in found {
-            queue.take_out(&piece, spot, &mut self.ground);
-            picked.push(queue.lease(holder, piece, &mut self.ground));
+        for (piece, location) in found {
+            queue.remove_found(&piece, location, &mut self.context);
+            picked.push(queue.lease(holder, piece, &mut self.context));
         }
-        queue.settle_down(&mut self.ground, effects);
+        queue.dispatch(&mut self.context, effects);
         Reply::Picked(picked)
     }
 }

@@ -1,7 +1,7 @@
-//! One queue: its ready messages by level, what came back, what waits, and who consumes.
+//! One queue: its ready messages by priority level, its returned and delayed messages, and its consumers.
 //!
-//! Invariants: while a message is ready, no consumer that may have it has capacity (after every command).
-//! Not here: leases (lease.rs), which of a set's structures a command touches (machine.rs).
+//! After every command, no eligible consumer has capacity while a message is ready. Leases are in lease.rs, and command handling is in
+//! machine.rs.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -10,39 +10,39 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::command::QueueConfig;
-use super::deduplication::Known;
-use super::delayed::Delayed;
+use super::deduplication::DeduplicationWindow;
+use super::delayed::DelayedMessages;
 use super::effect::{DeadLetter, DeathReason, Effect, Effects};
-use super::groups::Groups;
+use super::groups::MessageGroups;
 use super::lease::{ChannelLimit, Consumer, Piece, Timer};
-use super::level::Level;
 use super::pages::NEVER;
 use super::part::PartFlags;
-use super::reader::Readers;
-use super::ready::Store;
-use super::receive::Track;
-use super::stream::Stream;
-use super::{Flow, LiveMap, QueueStats, Totals};
+use super::priority_level::PriorityLevel;
+use super::reader::HistoryReaders;
+use super::ready::PageStore;
+use super::receive::ReturnedReceipt;
+use super::stream::StreamIndex;
+use super::{LiveMap, QueueCounters, QueueStats, SetTotals};
 use leveret_base::{ConsumerId, Millis, NodeId, Position, QueueId, SessionId, limits};
 
-/// What all queues of a set share.
-pub(super) struct Ground {
+/// The state shared by all queues of a broker set.
+pub(super) struct QueueContext {
     pub now: Millis,
     pub consumers: BTreeMap<ConsumerId, Consumer>,
     pub channels: BTreeMap<(SessionId, u16), ChannelLimit>,
     pub live: LiveMap,
-    pub totals: Totals,
+    pub totals: SetTotals,
     pub timers: BTreeSet<(Millis, Timer)>,
-    pub store: Mutex<Store>,
-    /// What queues keep of the past, messages and body bytes.
-    pub kept: u64,
-    pub kept_bytes: u64,
-    /// What was kept and is not needed any more.
-    pub litter: Vec<Stream>,
-    pub litter_armed: Option<Millis>,
+    pub store: Mutex<PageStore>,
+    /// Number of retained messages in all queues. `retained_bytes` is their body size.
+    pub retained: u64,
+    pub retained_bytes: u64,
+    /// Retained messages that are no longer needed, and are released incrementally.
+    pub garbage: Vec<StreamIndex>,
+    pub garbage_armed: Option<Millis>,
 }
 
-impl Ground {
+impl QueueContext {
     /// Makes sure the timer fires at `at` or before.
     pub fn arm(
         timers: &mut BTreeSet<(Millis, Timer)>,
@@ -59,77 +59,77 @@ impl Ground {
         timers.insert((at, timer));
     }
 
-    /// A hold on entries that was no more than that ends.
-    pub(super) fn let_go(&mut self, piece: &Piece) {
+    /// Releases a run's reference to its log entry, without any other change.
+    pub(super) fn release_entries(&mut self, piece: &Piece) {
         let count = u64::from(piece.run.count);
         self.live.remove(piece.run.first, count);
     }
 
     pub(super) fn capacity(&self, consumer: &Consumer) -> u64 {
-        let room = consumer.room();
+        let credit = consumer.available_credit();
         if !consumer.limited || consumer.no_ack {
-            return room;
+            return credit;
         }
         self.channels
             .get(&(consumer.session, consumer.channel))
-            .map_or(room, |c| {
-                room.min(u64::from(c.limit).saturating_sub(c.unsettled))
+            .map_or(credit, |c| {
+                credit.min(u64::from(c.limit).saturating_sub(c.unsettled))
             })
     }
 }
 
-/// See the module.
+/// The replicated state of one queue.
 pub(super) struct Queue {
     pub id: QueueId,
-    /// Mostly that of the queue before it too.
+    /// Often shared with the previous queue.
     pub config: Arc<QueueConfig>,
-    pub levels: Vec<Level>,
-    /// What it holds instead of levels, if it is a stream.
-    pub stream: Option<Box<Stream>>,
+    pub levels: Vec<PriorityLevel>,
+    /// The messages of a stream, which has no priority levels.
+    pub stream: Option<Box<StreamIndex>>,
     pub ready: u64,
     pub ready_bytes: u64,
     pub unsettled: u64,
     pub unsettled_bytes: u64,
-    pub delayed: Delayed,
+    pub delayed: DelayedMessages,
     pub delayed_count: u64,
     pub delayed_bytes: u64,
-    /// Dead letters that have not gone yet, each with its body bytes.
+    /// Pending dead letters, each with its body size.
     pub outbox: BTreeMap<u64, (Position, DeathReason, u32)>,
     pub outbox_bytes: u64,
-    pub next_dead: u64,
-    /// In order of arrival.
+    pub next_dead_letter_id: u64,
+    /// The consumers, in order of subscription.
     pub attached: Vec<ConsumerId>,
     pub rotation: BTreeMap<Reverse<i32>, VecDeque<ConsumerId>>,
     pub active: Option<ConsumerId>,
-    /// Who is to be the single active consumer, where priority decides.
-    pub heir: Option<ConsumerId>,
+    /// The next single active consumer, where priority decides.
+    pub successor: Option<ConsumerId>,
     pub exclusive: Option<ConsumerId>,
-    /// Whoever may hold leases of this queue.
+    /// The consumers and holders that may have leases from this queue.
     pub holders: BTreeSet<ConsumerId>,
     pub last_used: Millis,
-    pub flow: Flow,
+    pub counters: QueueCounters,
     pub heads_armed: Option<Millis>,
     pub delayed_armed: Option<Millis>,
     pub expires_armed: Option<Millis>,
-    /// Ready messages that a rewind brought again, and their body bytes.
-    pub again: u64,
-    pub again_bytes: u64,
-    /// The last place that was used in what it kept before.
-    pub places: u64,
-    pub past_armed: Option<Millis>,
-    pub known: Option<Box<Known>>,
-    pub readers: Readers,
-    /// Nodes that are told when a message is ready, with their incarnation.
-    pub awaited: BTreeMap<NodeId, u64>,
-    /// Messages that were received and came back ([`super::receive`]).
-    pub tracked: BTreeMap<Position, Track>,
-    /// Delayed messages that somebody chose ([`super::pick`]), and when they are due if they come back.
-    pub early: BTreeMap<Position, Millis>,
-    /// Who waits for whom, if it has message groups.
-    pub groups: Option<Box<Groups>>,
-    /// Messages that were counted as delivered and came back unsent.
+    /// Number of ready messages that a rewind restored. `replay_bytes` is their body size.
+    pub replay_count: u64,
+    pub replay_bytes: u64,
+    /// The highest offset used by a discarded history.
+    pub last_history_offset: u64,
+    pub retention_armed: Option<Millis>,
+    pub deduplication: Option<Box<DeduplicationWindow>>,
+    pub readers: HistoryReaders,
+    /// Nodes to notify when a message is ready, with their incarnation.
+    pub waiting_nodes: BTreeMap<NodeId, u64>,
+    /// Messages that were received over HTTP and returned ([`super::receive`]).
+    pub tracked: BTreeMap<Position, ReturnedReceipt>,
+    /// Delayed messages that were picked ([`super::pick`]), with the due time that applies if they are requeued.
+    pub picked_delayed: BTreeMap<Position, Millis>,
+    /// The state of the message groups, if the queue has them.
+    pub groups: Option<Box<MessageGroups>>,
+    /// Number of messages that were counted as delivered, but were recalled before being sent.
     pub unsent: u64,
-    /// Whether a move has sealed or is holding this part of the queue.
+    /// Whether a move has sealed or is holding this partition.
     pub part: PartFlags,
     /// The consumer that had messages leased ahead when a competitor arrived, and the end of the wait for them ([`super::ahead`]).
     pub contended: Option<(ConsumerId, Millis)>,
@@ -147,32 +147,32 @@ impl Queue {
             ready_bytes: 0,
             unsettled: 0,
             unsettled_bytes: 0,
-            delayed: Delayed::default(),
+            delayed: DelayedMessages::default(),
             delayed_count: 0,
             delayed_bytes: 0,
             outbox: BTreeMap::new(),
             outbox_bytes: 0,
-            next_dead: 1,
+            next_dead_letter_id: 1,
             attached: Vec::new(),
             rotation: BTreeMap::new(),
             active: None,
-            heir: None,
+            successor: None,
             exclusive: None,
             holders: BTreeSet::new(),
             last_used: now,
-            flow: Flow::default(),
+            counters: QueueCounters::default(),
             heads_armed: None,
             delayed_armed: None,
             expires_armed: None,
-            again: 0,
-            again_bytes: 0,
-            places: 0,
-            past_armed: None,
-            known: None,
-            readers: Readers::default(),
-            awaited: BTreeMap::new(),
+            replay_count: 0,
+            replay_bytes: 0,
+            last_history_offset: 0,
+            retention_armed: None,
+            deduplication: None,
+            readers: HistoryReaders::default(),
+            waiting_nodes: BTreeMap::new(),
             tracked: BTreeMap::new(),
-            early: BTreeMap::new(),
+            picked_delayed: BTreeMap::new(),
             unsent: 0,
             part: PartFlags::default(),
             contended: None,
@@ -189,12 +189,12 @@ impl Queue {
             dead_letters: self.outbox.len() as u64,
             consumers: u32::try_from(self.attached.len()).unwrap_or(u32::MAX),
             active: self.active,
-            kept: self.kept(),
-            again: self.again,
+            retained: self.retained_count(),
+            replayed: self.replay_count,
         }
     }
 
-    /// The entry of the ready message that has waited longest.
+    /// The log index of the ready message that has waited longest.
     pub fn oldest(&self) -> Option<u64> {
         let levels = self.levels.iter().flat_map(|level| {
             let returned = level.returned.keys().next().map(|at| at.index());
@@ -203,100 +203,110 @@ impl Queue {
         levels.min()
     }
 
-    pub(super) fn level(&mut self, level: u8) -> &mut Level {
+    pub(super) fn level(&mut self, level: u8) -> &mut PriorityLevel {
         let at = usize::from(level);
         if self.levels.len() <= at {
-            self.levels.resize_with(at + 1, Level::default);
+            self.levels.resize_with(at + 1, PriorityLevel::default);
         }
         &mut self.levels[at]
     }
 
-    pub(super) fn top(&self) -> Option<u8> {
+    pub(super) fn highest_priority(&self) -> Option<u8> {
         self.levels
             .iter()
             .rposition(|level| !level.is_empty())
             .map(|at| at as u8)
     }
 
-    pub(super) fn grow(&mut self, piece: &Piece, ground: &mut Ground) {
+    pub(super) fn add_ready(&mut self, piece: &Piece, context: &mut QueueContext) {
         let count = u64::from(piece.run.count);
         self.ready += count;
         self.ready_bytes += piece.run.bytes();
-        ground.totals.ready += count;
-        ground.totals.ready_bytes += piece.run.bytes();
+        context.totals.ready += count;
+        context.totals.ready_bytes += piece.run.bytes();
     }
 
-    pub(super) fn shrink(&mut self, piece: &Piece, ground: &mut Ground) {
+    pub(super) fn remove_ready(&mut self, piece: &Piece, context: &mut QueueContext) {
         let count = u64::from(piece.run.count);
         assert!(self.ready >= count, "{} ready, {count} taken", self.ready);
         self.ready -= count;
         self.ready_bytes -= piece.run.bytes();
-        ground.totals.ready -= count;
-        ground.totals.ready_bytes -= piece.run.bytes();
+        context.totals.ready -= count;
+        context.totals.ready_bytes -= piece.run.bytes();
     }
 
-    /// Shows a run for the first time, at the end of its level.
-    fn show(&mut self, mut piece: Piece, ground: &mut Ground) {
-        self.remember(&mut piece, ground);
-        self.push(piece, ground);
+    /// Makes a run visible for the first time, at the end of its priority level.
+    fn make_visible(&mut self, mut piece: Piece, context: &mut QueueContext) {
+        self.retain_run(&mut piece, context);
+        self.push(piece, context);
     }
 
-    /// Puts a fresh run at the end of its level, or of the stream.
-    pub fn push(&mut self, piece: Piece, ground: &mut Ground) {
-        self.grow(&piece, ground);
+    /// Appends a new run to its priority level, or to the stream.
+    pub fn push(&mut self, piece: Piece, context: &mut QueueContext) {
+        self.add_ready(&piece, context);
         if self.is_stream() {
-            self.append(piece.run, ground);
+            self.append(piece.run, context);
             return;
         }
-        if !self.is_last(&piece.run) {
-            self.stand_back(piece);
+        if !self.try_extend_ready(&piece.run) {
+            self.insert_waiting(piece);
             return;
         }
-        let store = ground.store.get_mut();
+        let store = context.store.get_mut();
         self.level(piece.level).ready.push(piece.run, store);
     }
 
-    /// Puts a run that had been handed out back at its place.
-    pub fn put_back(&mut self, piece: Piece, ground: &mut Ground) {
+    /// Puts a previously delivered run back at its original position.
+    pub fn put_back(&mut self, piece: Piece, context: &mut QueueContext) {
         self.track_waiting(&piece, Millis(0));
-        self.grow(&piece, ground);
-        if !self.stand_back(piece) {
-            self.level(piece.level).give_back(piece);
+        self.add_ready(&piece, context);
+        if !self.insert_waiting(piece) {
+            self.level(piece.level).insert_returned(piece);
         }
     }
 
     /// Takes up to `max` messages from the head of `level`.
-    pub(super) fn take(&mut self, level: u8, max: u64, ground: &mut Ground) -> Option<Piece> {
+    pub(super) fn take(
+        &mut self,
+        level: u8,
+        max: u64,
+        context: &mut QueueContext,
+    ) -> Option<Piece> {
         if self.groups.is_some() {
-            let piece = self.head(level, ground.store.get_mut())?;
-            return Some(self.take_piece(piece, max, ground));
+            let piece = self.head(level, context.store.get_mut())?;
+            return Some(self.take_piece(piece, max, context));
         }
         let slot = self.levels.get_mut(usize::from(level))?;
-        let mut piece = slot.head(level, ground.store.get_mut())?;
+        let mut piece = slot.head(level, context.store.get_mut())?;
         piece.run.count = u64::from(piece.run.count).min(max) as u32;
         let count = u64::from(piece.run.count);
         if slot.advance(&piece) {
-            ground.live.add(piece.run.first, count);
-            self.again -= count;
-            self.again_bytes -= piece.run.bytes();
+            context.live.add(piece.run.first, count);
+            self.replay_count -= count;
+            self.replay_bytes -= piece.run.bytes();
         }
-        slot.trim(ground.store.get_mut());
-        self.shrink(&piece, ground);
+        slot.trim(context.store.get_mut());
+        self.remove_ready(&piece, context);
         Some(piece)
     }
 
-    /// As [`Self::take`], but nothing that a rewind brought again.
-    pub(super) fn take_own(&mut self, level: u8, max: u64, ground: &mut Ground) -> Option<Piece> {
+    /// Like [`Self::take`], but ignores messages restored by a rewind.
+    pub(super) fn take_regular(
+        &mut self,
+        level: u8,
+        max: u64,
+        context: &mut QueueContext,
+    ) -> Option<Piece> {
         if self.groups.is_some() {
-            let piece = self.own_head(level, ground.store.get_mut())?;
-            return Some(self.take_piece(piece, max, ground));
+            let piece = self.regular_head(level, context.store.get_mut())?;
+            return Some(self.take_piece(piece, max, context));
         }
         let slot = self.levels.get_mut(usize::from(level))?;
-        let mut piece = slot.own_head(level, ground.store.get_mut())?;
+        let mut piece = slot.regular_head(level, context.store.get_mut())?;
         piece.run.count = u64::from(piece.run.count).min(max) as u32;
-        slot.own_advance(piece.run.count);
-        slot.trim(ground.store.get_mut());
-        self.shrink(&piece, ground);
+        slot.advance_regular(piece.run.count);
+        slot.trim(context.store.get_mut());
+        self.remove_ready(&piece, context);
         Some(piece)
     }
 
@@ -305,69 +315,74 @@ impl Queue {
         &mut self,
         at: Millis,
         budget: &mut usize,
-        ground: &mut Ground,
+        context: &mut QueueContext,
         effects: &mut Effects,
     ) {
         for level in (0..self.levels.len()).rev() {
             while *budget > 0 {
-                let head = self.head(level as u8, ground.store.get_mut());
+                let head = self.head(level as u8, context.store.get_mut());
                 if head.is_none_or(|piece| piece.run.expires_at > at) {
                     break;
                 }
                 *budget -= 1;
-                if let Some(piece) = self.take(level as u8, u64::MAX, ground) {
-                    self.retire(piece, DeathReason::Expired, ground, effects);
+                if let Some(piece) = self.take(level as u8, u64::MAX, context) {
+                    self.dead_letter(piece, DeathReason::Expired, context, effects);
                 }
             }
         }
     }
 
-    /// The level to serve next; none if all are empty, or if more has expired than one step may drop.
-    pub(super) fn serving(&mut self, ground: &mut Ground, effects: &mut Effects) -> Option<u8> {
+    /// Drops expired heads, and returns the priority level to deliver from. Returns `None` if all are empty, or if more has expired than
+    /// one step may drop.
+    pub(super) fn next_priority(
+        &mut self,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) -> Option<u8> {
         let mut budget = limits::DEADLINES_PER_APPLY_MAX;
         loop {
-            let level = self.top()?;
-            let head = self.head(level, ground.store.get_mut())?;
-            if head.run.expires_at > ground.now {
+            let level = self.highest_priority()?;
+            let head = self.head(level, context.store.get_mut())?;
+            if head.run.expires_at > context.now {
                 return Some(level);
             }
             if budget == 0 {
                 return None;
             }
             budget -= 1;
-            let piece = self.take(level, u64::MAX, ground)?;
-            self.retire(piece, DeathReason::Expired, ground, effects);
+            let piece = self.take(level, u64::MAX, context)?;
+            self.dead_letter(piece, DeathReason::Expired, context, effects);
         }
     }
 
-    /// The end of a run in this queue: to the outbox, or nowhere. A stream's lease ends and the message stays.
-    pub fn retire(
+    /// Moves a run to the dead-letter outbox, or drops it if there is no dead-letter exchange. In a stream, only the lease ends.
+    pub fn dead_letter(
         &mut self,
         piece: Piece,
         reason: DeathReason,
-        ground: &mut Ground,
+        context: &mut QueueContext,
         effects: &mut Effects,
     ) {
         let count = u64::from(piece.run.count);
         if self.is_stream() {
-            ground.live.remove(piece.run.first, count);
+            context.live.remove(piece.run.first, count);
             return;
         }
-        self.track_gone(&piece);
+        self.untrack(&piece);
         *match reason {
-            DeathReason::Rejected => &mut ground.totals.died_rejected,
-            DeathReason::Expired => &mut ground.totals.died_expired,
-            DeathReason::MaxLen => &mut ground.totals.died_max_len,
-            DeathReason::DeliveryLimit => &mut ground.totals.died_delivery_limit,
+            DeathReason::Rejected => &mut context.totals.died_rejected,
+            DeathReason::Expired => &mut context.totals.died_expired,
+            DeathReason::MaxLen => &mut context.totals.died_max_len,
+            DeathReason::DeliveryLimit => &mut context.totals.died_delivery_limit,
         } += count;
         if !self.config.dead_letters {
-            ground.live.remove(piece.run.first, count);
+            context.live.remove(piece.run.first, count);
             return;
         }
         for slot in 0..piece.run.count {
             let position = piece.run.first.plus(slot);
-            let id = self.next_dead;
-            self.next_dead += 1;
+            let id = self.next_dead_letter_id;
+            self.next_dead_letter_id += 1;
             self.outbox.insert(id, (position, reason, piece.run.size));
             self.outbox_bytes += u64::from(piece.run.size);
             effects.push(Effect::DeadLetter(DeadLetter {
@@ -379,17 +394,17 @@ impl Queue {
         }
     }
 
-    /// Ends a stay with a consumer that did not settle it: visible again, delayed, or dead.
-    pub fn give_back(
+    /// Returns an unsettled run from a consumer. It becomes visible again, is delayed, or is dead-lettered.
+    pub fn requeue(
         &mut self,
         mut piece: Piece,
         failed: bool,
-        ground: &mut Ground,
+        context: &mut QueueContext,
         effects: &mut Effects,
     ) {
         if self.is_stream() {
-            // The message is where it was; only the lease's own hold on it ends.
-            ground
+            // The message stays in the stream. Only the lease's reference to its entry is released.
+            context
                 .live
                 .remove(piece.run.first, u64::from(piece.run.count));
             return;
@@ -404,22 +419,22 @@ impl Queue {
         let limit = self.config.delivery_limit;
         if (failed || self.config.count_every_return) && limit.is_some_and(|limit| counted > limit)
         {
-            self.retire(piece, DeathReason::DeliveryLimit, ground, effects);
+            self.dead_letter(piece, DeathReason::DeliveryLimit, context, effects);
             return;
         }
-        while !self.early.is_empty() && piece.run.count > 1 {
+        while !self.picked_delayed.is_empty() && piece.run.count > 1 {
             let one = piece.split(1);
-            self.come_back(one, failed, ground);
+            self.delay_or_put_back(one, failed, context);
         }
-        self.come_back(piece, failed, ground);
+        self.delay_or_put_back(piece, failed, context);
     }
 
-    /// See [`Self::give_back`]. What was chosen before it was due waits on.
-    fn come_back(&mut self, piece: Piece, failed: bool, ground: &mut Ground) {
-        if let Some(due) = self.early.remove(&piece.run.first)
-            && due > ground.now
+    /// The last step of [`Self::requeue`]. A message that was picked before its due time is delayed again.
+    fn delay_or_put_back(&mut self, piece: Piece, failed: bool, context: &mut QueueContext) {
+        if let Some(due) = self.picked_delayed.remove(&piece.run.first)
+            && due > context.now
         {
-            self.delay(piece, due, ground);
+            self.delay(piece, due, context);
             return;
         }
         let retry = self
@@ -433,35 +448,35 @@ impl Queue {
                 .saturating_mul(u64::from(piece.failed.max(1)))
                 .min(retry.max.0);
             if span > 0 {
-                self.delay(piece, ground.now.plus(Millis(span)), ground);
+                self.delay(piece, context.now.plus(Millis(span)), context);
                 return;
             }
         }
-        self.put_back(piece, ground);
+        self.put_back(piece, context);
     }
 
-    pub fn delay(&mut self, piece: Piece, due: Millis, ground: &mut Ground) {
+    pub fn delay(&mut self, piece: Piece, due: Millis, context: &mut QueueContext) {
         self.track_waiting(&piece, due);
         if piece.acquired > 0 {
-            self.go_out(&piece);
+            self.lock_group(&piece);
         }
         self.delayed_count += u64::from(piece.run.count);
         self.delayed_bytes += piece.run.bytes();
         self.delayed.insert(due, piece);
-        Ground::arm(
-            &mut ground.timers,
+        QueueContext::arm(
+            &mut context.timers,
             &mut self.delayed_armed,
             due,
             Timer::Delayed(self.id),
         );
     }
 
-    /// Makes visible what was due at or before `at`, at most `budget` runs.
-    pub fn wake(&mut self, at: Millis, budget: &mut usize, ground: &mut Ground) {
+    /// Makes up to `budget` delayed runs visible that were due at or before `at`.
+    pub fn release_due(&mut self, at: Millis, budget: &mut usize, context: &mut QueueContext) {
         while let Some((due, piece)) = self.delayed.first() {
             if due > at || *budget == 0 {
-                Ground::arm(
-                    &mut ground.timers,
+                QueueContext::arm(
+                    &mut context.timers,
                     &mut self.delayed_armed,
                     due,
                     Timer::Delayed(self.id),
@@ -473,18 +488,18 @@ impl Queue {
             self.delayed_count -= u64::from(piece.run.count);
             self.delayed_bytes -= piece.run.bytes();
             if piece.acquired == 0 {
-                self.show(piece, ground);
+                self.make_visible(piece, context);
             } else {
-                self.come_in(&piece);
-                self.put_back(piece, ground);
+                self.unlock_group(&piece);
+                self.put_back(piece, context);
             }
         }
     }
 
-    /// Messages of `size` bytes a refusing queue still takes.
-    pub fn room(&self, size: u32) -> u64 {
-        let mut length = self.ready - self.again + self.delayed_count;
-        let mut bytes = self.ready_bytes - self.again_bytes + self.delayed_bytes;
+    /// Number of messages of `size` bytes that fit within the length limits.
+    pub fn remaining_capacity(&self, size: u32) -> u64 {
+        let mut length = self.ready - self.replay_count + self.delayed_count;
+        let mut bytes = self.ready_bytes - self.replay_bytes + self.delayed_bytes;
         if self.config.at_least_once {
             length += self.outbox.len() as u64;
             bytes += self.outbox_bytes;
@@ -503,58 +518,58 @@ impl Queue {
         count.min(by_bytes)
     }
 
-    /// Starts the countdown of `x-expires` if nobody consumes.
-    pub fn touch(&mut self, ground: &mut Ground) {
-        self.last_used = ground.now;
+    /// Marks the queue as used, and restarts the `x-expires` timer if it has no consumers.
+    pub fn touch(&mut self, context: &mut QueueContext) {
+        self.last_used = context.now;
         if let Some(expires) = self.config.expires
             && self.attached.is_empty()
         {
-            let at = ground.now.plus(expires);
-            Ground::arm(
-                &mut ground.timers,
+            let at = context.now.plus(expires);
+            QueueContext::arm(
+                &mut context.timers,
                 &mut self.expires_armed,
                 at,
-                Timer::Expires(self.id),
+                Timer::QueueExpiry(self.id),
             );
         }
     }
 
     /// Removes all ready messages. Reads every cold page.
-    pub fn purge(&mut self, ground: &mut Ground) -> u64 {
+    pub fn purge(&mut self, context: &mut QueueContext) -> u64 {
         let count = self.ready;
-        self.stop_again(ground);
+        self.cancel_replay(context);
         if let Some(stream) = &mut self.stream {
-            let live = &mut ground.live;
-            stream.drain(ground.store.get_mut(), |run| {
+            let live = &mut context.live;
+            stream.drain(context.store.get_mut(), |run| {
                 live.remove(run.first, u64::from(run.count))
             });
         }
-        self.stand_empty();
+        self.clear_waiting();
         for at in 0..self.levels.len() {
             for piece in std::mem::take(&mut self.levels[at].returned).into_values() {
-                self.track_gone(&piece);
-                ground
+                self.untrack(&piece);
+                context
                     .live
                     .remove(piece.run.first, u64::from(piece.run.count));
             }
             let level = &mut self.levels[at];
-            let live = &mut ground.live;
-            level.ready.drain(ground.store.get_mut(), |run| {
+            let live = &mut context.live;
+            level.ready.drain(context.store.get_mut(), |run| {
                 live.remove(run.first, u64::from(run.count))
             });
-            if let Some(past) = &mut level.past {
-                past.fresh = past.kept.next;
+            if let Some(history) = &mut level.history {
+                history.first_undelivered = history.retained.next;
             }
         }
-        ground.totals.ready -= self.ready;
-        ground.totals.ready_bytes -= self.ready_bytes;
+        context.totals.ready -= self.ready;
+        context.totals.ready_bytes -= self.ready_bytes;
         self.ready = 0;
         self.ready_bytes = 0;
         count
     }
 
-    /// Takes a consumer out. Its leases stay.
-    pub fn detach(&mut self, id: ConsumerId, ground: &mut Ground) {
+    /// Detaches a consumer. Its leases remain.
+    pub fn detach(&mut self, id: ConsumerId, context: &mut QueueContext) {
         self.attached.retain(|other| *other != id);
         self.rotation.retain(|_, ring| {
             ring.retain(|other| *other != id);
@@ -566,11 +581,11 @@ impl Queue {
         if self.active == Some(id) {
             self.active = None;
         }
-        self.elect(ground);
+        self.elect_active(context);
         if self.exclusive == Some(id) {
             self.exclusive = None;
         }
-        ground.totals.consumers -= 1;
-        self.touch(ground);
+        context.totals.consumers -= 1;
+        self.touch(context);
     }
 }

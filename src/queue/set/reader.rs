@@ -1,13 +1,11 @@
-//! Consumers that read a queue's past (`x-rewind-to`) beside those that consume it.
+//! Read-only consumers of a queue's retained messages (`x-rewind-to`), alongside its ordinary consumers.
 //!
-//! Need: an hour of a work queue is looked at again, and nobody who works on it notices. Shape: a reader has a place in what
-//! each priority level keeps ([`super::past`]), and is given the run behind its places that became visible first; at the end
-//! it waits for what comes. What it holds are leases without a deadline: they count for its credit and hold the entries, and
-//! nothing else.
+//! A reader can review an hour of a work queue without affecting its workers. It has an offset in each priority level's history
+//! ([`super::history`]), and gets the unread run that became visible first. At the end it waits for new messages. Its leases have no
+//! deadline: they only count against its credit and keep their log entries alive.
 //!
-//! Invariants: no reader with capacity is behind the end (after every command); the queue's counts, turns, expiry and
-//! exclusive consumers know nothing of readers.
-//! Not here: what is kept, and for how long (past.rs).
+//! After every command, no reader with capacity has unread messages. Readers do not affect the queue's counts, rotation, expiry or
+//! exclusive consumer. Retention is in [`super::history`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,102 +13,120 @@ use super::command::StreamStart;
 use super::effect::Effects;
 use super::lease::Piece;
 use super::pages::{NEVER, Run};
-use super::queue::{Ground, Queue};
-use super::stream::Span;
+use super::queue::{Queue, QueueContext};
+use super::stream::OffsetRun;
 use leveret_base::{ConsumerId, Millis};
 
 /// The readers of one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Readers {
-    /// The next place of each, by level; a level that is not there came later, and is read whole.
-    pub places: BTreeMap<ConsumerId, BTreeMap<u8, u64>>,
-    /// Those that have read all there is.
+pub(super) struct HistoryReaders {
+    /// Each reader's next offset, by priority level. A missing level was created later, and is read from its start.
+    pub offsets: BTreeMap<ConsumerId, BTreeMap<u8, u64>>,
+    /// Readers that have reached the end.
     pub waiting: BTreeSet<ConsumerId>,
-    /// Those that may get more now.
-    pub hungry: BTreeSet<ConsumerId>,
+    /// Readers that may be able to get more messages now.
+    pub runnable: BTreeSet<ConsumerId>,
 }
 
-impl Readers {
-    /// There is more to read.
+impl HistoryReaders {
+    /// Wakes the waiting readers, because there are new messages.
     pub fn wake(&mut self) {
-        self.hungry.append(&mut self.waiting);
+        self.runnable.append(&mut self.waiting);
     }
 
-    /// Nothing of this one is left.
-    pub fn leave(&mut self, id: ConsumerId) {
-        self.places.remove(&id);
+    /// Removes a reader.
+    pub fn remove(&mut self, id: ConsumerId) {
+        self.offsets.remove(&id);
         self.waiting.remove(&id);
-        self.hungry.remove(&id);
+        self.runnable.remove(&id);
     }
 }
 
 impl Queue {
-    /// One more reader, from `start` on.
-    pub(super) fn read_from(&mut self, id: ConsumerId, start: StreamStart, ground: &mut Ground) {
-        let mut places = BTreeMap::new();
+    /// Adds a reader that begins at `start`.
+    pub(super) fn add_reader(
+        &mut self,
+        id: ConsumerId,
+        start: StreamStart,
+        context: &mut QueueContext,
+    ) {
+        let mut offsets = BTreeMap::new();
         for (at, level) in self.levels.iter().enumerate() {
-            if let Some(past) = &level.past {
-                let place = past.kept.seek(start, ground.now, ground.store.get_mut());
-                places.insert(at as u8, place);
+            if let Some(history) = &level.history {
+                let offset = history
+                    .retained
+                    .seek(start, context.now, context.store.get_mut());
+                offsets.insert(at as u8, offset);
             }
         }
-        self.readers.places.insert(id, places);
-        self.readers.hungry.insert(id);
+        self.readers.offsets.insert(id, offsets);
+        self.readers.runnable.insert(id);
     }
 
-    /// Gives readers what they have room for.
-    pub(super) fn feed_readers(&mut self, ground: &mut Ground, effects: &mut Effects) {
-        while let Some(id) = self.readers.hungry.pop_first() {
-            self.feed_reader(id, ground, effects);
+    /// Delivers retained messages to the readers that have credit.
+    pub(super) fn dispatch_to_readers(
+        &mut self,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
+        while let Some(id) = self.readers.runnable.pop_first() {
+            self.dispatch_to_reader(id, context, effects);
         }
     }
 
-    fn feed_reader(&mut self, id: ConsumerId, ground: &mut Ground, effects: &mut Effects) {
-        while let Some(consumer) = ground.consumers.get(&id) {
-            let room = consumer.room();
-            if room == 0 {
-                // A settle or a grant makes it hungry again.
+    fn dispatch_to_reader(
+        &mut self,
+        id: ConsumerId,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
+        while let Some(consumer) = context.consumers.get(&id) {
+            let credit = consumer.available_credit();
+            if credit == 0 {
+                // A settlement or a grant makes it runnable again.
                 return;
             }
-            let Some((place, mut piece)) = self.unread(id, ground) else {
+            let Some((offset, mut piece)) = self.next_unread(id, context) else {
                 self.readers.waiting.insert(id);
                 return;
             };
-            piece.run.count = u64::from(piece.run.count).min(room) as u32;
-            if let Some(places) = self.readers.places.get_mut(&id) {
-                places.insert(piece.level, place + u64::from(piece.run.count));
+            piece.run.count = u64::from(piece.run.count).min(credit) as u32;
+            if let Some(offsets) = self.readers.offsets.get_mut(&id) {
+                offsets.insert(piece.level, offset + u64::from(piece.run.count));
             }
-            self.hand(id, piece, Some(place), ground, effects);
+            self.deliver(id, piece, Some(offset), context, effects);
         }
     }
 
-    /// What a reader gets next: of the levels' next runs the one that became visible first.
-    fn unread(&self, id: ConsumerId, ground: &mut Ground) -> Option<(u64, Piece)> {
-        let places = self.readers.places.get(&id)?;
-        let mut first: Option<(Millis, u64, Span, u8)> = None;
+    /// Returns a reader's next run: the oldest of the next unread runs of all priority levels.
+    fn next_unread(&self, id: ConsumerId, context: &mut QueueContext) -> Option<(u64, Piece)> {
+        let offsets = self.readers.offsets.get(&id)?;
+        let mut first: Option<(Millis, u64, OffsetRun, u8)> = None;
         for (at, level) in self.levels.iter().enumerate().rev() {
-            let Some(past) = &level.past else { continue };
+            let Some(history) = &level.history else {
+                continue;
+            };
             let level = at as u8;
-            let oldest = past.kept.first();
-            let place = places
+            let oldest = history.retained.first();
+            let offset = offsets
                 .get(&level)
-                .map_or(oldest, |place| oldest.max(*place));
-            let Some(span) = past.kept.find(place, ground.store.get_mut()) else {
+                .map_or(oldest, |offset| oldest.max(*offset));
+            let Some(span) = history.retained.find(offset, context.store.get_mut()) else {
                 continue;
             };
             if first.is_none_or(|(since, ..)| span.since() < since) {
-                first = Some((span.since(), place, span, level));
+                first = Some((span.since(), offset, span, level));
             }
         }
-        let (_, place, span, level) = first?;
-        let passed = (place - span.offset) as u32;
+        let (_, offset, span, level) = first?;
+        let skipped = (offset - span.offset) as u32;
         let run = Run {
-            first: span.run.first.plus(passed),
-            count: span.run.count - passed,
+            first: span.run.first.plus(skipped),
+            count: span.run.count - skipped,
             size: span.run.size,
             expires_at: NEVER,
             group: 0,
         };
-        Some((place, Piece::new(run, level)))
+        Some((offset, Piece::new(run, level)))
     }
 }

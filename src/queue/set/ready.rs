@@ -1,22 +1,21 @@
 //! The ready index of one priority level: runs in the order in which they became visible.
 //!
-//! The head being consumed and the tail being filled are decoded; the middle is immutable pages outside
-//! ([`Pages`]), each of [`RUNS_MAX`] runs and 40 bytes here. So memory does not follow the backlog.
+//! The head, which is being consumed, and the tail, which is being filled, are decoded. The middle is in immutable external pages
+//! ([`Pages`]), each holding [`RUNS_MAX`] runs and costing 40 bytes here. Memory use therefore does not grow with the backlog.
 //!
-//! A message that is taken out of the middle stays in its run and is noted as struck, until it is the first and is passed over.
+//! A message that is removed from the middle stays in its run and gets a tombstone, until it reaches the front and is skipped.
 //!
-//! Invariants: everything in `head` is before everything in `middle`, and that before `tail`. `head` is empty
-//! only while `middle` has not been asked for. The first message is never a struck one
-//! ([`Ready::trim`]). Limits: `head` ≤ 1 page, `tail` < 2 pages.
-//! Not here: messages that came back (they are served first; queue.rs).
+//! `head` precedes `middle`, which precedes `tail`. `head` is empty only until the next page is loaded. The first message never has a
+//! tombstone ([`ReadyIndex::trim`]). `head` holds at most one page, and `tail` less than two. Returned messages are delivered first and are
+//! kept separately (queue.rs).
 
 use std::collections::{BTreeSet, VecDeque};
 
 use super::pages::{self, PageError, Pages, RUNS_MAX, Run};
-use super::stream::HotPages;
+use super::stream::PageCache;
 use leveret_base::Position;
 
-/// A page outside.
+/// A reference to an external page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PageRef {
     pub id: u64,
@@ -26,16 +25,15 @@ pub(super) struct PageRef {
     pub index_max: u64,
 }
 
-/// The pages, the next free id, the first failure (after it the machine does nothing more), and what is decoded of
-/// streams.
-pub(super) struct Store {
+/// The page storage, the next free page ID, the first read error (which stops the state machine), and a cache of decoded stream pages.
+pub(super) struct PageStore {
     pub pages: Box<dyn Pages>,
     pub next_id: u64,
-    pub fault: Option<PageError>,
-    pub hot: HotPages,
+    pub error: Option<PageError>,
+    pub hot: PageCache,
 }
 
-impl Store {
+impl PageStore {
     pub fn read(&mut self, id: u64) -> Vec<Run> {
         match self
             .pages
@@ -43,28 +41,32 @@ impl Store {
             .and_then(|bytes| pages::decode(id, &bytes))
         {
             Ok(runs) => runs,
-            Err(fault) => {
-                self.fault.get_or_insert(fault);
+            Err(error) => {
+                self.error.get_or_insert(error);
                 Vec::new()
             }
         }
     }
 }
 
-/// See the module.
+/// The messages of one priority level that were never delivered.
 #[derive(Default)]
-pub(super) struct Ready {
+pub(super) struct ReadyIndex {
     pub head: VecDeque<Run>,
     pub middle: VecDeque<PageRef>,
     pub tail: VecDeque<Run>,
-    pub struck: BTreeSet<Position>,
+    pub tombstones: BTreeSet<Position>,
 }
 
-/// Gives the parts of a run that are not struck to `each`.
-pub(super) fn whole(struck: &BTreeSet<Position>, run: Run, each: &mut dyn FnMut(Run)) {
+/// Calls `each` with the pieces of a run that have no tombstone.
+pub(super) fn for_each_live_run(
+    tombstones: &BTreeSet<Position>,
+    run: Run,
+    each: &mut dyn FnMut(Run),
+) {
     let mut rest = run;
-    if !struck.is_empty() {
-        for at in struck.range(run.first..run.first.plus(run.count)) {
+    if !tombstones.is_empty() {
+        for at in tombstones.range(run.first..run.first.plus(run.count)) {
             let count = (at.0 - rest.first.0) as u32;
             if count > 0 {
                 each(Run { count, ..rest });
@@ -79,23 +81,23 @@ pub(super) fn whole(struck: &BTreeSet<Position>, run: Run, each: &mut dyn FnMut(
 }
 
 impl PageRef {
-    /// Whether it may hold one of these.
-    pub fn may_hold(&self, places: &BTreeSet<Position>) -> bool {
-        if places.is_empty() {
+    /// Whether the page may hold one of these positions.
+    pub fn may_hold(&self, positions: &BTreeSet<Position>) -> bool {
+        if positions.is_empty() {
             return false;
         }
         let from = Position::new(self.index_min, 0);
         let to = Position::new(self.index_max + 1, 0);
-        places.range(from..to).next().is_some()
+        positions.range(from..to).next().is_some()
     }
 }
 
-impl Ready {
+impl ReadyIndex {
     pub fn is_empty(&self) -> bool {
         self.head.is_empty() && self.middle.is_empty() && self.tail.is_empty()
     }
 
-    /// Messages in it, struck ones too. O(pages).
+    /// Number of messages, including tombstoned ones. O(pages).
     pub fn messages(&self) -> u64 {
         let decoded = self.head.iter().chain(&self.tail);
         let decoded: u64 = decoded.map(|run| u64::from(run.count)).sum();
@@ -103,14 +105,14 @@ impl Ready {
     }
 
     /// Appends; joins the last run if this one continues it.
-    pub fn push(&mut self, run: Run, store: &mut Store) {
+    pub fn push(&mut self, run: Run, store: &mut PageStore) {
         let last = if self.tail.is_empty() && self.middle.is_empty() {
             self.head.back_mut()
         } else {
             self.tail.back_mut()
         };
         if let Some(last) = last
-            && last.joins(&run)
+            && last.is_continued_by(&run)
         {
             last.count += run.count;
             return;
@@ -121,7 +123,7 @@ impl Ready {
         }
     }
 
-    fn spill(&mut self, store: &mut Store) {
+    fn spill(&mut self, store: &mut PageStore) {
         let runs: Vec<Run> = self.tail.drain(..RUNS_MAX).collect();
         let id = store.next_id;
         store.next_id += 1;
@@ -142,32 +144,32 @@ impl Ready {
         self.middle.push_back(page);
     }
 
-    /// The first run, as far as nothing of it is struck; takes back a page if it must.
-    pub fn front(&mut self, store: &mut Store) -> Option<Run> {
+    /// The first run, up to its first tombstone. Loads a page if necessary.
+    pub fn front(&mut self, store: &mut PageStore) -> Option<Run> {
         let mut run = self.first(store)?;
         let end = run.first.plus(run.count);
-        if !self.struck.is_empty()
-            && let Some(at) = self.struck.range(run.first..end).next()
+        if !self.tombstones.is_empty()
+            && let Some(at) = self.tombstones.range(run.first..end).next()
         {
             run.count = (at.0 - run.first.0) as u32;
         }
         Some(run)
     }
 
-    /// Passes over struck messages that have come to be the first; returns how many.
-    pub fn trim(&mut self, store: &mut Store) -> u64 {
-        let mut passed = 0;
-        while !self.struck.is_empty()
+    /// Skips the tombstoned messages at the front, and returns how many there were.
+    pub fn trim(&mut self, store: &mut PageStore) -> u64 {
+        let mut skipped = 0;
+        while !self.tombstones.is_empty()
             && let Some(run) = self.first(store)
-            && self.struck.remove(&run.first)
+            && self.tombstones.remove(&run.first)
         {
             self.advance(1);
-            passed += 1;
+            skipped += 1;
         }
-        passed
+        skipped
     }
 
-    fn first(&mut self, store: &mut Store) -> Option<Run> {
+    fn first(&mut self, store: &mut PageStore) -> Option<Run> {
         if self.head.is_empty() {
             if let Some(page) = self.middle.pop_front() {
                 self.head = store.read(page.id).into();
@@ -183,7 +185,7 @@ impl Ready {
         self.head.front().copied()
     }
 
-    /// The entry of the first message; of a page outside, its first entry.
+    /// The log index of the first message. If that is in an external page, the page's lowest index.
     pub fn oldest(&self) -> Option<u64> {
         let first = |runs: &VecDeque<Run>| runs.front().map(|run| run.first.index());
         let middle = || self.middle.front().map(|page| page.index_min);
@@ -204,15 +206,15 @@ impl Ready {
         }
     }
 
-    /// Empties the index, giving each run to `each`, but for what was struck. Reads every page.
-    pub fn drain(&mut self, store: &mut Store, mut each: impl FnMut(Run)) {
+    /// Empties the index, passing each run to `each` without its tombstoned messages. Reads every page.
+    pub fn drain(&mut self, store: &mut PageStore, mut each: impl FnMut(Run)) {
         let Self {
             head,
             middle,
             tail,
-            struck,
+            tombstones,
         } = std::mem::take(self);
-        let mut each = |run| whole(&struck, run, &mut each);
+        let mut each = |run| for_each_live_run(&tombstones, run, &mut each);
         head.into_iter().for_each(&mut each);
         for page in middle {
             store.read(page.id).into_iter().for_each(&mut each);
@@ -221,17 +223,19 @@ impl Ready {
         tail.into_iter().for_each(&mut each);
     }
 
-    /// Gives the runs of entries `from ..= to` to `each`, but for what was struck; reads only pages that may hold some.
+    /// Passes the runs of entries `from..=to` to `each`, without tombstoned messages. Reads only the pages that may hold some.
     pub fn visit(
         &self,
         from: u64,
         to: u64,
-        store: &mut Store,
+        store: &mut PageStore,
         mut each: impl FnMut(Position, u32),
     ) {
         let mut one = |run: &Run| {
             if (from..=to).contains(&run.first.index()) {
-                whole(&self.struck, *run, &mut |run| each(run.first, run.count));
+                for_each_live_run(&self.tombstones, *run, &mut |run| {
+                    each(run.first, run.count)
+                });
             }
         };
         self.head.iter().for_each(&mut one);

@@ -10,46 +10,46 @@
 //! who acknowledges. Limits: one node is noted once for each queue; of what was received too often, one step drops
 //! `limits::DEADLINES_PER_APPLY_MAX` runs. Not here: receipts, and who waits on a node (`leveret_core`).
 
-use super::command::{Claim, Credit, Outcome, Overdue, Wish};
-use super::effect::{DeathReason, Effect, Effects, Ended, ReceivedRun, Reply};
-use super::lease::{Consumer, LeasedRun, Leases, OnWay, Piece};
+use super::command::{Credit, Outcome, ReceiptClaim, ReceiveOptions, TimeoutAction};
+use super::effect::{DeathReason, Effect, Effects, EndedLease, ReceivedRun, Reply};
+use super::lease::{Consumer, InFlightRuns, LeasedRun, Leases, Piece};
 use super::machine::SetMachine;
-use super::queue::{Ground, Queue};
+use super::queue::{Queue, QueueContext};
 use leveret_base::{
     ClusterLevel, ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId, limits,
 };
 
-/// Ids that no node mints: the queue's own follows this bit.
-const RECEIVER: u64 = 1 << 53;
+/// Marks the ID of a queue's own holder, whose lower bits are the queue ID. Nodes never generate such IDs.
+const RECEIVER_BIT: u64 = 1 << 53;
 
-/// The holder of what is received from a queue without a connection.
+/// The ID of the holder of a queue's HTTP receives.
 #[must_use]
 pub fn receiver_of(queue: QueueId) -> ConsumerId {
-    ConsumerId(RECEIVER | queue.0)
+    ConsumerId(RECEIVER_BIT | queue.0)
 }
 
-/// The other way round.
+/// The inverse of [`receiver_of`].
 pub(super) fn queue_of(receiver: ConsumerId) -> Option<QueueId> {
-    let queue = receiver.0 ^ RECEIVER;
-    (queue < RECEIVER).then_some(QueueId(queue))
+    let queue = receiver.0 ^ RECEIVER_BIT;
+    (queue < RECEIVER_BIT).then_some(QueueId(queue))
 }
 
-/// A message that was received and came back.
+/// The state of a message that was received and has returned to the queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Track {
-    /// The number of the lease by which it came back; 0 if somebody has had it since.
+pub(super) struct ReturnedReceipt {
+    /// The delivery number of the lease from which it returned, or 0 if it has been delivered since.
     pub no: u64,
-    /// When it becomes visible, if it waits for that.
+    /// Its due time, if it is delayed.
     pub due: Millis,
 }
 
-fn places(piece: &Piece) -> impl Iterator<Item = (u64, Position)> + use<> {
+fn positions(piece: &Piece) -> impl Iterator<Item = (u64, Position)> + use<> {
     let run = piece.run;
     (0..run.count).map(move |slot| (u64::from(slot), run.first.plus(slot)))
 }
 
-fn receiver(queue: QueueId) -> Consumer {
-    let nobody = PipeId {
+fn new_receiver(queue: QueueId) -> Consumer {
+    let no_pipe = PipeId {
         node: NodeId(0),
         incarnation: 0,
     };
@@ -57,26 +57,26 @@ fn receiver(queue: QueueId) -> Consumer {
         queue,
         session: SessionId(0),
         channel: 0,
-        pipe: nobody,
+        pipe: no_pipe,
         attached: false,
-        getter: true,
+        is_get_holder: true,
         no_ack: false,
         until_sent: false,
         priority: 0,
         credit: Credit::Prefetch(u32::MAX),
         visibility: None,
-        overdue: Some(Overdue::Nothing),
+        timeout_action: Some(TimeoutAction::Nothing),
         parked: false,
         limited: false,
         next_no: 1,
         unsettled: 0,
         leases: Leases::default(),
-        on_way: OnWay::default(),
+        in_flight: InFlightRuns::default(),
         armed: None,
         cursor: None,
-        reads: false,
-        outlived: false,
-        ahead: 0,
+        read_only: false,
+        keep_leases: false,
+        read_ahead: 0,
     }
 }
 
@@ -85,7 +85,7 @@ impl SetMachine {
         &mut self,
         pipe: PipeId,
         id: QueueId,
-        wish: Wish,
+        options: ReceiveOptions,
         effects: &mut Effects,
     ) -> Reply {
         if self.level < ClusterLevel::FOURTH {
@@ -94,160 +94,164 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id).filter(|queue| !queue.is_stream()) else {
             return Reply::NoQueue;
         };
-        let ground = &mut self.ground;
-        queue.touch(ground);
-        let usual = wish.visibility.unwrap_or(queue.config.visibility);
+        let context = &mut self.context;
+        queue.touch(context);
+        let visibility = options.visibility.unwrap_or(queue.config.visibility);
         let holder = receiver_of(id);
-        let own = ground.consumers.entry(holder);
-        let own = own.or_insert_with(|| receiver(id));
-        own.visibility = Some(usual.min(Millis(limits::VISIBILITY_TIMEOUT_MS_MAX)));
-        let (runs, unfinished) = queue.receive(holder, wish, ground, effects);
-        queue.open_group(None);
-        queue.settle_down(ground, effects);
-        let left = queue.left(ground);
-        if wish.wait && unfinished {
-            // Whoever waits asks again.
+        let receiver_entry = context.consumers.entry(holder);
+        let receiver_entry = receiver_entry.or_insert_with(|| new_receiver(id));
+        receiver_entry.visibility = Some(visibility.min(Millis(limits::VISIBILITY_TIMEOUT_MS_MAX)));
+        let (runs, unfinished) = queue.receive(holder, options, context, effects);
+        queue.set_receiving_group(None);
+        queue.dispatch(context, effects);
+        let remaining = queue.deliverable(context);
+        if options.wait && unfinished {
+            // Make the waiting node retry.
             effects.push(Effect::Available(pipe, id));
-        } else if wish.wait && (left == 0 || runs.is_empty()) {
-            queue.awaited.insert(pipe.node, pipe.incarnation);
+        } else if options.wait && (remaining == 0 || runs.is_empty()) {
+            queue.waiting_nodes.insert(pipe.node, pipe.incarnation);
         }
         if runs.is_empty() {
-            ground.totals.got_nothing += 1;
+            context.totals.got_nothing += 1;
         }
         Reply::Received {
             runs,
-            at: ground.now,
-            ready: left,
+            at: context.now,
+            ready: remaining,
         }
     }
 
-    /// What a receipt still does whose lease has ended.
-    pub(super) fn redeem_late(
+    /// Handles a receipt whose lease has ended.
+    pub(super) fn settle_expired_receipt(
         &mut self,
         id: ConsumerId,
         no: u64,
         outcome: Outcome,
-        claim: Claim,
+        claim: ReceiptClaim,
         effects: &mut Effects,
     ) -> Reply {
         let queue = queue_of(id).and_then(|queue| self.queues.get_mut(&queue));
         let Some(queue) = queue else {
-            return Reply::Ended(Ended::Gone);
+            return Reply::EndedLease(EndedLease::Removed);
         };
         match queue.tracked.get(&claim.position) {
-            None => Reply::Ended(Ended::Gone),
-            Some(track) if track.no != no => Reply::Ended(Ended::Taken),
-            Some(_) if outcome != Outcome::Delete => Reply::Ended(Ended::Free),
+            None => Reply::EndedLease(EndedLease::Removed),
+            Some(track) if track.no != no => Reply::EndedLease(EndedLease::Redelivered),
+            Some(_) if outcome != Outcome::Delete => Reply::EndedLease(EndedLease::Requeued),
             Some(track) => {
                 let due = track.due;
-                queue.delete_waiting(claim.position, due, &mut self.ground);
-                queue.settle_down(&mut self.ground, effects);
+                queue.delete_waiting(claim.position, due, &mut self.context);
+                queue.dispatch(&mut self.context, effects);
                 Reply::Done
             }
         }
     }
 
-    /// Leases that end without their messages being done with: those of receipts are remembered.
-    pub(super) fn track(&mut self, holder: ConsumerId, ended: &[(u64, LeasedRun)]) {
+    /// Tracks the messages of ended leases that return to the queue, if they were received over HTTP.
+    pub(super) fn track_returned(&mut self, holder: ConsumerId, ended: &[(u64, LeasedRun)]) {
         let queue = queue_of(holder).and_then(|queue| self.queues.get_mut(&queue));
         let Some(queue) = queue else { return };
         for (first, lease) in ended {
-            for (slot, place) in places(&lease.piece) {
+            for (slot, position) in positions(&lease.piece) {
                 let no = first + slot;
-                queue.tracked.entry(place).or_default().no = no;
+                queue.tracked.entry(position).or_default().no = no;
             }
         }
     }
 
-    /// What was received without a connection goes with a purge: else its groups would wait for somebody who may be done.
+    /// Deletes the messages leased by HTTP receives, as part of a purge. Otherwise their groups would stay locked for a client that may
+    /// have finished.
     pub(super) fn drop_received(&mut self, id: QueueId, effects: &mut Effects) {
         let (holder, mut taken) = (receiver_of(id), Vec::new());
-        if let Some(holder) = self.ground.consumers.get_mut(&holder) {
+        if let Some(holder) = self.context.consumers.get_mut(&holder) {
             holder.leases.take(0, u64::MAX, &mut taken);
         }
-        self.end_leases(holder, &taken, effects, |queue, piece, ground, _| {
-            queue.track_gone(&piece);
-            ground.let_go(&piece);
+        self.end_leases(holder, &taken, effects, |queue, piece, context, _| {
+            queue.untrack(&piece);
+            context.release_entries(&piece);
         });
     }
 
-    /// Nobody of `node` waits any more, up to this incarnation; `tell` it, should it live. O(queues).
+    /// Unregisters `node`, up to this incarnation, from all queues. With `notify`, also wakes it in case it is still alive. O(queues).
     pub(super) fn stop_waiting(
         &mut self,
         node: NodeId,
         incarnation: u64,
-        tell: bool,
+        notify: bool,
         effects: &mut Effects,
     ) {
         for (id, queue) in &mut self.queues {
-            if let Some(&of) = queue.awaited.get(&node)
-                && of <= incarnation
+            if let Some(&waiting_incarnation) = queue.waiting_nodes.get(&node)
+                && waiting_incarnation <= incarnation
             {
-                queue.awaited.remove(&node);
+                queue.waiting_nodes.remove(&node);
                 let pipe = PipeId {
                     node,
-                    incarnation: of,
+                    incarnation: waiting_incarnation,
                 };
-                effects.extend(tell.then_some(Effect::Available(pipe, *id)));
+                effects.extend(notify.then_some(Effect::Available(pipe, *id)));
             }
         }
     }
 }
 
 impl Queue {
-    /// What is next, as leases of `holder`; and whether there was more to drop before it than one step may.
+    /// Leases the next messages to `holder`. Also returns whether there were more messages to drop first than one step allows.
     fn receive(
         &mut self,
         holder: ConsumerId,
-        wish: Wish,
-        ground: &mut Ground,
+        options: ReceiveOptions,
+        context: &mut QueueContext,
         effects: &mut Effects,
     ) -> (Vec<ReceivedRun>, bool) {
         let mut runs = Vec::new();
         if self.part.held {
             return (runs, false);
         }
-        let room = ground.consumers.get(&holder).map_or(0, Consumer::room);
-        let most = wish.count.min(limits::RECEIVED_AT_ONCE_MAX);
-        let (mut left, mut bytes) = (u64::from(most).min(room), wish.bytes);
+        let credit = context
+            .consumers
+            .get(&holder)
+            .map_or(0, Consumer::available_credit);
+        let count_max = options.count.min(limits::RECEIVE_BATCH_MAX);
+        let (mut remaining, mut bytes) = (u64::from(count_max).min(credit), options.bytes);
         let mut budget = limits::DEADLINES_PER_APPLY_MAX;
-        // Also after the last one: what has expired behind it does not count as ready.
-        while let Some(level) = self.serving(ground, effects) {
-            let Some(head) = self.head(level, ground.store.get_mut()) else {
+        // This also runs after the last message, so that expired messages behind it do not count as ready.
+        while let Some(level) = self.next_priority(context, effects) {
+            let Some(head) = self.head(level, context.store.get_mut()) else {
                 break;
             };
             let limit = self.config.receive_limit;
-            if left > 0 && limit.is_some_and(|limit| head.receives >= limit) {
+            if remaining > 0 && limit.is_some_and(|limit| head.receives >= limit) {
                 if budget == 0 {
                     let unfinished = runs.is_empty();
                     return (runs, unfinished);
                 }
                 budget -= 1;
-                if let Some(piece) = self.take(level, u64::MAX, ground) {
-                    self.retire(piece, DeathReason::DeliveryLimit, ground, effects);
+                if let Some(piece) = self.take(level, u64::MAX, context) {
+                    self.dead_letter(piece, DeathReason::DeliveryLimit, context, effects);
                 }
                 continue;
             }
             let fits = bytes.checked_div(u64::from(head.run.size));
             let fits = fits.unwrap_or(u64::MAX).max(u64::from(runs.is_empty()));
-            if left.min(fits) == 0 {
+            if remaining.min(fits) == 0 {
                 break;
             }
-            let Some(mut piece) = self.take(level, left.min(fits), ground) else {
+            let Some(mut piece) = self.take(level, remaining.min(fits), context) else {
                 break;
             };
-            self.open_group(Some(piece.run.group));
-            left -= u64::from(piece.run.count);
+            self.set_receiving_group(Some(piece.run.group));
+            remaining -= u64::from(piece.run.count);
             bytes = bytes.saturating_sub(piece.run.bytes());
             if piece.receives == 0 {
-                piece.received = ground.now;
+                piece.received = context.now;
             }
             piece.receives = piece.receives.saturating_add(1);
             let count = u64::from(piece.run.count);
-            ground.totals.got_manual += count;
-            self.flow.got += count;
+            context.totals.got_manual += count;
+            self.counters.got += count;
             runs.push(ReceivedRun {
-                delivery: self.lease(holder, piece, ground),
+                delivery: self.lease(holder, piece, context),
                 receives: piece.receives,
                 first: piece.received,
             });
@@ -255,70 +259,70 @@ impl Queue {
         (runs, false)
     }
 
-    /// Tells the nodes that wait for messages of this queue, once.
-    pub(super) fn tell_awaiting(&mut self, effects: &mut Effects) {
-        for (node, incarnation) in std::mem::take(&mut self.awaited) {
+    /// Notifies and unregisters the nodes that are waiting for messages of this queue.
+    pub(super) fn notify_waiting_nodes(&mut self, effects: &mut Effects) {
+        for (node, incarnation) in std::mem::take(&mut self.waiting_nodes) {
             let pipe = PipeId { node, incarnation };
             effects.push(Effect::Available(pipe, self.id));
         }
     }
 
-    /// A message that was received waits in the queue, until `due` if that is to come.
+    /// Records that a previously received message is back in the queue, delayed until `due` unless that is 0.
     pub(super) fn track_waiting(&mut self, piece: &Piece, due: Millis) {
         if piece.receives > 0 {
-            for (_, place) in places(piece) {
-                self.tracked.entry(place).or_default().due = due;
+            for (_, position) in positions(piece) {
+                self.tracked.entry(position).or_default().due = due;
             }
         }
     }
 
-    /// Somebody has it now: no receipt of before reaches it any more.
-    pub(super) fn track_taken(&mut self, piece: &Piece) {
+    /// Records that the messages were delivered again, so that earlier receipts no longer apply.
+    pub(super) fn invalidate_receipts(&mut self, piece: &Piece) {
         if piece.receives > 0 && !self.tracked.is_empty() {
-            for (_, place) in places(piece) {
-                if let Some(track) = self.tracked.get_mut(&place) {
-                    *track = Track::default();
+            for (_, position) in positions(piece) {
+                if let Some(track) = self.tracked.get_mut(&position) {
+                    *track = ReturnedReceipt::default();
                 }
             }
         }
     }
 
-    /// It has left the queue.
-    pub(super) fn track_gone(&mut self, piece: &Piece) {
-        if !self.early.is_empty() {
-            for (_, place) in places(piece) {
-                self.early.remove(&place);
+    /// Stops tracking messages that have left the queue.
+    pub(super) fn untrack(&mut self, piece: &Piece) {
+        if !self.picked_delayed.is_empty() {
+            for (_, position) in positions(piece) {
+                self.picked_delayed.remove(&position);
             }
         }
         if piece.receives > 0 && !self.tracked.is_empty() {
-            for (_, place) in places(piece) {
-                self.tracked.remove(&place);
+            for (_, position) in positions(piece) {
+                self.tracked.remove(&position);
             }
         }
     }
 
-    /// Deletes a message that came back, wherever it waits.
-    fn delete_waiting(&mut self, place: Position, due: Millis, ground: &mut Ground) {
+    /// Deletes a returned message, whether it is ready or delayed.
+    fn delete_waiting(&mut self, position: Position, due: Millis, context: &mut QueueContext) {
         let mut levels = self.levels.iter_mut();
         let piece = match due {
-            Millis(0) => levels.find_map(|level| level.pull(place)),
-            due => self.delayed.pull(due, place),
+            Millis(0) => levels.find_map(|level| level.remove_returned(position)),
+            due => self.delayed.remove(due, position),
         };
         let Some(piece) = piece else { return };
         match due {
             Millis(0) => {
-                self.pulled(&piece);
-                self.shrink(&piece, ground);
+                self.on_returned_removed(&piece);
+                self.remove_ready(&piece, context);
             }
             _ => {
-                self.come_in(&piece);
+                self.unlock_group(&piece);
                 self.delayed_count -= 1;
                 self.delayed_bytes -= piece.run.bytes();
             }
         }
-        self.track_gone(&piece);
-        ground.totals.acked += 1;
-        self.flow.acked += 1;
-        ground.live.remove(place, 1);
+        self.untrack(&piece);
+        context.totals.acked += 1;
+        self.counters.acked += 1;
+        context.live.remove(position, 1);
     }
 }

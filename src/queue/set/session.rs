@@ -1,14 +1,14 @@
-//! Consumers come and go: subscribe, unsubscribe, the limits of channels, and the end of channels, sessions, nodes.
+//! The lifecycle of consumers: subscribing, unsubscribing, channel limits, and the closing of channels, sessions and nodes.
 //!
-//! Invariant: whoever goes leaves no lease behind, except a cancelled consumer, which stays until its last one ends.
-//! Not here: deletion of queues (perform.rs).
+//! A consumer that goes away leaves no leases behind, except that a cancelled consumer remains until its last lease ends. Queue deletion is
+//! in perform.rs.
 
 use std::collections::BTreeSet;
 
 use super::Source;
 use super::command::ConsumerConfig;
 use super::effect::{Effect, Effects, Reply};
-use super::lease::{ChannelLimit, Consumer, Leases, OnWay};
+use super::lease::{ChannelLimit, Consumer, InFlightRuns, Leases};
 use super::machine::SetMachine;
 use leveret_base::{ClusterLevel, ConsumerId, NodeId, PipeId, QueueId, SessionId};
 
@@ -22,74 +22,75 @@ impl SetMachine {
         effects: &mut Effects,
     ) {
         let reply = |reply| Effect::Reply(source, reply);
-        let third = self.level >= ClusterLevel::THIRD;
+        let supports_third_level = self.level >= ClusterLevel::THIRD;
         let Some(queue) = self.queues.get_mut(&queue_id) else {
             effects.push(reply(Reply::NoQueue));
             return;
         };
-        let reads = config.reads && !queue.is_stream();
-        if self.ground.consumers.contains_key(&id) {
+        let read_only = config.read_only && !queue.is_stream();
+        if self.context.consumers.contains_key(&id) {
             effects.push(reply(Reply::Subscribed));
             return;
         }
-        if !third && (reads || config.outlived) {
-            // As another consumer it would take what it is only to read.
+        if !supports_third_level && (read_only || config.keep_leases) {
+            // As an ordinary consumer, it would remove messages that it should only read.
             effects.push(reply(Reply::Late));
             return;
         }
         let alone = queue.attached.is_empty() && !queue.config.single_active;
-        if !reads && (queue.exclusive.is_some() || (config.exclusive && !alone)) {
+        if !read_only && (queue.exclusive.is_some() || (config.exclusive && !alone)) {
             effects.push(reply(Reply::ExclusiveUse));
             return;
         }
-        let place = (config.session, config.channel);
-        // A channel's limit does not reach streams and the past, whose consumers have a credit of their own.
-        let limited = !queue.is_stream() && !reads && self.ground.channels.contains_key(&place);
-        let ground = &mut self.ground;
+        let channel_key = (config.session, config.channel);
+        // A channel's limit does not apply to stream consumers or read-only consumers, which have their own credit.
+        let limited =
+            !queue.is_stream() && !read_only && self.context.channels.contains_key(&channel_key);
+        let context = &mut self.context;
         let cursor = queue
             .stream
             .as_ref()
-            .map(|stream| stream.seek(config.start, ground.now, ground.store.get_mut()));
+            .map(|stream| stream.seek(config.start, context.now, context.store.get_mut()));
         let consumer = Consumer {
             queue: queue_id,
             session: config.session,
             channel: config.channel,
             pipe: source.pipe,
             attached: true,
-            getter: false,
+            is_get_holder: false,
             no_ack: config.no_ack,
             until_sent: config.until_sent,
             priority: config.priority,
             credit: config.credit,
             visibility: config.visibility,
-            overdue: config.overdue,
+            timeout_action: config.timeout_action,
             parked: false,
             limited,
             next_no: 1,
             unsettled: 0,
             leases: Leases::default(),
-            on_way: OnWay::default(),
+            in_flight: InFlightRuns::default(),
             armed: None,
             cursor,
-            reads,
-            // Leases without a deadline would stay for ever.
-            outlived: config.outlived && !reads && !queue.is_stream(),
-            ahead: 0,
+            read_only,
+            // Leases without a deadline would never end.
+            keep_leases: config.keep_leases && !read_only && !queue.is_stream(),
+            read_ahead: 0,
         };
-        self.ground.consumers.insert(id, consumer);
+        self.context.consumers.insert(id, consumer);
         queue.holders.insert(id);
         self.members.insert((config.session, config.channel, id));
         self.opened.insert((source.pipe, config.session));
-        if reads {
-            queue.read_from(id, config.start, &mut self.ground);
+        if read_only {
+            queue.add_reader(id, config.start, &mut self.context);
             effects.push(reply(Reply::Subscribed));
-            queue.settle_down(&mut self.ground, effects);
+            queue.dispatch(&mut self.context, effects);
             return;
         }
         if self.level >= ClusterLevel::SIXTH && !queue.config.single_active {
-            queue.contend(&mut self.ground);
+            queue.start_contention(&mut self.context);
         }
-        self.ground.totals.consumers += 1;
+        self.context.totals.consumers += 1;
         queue.attached.push(id);
         queue
             .rotation
@@ -99,41 +100,41 @@ impl SetMachine {
         if config.exclusive {
             queue.exclusive = Some(id);
         }
-        queue.elect(&self.ground);
+        queue.elect_active(&self.context);
         effects.push(reply(Reply::Subscribed));
-        queue.settle_down(&mut self.ground, effects);
+        queue.dispatch(&mut self.context, effects);
     }
 
-    /// Detaches; returns the queue if this was its last consumer and it deletes itself.
+    /// Detaches a consumer. Returns its queue if that must now be auto-deleted.
     pub(super) fn detach(&mut self, id: ConsumerId) -> Option<QueueId> {
-        let consumer = self.ground.consumers.get_mut(&id)?;
+        let consumer = self.context.consumers.get_mut(&id)?;
         if !consumer.attached {
             return None;
         }
         consumer.attached = false;
         let queue = self.queues.get_mut(&consumer.queue)?;
-        if consumer.reads {
-            queue.readers.leave(id);
+        if consumer.read_only {
+            queue.readers.remove(id);
             return None;
         }
-        queue.detach(id, &mut self.ground);
+        queue.detach(id, &mut self.context);
         (queue.config.auto_delete && queue.attached.is_empty()).then_some(queue.id)
     }
 
     pub(super) fn unsubscribe(&mut self, id: ConsumerId, effects: &mut Effects) -> Reply {
         let queue = self
-            .ground
+            .context
             .consumers
             .get(&id)
             .map(|consumer| consumer.queue);
         let deleted = self.detach(id);
-        if let Some(gone) = deleted {
-            self.delete(gone, effects);
-            effects.push(Effect::QueueGone(gone));
+        if let Some(deleted_queue) = deleted {
+            self.delete(deleted_queue, effects);
+            effects.push(Effect::QueueDeleted(deleted_queue));
         } else if let Some(queue) = queue {
-            self.settle_down(queue, effects);
+            self.dispatch(queue, effects);
         }
-        self.forget_if_idle(id);
+        self.remove_if_idle(id);
         Reply::Unsubscribed { deleted }
     }
 
@@ -148,7 +149,7 @@ impl SetMachine {
         let members = self.members_of(session, Some(channel));
         let mut unsettled = 0;
         for id in &members {
-            if let Some(consumer) = self.ground.consumers.get_mut(id) {
+            if let Some(consumer) = self.context.consumers.get_mut(id) {
                 consumer.limited = limit > 0 && consumer.cursor.is_none();
                 if consumer.cursor.is_none() {
                     unsettled += consumer.unsettled;
@@ -156,21 +157,21 @@ impl SetMachine {
             }
         }
         if limit > 0 {
-            self.ground
+            self.context
                 .channels
                 .insert((session, channel), ChannelLimit { limit, unsettled });
             self.opened.insert((pipe, session));
         } else {
-            self.ground.channels.remove(&(session, channel));
+            self.context.channels.remove(&(session, channel));
         }
         let mut touched = Vec::new();
         self.unpark_channel(session, channel, &mut touched);
         for queue in touched {
-            self.settle_down(queue, effects);
+            self.dispatch(queue, effects);
         }
     }
 
-    /// Ends a session or channel: its leases return, queues that lived for its consumers go.
+    /// Closes a session or channel: requeues its leased messages, and deletes the auto-delete queues that lose their last consumer.
     pub(super) fn close(
         &mut self,
         session: SessionId,
@@ -182,26 +183,26 @@ impl SetMachine {
         let mut touched = BTreeSet::new();
         for queue in &deleted {
             self.delete(*queue, effects);
-            effects.push(Effect::QueueGone(*queue));
+            effects.push(Effect::QueueDeleted(*queue));
         }
         for id in &members {
             self.release(*id, &mut touched, effects);
         }
         let to = channel.map_or((0, u16::MAX), |channel| (channel, channel));
         let limits: Vec<_> = self
-            .ground
+            .context
             .channels
             .range((session, to.0)..=(session, to.1))
             .map(|(k, _)| *k)
             .collect();
         for key in limits {
-            self.ground.channels.remove(&key);
+            self.context.channels.remove(&key);
         }
         if channel.is_none() {
             self.opened.retain(|(_, other)| *other != session);
         }
         for queue in touched {
-            self.settle_down(queue, effects);
+            self.dispatch(queue, effects);
         }
         deleted
     }
@@ -212,59 +213,59 @@ impl SetMachine {
         touched: &mut BTreeSet<QueueId>,
         effects: &mut Effects,
     ) {
-        let Some(consumer) = self.ground.consumers.get_mut(&id) else {
+        let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return;
         };
         touched.insert(consumer.queue);
-        if consumer.outlived && !consumer.leases.is_empty() {
-            // It belongs to nobody any more, and goes with its last lease.
+        if consumer.keep_leases && !consumer.leases.is_empty() {
+            // The consumer no longer belongs to a session, and is removed with its last lease.
             let member = (consumer.session, consumer.channel, id);
             (consumer.session, consumer.limited) = (SessionId(0), false);
             self.members.remove(&member);
             return;
         }
-        let reads = consumer.reads;
+        let read_only = consumer.read_only;
         let mut taken = Vec::new();
         consumer.leases.take(0, u64::MAX, &mut taken);
-        let (of, unsent) = match self.level >= ClusterLevel::SECOND {
-            true => (consumer.queue, std::mem::take(&mut consumer.on_way)),
-            false => (consumer.queue, OnWay::default()),
+        let (queue_id, unsent) = match self.level >= ClusterLevel::SECOND {
+            true => (consumer.queue, std::mem::take(&mut consumer.in_flight)),
+            false => (consumer.queue, InFlightRuns::default()),
         };
-        // It was at the first that it had not settled; the others had only been sent ahead.
-        let mut blamed = match self.level >= ClusterLevel::SECOND && !consumer.getter {
+        // Only the first unsettled message counts as failed. The client was working on it, and the others were only prefetched.
+        let mut to_fail = match self.level >= ClusterLevel::SECOND && !consumer.is_get_holder {
             true => 1,
             false => u32::MAX,
         };
         for (_, lease) in taken {
-            if reads {
-                self.ground.let_go(&lease.piece);
+            if read_only {
+                self.context.release_entries(&lease.piece);
                 continue;
             }
             if let Some(queue) = self.queues.get_mut(&lease.queue) {
                 touched.insert(lease.queue);
-                queue.unlease(&lease.piece, &mut self.ground);
+                queue.end_lease(&lease.piece, &mut self.context);
                 let mut rest = lease.piece;
-                if blamed > 0 && blamed < rest.run.count {
-                    let failed = rest.split(blamed);
-                    queue.give_back(failed, true, &mut self.ground, effects);
-                    blamed = 0;
+                if to_fail > 0 && to_fail < rest.run.count {
+                    let failed = rest.split(to_fail);
+                    queue.requeue(failed, true, &mut self.context, effects);
+                    to_fail = 0;
                 }
-                let failed = blamed > 0;
-                blamed = blamed.saturating_sub(rest.run.count);
-                queue.give_back(rest, failed, &mut self.ground, effects);
+                let failed = to_fail > 0;
+                to_fail = to_fail.saturating_sub(rest.run.count);
+                queue.requeue(rest, failed, &mut self.context, effects);
                 queue.holders.remove(&id);
             }
         }
-        // A queue that is gone has taken its own with it.
-        if let Some(queue) = self.queues.get_mut(&of) {
+        // If the queue was deleted, its unsent messages were released with it.
+        if let Some(queue) = self.queues.get_mut(&queue_id) {
             for piece in unsent.0 {
-                queue.give_back(piece, false, &mut self.ground, effects);
+                queue.requeue(piece, false, &mut self.context, effects);
             }
         }
-        self.forget(id);
+        self.remove_consumer(id);
     }
 
-    /// A node has started again: what its older incarnations held is released.
+    /// Releases everything held by the older incarnations of a node that has restarted.
     pub(super) fn release_older(&mut self, pipe: PipeId, effects: &mut Effects) {
         let before = pipe.incarnation.saturating_sub(1);
         self.stop_waiting(pipe.node, before, false, effects);
@@ -273,7 +274,7 @@ impl SetMachine {
         }
     }
 
-    /// A node is thought lost: what it held is released. Should it live, its consumers hear that they ended.
+    /// Releases everything held by a node that is considered lost. If it is still alive, its consumers are cancelled.
     pub(super) fn close_node(&mut self, node: NodeId, incarnation: u64, effects: &mut Effects) {
         if self.level >= ClusterLevel::SIXTH {
             let next = (incarnation, self.epoch(PipeId { node, incarnation }) + 1);

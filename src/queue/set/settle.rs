@@ -1,13 +1,13 @@
-//! Leases end: settled by a client, or by their deadline; capacity comes back and those who waited are served.
+//! Ends leases, by settlement or by timeout, and uses the freed credit for further deliveries.
 //!
-//! Freed room on a limited channel is offered to every consumer of that channel in this set: a step costs no more
-//! than the consumers of one channel. Not here: what becomes of a returned message (queue.rs).
+//! Credit freed on a limited channel is offered to every consumer of that channel in this broker set, so a step costs at most O(consumers
+//! of one channel). The handling of returned messages is in queue.rs.
 
-use super::command::{Claim, Outcome, Overdue};
+use super::command::{Outcome, ReceiptClaim, TimeoutAction};
 use super::effect::{DeathReason, Effect, Effects, Reply, TimedOut};
 use super::lease::{Consumer, LeasedRun, Piece, Timer};
 use super::machine::SetMachine;
-use super::queue::{Ground, Queue};
+use super::queue::{Queue, QueueContext};
 use leveret_base::{ClusterLevel, ConsumerId, Millis, QueueId, SessionId, limits};
 
 impl SetMachine {
@@ -20,29 +20,29 @@ impl SetMachine {
         outcome: Outcome,
         effects: &mut Effects,
     ) {
-        let asked = last.checked_sub(first).map_or(0, |n| n.saturating_add(1));
-        let late = &mut self.ground.totals.late_settles;
-        let Some(consumer) = self.ground.consumers.get_mut(&id) else {
-            *late = late.saturating_add(asked);
+        let requested = last.checked_sub(first).map_or(0, |n| n.saturating_add(1));
+        let late = &mut self.context.totals.late_settles;
+        let Some(consumer) = self.context.consumers.get_mut(&id) else {
+            *late = late.saturating_add(requested);
             return;
         };
         let mut taken = Vec::new();
-        if asked > 0 {
+        if requested > 0 {
             consumer.leases.take(first, last, &mut taken);
         }
         let count: u64 = taken
             .iter()
             .map(|(_, l)| u64::from(l.piece.run.count))
             .sum();
-        *late = late.saturating_add(asked - count);
-        if let (Outcome::Extend { visibility }, false) = (outcome, consumer.reads) {
-            let deadline = self.ground.now.plus(visibility);
+        *late = late.saturating_add(requested - count);
+        if let (Outcome::Extend { visibility }, false) = (outcome, consumer.read_only) {
+            let deadline = self.context.now.plus(visibility);
             for (no, lease) in taken {
                 consumer
                     .leases
                     .push_extended(no, LeasedRun { deadline, ..lease });
-                Ground::arm(
-                    &mut self.ground.timers,
+                QueueContext::arm(
+                    &mut self.context.timers,
                     &mut consumer.armed,
                     deadline,
                     Timer::Leases(id),
@@ -51,50 +51,52 @@ impl SetMachine {
             return;
         }
         if let Outcome::Requeue { .. } = outcome {
-            self.track(id, &taken);
+            self.track_returned(id, &taken);
         }
         self.end_leases(
             id,
             &taken,
             effects,
-            |queue, piece, ground, effects| match outcome {
-                Outcome::Requeue { failed } => queue.give_back(piece, failed, ground, effects),
-                Outcome::Reject => queue.retire(piece, DeathReason::Rejected, ground, effects),
+            |queue, piece, context, effects| match outcome {
+                Outcome::Requeue { failed } => queue.requeue(piece, failed, context, effects),
+                Outcome::Reject => {
+                    queue.dead_letter(piece, DeathReason::Rejected, context, effects)
+                }
                 Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } => {
                     let count = u64::from(piece.run.count);
-                    queue.track_gone(&piece);
-                    ground.totals.acked += count;
-                    queue.flow.acked += count;
-                    ground.live.remove(piece.run.first, count);
+                    queue.untrack(&piece);
+                    context.totals.acked += count;
+                    queue.counters.acked += count;
+                    context.live.remove(piece.run.first, count);
                 }
             },
         );
     }
 
-    /// Ends or extends one lease for somebody who is not its consumer; that one hears of it.
-    pub(super) fn redeem(
+    /// Ends or extends one lease by its receipt, and notifies the consumer that held it.
+    pub(super) fn settle_by_receipt(
         &mut self,
         id: ConsumerId,
         no: u64,
         mut outcome: Outcome,
-        claim: Option<Claim>,
+        claim: Option<ReceiptClaim>,
         effects: &mut Effects,
     ) -> Reply {
         let held = |one: &&Consumer| {
-            let place = one.leases.position(no).filter(|_| !one.reads);
-            place.is_some_and(|place| claim.is_none_or(|claim| claim.position == place))
+            let position = one.leases.position(no).filter(|_| !one.read_only);
+            position.is_some_and(|position| claim.is_none_or(|claim| claim.position == position))
         };
-        let Some(consumer) = self.ground.consumers.get(&id).filter(held) else {
+        let Some(consumer) = self.context.consumers.get(&id).filter(held) else {
             return claim.map_or(Reply::Late, |claim| {
-                self.redeem_late(id, no, outcome, claim, effects)
+                self.settle_expired_receipt(id, no, outcome, claim, effects)
             });
         };
         if let (Outcome::Extend { visibility }, Some(claim)) = (&mut outcome, claim) {
             let end = claim.at.plus(Millis(limits::VISIBILITY_TIMEOUT_MS_MAX));
-            *visibility = end.since(self.ground.now).min(*visibility);
+            *visibility = end.since(self.context.now).min(*visibility);
         }
         if consumer.session != SessionId(0) && !matches!(outcome, Outcome::Extend { .. }) {
-            effects.push(Effect::Redeemed(id, no));
+            effects.push(Effect::SettledByReceipt(id, no));
         }
         self.settle(id, no, no, outcome, effects);
         Reply::Done
@@ -107,7 +109,7 @@ impl SetMachine {
         budget: &mut usize,
         effects: &mut Effects,
     ) {
-        let Some(consumer) = self.ground.consumers.get_mut(&id) else {
+        let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return;
         };
         consumer.armed = None;
@@ -116,44 +118,44 @@ impl SetMachine {
             && let Some(lease) = consumer.leases.take_due(at)
         {
             *budget -= 1;
-            self.ground.totals.leases_expired += u64::from(lease.1.piece.run.count);
+            self.context.totals.leases_expired += u64::from(lease.1.piece.run.count);
             taken.push(lease);
         }
         if let Some(next) = consumer.leases.earliest() {
-            Ground::arm(
-                &mut self.ground.timers,
+            QueueContext::arm(
+                &mut self.context.timers,
                 &mut consumer.armed,
                 next,
                 Timer::Leases(id),
             );
         }
-        self.track(id, &taken);
-        let gone = if taken.is_empty() {
+        self.track_returned(id, &taken);
+        let deleted_queue = if taken.is_empty() {
             None
         } else {
             self.time_out(id, effects)
         };
-        self.end_leases(id, &taken, effects, |queue, piece, ground, effects| {
-            queue.give_back(piece, false, ground, effects);
+        self.end_leases(id, &taken, effects, |queue, piece, context, effects| {
+            queue.requeue(piece, false, context, effects);
         });
-        if let Some(gone) = gone {
-            self.delete(gone, effects);
-            effects.push(Effect::QueueGone(gone));
+        if let Some(deleted_queue) = deleted_queue {
+            self.delete(deleted_queue, effects);
+            effects.push(Effect::QueueDeleted(deleted_queue));
         }
     }
 
-    /// A lease of this consumer ended by its deadline: it goes on, or ends before the message is given to it again. The
-    /// queue, if that was the last consumer and it deletes itself.
+    /// Applies the timeout action after a lease of this consumer timed out, before the message can be delivered to it again. Returns the
+    /// queue if that must now be auto-deleted.
     fn time_out(&mut self, id: ConsumerId, effects: &mut Effects) -> Option<QueueId> {
-        let consumer = self.ground.consumers.get(&id)?;
+        let consumer = self.context.consumers.get(&id)?;
         let config = &self.queues.get(&consumer.queue)?.config;
-        let close = match consumer.overdue.unwrap_or(config.overdue) {
-            Overdue::Nothing => return None,
-            // There is no consumer to cancel for what basic.get took.
-            Overdue::Cancel if consumer.getter => true,
-            Overdue::Cancel if !consumer.attached => return None,
-            Overdue::Cancel => false,
-            Overdue::Close => true,
+        let close = match consumer.timeout_action.unwrap_or(config.timeout_action) {
+            TimeoutAction::Nothing => return None,
+            // A basic.get lease has no consumer to cancel, so its channel is closed.
+            TimeoutAction::Cancel if consumer.is_get_holder => true,
+            TimeoutAction::Cancel if !consumer.attached => return None,
+            TimeoutAction::Cancel => false,
+            TimeoutAction::Close => true,
         };
         effects.push(Effect::TimedOut(TimedOut {
             consumer: id,
@@ -163,56 +165,60 @@ impl SetMachine {
         self.detach(id)
     }
 
-    /// Gives each ended lease to `each`, then frees the capacity and serves who waits.
+    /// Passes each ended lease to `each`, then returns the credit and dispatches further messages.
     pub(super) fn end_leases(
         &mut self,
         id: ConsumerId,
         taken: &[(u64, LeasedRun)],
         effects: &mut Effects,
-        mut each: impl FnMut(&mut Queue, Piece, &mut Ground, &mut Effects),
+        mut each: impl FnMut(&mut Queue, Piece, &mut QueueContext, &mut Effects),
     ) {
         let mut touched: Vec<QueueId> = Vec::new();
         let mut count = 0;
-        let reads = self.ground.consumers.get(&id).is_some_and(|one| one.reads);
+        let read_only = self
+            .context
+            .consumers
+            .get(&id)
+            .is_some_and(|one| one.read_only);
         for (_, lease) in taken {
             count += u64::from(lease.piece.run.count);
-            if reads {
-                self.ground.let_go(&lease.piece);
+            if read_only {
+                self.context.release_entries(&lease.piece);
             } else if let Some(queue) = self.queues.get_mut(&lease.queue) {
-                queue.unlease(&lease.piece, &mut self.ground);
-                each(queue, lease.piece, &mut self.ground, effects);
+                queue.end_lease(&lease.piece, &mut self.context);
+                each(queue, lease.piece, &mut self.context, effects);
             }
             if touched.last() != Some(&lease.queue) {
                 touched.push(lease.queue);
             }
         }
-        self.free(id, count, &mut touched);
+        self.return_credit(id, count, &mut touched);
         if touched.len() > 1 {
             touched.sort_unstable();
             touched.dedup();
         }
         for id in touched {
-            self.settle_down(id, effects);
+            self.dispatch(id, effects);
         }
-        self.forget_if_idle(id);
+        self.remove_if_idle(id);
     }
 
-    pub(super) fn settle_down(&mut self, id: QueueId, effects: &mut Effects) {
+    pub(super) fn dispatch(&mut self, id: QueueId, effects: &mut Effects) {
         if let Some(queue) = self.queues.get_mut(&id) {
-            queue.settle_down(&mut self.ground, effects);
+            queue.dispatch(&mut self.context, effects);
         }
     }
 
-    /// Returns the capacity of `count` settled messages.
-    pub(super) fn free(&mut self, id: ConsumerId, count: u64, touched: &mut Vec<QueueId>) {
-        let Some(consumer) = self.ground.consumers.get_mut(&id) else {
+    /// Returns the credit of `count` settled messages.
+    pub(super) fn return_credit(&mut self, id: ConsumerId, count: u64, touched: &mut Vec<QueueId>) {
+        let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return;
         };
         consumer.unsettled -= count;
         let (limited, session, channel) = (consumer.limited, consumer.session, consumer.channel);
         self.unpark(id, touched);
         if limited && count > 0 {
-            if let Some(channel) = self.ground.channels.get_mut(&(session, channel)) {
+            if let Some(channel) = self.context.channels.get_mut(&(session, channel)) {
                 channel.unsettled = channel.unsettled.saturating_sub(count);
             }
             self.unpark_channel(session, channel, touched);
@@ -231,7 +237,7 @@ impl SetMachine {
     }
 
     pub(super) fn unpark(&mut self, id: ConsumerId, touched: &mut Vec<QueueId>) {
-        let Some(consumer) = self.ground.consumers.get_mut(&id) else {
+        let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return;
         };
         if !consumer.attached {
@@ -240,9 +246,9 @@ impl SetMachine {
         if !touched.contains(&consumer.queue) {
             touched.push(consumer.queue);
         }
-        if consumer.reads {
+        if consumer.read_only {
             if let Some(queue) = self.queues.get_mut(&consumer.queue) {
-                queue.readers.hungry.insert(id);
+                queue.readers.runnable.insert(id);
             }
             return;
         }
@@ -266,27 +272,27 @@ impl SetMachine {
     }
 
     /// Removes a cancelled consumer whose last lease has ended.
-    pub(super) fn forget_if_idle(&mut self, id: ConsumerId) {
-        let keeps = self.level >= ClusterLevel::SECOND;
+    pub(super) fn remove_if_idle(&mut self, id: ConsumerId) {
+        let keeps_in_flight = self.level >= ClusterLevel::SECOND;
         let idle = |c: &Consumer| {
-            let all_sent = !keeps || c.on_way.is_empty();
-            !c.attached && !c.getter && c.leases.is_empty() && all_sent
+            let all_sent = !keeps_in_flight || c.in_flight.is_empty();
+            !c.attached && !c.is_get_holder && c.leases.is_empty() && all_sent
         };
-        if self.ground.consumers.get(&id).is_some_and(idle) {
-            self.forget(id);
+        if self.context.consumers.get(&id).is_some_and(idle) {
+            self.remove_consumer(id);
         }
     }
 
-    pub(super) fn forget(&mut self, id: ConsumerId) {
-        let Some(consumer) = self.ground.consumers.remove(&id) else {
+    pub(super) fn remove_consumer(&mut self, id: ConsumerId) {
+        let Some(consumer) = self.context.consumers.remove(&id) else {
             return;
         };
         if let Some(at) = consumer.armed {
-            self.ground.timers.remove(&(at, Timer::Leases(id)));
+            self.context.timers.remove(&(at, Timer::Leases(id)));
         }
-        for piece in consumer.on_way.iter() {
+        for piece in consumer.in_flight.iter() {
             let count = u64::from(piece.run.count);
-            self.ground.live.remove(piece.run.first, count);
+            self.context.live.remove(piece.run.first, count);
         }
         self.members
             .remove(&(consumer.session, consumer.channel, id));

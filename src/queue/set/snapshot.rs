@@ -1,54 +1,53 @@
-//! The bytes of a snapshot: all state of the machine, cold pages by id only.
+//! The snapshot format: the entire state of the state machine, with cold pages by ID only.
 //!
-//! | field | size | why |
+//! | Field | Size | Content |
 //! | --- | --- | --- |
-//! | magic `LVQM` | 4 | |
-//! | version | 1 | [`FIRST`] at level 1, [`SECOND`] at level 2, [`THIRD`] at level 3, [`FOURTH`] at level 4, [`FIFTH`] at
-//! level 5 ([`GROUPS`] by builds before its release), [`VERSION`] from level 6 on |
-//! | body | | varints; lists are a count and their items, in the machine's own order |
-//! | more, from version 6 on | | the level; of consumers without acks, the runs on their way to them; what queues keep |
-//! | more, from version 7 on | | who reads the past, and whose leases outlive them |
-//! | more, from version 8 on | | of queues: the limit of receives, who waits, what came back, what was chosen |
-//! | more, from version 9 on | | queues with message groups, the last message of each; what who repeats a publish is told |
-//! | more, from version 10 on | | who may be leased messages ahead; of queues, what came back unsent |
-//! | more, from version 11 on | | the epochs of pipes; of queues, their part flags, contention and deduplication gaps |
-//! | crc32 | 4 | of all before it |
+//! | Magic `LVQM` | 4 | |
+//! | Version | 1 | By feature level, from [`FIRST`] to [`FIFTH`], and [`VERSION`] from level 6 on |
+//! | Body | | Varints; a list is a count and its items, in the state machine's order |
+//! | From version 6 | | The feature level; in-flight runs of no-ack consumers; retained messages |
+//! | From version 7 | | Read-only consumers, and consumers whose leases outlive them |
+//! | From version 8 | | Per queue: receive limit, waiting nodes, returned and picked messages |
+//! | From version 9 | | Queues with groups and the last message of each; originals of deduplicated publishes |
+//! | From version 10 | | Read-ahead of consumers; per queue, the count of recalled messages |
+//! | From version 11 | | Epochs of pipes; per queue, partition flags, contention and deduplication gaps |
+//! | CRC-32 | 4 | Covers everything before it |
 //!
-//! Timers are not stored: they follow from what is armed. Not here: each value's own bytes (stored.rs), the contents of pages
-//! (pages.rs).
+//! Version 9 ([`GROUPS`]) was written only by pre-release builds of level 5. Timers are not stored, but rebuilt from the `armed` fields.
+//! Values are encoded in stored.rs, and pages in pages.rs.
 
 use std::sync::Arc;
 
 use super::LiveMap;
-use super::deduplication::Known;
-use super::lease::{OnWay, Piece, Timer};
+use super::deduplication::DeduplicationWindow;
+use super::lease::{InFlightRuns, Piece, Timer};
 use super::machine::{SetMachine, SnapshotError};
 use super::pages::Pages;
 use super::part::PartFlags;
 use super::queue::Queue;
 use super::stored::{In, Out, PutLen, Stored};
-use super::stream::Stream;
+use super::stream::StreamIndex;
 use leveret_base::coding::{Reader, Truncated};
 use leveret_base::{ClusterLevel, ConsumerId, Position, QueueId};
 
 const MAGIC: &[u8; 4] = b"LVQM";
-/// The version written.
+/// The version written from feature level 6 on.
 const VERSION: u8 = 11;
-/// Written at the fifth level.
+/// The version written at feature level 5.
 const FIFTH: u8 = 10;
 /// The first version with message groups.
 const GROUPS: u8 = 9;
-/// Written at the fourth level.
+/// The version written at feature level 4.
 const FOURTH: u8 = 8;
-/// Written at the third level.
+/// The version written at feature level 3.
 const THIRD: u8 = 7;
-/// Written at the second level.
+/// The version written at feature level 2.
 const SECOND: u8 = 6;
-/// The version of the first release, written at its level.
+/// The version written at feature level 1.
 const FIRST: u8 = 5;
 
 impl SetMachine {
-    /// The state as bytes. Pages are named, not contained: keep them for as long as the snapshot is needed.
+    /// Encodes the state. Pages are only referenced, so they must be kept for as long as the snapshot is needed.
     pub fn snapshot(&mut self) -> Vec<u8> {
         self.encode()
     }
@@ -65,40 +64,43 @@ impl SetMachine {
             ClusterLevel::FIFTH => FIFTH,
             _ => VERSION,
         });
-        let ground = &self.ground;
+        let context = &self.context;
         self.index.put(&mut out);
-        ground.now.put(&mut out);
+        context.now.put(&mut out);
         self.pipes.put(&mut out);
         self.queues.put(&mut out);
         self.members.put(&mut out);
         self.opened.put(&mut out);
         self.moved.put(&mut out);
-        ground.consumers.put(&mut out);
-        ground.channels.put(&mut out);
-        ground.live.buckets().put(&mut out);
-        let mut totals = ground.totals;
+        context.consumers.put(&mut out);
+        context.channels.put(&mut out);
+        context.live.buckets().put(&mut out);
+        let mut totals = context.totals;
         for word in totals.words() {
             word.put(&mut out);
         }
-        ground.store.lock().next_id.put(&mut out);
+        context.store.lock().next_id.put(&mut out);
         if !first {
             self.level.0.put(&mut out);
-            let consumers = ground.consumers.iter();
-            let on_way = consumers.filter(|(_, consumer)| !consumer.on_way.is_empty());
-            let on_way: Vec<_> = on_way.collect();
-            on_way.len().put_len(&mut out);
-            for (id, consumer) in on_way {
+            let consumers = context.consumers.iter();
+            let in_flight = consumers.filter(|(_, consumer)| !consumer.in_flight.is_empty());
+            let in_flight: Vec<_> = in_flight.collect();
+            in_flight.len().put_len(&mut out);
+            for (id, consumer) in in_flight {
                 id.put(&mut out);
-                consumer.on_way.0.put(&mut out);
+                consumer.in_flight.0.put(&mut out);
             }
-            let queues = self.queues.values().filter(|queue| queue.has_more());
+            let queues = self
+                .queues
+                .values()
+                .filter(|queue| queue.has_second_level_state());
             let queues: Vec<_> = queues.collect();
             queues.len().put_len(&mut out);
             queues
                 .into_iter()
-                .for_each(|queue| queue.put_more(&mut out));
-            ground.litter.put(&mut out);
-            ground.litter_armed.put(&mut out);
+                .for_each(|queue| queue.put_second(&mut out));
+            context.garbage.put(&mut out);
+            context.garbage_armed.put(&mut out);
         }
         if self.level >= ClusterLevel::THIRD {
             self.put_readers(&mut out);
@@ -108,7 +110,7 @@ impl SetMachine {
         }
         if self.level >= ClusterLevel::FIFTH {
             self.put_grouped(&mut out);
-            self.put_ahead(&mut out);
+            self.put_read_ahead(&mut out);
         }
         if self.level >= ClusterLevel::SIXTH {
             self.put_sixth(&mut out);
@@ -118,10 +120,10 @@ impl SetMachine {
         out
     }
 
-    /// The machine a snapshot was made of.
+    /// Restores a state machine from a snapshot.
     ///
     /// # Errors
-    /// [`SnapshotError::Version`] for a version it does not know, [`SnapshotError::Damaged`] for anything else.
+    /// [`SnapshotError::Version`] for an unknown version, and [`SnapshotError::Damaged`] for anything else.
     pub fn restore(bytes: &[u8], pages: Box<dyn Pages>) -> Result<Self, SnapshotError> {
         let (body, crc) = bytes
             .split_last_chunk::<4>()
@@ -136,7 +138,7 @@ impl SetMachine {
         }
         let mut machine = Self::decode(&mut from, pages).map_err(|_| SnapshotError::Damaged)?;
         if version > FIRST {
-            let more = machine.decode_more(&mut from);
+            let more = machine.get_second(&mut from);
             more.map_err(|_| SnapshotError::Damaged)?;
         }
         if version > SECOND {
@@ -152,7 +154,7 @@ impl SetMachine {
             grouped.map_err(|_| SnapshotError::Damaged)?;
         }
         if version > GROUPS {
-            let ahead = machine.get_ahead(&mut from);
+            let ahead = machine.get_read_ahead(&mut from);
             ahead.map_err(|_| SnapshotError::Damaged)?;
         }
         if version > FIFTH {
@@ -181,54 +183,55 @@ impl SetMachine {
     fn decode(from: In<'_, '_>, pages: Box<dyn Pages>) -> Result<Self, Truncated> {
         let mut machine = Self::new(pages);
         machine.index = Stored::get(from)?;
-        machine.ground.now = Stored::get(from)?;
+        machine.context.now = Stored::get(from)?;
         machine.pipes = Stored::get(from)?;
         machine.queues = Stored::get(from)?;
         machine.members = Stored::get(from)?;
         machine.opened = Stored::get(from)?;
         machine.moved = Stored::get(from)?;
-        machine.ground.consumers = Stored::get(from)?;
-        machine.ground.channels = Stored::get(from)?;
-        machine.ground.live = LiveMap::from_buckets(Stored::get(from)?);
-        for word in machine.ground.totals.words() {
+        machine.context.consumers = Stored::get(from)?;
+        machine.context.channels = Stored::get(from)?;
+        machine.context.live = LiveMap::from_buckets(Stored::get(from)?);
+        for word in machine.context.totals.words() {
             *word = Stored::get(from)?;
         }
-        machine.ground.store.get_mut().next_id = Stored::get(from)?;
+        machine.context.store.get_mut().next_id = Stored::get(from)?;
         Ok(machine)
     }
 
-    /// What version 6 has behind the first one's.
-    fn decode_more(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    /// Decodes the section added in version 6 (feature level 2).
+    fn get_second(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
         self.level = ClusterLevel(Stored::get(from)?);
         for _ in 0..from.varint()? {
             let id = ConsumerId::get(from)?;
-            let consumer = self.ground.consumers.get_mut(&id).ok_or(Truncated)?;
-            consumer.on_way = OnWay(Stored::get(from)?);
+            let consumer = self.context.consumers.get_mut(&id).ok_or(Truncated)?;
+            consumer.in_flight = InFlightRuns(Stored::get(from)?);
         }
         for _ in 0..from.varint()? {
             let queue = self.queues.get_mut(&QueueId::get(from)?);
-            queue.ok_or(Truncated)?.get_more(from)?;
+            queue.ok_or(Truncated)?.get_second(from)?;
         }
-        self.ground.litter = Stored::get(from)?;
-        self.ground.litter_armed = Stored::get(from)?;
+        self.context.garbage = Stored::get(from)?;
+        self.context.garbage_armed = Stored::get(from)?;
         let levels = self.queues.values().flat_map(|queue| &queue.levels);
-        let kept = levels.filter_map(|level| level.past.as_ref().map(|past| &past.kept));
-        for (messages, bytes) in kept.chain(&self.ground.litter).map(Stream::size) {
-            self.ground.kept += messages;
-            self.ground.kept_bytes += bytes;
+        let retained =
+            levels.filter_map(|level| level.history.as_ref().map(|history| &history.retained));
+        for (messages, bytes) in retained.chain(&self.context.garbage).map(StreamIndex::size) {
+            self.context.retained += messages;
+            self.context.retained_bytes += bytes;
         }
         Ok(())
     }
 
     fn put_readers(&self, out: &mut Out) {
-        let consumers = self.ground.consumers.iter();
-        let marked = consumers.filter(|(_, one)| one.reads || one.outlived);
+        let consumers = self.context.consumers.iter();
+        let marked = consumers.filter(|(_, one)| one.read_only || one.keep_leases);
         let marked: Vec<_> = marked
-            .map(|(id, one)| (*id, one.reads, one.outlived))
+            .map(|(id, one)| (*id, one.read_only, one.keep_leases))
             .collect();
         marked.put(out);
         let read = self.queues.values();
-        let read: Vec<_> = read.filter(|one| !one.readers.places.is_empty()).collect();
+        let read: Vec<_> = read.filter(|one| !one.readers.offsets.is_empty()).collect();
         read.len().put_len(out);
         for queue in read {
             queue.id.put(out);
@@ -238,9 +241,9 @@ impl SetMachine {
 
     fn get_readers(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
         let marked: Vec<(ConsumerId, bool, bool)> = Stored::get(from)?;
-        for (id, reads, outlived) in marked {
-            let consumer = self.ground.consumers.get_mut(&id).ok_or(Truncated)?;
-            (consumer.reads, consumer.outlived) = (reads, outlived);
+        for (id, read_only, keep_leases) in marked {
+            let consumer = self.context.consumers.get_mut(&id).ok_or(Truncated)?;
+            (consumer.read_only, consumer.keep_leases) = (read_only, keep_leases);
         }
         for _ in 0..from.varint()? {
             let queue = self.queues.get_mut(&QueueId::get(from)?);
@@ -251,19 +254,20 @@ impl SetMachine {
 
     fn put_received(&self, out: &mut Out) {
         let more = |queue: &&Queue| {
-            let notes = queue.awaited.len() + queue.tracked.len() + queue.early.len();
-            queue.config.receive_limit.is_some() || notes + queue.struck() > 0
+            let entries =
+                queue.waiting_nodes.len() + queue.tracked.len() + queue.picked_delayed.len();
+            queue.config.receive_limit.is_some() || entries + queue.tombstone_count() > 0
         };
         let queues: Vec<_> = self.queues.values().map(Box::as_ref).filter(more).collect();
         queues.len().put_len(out);
         for queue in queues {
             queue.id.put(out);
             queue.config.receive_limit.put(out);
-            queue.awaited.put(out);
+            queue.waiting_nodes.put(out);
             queue.tracked.put(out);
-            queue.early.put(out);
+            queue.picked_delayed.put(out);
             for level in &queue.levels {
-                level.ready.struck.put(out);
+                level.ready.tombstones.put(out);
             }
         }
     }
@@ -273,11 +277,11 @@ impl SetMachine {
             let queue = self.queues.get_mut(&QueueId::get(from)?);
             let queue = queue.ok_or(Truncated)?;
             Arc::make_mut(&mut queue.config).receive_limit = Stored::get(from)?;
-            queue.awaited = Stored::get(from)?;
+            queue.waiting_nodes = Stored::get(from)?;
             queue.tracked = Stored::get(from)?;
-            queue.early = Stored::get(from)?;
+            queue.picked_delayed = Stored::get(from)?;
             for level in &mut queue.levels {
-                level.ready.struck = Stored::get(from)?;
+                level.ready.tombstones = Stored::get(from)?;
             }
         }
         Ok(())
@@ -292,15 +296,17 @@ impl SetMachine {
             .filter_map(last)
             .collect();
         grouped.put(out);
-        let known = self
+        let windows = self
             .queues
             .values()
-            .filter_map(|queue| Some((queue.id, &queue.known.as_ref()?.firsts)));
-        let known: Vec<_> = known.filter(|(_, firsts)| !firsts.is_empty()).collect();
-        known.len().put_len(out);
-        for (queue, firsts) in known {
+            .filter_map(|queue| Some((queue.id, &queue.deduplication.as_ref()?.originals)));
+        let windows: Vec<_> = windows
+            .filter(|(_, originals)| !originals.is_empty())
+            .collect();
+        windows.len().put_len(out);
+        for (queue, originals) in windows {
             queue.put(out);
-            firsts.put(out);
+            originals.put(out);
         }
     }
 
@@ -310,36 +316,42 @@ impl SetMachine {
             let queue = self.queues.get_mut(&id).ok_or(Truncated)?;
             Arc::make_mut(&mut queue.config).groups = true;
             let holders = queue.holders.iter();
-            let holders = holders.filter_map(|id| self.ground.consumers.get(id));
+            let holders = holders.filter_map(|id| self.context.consumers.get(id));
             let leases = holders
-                .filter(|one| !one.reads)
+                .filter(|one| !one.read_only)
                 .flat_map(|one| one.leases.all());
             let leases = leases.filter(|(_, lease)| lease.queue == id);
             let out: Vec<Piece> = leases.map(|(_, lease)| lease.piece).collect();
-            queue.regroup(last, &out);
+            queue.rebuild_groups(last, &out);
         }
         for _ in 0..from.varint()? {
             let queue = self.queues.get_mut(&QueueId::get(from)?);
-            queue.ok_or(Truncated)?.known.get_or_insert_default().firsts = Stored::get(from)?;
+            queue
+                .ok_or(Truncated)?
+                .deduplication
+                .get_or_insert_default()
+                .originals = Stored::get(from)?;
         }
         Ok(())
     }
 
-    fn put_ahead(&self, out: &mut Out) {
-        let consumers = self.ground.consumers.iter();
-        let quick = consumers.filter(|(_, one)| one.ahead > 0);
-        let quick: Vec<_> = quick.map(|(id, one)| (*id, one.ahead)).collect();
-        quick.put(out);
+    fn put_read_ahead(&self, out: &mut Out) {
+        let consumers = self.context.consumers.iter();
+        let read_ahead_consumers = consumers.filter(|(_, one)| one.read_ahead > 0);
+        let read_ahead_consumers: Vec<_> = read_ahead_consumers
+            .map(|(id, one)| (*id, one.read_ahead))
+            .collect();
+        read_ahead_consumers.put(out);
         let queues = self.queues.values().filter(|queue| queue.unsent > 0);
         let unsent: Vec<_> = queues.map(|queue| (queue.id, queue.unsent)).collect();
         unsent.put(out);
     }
 
-    fn get_ahead(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
-        let quick: Vec<(ConsumerId, u32)> = Stored::get(from)?;
-        for (id, ahead) in quick {
-            let consumer = self.ground.consumers.get_mut(&id).ok_or(Truncated)?;
-            consumer.ahead = ahead;
+    fn get_read_ahead(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        let read_ahead_consumers: Vec<(ConsumerId, u32)> = Stored::get(from)?;
+        for (id, ahead) in read_ahead_consumers {
+            let consumer = self.context.consumers.get_mut(&id).ok_or(Truncated)?;
+            consumer.read_ahead = ahead;
         }
         let unsent: Vec<(QueueId, u64)> = Stored::get(from)?;
         for (id, count) in unsent {
@@ -360,7 +372,7 @@ impl SetMachine {
         let gaps = self
             .queues
             .values()
-            .filter_map(|queue| Some((queue.id, &queue.known.as_ref()?.gaps)));
+            .filter_map(|queue| Some((queue.id, &queue.deduplication.as_ref()?.gaps)));
         let gaps: Vec<_> = gaps.filter(|(_, gaps)| !gaps.is_empty()).collect();
         gaps.len().put_len(out);
         for (queue, gaps) in gaps {
@@ -377,57 +389,63 @@ impl SetMachine {
         }
         for _ in 0..from.varint()? {
             let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
-            queue.known.get_or_insert_default().gaps = Stored::get(from)?;
+            queue.deduplication.get_or_insert_default().gaps = Stored::get(from)?;
         }
         Ok(())
     }
 
     fn rearm(&mut self) {
-        let timers = &mut self.ground.timers;
-        for (id, consumer) in &self.ground.consumers {
+        let timers = &mut self.context.timers;
+        for (id, consumer) in &self.context.consumers {
             timers.extend(consumer.armed.map(|at| (at, Timer::Leases(*id))));
         }
         for (id, queue) in &self.queues {
-            timers.extend(queue.heads_armed.map(|at| (at, Timer::Heads(*id))));
+            timers.extend(queue.heads_armed.map(|at| (at, Timer::MessageExpiry(*id))));
             timers.extend(queue.delayed_armed.map(|at| (at, Timer::Delayed(*id))));
-            timers.extend(queue.expires_armed.map(|at| (at, Timer::Expires(*id))));
-            timers.extend(queue.past_armed.map(|at| (at, Timer::Past(*id))));
+            timers.extend(queue.expires_armed.map(|at| (at, Timer::QueueExpiry(*id))));
+            timers.extend(queue.retention_armed.map(|at| (at, Timer::Retention(*id))));
             timers.extend(queue.contended.map(|(_, at)| (at, Timer::Recall(*id))));
         }
-        timers.extend(self.ground.litter_armed.map(|at| (at, Timer::Litter)));
+        timers.extend(self.context.garbage_armed.map(|at| (at, Timer::Garbage)));
     }
 }
 
-/// What a queue has that the first release did not know.
+/// The queue state added at feature level 2.
 impl Queue {
-    fn has_more(&self) -> bool {
+    fn has_second_level_state(&self) -> bool {
         let config = &self.config;
-        config.keeps.is_some() || config.once.is_some() || self.places > 0
+        config.retain.is_some() || config.deduplication.is_some() || self.last_history_offset > 0
     }
 
-    fn put_more(&self, out: &mut Out) {
+    fn put_second(&self, out: &mut Out) {
         self.id.put(out);
-        self.config.keeps.put(out);
-        self.config.once.put(out);
-        self.places.put(out);
-        self.past_armed.put(out);
-        self.known.as_deref().unwrap_or(&Known::default()).put(out);
+        self.config.retain.put(out);
+        self.config.deduplication.put(out);
+        self.last_history_offset.put(out);
+        self.retention_armed.put(out);
+        self.deduplication
+            .as_deref()
+            .unwrap_or(&DeduplicationWindow::default())
+            .put(out);
         for level in &self.levels {
-            level.past.put(out);
+            level.history.put(out);
         }
     }
 
-    fn get_more(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
-        Arc::make_mut(&mut self.config).keeps = Stored::get(from)?;
-        Arc::make_mut(&mut self.config).once = Stored::get(from)?;
-        self.places = Stored::get(from)?;
-        self.past_armed = Stored::get(from)?;
-        self.known = Some(Stored::get(from)?);
+    fn get_second(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        Arc::make_mut(&mut self.config).retain = Stored::get(from)?;
+        Arc::make_mut(&mut self.config).deduplication = Stored::get(from)?;
+        self.last_history_offset = Stored::get(from)?;
+        self.retention_armed = Stored::get(from)?;
+        self.deduplication = Some(Stored::get(from)?);
         for level in &mut self.levels {
-            level.past = Stored::get(from)?;
-            let again = level.past.as_ref().and_then(|past| past.again.as_ref());
-            self.again += again.map_or(0, |again| again.left);
-            self.again_bytes += again.map_or(0, |again| again.left_bytes);
+            level.history = Stored::get(from)?;
+            let replay = level
+                .history
+                .as_ref()
+                .and_then(|history| history.replay.as_ref());
+            self.replay_count += replay.map_or(0, |replay| replay.remaining);
+            self.replay_bytes += replay.map_or(0, |replay| replay.remaining_bytes);
         }
         Ok(())
     }

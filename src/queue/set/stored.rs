@@ -1,38 +1,39 @@
-//! How each value of the machine stands in a snapshot.
+//! The snapshot encoding of each value in the state machine.
 //!
-//! A list is read item by item, so a count that lies cannot reserve memory.
+//! Lists are read item by item, so a corrupt count cannot cause a large allocation.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::command::{
-    Credit, DelayedRetry, First, Keeps, Overdue, Overflow, QueueConfig, StreamRules,
+    Credit, DelayedRetry, OriginalPublish, Overflow, QueueConfig, RetainConfig, StreamRules,
+    TimeoutAction,
 };
-use super::deduplication::Known;
+use super::deduplication::DeduplicationWindow;
 use super::effect::DeathReason;
-use super::lease::{ChannelLimit, Consumer, LeasedRun, Leases, OnWay, Piece};
-use super::level::Level;
+use super::history::{History, Replay};
+use super::lease::{ChannelLimit, Consumer, InFlightRuns, LeasedRun, Leases, Piece};
 use super::machine::Pipe;
 use super::pages::{Run, get_run, put_run};
 use super::part::PartFlags;
-use super::past::{Again, Past};
+use super::priority_level::PriorityLevel;
 use super::queue::Queue;
-use super::reader::Readers;
-use super::ready::{PageRef, Ready};
-use super::receive::Track;
-use super::stream::{Span, Stream, StreamPage};
+use super::reader::HistoryReaders;
+use super::ready::{PageRef, ReadyIndex};
+use super::receive::ReturnedReceipt;
+use super::stream::{OffsetRun, StreamIndex, StreamPage};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId};
 
-/// See [`Piece`].
-const PLACED: u16 = 256;
-const RECEIVED: u16 = 512;
+/// Flags in the encoded priority level of a [`Piece`].
+const HAS_HISTORY_OFFSET: u16 = 256;
+const HAS_RECEIVES: u16 = 512;
 
 pub(super) type Out = Vec<u8>;
 pub(super) type In<'a, 'b> = &'a mut Reader<'b>;
 
-/// A value that has a place in the snapshot.
+/// A value that can be stored in a snapshot.
 pub(super) trait Stored: Sized {
     fn put(&self, out: &mut Out);
     fn get(from: In<'_, '_>) -> Result<Self, Truncated>;
@@ -60,7 +61,7 @@ macro_rules! newtype {
 }
 newtype!(Millis, Position, QueueId, ConsumerId, SessionId, NodeId);
 
-/// The fields in their order; those behind a `+` stand elsewhere, or nowhere.
+/// Encodes the listed fields in order. Fields after `+` are stored in another section, or not at all.
 macro_rules! fields {
     ($type:ident { $($field:ident),* } $(+ { $($later:ident),* })?) => {
         impl Stored for $type {
@@ -71,27 +72,27 @@ macro_rules! fields {
         }
     };
 }
-/// Positions alone, as in the first version; the runs follow at the end.
-impl Stored for OnWay {
+/// Only the positions are stored here, as in the first version. The full runs follow in a later section.
+impl Stored for InFlightRuns {
     fn put(&self, out: &mut Out) {
-        self.places().put(out);
+        self.positions().put(out);
     }
     fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        Ok(Self::at(Stored::get(from)?))
+        Ok(Self::from_positions(Stored::get(from)?))
     }
 }
-/// The place stands behind the level if there is one, and the level is then higher by [`PLACED`]; so does how often it was
-/// received and since when, with [`RECEIVED`].
+/// The priority level is followed by the history offset if [`HAS_HISTORY_OFFSET`] is set in it, and by the receive count and first receive
+/// time if [`HAS_RECEIVES`] is set.
 impl Stored for Piece {
     fn put(&self, out: &mut Out) {
         self.run.put(out);
         self.acquired.put(out);
         self.failed.put(out);
-        let (placed, received) = (self.place > 0, self.receives > 0);
-        let more = u16::from(placed) * PLACED + u16::from(received) * RECEIVED;
-        (u16::from(self.level) + more).put(out);
-        if placed {
-            self.place.put(out);
+        let (has_offset, received) = (self.history_offset > 0, self.receives > 0);
+        let flags = u16::from(has_offset) * HAS_HISTORY_OFFSET + u16::from(received) * HAS_RECEIVES;
+        (u16::from(self.level) + flags).put(out);
+        if has_offset {
+            self.history_offset.put(out);
         }
         if received {
             self.receives.put(out);
@@ -101,11 +102,11 @@ impl Stored for Piece {
     fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
         let (run, acquired, failed) = (Run::get(from)?, u32::get(from)?, u32::get(from)?);
         let level = u16::get(from)?;
-        let place = match level & PLACED {
+        let history_offset = match level & HAS_HISTORY_OFFSET {
             0 => 0,
             _ => u64::get(from)?,
         };
-        let (receives, received) = match level & RECEIVED {
+        let (receives, received) = match level & HAS_RECEIVES {
             0 => (0, Millis(0)),
             _ => (u32::get(from)?, Millis::get(from)?),
         };
@@ -113,8 +114,8 @@ impl Stored for Piece {
             run,
             acquired,
             failed,
-            level: u8::try_from(level % PLACED).map_err(|_| Truncated)?,
-            place,
+            level: u8::try_from(level % HAS_HISTORY_OFFSET).map_err(|_| Truncated)?,
+            history_offset,
             receives,
             received,
         })
@@ -129,7 +130,7 @@ impl Stored for u128 {
         Ok(Self::from(high) << 64 | Self::from(low))
     }
 }
-impl Stored for Known {
+impl Stored for DeduplicationWindow {
     fn put(&self, out: &mut Out) {
         self.keys.put(out);
     }
@@ -183,40 +184,40 @@ fields!(QueueConfig {
     delivery_limit,
     count_every_return,
     visibility,
-    overdue,
+    timeout_action,
     auto_delete,
     delayed_retry,
     stream
-} + { keeps, once, receive_limit, groups });
-fields!(Track { no, due });
+} + { retain, deduplication, receive_limit, groups });
+fields!(ReturnedReceipt { no, due });
 fields!(PartFlags {
     epoch,
     sealed,
     held,
     moved_in
 });
-fields!(First { id, number });
-fields!(Keeps { rewind, retention });
-fields!(Again {
+fields!(OriginalPublish { id, number });
+fields!(RetainConfig { rewind, retention });
+fields!(Replay {
     next,
     end,
     skips,
-    left,
-    left_bytes
+    remaining,
+    remaining_bytes
 });
-fields!(Past {
-    kept,
-    fresh,
-    again,
-    before
+fields!(History {
+    retained,
+    first_undelivered,
+    replay,
+    previous_replay
 });
-fields!(Readers {
-    places,
+fields!(HistoryReaders {
+    offsets,
     waiting,
-    hungry
+    runnable
 });
 fields!(StreamRules { max_age, max_bytes });
-fields!(Span { offset, run });
+fields!(OffsetRun { offset, run });
 fields!(StreamPage {
     id,
     offset,
@@ -227,7 +228,7 @@ fields!(StreamPage {
     index_min,
     index_max
 });
-fields!(Stream {
+fields!(StreamIndex {
     next,
     head,
     middle,
@@ -383,7 +384,7 @@ impl Stored for Overflow {
     }
 }
 
-impl Stored for Overdue {
+impl Stored for TimeoutAction {
     fn put(&self, out: &mut Out) {
         out.push(*self as u8);
     }
@@ -435,8 +436,8 @@ impl Stored for Credit {
     }
 }
 
-fields!(Ready { head, middle, tail } + { struck });
-fields!(Level { returned, ready } + { past });
+fields!(ReadyIndex { head, middle, tail } + { tombstones });
+fields!(PriorityLevel { returned, ready } + { history });
 fields!(Leases {
     plain,
     extended,
@@ -449,22 +450,22 @@ fields!(Consumer {
     channel,
     pipe,
     attached,
-    getter,
+    is_get_holder,
     no_ack,
     until_sent,
     priority,
     credit,
     visibility,
-    overdue,
+    timeout_action,
     parked,
     limited,
     next_no,
     unsettled,
     leases,
-    on_way,
+    in_flight,
     armed,
     cursor
-} + { reads, outlived, ahead });
+} + { read_only, keep_leases, read_ahead });
 fields!(Queue {
     id,
     config,
@@ -479,15 +480,15 @@ fields!(Queue {
     delayed_bytes,
     outbox,
     outbox_bytes,
-    next_dead,
+    next_dead_letter_id,
     attached,
     rotation,
     active,
-    heir,
+    successor,
     exclusive,
     holders,
     last_used,
     heads_armed,
     delayed_armed,
     expires_armed
-} + { flow, again, again_bytes, places, past_armed, known, readers, awaited, tracked, early, groups, unsent, part, contended });
+} + { counters, replay_count, replay_bytes, last_history_offset, retention_armed, deduplication, readers, waiting_nodes, tracked, picked_delayed, groups, unsent, part, contended });

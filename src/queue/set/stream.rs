@@ -1,43 +1,42 @@
-//! A stream's index: runs in the order they came, numbered from 0 (offsets), kept after they were read.
+//! The index of a stream: runs in arrival order, numbered by offsets from 0, and kept after they are read.
 //!
-//! Need: any number of readers, each at a place of its own, over messages that only retention takes away; a place found
-//! by number or by time without a walk. Shape: that of a ready index ([`super::ready`]): the oldest page decoded once
-//! retention cuts it, immutable pages outside, the tail being filled. A page knows its first offset and its times, so a
-//! seek is two binary searches and at most one page read; pages that readers are in stay decoded, a few per set.
+//! Any number of consumers read at their own offsets, and only retention removes messages. The structure is that of a ready index
+//! ([`super::ready`]): a decoded head once retention reaches it, immutable external pages, and the tail being filled. Each page records its
+//! first offset and its time range, so a seek by offset or time takes two binary searches and at most one page read. A few recently read
+//! pages per broker set stay decoded.
 //!
-//! Invariants: offsets and times rise along `head`, `middle`, `tail`; the offsets of neighbours touch. A run's
-//! `expires_at` is here the moment it came: what is in a stream expires by the stream's rule alone.
-//! Limits: `head` ≤ 1 page, `tail` < 2 pages, [`limits::STREAM_PAGES_HOT_MAX`] decoded pages per set.
-//! Not here: who reads, and what retention takes (stream_rules.rs).
+//! Offsets and times increase through `head`, `middle` and `tail`, and offsets are contiguous. A run's `expires_at` holds its arrival time
+//! here, because only the stream's retention rules expire messages. `head` holds at most one page, `tail` less than two, and the cache
+//! [`limits::STREAM_PAGES_HOT_MAX`] per broker set. Consumers and retention are in stream_rules.rs.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::command::StreamStart;
 use super::pages::{self, RUNS_MAX, Run};
-use super::ready::Store;
+use super::ready::PageStore;
 use leveret_base::{ConsumerId, Millis, Position, limits};
 
 /// A run and the offset of its first message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Span {
+pub(super) struct OffsetRun {
     pub offset: u64,
     pub run: Run,
 }
 
-impl Span {
-    /// The offset behind it.
+impl OffsetRun {
+    /// The offset after its last message.
     pub fn end(&self) -> u64 {
         self.offset + u64::from(self.run.count)
     }
 
-    /// When it came.
+    /// Its arrival time.
     pub fn since(&self) -> Millis {
         self.run.expires_at
     }
 }
 
-/// A page outside.
+/// A reference to an external page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct StreamPage {
     pub id: u64,
@@ -45,41 +44,41 @@ pub(super) struct StreamPage {
     pub offset: u64,
     pub messages: u64,
     pub bytes: u64,
-    /// When its first and its last run came.
+    /// Arrival time of its first run. `until` is that of its last.
     pub since: Millis,
     pub until: Millis,
     pub index_min: u64,
     pub index_max: u64,
 }
 
-/// See the module.
+/// The messages of a stream, or the retained messages of a priority level.
 #[derive(Default)]
-pub(super) struct Stream {
+pub(super) struct StreamIndex {
     /// Offset of the next message.
     pub next: u64,
-    pub head: VecDeque<Span>,
+    pub head: VecDeque<OffsetRun>,
     pub middle: VecDeque<StreamPage>,
-    pub tail: VecDeque<Span>,
-    /// Consumers that have read all there is.
+    pub tail: VecDeque<OffsetRun>,
+    /// Consumers that have reached the end.
     pub waiting: BTreeSet<ConsumerId>,
 }
 
-/// Decoded pages, the one used last at the end. No part of the state.
-pub(super) type HotPages = VecDeque<(u64, Arc<[Span]>)>;
+/// Decoded pages, with the most recently used last. This is not replicated state.
+pub(super) type PageCache = VecDeque<(u64, Arc<[OffsetRun]>)>;
 
-fn read(page: &StreamPage, store: &mut Store) -> Vec<Span> {
+fn read_page(page: &StreamPage, store: &mut PageStore) -> Vec<OffsetRun> {
     let mut offset = page.offset;
     let number = |run: Run| {
-        let span = Span { offset, run };
+        let span = OffsetRun { offset, run };
         offset = span.end();
         span
     };
     store.read(page.id).into_iter().map(number).collect()
 }
 
-fn hot(page: &StreamPage, store: &mut Store) -> Arc<[Span]> {
+fn read_cached(page: &StreamPage, store: &mut PageStore) -> Arc<[OffsetRun]> {
     if let Some(at) = store.hot.iter().position(|(id, _)| *id == page.id) {
-        // The last one used is mostly the one used next.
+        // The most recently used page is usually needed next.
         if at + 1 < store.hot.len()
             && let Some(found) = store.hot.remove(at)
         {
@@ -89,7 +88,7 @@ fn hot(page: &StreamPage, store: &mut Store) -> Arc<[Span]> {
             return Arc::clone(spans);
         }
     }
-    let spans: Arc<[Span]> = read(page, store).into();
+    let spans: Arc<[OffsetRun]> = read_page(page, store).into();
     if store.hot.len() >= limits::STREAM_PAGES_HOT_MAX {
         store.hot.pop_front();
     }
@@ -97,7 +96,7 @@ fn hot(page: &StreamPage, store: &mut Store) -> Arc<[Span]> {
     spans
 }
 
-impl Stream {
+impl StreamIndex {
     /// Offset of the oldest message, [`Self::next`] if there is none.
     pub fn first(&self) -> u64 {
         let spans = [self.head.front(), self.tail.front()];
@@ -109,16 +108,16 @@ impl Stream {
         }
     }
 
-    /// When the oldest message came.
+    /// Arrival time of the oldest message.
     pub fn since(&self) -> Option<Millis> {
-        let head = self.head.front().map(Span::since);
+        let head = self.head.front().map(OffsetRun::since);
         let middle = || self.middle.front().map(|page| page.since);
-        let tail = || self.tail.front().map(Span::since);
+        let tail = || self.tail.front().map(OffsetRun::since);
         head.or_else(middle).or_else(tail)
     }
 
     /// Appends; joins the last run if this one continues it.
-    pub fn push(&mut self, run: Run, store: &mut Store) {
+    pub fn push(&mut self, run: Run, store: &mut PageStore) {
         let offset = self.next;
         self.next += u64::from(run.count);
         let last = if self.tail.is_empty() && self.middle.is_empty() {
@@ -127,19 +126,19 @@ impl Stream {
             self.tail.back_mut()
         };
         if let Some(last) = last
-            && last.run.joins(&run)
+            && last.run.is_continued_by(&run)
         {
             last.run.count += run.count;
             return;
         }
-        self.tail.push_back(Span { offset, run });
+        self.tail.push_back(OffsetRun { offset, run });
         if self.tail.len() >= 2 * RUNS_MAX {
             self.spill(store);
         }
     }
 
-    fn spill(&mut self, store: &mut Store) {
-        let spans: Vec<Span> = self.tail.drain(..RUNS_MAX).collect();
+    fn spill(&mut self, store: &mut PageStore) {
+        let spans: Vec<OffsetRun> = self.tail.drain(..RUNS_MAX).collect();
         let (Some(first), Some(last)) = (spans.first(), spans.last()) else {
             return;
         };
@@ -160,11 +159,11 @@ impl Stream {
         });
     }
 
-    /// The oldest run; takes back a page if it must.
-    pub fn front(&mut self, store: &mut Store) -> Option<Span> {
+    /// The oldest run. Loads a page if necessary.
+    pub fn front(&mut self, store: &mut PageStore) -> Option<OffsetRun> {
         if self.head.is_empty() {
             if let Some(page) = self.middle.pop_front() {
-                self.head = read(&page, store).into();
+                self.head = read_page(&page, store).into();
                 store.hot.retain(|(id, _)| *id != page.id);
                 store.pages.discard(page.id);
             } else {
@@ -189,8 +188,8 @@ impl Stream {
     }
 
     /// The run that holds the message at `offset`. Two binary searches.
-    pub fn find(&self, offset: u64, store: &mut Store) -> Option<Span> {
-        let before = |span: &Span| span.offset <= offset;
+    pub fn find(&self, offset: u64, store: &mut PageStore) -> Option<OffsetRun> {
+        let before = |span: &OffsetRun| span.offset <= offset;
         let found = if self.tail.front().is_some_and(before) {
             let at = self.tail.partition_point(before);
             self.tail.get(at.checked_sub(1)?).copied()
@@ -201,7 +200,7 @@ impl Stream {
         {
             let at = self.middle.partition_point(|page| page.offset <= offset);
             let page = self.middle.get(at.checked_sub(1)?)?;
-            let spans = hot(page, store);
+            let spans = read_cached(page, store);
             spans
                 .get(spans.partition_point(before).checked_sub(1)?)
                 .copied()
@@ -213,9 +212,9 @@ impl Stream {
     }
 
     /// The offset a reader begins at.
-    pub fn seek(&self, start: StreamStart, now: Millis, store: &mut Store) -> u64 {
+    pub fn seek(&self, start: StreamStart, now: Millis, store: &mut PageStore) -> u64 {
         match start {
-            StreamStart::First => self.first(),
+            StreamStart::OriginalPublish => self.first(),
             StreamStart::Last => {
                 let last = self.tail.back().or(self.head.back());
                 last.map_or(self.next, |span| span.offset)
@@ -227,9 +226,9 @@ impl Stream {
         }
     }
 
-    /// Offset of the first message that came at `time` or later.
-    fn at_time(&self, time: Millis, store: &mut Store) -> u64 {
-        let before = |span: &Span| span.since() < time;
+    /// Offset of the first message that arrived at or after `time`.
+    fn at_time(&self, time: Millis, store: &mut PageStore) -> u64 {
+        let before = |span: &OffsetRun| span.since() < time;
         let in_tail = || self.tail.get(self.tail.partition_point(before));
         let found = if self.head.back().is_some_and(|span| span.since() >= time) {
             self.head.get(self.head.partition_point(before)).copied()
@@ -237,7 +236,7 @@ impl Stream {
             let at = self.middle.partition_point(|page| page.until < time);
             match self.middle.get(at) {
                 Some(page) => {
-                    let spans = hot(page, store);
+                    let spans = read_cached(page, store);
                     spans.get(spans.partition_point(before)).copied()
                 }
                 None => in_tail().copied(),
@@ -246,7 +245,7 @@ impl Stream {
         found.map_or(self.next, |span| span.offset)
     }
 
-    /// Messages in it, and their body bytes. O(pages).
+    /// The number of messages and their body bytes. O(pages).
     pub fn size(&self) -> (u64, u64) {
         let decoded = self.head.iter().chain(&self.tail);
         let decoded: u64 = decoded.map(|span| span.run.bytes()).sum();
@@ -255,8 +254,8 @@ impl Stream {
     }
 
     /// Body bytes of the messages from offset `from` up to `to`. O(pages); reads at most two.
-    pub fn bytes(&self, from: u64, to: u64, store: &mut Store) -> u64 {
-        let part = |span: &Span| {
+    pub fn bytes(&self, from: u64, to: u64, store: &mut PageStore) -> u64 {
+        let part = |span: &OffsetRun| {
             let count = span.end().min(to).saturating_sub(span.offset.max(from));
             count * u64::from(span.run.size)
         };
@@ -268,17 +267,17 @@ impl Stream {
             if page.offset >= to {
                 break;
             }
-            let whole = page.offset >= from && end(page) <= to;
-            sum += match whole {
+            let fully_covered = page.offset >= from && end(page) <= to;
+            sum += match fully_covered {
                 true => page.bytes,
-                false => hot(page, store).iter().map(part).sum(),
+                false => read_cached(page, store).iter().map(part).sum(),
             };
         }
         sum
     }
 
     /// Empties the stream, giving each run to `each`. Reads every page.
-    pub fn drain(&mut self, store: &mut Store, mut each: impl FnMut(Run)) {
+    pub fn drain(&mut self, store: &mut PageStore, mut each: impl FnMut(Run)) {
         self.head.drain(..).for_each(|span| each(span.run));
         for page in std::mem::take(&mut self.middle) {
             store.read(page.id).into_iter().for_each(&mut each);
@@ -293,7 +292,7 @@ impl Stream {
         &self,
         from: u64,
         to: u64,
-        store: &mut Store,
+        store: &mut PageStore,
         mut each: impl FnMut(Position, u32),
     ) {
         let mut one = |run: &Run| {

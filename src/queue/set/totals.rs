@@ -1,8 +1,8 @@
-//! Figures for metrics: sums over all queues, kept step by step so that reading them is O(1).
+//! Statistics for metrics. The sums over all queues are maintained incrementally, so reading them is O(1).
 
-/// Sums over the queues of a set, and counters that only rise.
+/// Gauges summed over the queues of a broker set, and cumulative counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Totals {
+pub struct SetTotals {
     /// Queues.
     pub queues: u64,
     /// Attached consumers.
@@ -15,42 +15,42 @@ pub struct Totals {
     pub unsettled: u64,
     /// Body bytes of leased messages.
     pub unsettled_bytes: u64,
-    /// Messages put into queues, ever.
+    /// Total messages enqueued.
     pub enqueued: u64,
-    /// Publishes refused by a length limit, ever.
+    /// Total publishes refused by a length limit.
     pub refused: u64,
-    /// Delivered to consumers that acknowledge, ever.
+    /// Total messages delivered with manual acknowledgement.
     pub delivered_manual: u64,
-    /// Delivered to consumers that do not, ever.
+    /// Total messages delivered with automatic acknowledgement.
     pub delivered_auto: u64,
-    /// Fetched by basic.get to be acknowledged, ever.
+    /// Total messages fetched by basic.get with manual acknowledgement.
     pub got_manual: u64,
-    /// Fetched by basic.get without acknowledgement, ever.
+    /// Total messages fetched by basic.get with automatic acknowledgement.
     pub got_auto: u64,
-    /// basic.get on an empty queue, ever.
+    /// Total basic.get calls on an empty queue.
     pub got_nothing: u64,
-    /// Handed out again, ever.
+    /// Total messages redelivered.
     pub redelivered: u64,
-    /// Acknowledged, ever.
+    /// Total messages acknowledged.
     pub acked: u64,
-    /// Died by basic.reject or nack, dead-lettered or dropped, ever.
+    /// Total messages dead-lettered or dropped by basic.reject or basic.nack.
     pub died_rejected: u64,
-    /// Died by TTL, ever.
+    /// Total messages dead-lettered or dropped by TTL.
     pub died_expired: u64,
-    /// Died by a length limit, ever.
+    /// Total messages dead-lettered or dropped by a length limit.
     pub died_max_len: u64,
-    /// Died by the delivery limit, ever.
+    /// Total messages dead-lettered or dropped by the delivery limit.
     pub died_delivery_limit: u64,
-    /// Settles that named no running lease, ever.
+    /// Total settlements that named no active lease.
     pub late_settles: u64,
-    /// Leases ended by their deadline, ever.
+    /// Total leases that timed out.
     pub leases_expired: u64,
 }
 
-impl Totals {
+impl SetTotals {
     pub(super) const WORDS: usize = 21;
 
-    /// The figures in a fixed order, for the snapshot.
+    /// The values in a fixed order, for the snapshot.
     pub(super) fn words(&mut self) -> [&mut u64; Self::WORDS] {
         [
             &mut self.queues,
@@ -78,7 +78,7 @@ impl Totals {
     }
 }
 
-/// One queue's figures.
+/// The statistics of one queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueStats {
     /// Ready messages.
@@ -97,30 +97,29 @@ pub struct QueueStats {
     pub consumers: u32,
     /// The consumer that alone gets messages (`x-single-active-consumer`).
     pub active: Option<leveret_base::ConsumerId>,
-    /// Messages a rewind can bring again, those that are ready or leased among them.
-    pub kept: u64,
-    /// Ready messages that a rewind brought again.
-    pub again: u64,
+    /// Retained messages, including those that are ready or leased.
+    pub retained: u64,
+    /// Ready messages that a rewind restored.
+    pub replayed: u64,
 }
 
-/// What went through one queue since this replica knows it: for listings, in no snapshot, and so not the same on every
-/// replica.
+/// Message counters of one queue since this replica loaded it, for listings. They are not in snapshots, so they differ between replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Flow {
-    /// Messages put into it.
+pub struct QueueCounters {
+    /// Messages enqueued.
     pub published: u64,
     /// Delivered to consumers that acknowledge.
     pub delivered: u64,
-    /// Delivered to consumers that do not.
+    /// Delivered to consumers that do not acknowledge.
     pub delivered_auto: u64,
     /// Fetched to be acknowledged.
     pub got: u64,
     /// Fetched without acknowledgement.
     pub got_auto: u64,
-    /// Handed out again, whichever way.
+    /// Redelivered by any method.
     pub redelivered: u64,
     /// Acknowledged.
     pub acked: u64,
-    /// Published before, and not taken again.
-    pub repeats: u64,
+    /// Duplicate publishes that were not stored.
+    pub duplicates: u64,
 }

@@ -101,14 +101,14 @@ async fn a_replica_has_no_vote_until_it_has_all_it_may_have_acknowledged() {
     for pre in [true, false] {
         let frame = wire::put_vote_request(&request, pre);
         let answer = group.answer(frame[0].clone()).await;
-        assert!(wire::vote_answer(&answer).is_err(), "pre {pre}");
+        assert!(wire::decode_vote_response(&answer).is_err(), "pre {pre}");
     }
     wires.join(node, &group);
     group.ready().await.unwrap();
     let request = openraft::raft::VoteRequest::new(Vote::new(0, 99), None);
     let frame = wire::put_vote_request(&request, true);
     // It has its vote back once it has everything.
-    while wire::vote_answer(&group.answer(frame[0].clone()).await).is_err() {
+    while wire::decode_vote_response(&group.answer(frame[0].clone()).await).is_err() {
         tokio::task::yield_now().await;
     }
     assert!(!away.options.dir.join(NOTE).exists());

@@ -41,7 +41,7 @@ fn delete_exchange(name: &str) -> exchange::AMQPMethod {
 }
 
 #[test]
-fn methods_of_a_busy_channel_wait_and_other_channels_go_on() {
+fn busy_channel_does_not_block_other_channels() {
     let mut peer = Peer::with_channel();
     peer.open_channel(2);
     peer.send(1, declare("a", false));
@@ -54,7 +54,7 @@ fn methods_of_a_busy_channel_wait_and_other_channels_go_on() {
         &["1 Publish", "1 Pass"],
         &["1 DeclareOk { queue: \"a\", message_count: 3, consumer_count: 1 }"],
     );
-    // The publish before it was let in: its turn has come.
+    // The earlier publish was admitted, so the delete runs now.
     peer.answer(1, ChannelAnswer::Done);
     peer.expect(
         &["1 DeleteExchange { exchange: \"x\", if_unused: true }"],
@@ -116,7 +116,7 @@ fn an_empty_queue_name_without_a_declared_queue_closes_the_channel() {
 }
 
 #[test]
-fn a_closed_channels_number_is_free_and_pipelined_methods_are_for_the_next() {
+fn closed_channel_number_can_be_reused_by_pipelined_methods() {
     let mut peer = Peer::with_channel();
     peer.send(1, channel_close());
     peer.send(1, channel_open());
@@ -139,7 +139,7 @@ fn after_our_close_everything_is_discarded_until_close_ok() {
         &[],
         &["1 Close { reply_code: 404…class_id: 60, method_id: 40"],
     );
-    // The rest of the content that was under way, and more.
+    // Send the rest of the partial content, and further commands.
     peer.bytes(&header_frame(1, 3, &[0, 0]));
     peer.bytes(&raw(3, 1, b"abc"));
     peer.bytes(&publish(1, "q", "x"));
@@ -171,8 +171,8 @@ fn frames_just_after_the_clients_close_ok_are_ignored() {
 }
 
 #[test]
-fn a_client_that_closes_before_it_knows_of_the_error_is_told_of_it_first() {
-    // Before the error was found, before the channel's answer, and after.
+fn channel_error_is_sent_before_close_ok() {
+    // The client's close arrives before the error, while a request is pending, or after the error.
     for (busy, late) in [(false, false), (true, false), (false, true)] {
         let mut peer = Peer::with_channel();
         if busy {
@@ -196,7 +196,7 @@ fn a_client_that_closes_before_it_knows_of_the_error_is_told_of_it_first() {
 }
 
 #[test]
-fn what_the_session_answers_by_itself_waits_for_the_publishes_before_it() {
+fn local_responses_wait_for_earlier_publishes() {
     let flow = || class::AMQPMethod::Flow(class::Flow { active: true });
     let mut peer = Peer::with_channel();
     peer.bytes(&publish(1, "q", "x"));
@@ -216,7 +216,7 @@ fn what_the_session_answers_by_itself_waits_for_the_publishes_before_it() {
 }
 
 #[test]
-fn a_late_error_drops_publishes_not_polled_and_ignores_the_answer_under_way() {
+fn late_error_drops_unpolled_publishes_and_the_pending_answer() {
     let mut peer = Peer::with_channel();
     peer.send(1, declare("a", false));
     peer.expect(&["1 DeclareQueue"], &[]);
@@ -239,7 +239,7 @@ fn a_late_error_drops_publishes_not_polled_and_ignores_the_answer_under_way() {
 }
 
 #[test]
-fn a_channel_too_many_closes_the_connection() {
+fn exceeding_channel_max_closes_the_connection() {
     let config = SessionConfig {
         channel_max: 1,
         ..SessionConfig::default()
@@ -276,7 +276,7 @@ fn small_methods_are_answered_by_the_session() {
 }
 
 #[test]
-fn a_backlog_past_its_bound_stops_the_input() {
+fn full_backlog_stops_the_input() {
     let config = SessionConfig {
         backlog_bytes_max: 10_000,
         ..SessionConfig::default()
@@ -302,7 +302,7 @@ fn a_backlog_past_its_bound_stops_the_input() {
 }
 
 #[test]
-fn requests_nobody_polls_stop_the_input() {
+fn unpolled_requests_stop_the_input() {
     let mut peer = Peer::with_channel();
     for _ in 0..3_000 {
         peer.bytes(&publish(1, "q", ""));

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn the_clients_close_is_answered_once_the_broker_has_tidied_up() {
+fn close_ok_is_sent_after_broker_cleanup() {
     let mut peer = Peer::with_channel();
     peer.send(0, close());
     peer.expect(&["CloseConnection"], &[]);
@@ -10,12 +10,12 @@ fn the_clients_close_is_answered_once_the_broker_has_tidied_up() {
     peer.expect(&[], &["0 CloseOk"]);
     assert!(peer.session.is_closed());
     assert_eq!(peer.session.close_reason(), None);
-    // For a heartbeat the client may go on sending.
+    // The client may keep sending for one heartbeat interval.
     assert_eq!(peer.session.linger(), Some(Millis(10_000)));
 }
 
 #[test]
-fn what_the_client_sent_before_its_close_is_done_before_close_ok() {
+fn earlier_commands_finish_before_close_ok() {
     let mut peer = Peer::with_channel();
     peer.open_channel(2);
     peer.send(1, consume("q", "c", false));
@@ -24,7 +24,7 @@ fn what_the_client_sent_before_its_close_is_done_before_close_ok() {
     peer.send(0, close());
     peer.expect(&["1 Consume", "2 Consume"], &[]);
     assert!(!peer.session.wants_input());
-    // A channel's failure does not stop the others, and is told as ever.
+    // A channel's failure is reported as usual and does not stop the other channels.
     peer.answer(2, ChannelAnswer::Failed(not_found()));
     peer.answer(2, ChannelAnswer::Done);
     peer.expect(&["2 Close"], &["2 Close { reply_code: 404"]);
@@ -36,7 +36,7 @@ fn what_the_client_sent_before_its_close_is_done_before_close_ok() {
 }
 
 #[test]
-fn a_close_does_not_wait_for_ever_and_an_error_meanwhile_is_not_told() {
+fn client_close_times_out_and_suppresses_later_errors() {
     let mut peer = Peer::with_channel();
     peer.send(1, consume("q", "c", false));
     peer.send(0, close());
@@ -56,7 +56,7 @@ fn a_close_does_not_wait_for_ever_and_an_error_meanwhile_is_not_told() {
 }
 
 #[test]
-fn a_hard_error_waits_for_what_other_channels_were_told_before_it() {
+fn hard_error_waits_for_earlier_commands_on_other_channels() {
     let mut peer = Peer::with_channel();
     peer.open_channel(2);
     peer.send(1, consume("q", "c", false));
@@ -68,7 +68,7 @@ fn a_hard_error_waits_for_what_other_channels_were_told_before_it() {
         ProtocolError::new(ReplyCode::NotImplemented, "x"),
         (60, 40),
     );
-    // Nothing more is read, and the channel at fault does nothing more.
+    // No more input is read, and the failed channel runs no more commands.
     assert!(!peer.session.wants_input());
     peer.expect(&["1 Consume"], &[]);
     peer.answer(1, consuming(7, "c", false));
@@ -87,7 +87,7 @@ fn a_hard_error_waits_for_what_other_channels_were_told_before_it() {
 }
 
 #[test]
-fn our_close_waits_for_close_ok_and_takes_nothing_else() {
+fn broker_close_ignores_frames_until_close_ok() {
     let mut peer = Peer::with_channel();
     peer.session.shutdown("Closed via management plugin");
     peer.expect(&["CloseConnection"], &[]);
@@ -118,7 +118,7 @@ fn close_ok_is_awaited_for_a_heartbeat_and_no_longer() {
 }
 
 #[test]
-fn a_broker_that_stops_does_not_wait_long_for_a_silent_client() {
+fn stopping_broker_waits_only_briefly_for_close_ok() {
     let mut peer = Peer::running();
     peer.session.stop();
     peer.session.answer(ConnectionAnswer::Done);
@@ -168,7 +168,7 @@ fn hard_errors_close_the_connection_with_the_ids_of_the_method() {
             raw(3, 1, b"x"),
             "505, reply_text: \"UNEXPECTED_FRAME - expected method frame, got non method frame instead\", class_id: 0, method_id: 0",
         ),
-        // Where a method is due a header is wrong whatever is in it.
+        // When a method is expected, any content header is an unexpected frame, even a malformed one.
         (
             raw(2, 1, b"no header"),
             "505, reply_text: \"UNEXPECTED_FRAME - expected method frame, got non method frame instead\", class_id: 0, method_id: 0",
@@ -228,7 +228,7 @@ fn when_framing_is_lost_the_rest_of_the_input_is_dropped() {
 }
 
 #[test]
-fn heartbeats_go_out_when_nothing_else_does_and_silence_is_death() {
+fn idle_connection_sends_heartbeats_and_missed_ones_close_it() {
     let mut peer = Peer::running();
     peer.session.handle_timeout(Millis(5_000));
     assert_lines(&peer.sent(), &["0 heartbeat"]);
@@ -249,7 +249,7 @@ fn heartbeats_go_out_when_nothing_else_does_and_silence_is_death() {
 }
 
 #[test]
-fn a_client_that_does_not_read_is_given_up_after_30_s_and_soon_when_the_connection_is_closed() {
+fn non_reading_client_is_dropped_after_30_s_or_sooner_on_shutdown() {
     let mut peer = Peer::running();
     peer.session.note_unsent(true, || Millis(0));
     for at in [10_000, 20_000, 30_000] {

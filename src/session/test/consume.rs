@@ -17,7 +17,7 @@ fn qos(prefetch_count: u16, global: bool) -> basic::AMQPMethod {
 }
 
 /// A channel with consumer 7 that holds the leases 101 … 100 + `count` under the tags 1 … `count`.
-fn holding(count: u64) -> Peer {
+fn peer_with_unacked(count: u64) -> Peer {
     let mut peer = Peer::with_channel();
     peer.consume(1, false);
     for no in 1..=count {
@@ -46,7 +46,7 @@ fn a_delivery_is_method_header_and_body_frames() {
 }
 
 #[test]
-fn settlements_name_leases_and_join_neighbours() {
+fn settlements_map_to_leases_and_merge() {
     let nack = |delivery_tag, multiple, requeue| {
         basic::AMQPMethod::Nack(basic::Nack {
             delivery_tag,
@@ -86,7 +86,7 @@ fn settlements_name_leases_and_join_neighbours() {
         ),
     ];
     for (methods, settled) in table {
-        let mut peer = holding(5);
+        let mut peer = peer_with_unacked(5);
         for method in methods {
             peer.send(1, method);
         }
@@ -106,7 +106,7 @@ fn a_tag_that_is_not_outstanding_closes_the_channel() {
         (Some(2), ack(2, false), 2),
         (Some(2), ack(2, true), 2),
     ] {
-        let mut peer = holding(5);
+        let mut peer = peer_with_unacked(5);
         if let Some(tag) = before {
             peer.send(1, ack(tag, false));
             assert_eq!(peer.requests().len(), 1);
@@ -119,7 +119,7 @@ fn a_tag_that_is_not_outstanding_closes_the_channel() {
             &[&format!("406, reply_text: \"PRECONDITION_FAILED - unknown delivery tag {tag}\", class_id: 60, method_id: 80")],
         );
     }
-    // All of nothing is no error.
+    // Acknowledging everything is valid even when nothing is outstanding.
     let mut peer = Peer::with_channel();
     peer.send(1, ack(0, true));
     peer.expect(&[], &[]);
@@ -137,7 +137,7 @@ fn no_ack_deliveries_and_gets_take_tags_too() {
             no_ack,
         })
     };
-    let got = |no: Option<u64>| ChannelAnswer::Got {
+    let got = |no: Option<u64>| ChannelAnswer::GetOk {
         lease: no.map(|no| Lease {
             consumer: ConsumerId(9),
             no,
@@ -166,7 +166,7 @@ fn no_ack_deliveries_and_gets_take_tags_too() {
         );
     }
     peer.send(1, get(false));
-    peer.answer(1, ChannelAnswer::GotNothing);
+    peer.answer(1, ChannelAnswer::GetEmpty);
     peer.expect(&["1 Get"], &["1 GetEmpty"]);
     peer.send(1, ack(3, true));
     peer.expect(
@@ -178,15 +178,15 @@ fn no_ack_deliveries_and_gets_take_tags_too() {
 }
 
 #[test]
-fn no_queue_to_mean_is_noticed_before_a_tag_in_use() {
-    let mut peer = holding(0);
+fn missing_default_queue_is_reported_before_a_duplicate_tag() {
+    let mut peer = peer_with_unacked(0);
     peer.send(1, consume("", "c", false));
     peer.expect(&["1 Close"], &[]);
 }
 
 #[test]
 fn a_tag_in_use_closes_the_connection() {
-    let mut peer = holding(0);
+    let mut peer = peer_with_unacked(0);
     peer.send(1, consume("other", "c", false));
     peer.expect(&["CloseConnection"], &[]);
     peer.session.answer(ConnectionAnswer::Done);
@@ -197,7 +197,7 @@ fn a_tag_in_use_closes_the_connection() {
 }
 
 #[test]
-fn a_consumer_too_many_closes_the_connection() {
+fn exceeding_the_consumer_limit_closes_the_connection() {
     let config = SessionConfig {
         consumer_max_per_channel: Some(1),
         ..SessionConfig::default()
@@ -234,14 +234,14 @@ fn prefetch_is_for_later_consumers_and_a_global_one_for_the_channel() {
 }
 
 #[test]
-fn nothing_is_delivered_after_a_cancel_but_what_was_can_be_settled() {
+fn cancel_stops_deliveries_but_allows_settlement() {
     let cancel = |tag: &str| {
         basic::AMQPMethod::Cancel(basic::Cancel {
             consumer_tag: tag.into(),
             nowait: false,
         })
     };
-    let mut peer = holding(1);
+    let mut peer = peer_with_unacked(1);
     peer.send(1, cancel("c"));
     peer.expect(&["1 Cancel { consumer: 7 }"], &[]);
     assert!(!peer.deliver(1, 7, 102));
@@ -254,7 +254,7 @@ fn nothing_is_delivered_after_a_cancel_but_what_was_can_be_settled() {
 }
 
 #[test]
-fn the_servers_cancel_is_sent_only_to_clients_that_can_take_it() {
+fn server_cancel_requires_the_client_capability() {
     for (capable, sent) in [
         (
             true,
@@ -306,8 +306,8 @@ fn a_cancel_waits_for_the_delete_ok_of_its_own_channel() {
 }
 
 #[test]
-fn recover_gives_everything_back() {
-    let mut peer = holding(3);
+fn recover_requeues_all_deliveries() {
+    let mut peer = peer_with_unacked(3);
     peer.send(
         1,
         basic::AMQPMethod::Recover(basic::Recover { requeue: true }),
@@ -324,11 +324,11 @@ fn recover_gives_everything_back() {
 }
 
 #[test]
-fn a_transaction_carries_all_and_rollback_puts_tags_back() {
+fn commit_includes_publishes_and_acks_and_rollback_restores_tags() {
     let select = || tx::AMQPMethod::Select(tx::Select {});
     let commit = || tx::AMQPMethod::Commit(tx::Commit {});
     let rollback = || tx::AMQPMethod::Rollback(tx::Rollback {});
-    let mut peer = holding(4);
+    let mut peer = peer_with_unacked(4);
     peer.send(1, select());
     peer.expect(&[], &["1 SelectOk"]);
     peer.bytes(&publish(1, "q", "lost"));
@@ -358,7 +358,7 @@ fn a_transaction_carries_all_and_rollback_puts_tags_back() {
 }
 
 #[test]
-fn modes_do_not_mix() {
+fn confirm_and_tx_modes_are_exclusive() {
     let confirm = || confirm::AMQPMethod::Select(confirm::Select { nowait: false }).class();
     let select = || tx::AMQPMethod::Select(tx::Select {}).class();
     let commit = || tx::AMQPMethod::Commit(tx::Commit {}).class();

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn any_protocol_but_0_9_1_and_0_9_is_told_what_we_speak() {
+fn unsupported_protocol_gets_the_supported_header() {
     for (header, served) in [
         (&b"AMQP\0\0\x09\x01"[..], true),
         (b"AMQP\x01\x01\0\x09", true),
@@ -21,7 +21,7 @@ fn any_protocol_but_0_9_1_and_0_9_is_told_what_we_speak() {
 }
 
 #[test]
-fn a_client_that_does_all_right_gets_an_open_connection() {
+fn valid_handshake_opens_the_connection() {
     let mut peer = Peer::new(SessionConfig::default());
     peer.bytes(HEADER);
     peer.expect(
@@ -69,7 +69,7 @@ fn all_capabilities_are_true_in_a_nested_table() {
 }
 
 #[test]
-fn a_refused_login_is_told_only_to_clients_that_can_take_it() {
+fn login_failure_close_requires_the_client_capability() {
     for (capable, sent) in [
         (
             true,
@@ -95,7 +95,7 @@ fn a_refused_login_is_told_only_to_clients_that_can_take_it() {
 }
 
 #[test]
-fn every_other_fault_before_open_is_a_silent_close_after_the_brake() {
+fn other_handshake_errors_close_silently_after_a_delay() {
     let tuned = |channel_max, frame_max| vec![tune_ok(channel_max, frame_max, 60)];
     let table: Vec<(Vec<conn::AMQPMethod>, &str)> = vec![
         (
@@ -173,7 +173,7 @@ fn a_vhost_that_is_refused_closes_with_the_ids_of_open() {
 }
 
 #[test]
-fn a_handshake_that_takes_too_long_is_cut() {
+fn slow_handshake_times_out() {
     let mut peer = Peer::new(SessionConfig::default());
     peer.bytes(b"AMQP");
     assert_eq!(peer.session.poll_timeout(), Some(Millis(10_000)));

@@ -1,6 +1,6 @@
-//! The session seen from outside: frames in, frames and requests out. A client and a broker in one hand.
+//! Black-box tests of the session: frames in, frames and requests out. The tests act as both client and broker.
 
-mod any;
+mod arbitrary_input;
 mod channel;
 mod close;
 mod consume;
@@ -63,7 +63,7 @@ fn properties(properties: &basic::AMQPProperties) -> Vec<u8> {
         .write
 }
 
-/// A whole publish to the default exchange.
+/// Encodes all frames of a publish to the default exchange.
 fn publish(channel: u16, key: &str, body: &str) -> Vec<u8> {
     publish_with(channel, key, &[0, 0], body)
 }
@@ -77,11 +77,11 @@ fn publish_with(channel: u16, key: &str, properties: &[u8], body: &str) -> Vec<u
     out
 }
 
-/// What a request stands for.
-fn one_by_one(request: Request) -> Vec<Request> {
+/// Expands a run of publishes into individual requests.
+fn expand_request(request: Request) -> Vec<Request> {
     match request {
         Request::Channel(id, ChannelRequest::Publishes(run)) => run
-            .each()
+            .requests()
             .map(|publish| Request::Channel(id, ChannelRequest::Publish(publish)))
             .collect(),
         request => vec![request],
@@ -105,8 +105,8 @@ fn channel_close_ok() -> class::AMQPMethod {
     class::AMQPMethod::CloseOk(class::CloseOk {})
 }
 
-/// Frames as text: channel, then the method or content, without the codec's wrappings.
-fn shown(mut bytes: &[u8]) -> Vec<String> {
+/// Formats frames as text: the channel, then the method or content, without the codec's wrapper types.
+fn format_frames(mut bytes: &[u8]) -> Vec<String> {
     let mut lines = Vec::new();
     if bytes.starts_with(b"AMQP") {
         lines.push(format!("{:?}", Bytes::copy_from_slice(&bytes[..8])));
@@ -117,7 +117,7 @@ fn shown(mut bytes: &[u8]) -> Vec<String> {
         bytes = rest;
         lines.push(match frame {
             AMQPFrame::Method(channel, class) => {
-                let text = plain(&format!("{class:?}"));
+                let text = simplify_debug(&format!("{class:?}"));
                 // Class(Method(Method { … })) -> Method { … }
                 let inner = text.splitn(3, '(').nth(2).unwrap_or_default();
                 format!(
@@ -136,19 +136,19 @@ fn shown(mut bytes: &[u8]) -> Vec<String> {
     lines
 }
 
-fn plain(text: &str) -> String {
-    let text = unwrap(text, "LongString([", "])", |bytes| {
+fn simplify_debug(text: &str) -> String {
+    let text = strip_wrapper(text, "LongString([", "])", |bytes| {
         let bytes: Vec<u8> = bytes.split(", ").filter_map(|b| b.parse().ok()).collect();
         format!("{:?}", String::from_utf8_lossy(&bytes))
     });
-    let text = unwrap(&text, "ShortString(\"", "\")", |inner| {
+    let text = strip_wrapper(&text, "ShortString(\"", "\")", |inner| {
         format!("\"{inner}\"")
     });
-    let text = unwrap(&text, "ConsumerId(", ")", str::to_owned);
-    unwrap(&text, "ChannelId(", ")", str::to_owned)
+    let text = strip_wrapper(&text, "ConsumerId(", ")", str::to_owned);
+    strip_wrapper(&text, "ChannelId(", ")", str::to_owned)
 }
 
-fn unwrap(text: &str, before: &str, after: &str, show: impl Fn(&str) -> String) -> String {
+fn strip_wrapper(text: &str, before: &str, after: &str, show: impl Fn(&str) -> String) -> String {
     let mut parts = text.split(before);
     let mut out = parts.next().unwrap().to_owned();
     for part in parts {
@@ -159,7 +159,7 @@ fn unwrap(text: &str, before: &str, after: &str, show: impl Fn(&str) -> String) 
     out
 }
 
-/// The parts of `text` that are promised to be in `line`, one after the other, separated by `…`.
+/// Whether `line` contains the `…`-separated parts of `text`, in order.
 fn matches(line: &str, text: &str) -> bool {
     let mut rest = line;
     text.split('…').all(|part| match rest.find(part) {
@@ -245,13 +245,13 @@ impl Peer {
         let mut lines = Vec::new();
         while let Some(request) = self.session.poll_request() {
             lines.extend(
-                one_by_one(request)
+                expand_request(request)
                     .into_iter()
                     .map(|request| match request {
                         Request::Channel(channel, request) => {
-                            format!("{channel} {}", plain(&format!("{request:?}")))
+                            format!("{channel} {}", simplify_debug(&format!("{request:?}")))
                         }
-                        request => plain(&format!("{request:?}")),
+                        request => simplify_debug(&format!("{request:?}")),
                     }),
             );
         }
@@ -259,10 +259,10 @@ impl Peer {
     }
 
     fn sent(&mut self) -> Vec<String> {
-        shown(&self.session.output().split())
+        format_frames(&self.session.output().split())
     }
 
-    /// What the client sees and the broker is asked after one more frame.
+    /// Asserts the requests made to the broker and the frames sent to the client since the last check.
     #[track_caller]
     fn expect(&mut self, requests: &[&str], sent: &[&str]) {
         assert_lines(&self.requests(), requests);
@@ -376,7 +376,7 @@ fn not_found() -> ProtocolError {
     ProtocolError::new(ReplyCode::NotFound, "no queue 'q' in vhost '/'")
 }
 
-/// For methods that are given ready-made.
+/// Lets tests pass a method that is already wrapped.
 impl IntoClass for AMQPClass {
     fn class(self) -> AMQPClass {
         self

@@ -34,11 +34,11 @@ fn a_publish_keeps_the_clients_bytes() {
         (&b"hello"[..], 5)
     );
     assert_eq!((publish.confirm, publish.ttl_ms), (None, None));
-    assert!(publish.more_keys.is_empty());
+    assert!(publish.extra_keys.is_empty());
 }
 
 #[test]
-fn faults_of_a_publish_have_their_codes_and_texts() {
+fn publish_errors_have_rabbitmq_codes_and_texts() {
     let plain = AMQPProperties::default;
     let table = [
         (
@@ -79,7 +79,7 @@ fn faults_of_a_publish_have_their_codes_and_texts() {
 }
 
 #[test]
-fn a_missing_exchange_is_told_before_what_is_wrong_with_the_properties() {
+fn missing_exchange_is_reported_before_invalid_properties() {
     let mut peer = Peer::with_channel();
     let sent = AMQPProperties::default().with_expiration("10ms".into());
     peer.bytes(&publish_with(1, "q", &properties(&sent), "x"));
@@ -124,7 +124,7 @@ fn a_message_too_large_is_refused_after_its_last_byte() {
 }
 
 #[test]
-fn cc_and_bcc_are_more_keys_and_bcc_is_not_passed_on() {
+fn cc_and_bcc_add_routing_keys_and_bcc_is_stripped() {
     let keys = |keys: &[&str]| {
         let keys: Vec<_> = keys
             .iter()
@@ -139,14 +139,14 @@ fn cc_and_bcc_are_more_keys_and_bcc_is_not_passed_on() {
     let mut peer = Peer::with_channel();
     peer.bytes(&publish_with(1, "q", &properties(&sent), "x"));
     let publish = published(&mut peer);
-    assert_eq!(publish.more_keys, ["a", "b", "c"]);
-    assert_eq!(publish.blind, 1);
+    assert_eq!(publish.extra_keys, ["a", "b", "c"]);
+    assert_eq!(publish.bcc_count, 1);
     assert!(publish.properties.header(b"BCC").is_none());
     assert_eq!(publish.properties.header(b"CC"), Some(keys(&["a", "b"])));
 }
 
 #[test]
-fn the_own_user_id_passes_and_an_impersonator_may_use_any() {
+fn user_id_must_match_unless_the_user_is_an_impersonator() {
     let sent = properties(&AMQPProperties::default().with_user_id("guest".into()));
     let mut peer = Peer::with_channel();
     peer.bytes(&publish_with(1, "q", &sent, "x"));
@@ -168,14 +168,14 @@ fn confirms_are_numbered_from_1_after_select_and_joined_at_the_flush() {
         peer.bytes(&publish(1, "q", "x"));
         assert_eq!(published(&mut peer).confirm, Some(number));
     }
-    // Selecting again neither answers twice nor begins anew.
+    // A second confirm.select with no-wait gets no response and does not restart the numbering.
     peer.send(1, select(true));
     peer.bytes(&publish(1, "q", "x"));
     assert_eq!(published(&mut peer).confirm, Some(5));
     let id = ChannelId(1);
     peer.session.confirm(id, 2, false);
     peer.session.confirm(id, 1, false);
-    peer.session.refuse(id, 4);
+    peer.session.nack_publish(id, 4);
     peer.session.confirm(id, 5, false);
     peer.session.confirm(id, 5, false);
     peer.expect(&[], &[]);
@@ -225,8 +225,14 @@ fn direct_replies_are_named_by_the_consumers_token() {
         },
     );
     peer.expect(&[], &["ConsumeOk { consumer_tag: \"r\" }"]);
-    let asking = AMQPProperties::default().with_reply_to("amq.rabbitmq.reply-to".into());
-    peer.bytes(&publish_with(1, "rpc", &properties(&asking), "x"));
+    let request_properties =
+        AMQPProperties::default().with_reply_to("amq.rabbitmq.reply-to".into());
+    peer.bytes(&publish_with(
+        1,
+        "rpc",
+        &properties(&request_properties),
+        "x",
+    ));
     let reply_to = published(&mut peer).properties.reply_to();
     assert_eq!(reply_to.as_deref(), Some(&b"amq.rabbitmq.reply-to.T.K"[..]));
     assert!(peer.deliver(1, 5, 0));
@@ -238,7 +244,7 @@ fn direct_replies_are_named_by_the_consumers_token() {
             "body",
         ],
     );
-    // A second one is refused; so is one that would acknowledge.
+    // A second reply consumer is refused, and so is one without no-ack.
     for (no_ack, text) in [(true, "already set"), (false, "cannot acknowledge")] {
         let mut peer = Peer::with_channel();
         if no_ack {

@@ -1,10 +1,10 @@
-//! Messages go in, come out leased to whoever has their receipt handles, and are deleted by these.
+//! Sending, receiving and deleting messages. A received message is leased, and is deleted by its receipt handle.
 //!
-//! | delete, when | answer |
+//! | State at the time of the delete | Response |
 //! | --- | --- |
-//! | the lease runs, or ended and nobody had the message since | deleted |
-//! | somebody had it since, or it is gone | 4430, and nothing happens |
-//! | the handle is none, or another queue's | 4000 |
+//! | The lease is active, or it expired and the message was not received again | Deleted |
+//! | The message was received again, or no longer exists | 4430, with no effect |
+//! | The handle is malformed or belongs to another queue | 4000 |
 
 use std::time::Duration;
 
@@ -13,71 +13,77 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use super::fault::{self, Fault};
+use super::error::{self, CmqError};
 use super::settings::{MAX_SIZE, SIZE_BYTES};
-use super::{Answer, Call, done, said};
+use super::{ActionResult, CmqCall, empty_response, respond_with};
 use crate::error::uuid;
-use crate::given::number;
-use crate::messages::{RECEIVED_BYTES_MAX, SENDER, VISIBILITY_S};
+use crate::messages::{DEFAULT_VISIBILITY_S, RECEIVED_BYTES_MAX, SENDER};
+use crate::settings::number_setting;
 use leveret_amqp::{
     AMQPValue, FieldTable, LongString, PERSISTENT, Properties, ProtocolError, ReplyCode,
 };
 use leveret_base::Millis;
 use leveret_base::limits::DELAY_MS_MAX;
 use leveret_core::deadline::allow_wait;
-use leveret_core::{MessageOrigin, PATIENT_WAIT, Publication, Receive, Received, Redeemed};
+use leveret_core::{
+    LONG_CONFIRM_TIMEOUT, MessageOrigin, Publication, ReceiptResult, ReceiveRequest,
+    ReceivedMessage,
+};
 use leveret_queue::set::Outcome;
 use leveret_topology::QueueRecord;
 
-/// Messages of a batch.
+/// The maximum number of messages in a batch.
 pub const BATCH_MAX: usize = 16;
 
-/// What to do with a receipt that was refused or came too late.
-fn deleted(redeemed: Result<Redeemed, ProtocolError>) -> Result<(), Fault> {
-    match redeemed {
-        Ok(Redeemed::Done) => Ok(()),
-        Ok(Redeemed::Over | Redeemed::Taken | Redeemed::Gone) => {
-            Err(Fault::new(fault::HANDLE_OVER, "receipt handle is invalid"))
+/// Converts the result of a settlement by receipt to CMQ's result for a delete.
+fn delete_result(settled: Result<ReceiptResult, ProtocolError>) -> Result<(), CmqError> {
+    match settled {
+        Ok(ReceiptResult::Done) => Ok(()),
+        Ok(ReceiptResult::Expired | ReceiptResult::Redelivered | ReceiptResult::MessageGone) => {
+            Err(CmqError::new(
+                error::HANDLE_EXPIRED,
+                "receipt handle is invalid",
+            ))
         }
         Err(error) if error.code == ReplyCode::PreconditionFailed => {
-            Err(Fault::new(fault::HANDLE, "receiptHandle error"))
+            Err(CmqError::new(error::HANDLE, "receiptHandle error"))
         }
         Err(error) => Err(error.into()),
     }
 }
 
-impl Call {
-    /// The bodies of a batch, which fit together.
-    pub fn bodies(&self) -> Result<Vec<&str>, Fault> {
+impl CmqCall {
+    /// Returns the bodies of a batch, after checking their total size.
+    pub fn bodies(&self) -> Result<Vec<&str>, CmqError> {
         let bodies = self.parameters.batch("msgBody", BATCH_MAX)?;
         let size: usize = bodies.iter().map(|body| body.len()).sum();
         if size as u64 > SIZE_BYTES {
             let text = format!("total message size exceed 1MB: {size} bytes");
-            return Err(Fault::new(fault::BATCH_TOO_LONG, text));
+            return Err(CmqError::new(error::BATCH_TOO_LONG, text));
         }
         Ok(bodies)
     }
 
-    /// The one body of a request.
-    pub fn body(&self) -> Result<&str, Fault> {
+    /// Returns the body of a single-message request.
+    pub fn body(&self) -> Result<&str, CmqError> {
         let body = self.parameters.text("msgBody");
-        body.ok_or_else(|| Fault::missing("msgBody"))
+        body.ok_or_else(|| CmqError::missing("msgBody"))
     }
 
     /// Checks a body against CMQ's size limits, which have their own error codes.
-    pub fn check_body(&self, body: &str, size_max: u64) -> Result<(), Fault> {
+    pub fn check_body(&self, body: &str, size_max: u64) -> Result<(), CmqError> {
         if body.is_empty() {
-            return Err(Fault::new(fault::EMPTY, "message body can't be empty"));
+            return Err(CmqError::new(error::EMPTY, "message body can't be empty"));
         }
         let size_max = size_max.min(self.queues.node.access.load().session.max_message_size);
         if body.len() as u64 > size_max {
             let text = format!("exceed maximum message size, {size_max} bytes");
-            return Err(Fault::new(fault::TOO_LONG, text));
+            return Err(CmqError::new(error::TOO_LONG, text));
         }
         Ok(())
     }
 
-    /// Headers that each message has.
+    /// Returns the headers that are added to every message.
     pub fn headers(&self) -> FieldTable {
         let mut headers = FieldTable::default();
         let sender = LongString::from(self.user.as_str());
@@ -85,18 +91,22 @@ impl Call {
         headers
     }
 
-    /// Publishes bodies to a queue; their ids, when all are there.
-    async fn put(&self, queue: &QueueRecord, bodies: &[&str]) -> Result<Vec<String>, Fault> {
+    /// Publishes bodies to a queue, and returns their message IDs once all are confirmed.
+    async fn publish_bodies(
+        &self,
+        queue: &QueueRecord,
+        bodies: &[&str],
+    ) -> Result<Vec<String>, CmqError> {
         let delay = self
             .parameters
             .number("delaySeconds", 0..=DELAY_MS_MAX / 1000);
-        let delay = delay.map_err(|fault| match fault.kind {
-            fault::RANGE => Fault::new(fault::DELAY, "delay seconds is out of range"),
-            _ => fault,
+        let delay = delay.map_err(|error| match error.kind {
+            error::RANGE => CmqError::new(error::DELAY, "delay seconds is out of range"),
+            _ => error,
         })?;
         let delay = delay.map(|seconds| seconds * 1000);
-        let delay = delay.or_else(|| number(queue, "delay"));
-        let size_max = number(queue, MAX_SIZE).unwrap_or(SIZE_BYTES);
+        let delay = delay.or_else(|| number_setting(queue, "delay"));
+        let size_max = number_setting(queue, MAX_SIZE).unwrap_or(SIZE_BYTES);
         let mut headers = self.headers();
         if let Some(delay) = delay.filter(|delay| *delay > 0) {
             let delay = i64::try_from(delay).unwrap_or(i64::MAX);
@@ -122,97 +132,105 @@ impl Call {
         }
         let sent = self
             .direct()
-            .publish_all(MessageOrigin::Client, &publications, PATIENT_WAIT)
+            .publish_all(MessageOrigin::Client, &publications, LONG_CONFIRM_TIMEOUT)
             .await;
-        for one in sent {
-            // It was deleted just now.
-            one?.then_some(()).ok_or_else(Fault::no_queue)?;
+        for item in sent {
+            // An unrouted message means that the queue has just been deleted.
+            item?.then_some(()).ok_or_else(CmqError::no_queue)?;
         }
         Ok(ids)
     }
 
-    pub async fn send(&self) -> Answer {
+    pub async fn send(&self) -> ActionResult {
         let (queue, body) = (self.queue()?, self.body()?);
-        let ids = self.put(&queue, &[body]).await?;
-        said(json!({"msgId": ids.concat()}))
+        let ids = self.publish_bodies(&queue, &[body]).await?;
+        respond_with(json!({"msgId": ids.concat()}))
     }
 
-    pub async fn send_batch(&self) -> Answer {
+    pub async fn send_batch(&self) -> ActionResult {
         let (queue, bodies) = (self.queue()?, self.bodies()?);
-        let ids = self.put(&queue, &bodies).await?;
+        let ids = self.publish_bodies(&queue, &bodies).await?;
         let ids = ids.iter().map(|id| json!({"msgId": id}));
-        said(json!({"msgList": ids.collect::<Value>()}))
+        respond_with(json!({"msgList": ids.collect::<Value>()}))
     }
 
-    pub async fn receive(&self) -> Answer {
+    pub async fn receive(&self) -> ActionResult {
         let queue = self.queue()?;
         let batch = self.action.starts_with("Batch");
         let count = match batch {
             true => {
                 let count = self.parameters.number("numOfMsg", 1..=BATCH_MAX as u64)?;
-                count.ok_or_else(|| Fault::missing("numOfMsg"))?
+                count.ok_or_else(|| CmqError::missing("numOfMsg"))?
             }
             false => 1,
         };
         let wait = self.parameters.number("pollingWaitSeconds", 0..=30)?;
         let wait = wait.map(|seconds| seconds * 1000);
-        let wait = wait.or_else(|| number(&queue, "polling-wait"));
-        let visibility = number(&queue, "visibility-timeout").unwrap_or(VISIBILITY_S * 1000);
-        let wish = Receive {
+        let wait = wait.or_else(|| number_setting(&queue, "polling-wait"));
+        let visibility =
+            number_setting(&queue, "visibility-timeout").unwrap_or(DEFAULT_VISIBILITY_S * 1000);
+        let options = ReceiveRequest {
             count: u32::try_from(count).unwrap_or(1),
             visibility: Some(Millis(visibility)),
             wait: Duration::from_millis(wait.unwrap_or_default()),
             bytes_max: RECEIVED_BYTES_MAX,
         };
-        allow_wait(wish.wait);
-        let received = self.direct().receive(&queue.name, &wish).await?;
-        let mut messages = received.iter().map(|one| message(one, visibility));
+        allow_wait(options.wait);
+        let received = self.direct().receive(&queue.name, &options).await?;
+        let mut messages = received
+            .iter()
+            .map(|item| message_to_json(item, visibility));
         if batch && !received.is_empty() {
-            return said(json!({"msgInfoList": messages.collect::<Value>()}));
+            return respond_with(json!({"msgInfoList": messages.collect::<Value>()}));
         }
-        let none = || Fault::new(fault::NO_MESSAGE, "no message");
-        said(messages.next().ok_or_else(none)?)
+        let no_message = || CmqError::new(error::NO_MESSAGE, "no message");
+        respond_with(messages.next().ok_or_else(no_message)?)
     }
 
-    /// Deletes by handles, all at once; the results in their order.
-    async fn redeem(&self, handles: &[&str]) -> Result<Vec<Result<(), Fault>>, Fault> {
+    /// Deletes messages by their receipt handles in one batch. The results are in the same order.
+    async fn delete_by_receipts(
+        &self,
+        handles: &[&str],
+    ) -> Result<Vec<Result<(), CmqError>>, CmqError> {
         let queue = self.queue()?;
-        let wishes = handles.iter();
-        let wishes: Vec<_> = wishes.map(|handle| (*handle, Outcome::Delete)).collect();
+        let requests = handles.iter();
+        let requests: Vec<_> = requests.map(|handle| (*handle, Outcome::Delete)).collect();
         let direct = self.direct();
-        let redeemed = direct.redeem_all(Some(&queue.name), &wishes).await;
-        Ok(redeemed.into_iter().map(deleted).collect())
+        let settled = direct
+            .settle_by_receipts(Some(&queue.name), &requests)
+            .await;
+        Ok(settled.into_iter().map(delete_result).collect())
     }
 
-    pub async fn delete_message(&self) -> Answer {
-        let handle = self.parameters.need("receiptHandle")?;
-        let results = self.redeem(&[handle]).await?;
-        results.into_iter().collect::<Result<(), Fault>>()?;
-        done()
+    pub async fn delete_message(&self) -> ActionResult {
+        let handle = self.parameters.require("receiptHandle")?;
+        let results = self.delete_by_receipts(&[handle]).await?;
+        results.into_iter().collect::<Result<(), CmqError>>()?;
+        empty_response()
     }
 
-    pub async fn delete_messages(&self) -> Answer {
+    pub async fn delete_messages(&self) -> ActionResult {
         let handles = self.parameters.batch("receiptHandle", BATCH_MAX)?;
-        let results = self.redeem(&handles).await?;
+        let results = self.delete_by_receipts(&handles).await?;
         let failed = handles.iter().zip(&results).filter_map(|(handle, result)| {
-            let fault = result.as_ref().err()?;
-            let (code, message) = (fault.kind.0, fault.message());
+            let error = result.as_ref().err()?;
+            let (code, message) = (error.kind.0, error.message());
             Some(json!({"code": code, "message": message, "receiptHandle": handle}))
         });
         let failed: Vec<Value> = failed.collect();
         let (kind, text) = match failed.len() {
-            0 => return done(),
-            all if all == handles.len() => (fault::ALL_FAILED, "batch delete message failed"),
-            _ => (fault::SOME_FAILED, "delete message partially failed"),
+            0 => return empty_response(),
+            all if all == handles.len() => (error::ALL_FAILED, "batch delete message failed"),
+            _ => (error::SOME_FAILED, "delete message partially failed"),
         };
-        Err(Fault::new(kind, text).with("errorList", failed.into()))
+        Err(CmqError::new(kind, text).with_field("errorList", failed.into()))
     }
 }
 
-fn message(received: &Received, visibility: u64) -> Value {
-    let body = match std::str::from_utf8(&received.got.body) {
+fn message_to_json(received: &ReceivedMessage, visibility: u64) -> Value {
+    let body = match std::str::from_utf8(&received.message.body) {
         Ok(text) => text.to_owned(),
-        Err(_) => STANDARD.encode(&received.got.body),
+        Err(_) => STANDARD.encode(&received.message.body),
     };
     json!({
         "msgBody": body,
@@ -221,6 +239,6 @@ fn message(received: &Received, visibility: u64) -> Value {
         "enqueueTime": received.published.0 / 1000,
         "firstDequeueTime": received.first_received.0 / 1000,
         "nextVisibleTime": (received.at.0 + visibility) / 1000,
-        "dequeueCount": received.receives,
+        "dequeueCount": received.receive_count,
     })
 }

@@ -1,11 +1,12 @@
-//! Tencent's CMQ, API 2.0: its 26 actions over the broker's queues and topics.
+//! Tencent's CMQ API 2.0: its 26 actions, implemented on the broker's queues and topics.
 //!
-//! Shape: parameters in, one JSON object out; an action is a function between the two. What CMQ knows of a queue and AMQP does not is
-//! in the queue's settings ([`settings`]).
-//! Invariants: every answer is 200, errors too, since clients take another status for a broken network. A message is answered for when
-//! it is confirmed; what changes queues goes on when its client leaves. Not here: the rules of queues.
+//! Each action is a function from the request's parameters to one JSON object. Queue attributes that AMQP lacks are stored in the queue's
+//! settings ([`settings`]). The queue semantics themselves are in the lower layers.
+//!
+//! Every response has status 200, including errors, because clients treat any other status as a network failure. A send succeeds only after
+//! the message is confirmed. An action that changes queues completes even if its client disconnects.
 
-mod fault;
+mod error;
 mod messages;
 mod parameters;
 mod queues;
@@ -21,16 +22,16 @@ use axum::body::Body;
 use axum::http::{Method, Response, header};
 use serde_json::{Map, Value, json};
 
-use self::fault::Fault;
+use self::error::CmqError;
 use self::parameters::Parameters;
 use super::error::uuid;
-use super::{QueueRequest, Queues};
-use leveret_core::Direct;
+use super::{QueueApi, QueueRequest};
+use leveret_core::DirectClient;
 
-/// What an action answers, beside what every answer has.
-type Answer = Result<Map<String, Value>, Fault>;
+/// An action's response fields, apart from those common to all responses.
+type ActionResult = Result<Map<String, Value>, CmqError>;
 
-/// Every action.
+/// The names of all actions.
 const ACTIONS: [&str; 26] = [
     "BatchDeleteMessage",
     "BatchPublishMessage",
@@ -60,67 +61,69 @@ const ACTIONS: [&str; 26] = [
     "Unsubscribe",
 ];
 
-/// One request whose user is known.
-struct Call {
-    queues: Arc<Queues>,
+/// An authenticated request.
+struct CmqCall {
+    queues: Arc<QueueApi>,
     action: &'static str,
     parameters: Parameters,
     user: String,
     vhost: String,
 }
 
-/// Answers a request.
-pub async fn answer(queues: Arc<Queues>, asked: QueueRequest) -> Response<Body> {
-    let begun = Instant::now();
-    let named = asked.parameter("Action");
-    let action = ACTIONS.into_iter().find(|known| named == Some(*known));
-    let call = Call::read(&queues, &asked, action);
-    // Thousands wait for messages: none keeps the buffer that its request came in.
-    drop(asked);
-    let answer = match call {
+/// Handles a CMQ request.
+pub async fn cmq_response(queues: Arc<QueueApi>, request: QueueRequest) -> Response<Body> {
+    let started = Instant::now();
+    let action_name = request.parameter("Action");
+    let action = ACTIONS
+        .into_iter()
+        .find(|known| action_name == Some(*known));
+    let call = CmqCall::from_request(&queues, &request, action);
+    // Release the request's buffer now, because thousands of long polls may be waiting at once.
+    drop(request);
+    let cmq_response = match call {
         Ok(call) => queues
             .run_action(call.action, call.perform())
             .await
-            .unwrap_or_else(|timeout| Err(Fault::new(fault::INTERNAL, timeout.0))),
-        Err(fault) => Err(fault),
+            .unwrap_or_else(|timeout| Err(CmqError::new(error::INTERNAL, timeout.0))),
+        Err(error) => Err(error),
     };
     let stats = &queues.node.stats;
-    stats.queue_request("cmq", action, answer.is_ok(), begun.elapsed());
-    written(answer)
+    stats.record_queue_request("cmq", action, cmq_response.is_ok(), started.elapsed());
+    to_response(cmq_response)
 }
 
-fn written(answer: Answer) -> Response<Body> {
-    let (mut members, code, message) = match answer {
-        Ok(members) => (members, 0, String::new()),
-        Err(fault) => (fault.members(), fault.kind.0, fault.message()),
+fn to_response(result: ActionResult) -> Response<Body> {
+    let (mut fields, code, message) = match result {
+        Ok(fields) => (fields, 0, String::new()),
+        Err(error) => (error.extra_fields(), error.kind.0, error.message()),
     };
-    members.insert("code".to_owned(), json!(code));
-    members.insert("message".to_owned(), json!(message));
-    members.insert("requestId".to_owned(), json!(uuid()));
-    let body = Value::Object(members).to_string();
+    fields.insert("code".to_owned(), json!(code));
+    fields.insert("message".to_owned(), json!(message));
+    fields.insert("requestId".to_owned(), json!(uuid()));
+    let body = Value::Object(fields).to_string();
     let response = Response::builder().header(header::CONTENT_TYPE, "application/json");
     response.body(Body::from(body)).unwrap_or_default()
 }
 
-impl Call {
-    /// What is asked, by whom.
-    fn read(
-        queues: &Arc<Queues>,
-        asked: &QueueRequest,
+impl CmqCall {
+    /// Validates and authenticates a request.
+    fn from_request(
+        queues: &Arc<QueueApi>,
+        request: &QueueRequest,
         action: Option<&'static str>,
-    ) -> Result<Self, Fault> {
-        if asked.method != Method::GET && asked.method != Method::POST {
+    ) -> Result<Self, CmqError> {
+        if request.method != Method::GET && request.method != Method::POST {
             let text = "invalid request parameters: the method is GET or POST";
-            return Err(Fault::new(fault::INVALID, text));
+            return Err(CmqError::new(error::INVALID, text));
         }
-        let parameters = Parameters::of(asked)?;
-        let named = parameters.need("Action")?;
+        let parameters = Parameters::from_request(request)?;
+        let action_name = parameters.require("Action")?;
         let Some(action) = action else {
-            let named: String = named.chars().take(80).collect();
-            let text = format!("action name {named} is not existed");
-            return Err(Fault::new(fault::ACTION, text));
+            let action_name: String = action_name.chars().take(80).collect();
+            let text = format!("action name {action_name} is not existed");
+            return Err(CmqError::new(error::ACTION, text));
         };
-        let key = queues.cmq_signer(asked, &parameters)?;
+        let key = queues.authenticate_cmq(request, &parameters)?;
         Ok(Self {
             queues: Arc::clone(queues),
             action,
@@ -130,19 +133,19 @@ impl Call {
         })
     }
 
-    async fn perform(self) -> Answer {
+    async fn perform(self) -> ActionResult {
         if self.action.ends_with("ReceiveMessage") {
             return self.receive().await;
         }
         // Boxed so that a long poll does not reserve memory for the largest handler.
-        Box::pin(self.act()).await
+        Box::pin(self.dispatch()).await
     }
 
-    fn direct(&self) -> Direct {
-        Direct::new(&self.queues.node, &self.user, &self.vhost)
+    fn direct(&self) -> DirectClient {
+        DirectClient::new(&self.queues.node, &self.user, &self.vhost)
     }
 
-    async fn act(&self) -> Answer {
+    async fn dispatch(&self) -> ActionResult {
         match self.action {
             "BatchDeleteMessage" => self.delete_messages().await,
             "BatchPublishMessage" => self.publish_batch().await,
@@ -173,15 +176,15 @@ impl Call {
     }
 }
 
-/// An answer with these members.
-fn said(members: Value) -> Answer {
-    match members {
-        Value::Object(members) => Ok(members),
+/// Returns a successful result with these fields.
+fn respond_with(fields: Value) -> ActionResult {
+    match fields {
+        Value::Object(fields) => Ok(fields),
         _ => Ok(Map::new()),
     }
 }
 
-/// An answer that only says that it is done.
-fn done() -> Answer {
+/// Returns a successful result with no fields.
+fn empty_response() -> ActionResult {
     Ok(Map::new())
 }

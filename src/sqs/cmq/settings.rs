@@ -1,14 +1,17 @@
-//! A queue's attributes: what each may be, and which of the queue's settings it is.
+//! Queue attributes: their valid ranges, and the queue settings that store them.
 //!
-//! Limits of CMQ's own that are not kept: a dead-letter queue may have one itself, and any number of queues may share it.
+//! Two of CMQ's restrictions are not enforced: a dead-letter queue may have its own dead-letter queue, and any number of queues may share
+//! one.
 
 use std::ops::RangeInclusive;
 
 use serde_json::{Map, Value, json};
 
-use super::fault::{self, Fault};
-use super::{Answer, Call, done};
-use crate::given::{DEAD_LETTER_QUEUE, RECEIVE_LIMIT, kept, number, put, word};
+use super::error::{self, CmqError};
+use super::{ActionResult, CmqCall, empty_response};
+use crate::settings::{
+    DEAD_LETTER_QUEUE, RECEIVE_LIMIT, number_setting, put_setting, text_setting, text_value,
+};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_management::api;
 use leveret_topology::QueueRecord;
@@ -19,141 +22,147 @@ const RETENTION: &str = "msgRetentionSeconds";
 const REWIND: &str = "rewindSeconds";
 const RETENTION_S_MAX: u64 = 1_296_000;
 
-/// An attribute that is a number.
-struct Rule {
+/// The range and storage of a numeric attribute.
+struct AttributeRule {
     name: &'static str,
     setting: &'static str,
-    /// What a setting counts in one of the attribute: milliseconds in a second.
+    /// Setting units per attribute unit, such as 1000 for milliseconds per second.
     unit: u64,
     range: RangeInclusive<u64>,
-    /// What a new queue is given, if not what any queue has.
+    /// The value for a new queue, if it differs from the broker's default.
     initial: Option<u64>,
-    /// What a queue without the setting does, as near as the range comes.
-    without: u64,
+    /// The value reported if the setting is absent: the nearest one in range to the queue's actual behaviour.
+    when_unset: u64,
 }
 
-static RULES: [Rule; 6] = [
-    Rule {
+static RULES: [AttributeRule; 6] = [
+    AttributeRule {
         name: "maxMsgHeapNum",
         setting: "max-length",
         unit: 1,
         range: 1_000_000..=1_000_000_000,
         initial: Some(100_000_000),
-        without: 1_000_000_000,
+        when_unset: 1_000_000_000,
     },
-    Rule {
+    AttributeRule {
         name: "pollingWaitSeconds",
         setting: "polling-wait",
         unit: 1000,
         range: 0..=30,
         initial: None,
-        without: 0,
+        when_unset: 0,
     },
-    Rule {
+    AttributeRule {
         name: "visibilityTimeout",
         setting: "visibility-timeout",
         unit: 1000,
         range: 1..=43_200,
         initial: None,
-        without: 30,
+        when_unset: 30,
     },
-    Rule {
+    AttributeRule {
         name: "maxMsgSize",
         setting: MAX_SIZE,
         unit: 1,
         range: 1024..=SIZE_BYTES,
         initial: Some(65_536),
-        without: SIZE_BYTES,
+        when_unset: SIZE_BYTES,
     },
-    Rule {
+    AttributeRule {
         name: RETENTION,
         setting: "retention",
         unit: 1000,
         range: 60..=RETENTION_S_MAX,
         initial: Some(345_600),
-        without: RETENTION_S_MAX,
+        when_unset: RETENTION_S_MAX,
     },
-    Rule {
+    AttributeRule {
         name: REWIND,
         setting: "rewind",
         unit: 1000,
         range: 0..=RETENTION_S_MAX,
         initial: None,
-        without: 0,
+        when_unset: 0,
     },
 ];
 
 pub const MAX_SIZE: &str = "max-message-size";
-/// Bytes of the largest message, and of all of a batch.
+/// The maximum size of one message, and of a batch in total, in bytes.
 pub const SIZE_BYTES: u64 = 1 << 20;
 
 fn setting(value: u64) -> AMQPValue {
     AMQPValue::LongLongInt(i64::try_from(value).unwrap_or(i64::MAX))
 }
 
-impl Rule {
-    /// The attribute of a queue as it is.
-    fn of(&self, queue: &QueueRecord) -> u64 {
-        let value = number(queue, self.setting).map(|value| value.div_ceil(self.unit));
-        let value = value.unwrap_or(self.without);
+impl AttributeRule {
+    /// Returns the attribute's current value for a queue.
+    fn value_for(&self, queue: &QueueRecord) -> u64 {
+        let value = number_setting(queue, self.setting).map(|value| value.div_ceil(self.unit));
+        let value = value.unwrap_or(self.when_unset);
         value.clamp(*self.range.start(), *self.range.end())
     }
 }
 
-fn rule(name: &str) -> Option<&'static Rule> {
+fn rule(name: &str) -> Option<&'static AttributeRule> {
     RULES.iter().find(|rule| rule.name == name)
 }
 
-/// `deadLetterPolicy`: a number that may be a text.
-fn whole(policy: &Map<String, Value>, key: &str) -> Result<Option<u64>, Fault> {
-    let wrong = || Fault::kind(&format!("{DEAD_LETTER_POLICY}.{key}"));
+/// Returns an integer field of `deadLetterPolicy`, which may be written as a string.
+fn policy_integer(policy: &Map<String, Value>, key: &str) -> Result<Option<u64>, CmqError> {
+    let wrong_type = || CmqError::wrong_type(&format!("{DEAD_LETTER_POLICY}.{key}"));
     match policy.get(key) {
         None | Some(Value::Null) => Ok(None),
-        Some(Value::String(text)) => text.parse().map(Some).map_err(|_| wrong()),
-        Some(other) => other.as_u64().map(Some).ok_or_else(wrong),
+        Some(Value::String(text)) => text.parse().map(Some).map_err(|_| wrong_type()),
+        Some(other) => other.as_u64().map(Some).ok_or_else(wrong_type),
     }
 }
 
-fn within(
+fn policy_integer_in(
     policy: &Map<String, Value>,
     key: &str,
     range: RangeInclusive<u64>,
-) -> Result<u64, Fault> {
-    let named = format!("{DEAD_LETTER_POLICY}.{key}");
-    match whole(policy, key)? {
-        None => Err(Fault::missing(&named)),
+) -> Result<u64, CmqError> {
+    let path = format!("{DEAD_LETTER_POLICY}.{key}");
+    match policy_integer(policy, key)? {
+        None => Err(CmqError::missing(&path)),
         Some(number) if range.contains(&number) => Ok(number),
         Some(_) => {
-            let why = format!("it is {} to {}", range.start(), range.end());
-            Err(Fault::range(&named, &why))
+            let reason = format!("it is {} to {}", range.start(), range.end());
+            Err(CmqError::out_of_range(&path, &reason))
         }
     }
 }
 
-impl Call {
-    /// The attributes of a request as settings of `queue`, which is there or is to be made.
+impl CmqCall {
+    /// Converts the request's attributes to queue settings. `queue` is `None` if the queue is being created.
     ///
     /// # Errors
-    /// For what one may not be.
-    pub fn settings(&self, name: &str, queue: Option<&QueueRecord>) -> Result<FieldTable, Fault> {
+    /// Fails if an attribute is invalid.
+    pub fn settings(
+        &self,
+        name: &str,
+        queue: Option<&QueueRecord>,
+    ) -> Result<FieldTable, CmqError> {
         let mut settings = FieldTable::default();
         let mut seconds = [RETENTION, REWIND].map(|name| {
             let rule = rule(name)?;
             match queue {
-                Some(queue) => Some(rule.of(queue)),
+                Some(queue) => Some(rule.value_for(queue)),
                 None => rule.initial,
             }
         });
         for rule in &RULES {
-            let given = self.parameters.number(rule.name, rule.range.clone())?;
+            let requested = self.parameters.number(rule.name, rule.range.clone())?;
             let initial = rule.initial.filter(|_| queue.is_none());
-            let Some(value) = given.or(initial) else {
+            let Some(value) = requested.or(initial) else {
                 continue;
             };
-            put(&mut settings, rule.setting, setting(value * rule.unit));
+            put_setting(&mut settings, rule.setting, setting(value * rule.unit));
             match rule.name {
-                // Whoever was told that a message is in the queue finds it there.
-                "maxMsgHeapNum" => put(&mut settings, "overflow", kept("reject-publish")),
+                // Reject new messages instead of dropping old ones, so that a confirmed message stays in the queue.
+                "maxMsgHeapNum" => {
+                    put_setting(&mut settings, "overflow", text_value("reject-publish"))
+                }
                 RETENTION => seconds[0] = Some(value),
                 REWIND => seconds[1] = Some(value),
                 _ => {}
@@ -163,88 +172,88 @@ impl Call {
         let retention = retention.unwrap_or(RETENTION_S_MAX);
         if rewind.is_some_and(|rewind| rewind > retention) {
             let text = format!("{REWIND} is greater than {RETENTION}, {retention}");
-            return Err(Fault::new(fault::REWIND_SECONDS, text));
+            return Err(CmqError::new(error::REWIND_SECONDS, text));
         }
         if let Some(policy) = self.parameters.text(DEAD_LETTER_POLICY) {
-            self.dead_letters(&mut settings, name, retention, policy)?;
+            self.apply_dead_letter_policy(&mut settings, name, retention, policy)?;
         }
         Ok(settings)
     }
 
-    fn dead_letters(
+    fn apply_dead_letter_policy(
         &self,
         settings: &mut FieldTable,
         name: &str,
         retention: u64,
         policy: &str,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), CmqError> {
         for setting in [DEAD_LETTER_QUEUE, RECEIVE_LIMIT, DEAD_LETTER_AFTER] {
-            put(settings, setting, AMQPValue::Void);
+            put_setting(settings, setting, AMQPValue::Void);
         }
         if matches!(policy.trim(), "" | "{}") {
             return Ok(());
         }
         let Ok(Value::Object(policy)) = serde_json::from_str(policy) else {
-            return Err(Fault::kind(DEAD_LETTER_POLICY));
+            return Err(CmqError::wrong_type(DEAD_LETTER_POLICY));
         };
         let target = policy.get("deadLetterQueue").and_then(Value::as_str);
         let target = target.filter(|target| !target.is_empty());
         let target = target
-            .ok_or_else(|| Fault::missing(&format!("{DEAD_LETTER_POLICY}.deadLetterQueue")))?;
+            .ok_or_else(|| CmqError::missing(&format!("{DEAD_LETTER_POLICY}.deadLetterQueue")))?;
         if target == name {
-            let why = "a queue is not its own dead-letter queue";
-            return Err(Fault::range(DEAD_LETTER_POLICY, why));
+            let reason = "a queue is not its own dead-letter queue";
+            return Err(CmqError::out_of_range(DEAD_LETTER_POLICY, reason));
         }
         let target = self.queue_named(target)?;
-        put(settings, DEAD_LETTER_QUEUE, kept(&target.name));
-        match whole(&policy, "policy")?.unwrap_or(0) {
+        put_setting(settings, DEAD_LETTER_QUEUE, text_value(&target.name));
+        match policy_integer(&policy, "policy")?.unwrap_or(0) {
             0 => {
-                let receives = within(&policy, "maxReceiveCount", 1..=1000)?;
-                put(settings, RECEIVE_LIMIT, setting(receives));
+                let receives = policy_integer_in(&policy, "maxReceiveCount", 1..=1000)?;
+                put_setting(settings, RECEIVE_LIMIT, setting(receives));
             }
             1 => {
-                let most = retention.saturating_sub(1).min(43_200);
-                let age = within(&policy, "maxTimeToLive", 300..=most)?;
-                put(settings, DEAD_LETTER_AFTER, setting(age * 1000));
+                let max_age = retention.saturating_sub(1).min(43_200);
+                let age = policy_integer_in(&policy, "maxTimeToLive", 300..=max_age)?;
+                put_setting(settings, DEAD_LETTER_AFTER, setting(age * 1000));
             }
             _ => {
-                let named = format!("{DEAD_LETTER_POLICY}.policy");
-                return Err(Fault::range(&named, "it is 0 or 1"));
+                let path = format!("{DEAD_LETTER_POLICY}.policy");
+                return Err(CmqError::out_of_range(&path, "it is 0 or 1"));
             }
         }
         Ok(())
     }
 
-    pub async fn set_attributes(&self) -> Answer {
+    pub async fn set_attributes(&self) -> ActionResult {
         let queue = self.queue()?;
         let settings = self.settings(&queue.name, Some(&queue))?;
         let direct = self.direct();
         direct
-            .give_queue(&queue.name, settings, Default::default())
+            .update_queue_settings(&queue.name, settings, Default::default())
             .await?;
-        done()
+        empty_response()
     }
 
-    pub async fn get_attributes(&self) -> Answer {
+    pub async fn get_attributes(&self) -> ActionResult {
         let queue = self.queue()?;
         let attributes = RULES
             .iter()
-            .map(|rule| (rule.name.to_owned(), json!(rule.of(&queue))));
+            .map(|rule| (rule.name.to_owned(), json!(rule.value_for(&queue))));
         let mut attributes: Map<String, Value> = attributes.collect();
-        let stats = self.queues.figures(&queue).await;
+        let stats = self.queues.queue_stats(&queue).await;
         let oldest = match stats.ready {
             0 => None,
-            _ => api::oldest_of(&self.queues.api, &queue).await,
+            _ => api::oldest_ready_time(&self.queues.api, &queue).await,
         };
-        let deleted = stats.kept.saturating_sub(stats.ready + stats.unsettled);
+        let deleted = stats.retained.saturating_sub(stats.ready + stats.unsettled);
         for (name, number) in [
-            ("createTime", queue.given.created.0 / 1000),
-            ("lastModifyTime", queue.given.modified.0 / 1000),
+            ("createTime", queue.settings.created.0 / 1000),
+            ("lastModifyTime", queue.settings.modified.0 / 1000),
             ("activeMsgNum", stats.ready),
             ("inactiveMsgNum", stats.unsettled),
             ("delayMsgNum", stats.delayed),
             ("minMsgTime", oldest.unwrap_or_default().0 / 1000),
-            // One SDK reads the first, another the second.
+            // SDKs differ in which spelling they read.
             ("rewindmsgNum", deleted),
             ("rewindMsgNum", deleted),
         ] {
@@ -258,11 +267,11 @@ impl Call {
 }
 
 fn dead_letter_policy(queue: &QueueRecord) -> Option<Value> {
-    let target = word(queue, DEAD_LETTER_QUEUE)?;
-    Some(match number(queue, DEAD_LETTER_AFTER) {
+    let target = text_setting(queue, DEAD_LETTER_QUEUE)?;
+    Some(match number_setting(queue, DEAD_LETTER_AFTER) {
         Some(ms) => json!({"deadLetterQueue": target, "policy": 1, "maxTimeToLive": ms / 1000}),
         None => {
-            let receives = number(queue, RECEIVE_LIMIT);
+            let receives = number_setting(queue, RECEIVE_LIMIT);
             json!({"deadLetterQueue": target, "policy": 0, "maxReceiveCount": receives})
         }
     })

@@ -1,19 +1,18 @@
-//! CMQ's signature: who asks, and whether it was them.
+//! Verification of CMQ request signatures.
 //!
-//! What is signed is `METHOD HOST PATH ? name=value & …`, without spaces: decoded values in the order of their names, `_` in names as
-//! `.`. Need: SDKs differ in how they write it, and all of them are to work. Shape: the plain form is tried first, then those that
-//! were seen.
+//! The signed string is `METHOD HOST PATH ? name=value & …` without spaces. Values are decoded and sorted by name, and `_` in a name
+//! becomes `.`. SDKs differ in how they build it, so the standard form is tried first, followed by the known variants.
 //!
-//! | what differs | who |
+//! | Variation | Clients |
 //! | --- | --- |
-//! | the hash: SHA-256 if `SignatureMethod` is `HmacSHA256` or `sha256`, else SHA-1 | all |
-//! | in a POST, values that begin with `@` are left out: only TLS protects those | Tencent's Python SDK |
-//! | `msgBody` stands as `b'…'` | the same, when it encodes bodies |
-//! | `name.2` comes before `name.10` | cmq-node-sdk |
-//! | the host with or without `:80`, `:443`; or what `leveret.http.public_url` says | who comes through a proxy |
+//! | The hash is SHA-256 if `SignatureMethod` is `HmacSHA256` or `sha256`, otherwise SHA-1 | All |
+//! | In a POST, values that start with `@` are omitted, so only TLS protects them | Tencent's Python SDK |
+//! | `msgBody` is written as `b'…'` | The same SDK, when it encodes bodies |
+//! | `name.2` sorts before `name.10` | cmq-node-sdk |
+//! | The host has or lacks `:80` or `:443`, or is that of `leveret.http.public_url` | Clients behind a proxy |
 //!
-//! Invariant: signatures are compared in constant time, and a key that is not known costs as much as a wrong signature. Limits: a
-//! clock may be [`SKEW_S`] off.
+//! Signatures are compared in constant time, and an unknown key costs as much as a wrong signature. A client's clock may be off by up to
+//! [`SKEW_S`] seconds.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -22,214 +21,219 @@ use hmac::{Hmac, Mac};
 use sha1::Sha1;
 use sha2::Sha256;
 
-use super::fault::{self, Fault};
+use super::error::{self, CmqError};
 use super::parameters::Parameters;
-use crate::Queues;
+use crate::QueueApi;
 use crate::wire::QueueRequest;
 use leveret_base::{Clock, WallClock};
-use leveret_cluster::OpenKey;
+use leveret_cluster::DecryptedAccessKey;
 
 const SKEW_S: u64 = 15 * 60;
-/// What ids of keys begin with, unless they were chosen.
-const ID: &str = "AKID";
+/// The prefix of generated key IDs. Imported keys may lack it.
+const ID_PREFIX: &str = "AKID";
 
-/// How somebody may write what is signed.
+/// One way in which a client may build the signed string.
 #[derive(Clone, Copy, Debug, Default)]
 struct Variant {
-    /// Numbers in names are compared as such.
+    /// List indexes in names are sorted numerically.
     numeric: bool,
     /// Values that begin with `@` are left out.
     without_at: bool,
-    /// Bodies stand as Python writes bytes.
+    /// Bodies are written as Python bytes literals.
     as_bytes: bool,
 }
 
-/// `name.12` as `name` and 12.
-fn numbered(name: &str) -> (&str, u64) {
+/// Splits `name.12` into `name` and 12.
+fn split_index(name: &str) -> (&str, u64) {
     let parts = name.rsplit_once('.');
     let parts = parts.and_then(|(stem, number)| Some((stem, number.parse().ok()?)));
     parts.unwrap_or((name, 0))
 }
 
-/// Adds what is signed, part by part: a body may be a megabyte.
-fn feed(
+/// Feeds the signed string to the MAC in pieces, because a body may be a megabyte.
+fn update_mac(
     mac: &mut impl Mac,
-    asked: &QueueRequest,
+    request: &QueueRequest,
     host: &str,
     parameters: &Parameters,
-    how: Variant,
+    variant: Variant,
 ) {
     let mut pairs: Vec<(&str, &str)> = parameters.iter().collect();
     pairs.retain(|(name, value)| {
-        *name != "Signature" && !(how.without_at && value.starts_with('@'))
+        *name != "Signature" && !(variant.without_at && value.starts_with('@'))
     });
-    if how.numeric {
-        pairs.sort_by_key(|(name, _)| numbered(name));
+    if variant.numeric {
+        pairs.sort_by_key(|(name, _)| split_index(name));
     }
-    for part in [asked.method.as_str(), host, &asked.path] {
+    for part in [request.method.as_str(), host, &request.path] {
         mac.update(part.as_bytes());
     }
-    let mut before = "?";
+    let mut separator = "?";
     for (name, value) in pairs {
-        let (open, close) = match how.as_bytes && name.starts_with("msgBody") {
+        let (open, close) = match variant.as_bytes && name.starts_with("msgBody") {
             true => ("b'", "'"),
             false => ("", ""),
         };
-        for part in [before, &name.replace('_', "."), "=", open, value, close] {
+        for part in [separator, &name.replace('_', "."), "=", open, value, close] {
             mac.update(part.as_bytes());
         }
-        before = "&";
+        separator = "&";
     }
 }
 
-/// The forms that differ for this request, the plain one first.
-fn variants(asked: &QueueRequest, parameters: &Parameters) -> Vec<Variant> {
-    let numeric = parameters.iter().any(|(name, _)| numbered(name).1 >= 10);
-    let at = asked.method == "POST" && parameters.iter().any(|(_, value)| value.starts_with('@'));
+/// Returns the variants that give different strings for this request, starting with the standard form.
+fn variants(request: &QueueRequest, parameters: &Parameters) -> Vec<Variant> {
+    let numeric = parameters.iter().any(|(name, _)| split_index(name).1 >= 10);
+    let at = request.method == "POST" && parameters.iter().any(|(_, value)| value.starts_with('@'));
     let bytes = parameters
         .iter()
         .any(|(name, _)| name.starts_with("msgBody"));
     let mut all = vec![Variant::default()];
-    let mut also = |there: bool, change: fn(Variant) -> Variant| {
-        if there {
+    let mut add_variants = |applies: bool, change: fn(Variant) -> Variant| {
+        if applies {
             let more: Vec<_> = all.iter().copied().map(change).collect();
             all.extend(more);
         }
     };
-    also(numeric, |how| Variant {
+    add_variants(numeric, |variant| Variant {
         numeric: true,
-        ..how
+        ..variant
     });
-    also(bytes, |how| Variant {
+    add_variants(bytes, |variant| Variant {
         as_bytes: true,
-        ..how
+        ..variant
     });
-    also(at, |how| Variant {
+    add_variants(at, |variant| Variant {
         without_at: true,
-        ..how
+        ..variant
     });
     all
 }
 
-/// What the client may have called this server.
-fn hosts(asked: &QueueRequest, public: Option<&str>) -> Vec<String> {
-    let mut hosts = vec![asked.host.clone()];
+/// Returns the host names that the client may have signed.
+fn hosts(request: &QueueRequest, public: Option<&str>) -> Vec<String> {
+    let mut hosts = vec![request.host.clone()];
     for port in [":80", ":443"] {
-        match asked.host.strip_suffix(port) {
+        match request.host.strip_suffix(port) {
             Some(bare) => hosts.push(bare.to_owned()),
-            None => hosts.push(format!("{}{port}", asked.host)),
+            None => hosts.push(format!("{}{port}", request.host)),
         }
     }
-    let own = public.and_then(|url| url.split_once("://")?.1.split('/').next());
-    hosts.extend(own.map(str::to_owned));
+    let public_host = public.and_then(|url| url.split_once("://")?.1.split('/').next());
+    hosts.extend(public_host.map(str::to_owned));
     hosts
 }
 
-/// Whether one of the forms was signed so.
-fn fits<M: Mac + KeyInit>(
-    (asked, parameters): (&QueueRequest, &Parameters),
+/// Whether the signature matches any combination of variant and host.
+fn matches_any_variant<M: Mac + KeyInit>(
+    (request, parameters): (&QueueRequest, &Parameters),
     hosts: &[String],
     secret: &str,
-    given: &[u8],
+    signature: &[u8],
 ) -> bool {
-    let variants = variants(asked, parameters);
+    let variants = variants(request, parameters);
     let mut forms = variants
         .iter()
-        .flat_map(|how| hosts.iter().map(move |host| (host, how)));
-    forms.any(|(host, how)| {
+        .flat_map(|variant| hosts.iter().map(move |host| (host, variant)));
+    forms.any(|(host, variant)| {
         let Ok(mut mac) = <M as Mac>::new_from_slice(secret.as_bytes()) else {
             return false;
         };
-        feed(&mut mac, asked, host, parameters, *how);
-        mac.verify_slice(given).is_ok()
+        update_mac(&mut mac, request, host, parameters, *variant);
+        mac.verify_slice(signature).is_ok()
     })
 }
 
 /// Whether a request was signed with this secret.
-fn is_good(
-    asked: &QueueRequest,
+fn is_valid_signature(
+    request: &QueueRequest,
     parameters: &Parameters,
     public: Option<&str>,
     secret: &str,
 ) -> bool {
-    let given = parameters.text("Signature").unwrap_or_default();
-    let given = STANDARD.decode(given).unwrap_or_default();
+    let signature = parameters.text("Signature").unwrap_or_default();
+    let signature = STANDARD.decode(signature).unwrap_or_default();
     let method = parameters.text("SignatureMethod").unwrap_or_default();
-    let (request, hosts) = ((asked, parameters), hosts(asked, public));
+    let (inputs, hosts) = ((request, parameters), hosts(request, public));
     match method.to_ascii_lowercase().as_str() {
-        "hmacsha256" | "sha256" => fits::<Hmac<Sha256>>(request, &hosts, secret, &given),
-        _ => fits::<Hmac<Sha1>>(request, &hosts, secret, &given),
+        "hmacsha256" | "sha256" => {
+            matches_any_variant::<Hmac<Sha256>>(inputs, &hosts, secret, &signature)
+        }
+        _ => matches_any_variant::<Hmac<Sha1>>(inputs, &hosts, secret, &signature),
     }
 }
 
-impl Queues {
-    /// The user and vhost behind a request.
+impl QueueApi {
+    /// Verifies a request's signature, and returns its access key with the user and virtual host.
     ///
     /// # Errors
-    /// If it is nobody's.
-    pub(super) fn cmq_signer(
+    /// Fails if the key is unknown, the signature is wrong, or the timestamp is too far off.
+    pub(super) fn authenticate_cmq(
         &self,
-        asked: &QueueRequest,
+        request: &QueueRequest,
         parameters: &Parameters,
-    ) -> Result<OpenKey, Fault> {
-        let id = parameters.need("SecretId")?;
-        let at = parameters.whole("Timestamp")?;
-        let at = at.ok_or_else(|| Fault::missing("Timestamp"))?;
+    ) -> Result<DecryptedAccessKey, CmqError> {
+        let id = parameters.require("SecretId")?;
+        let timestamp = parameters.integer("Timestamp")?;
+        let timestamp = timestamp.ok_or_else(|| CmqError::missing("Timestamp"))?;
         for name in ["Nonce", "Signature"] {
-            parameters.need(name)?;
+            parameters.require(name)?;
         }
-        let key = self.key(id);
+        let key = self.access_key(id);
         let secret = key.as_ref().map_or("", |key| key.secret.as_str());
         let public = self.options.public_url.as_deref();
-        let good = is_good(asked, parameters, public, secret);
+        let valid = is_valid_signature(request, parameters, public, secret);
         let now = WallClock.now().0 / 1000;
         let signer = match key {
-            None if !id.starts_with(ID) => {
-                let text = format!("SecretId is none: it begins with {ID}");
-                Err(Fault::new(fault::SECRET_ID, text))
+            None if !id.starts_with(ID_PREFIX) => {
+                let text = format!("SecretId is none: it begins with {ID_PREFIX}");
+                Err(CmqError::new(error::SECRET_ID, text))
             }
-            None => Err(Fault::new(fault::NO_KEY, "SecretId is not existed")),
-            Some(_) if !good => Err(Fault::new(
-                fault::SIGNATURE,
+            None => Err(CmqError::new(
+                error::UNKNOWN_SECRET_ID,
+                "SecretId is not existed",
+            )),
+            Some(_) if !valid => Err(CmqError::new(
+                error::SIGNATURE,
                 "authentication failed: the signature is not that of the request and its key",
             )),
-            Some(_) if now.abs_diff(at) > SKEW_S => Err(Fault::new(
-                fault::SIGNATURE,
+            Some(_) if now.abs_diff(timestamp) > SKEW_S => Err(CmqError::new(
+                error::SIGNATURE,
                 "authentication failed: Timestamp is more than 15 minutes off",
             )),
             Some(key) => Ok(key),
         };
-        self.count_login(asked, signer.is_ok());
+        self.count_login(request, signer.is_ok());
         signer
     }
 }
 
 #[cfg(test)]
 mod test {
-    use super::super::super::wire::test::asked;
+    use super::super::super::wire::test::test_request;
     use super::*;
 
     const SECRET: &str = "secretexample";
     const HOST: &str = "127.0.0.1:25673";
-    /// As Tencent's Python SDK sends it.
+    /// A request as Tencent's Python SDK sends it.
     const REQUEST: &str = "Action=SendMessage&Nonce=11886&RequestClient=SDK_Python_1.3&SecretId=AKIDexample&Timestamp=1700000000\
                            &delaySeconds=0&msgBody=hello+w%C3%B6rld+%26+more&queueName=orders";
 
-    fn good(method: &str, host: &str, more: &str, signature: &str) -> bool {
+    fn verifies(method: &str, host: &str, more: &str, signature: &str) -> bool {
         let signature = signature.replace('+', "%2B");
         let form = format!("{REQUEST}{more}&Signature={signature}");
         let path = "/v2/index.php";
         let headers = [("host", host)];
-        let asked = match method {
-            "GET" => asked(method, &format!("{path}?{form}"), &headers, ""),
-            _ => asked(method, path, &headers, &form),
+        let request = match method {
+            "GET" => test_request(method, &format!("{path}?{form}"), &headers, ""),
+            _ => test_request(method, path, &headers, &form),
         };
-        let parameters = Parameters::of(&asked).unwrap();
+        let parameters = Parameters::from_request(&request).unwrap();
         let public = Some("https://queues.example.com/");
-        is_good(&asked, &parameters, public, SECRET)
+        is_valid_signature(&request, &parameters, public, SECRET)
     }
 
-    /// The signature of a text, as a client that differs makes it.
+    /// Signs a string directly, to imitate a client that uses a variant.
     fn signed(text: &str) -> String {
         let mut mac = <Hmac<Sha1> as Mac>::new_from_slice(SECRET.as_bytes()).unwrap();
         mac.update(text.as_bytes());
@@ -237,16 +241,16 @@ mod test {
     }
 
     #[test]
-    fn a_request_is_good_as_the_python_sdk_signs_it() {
+    fn python_sdk_signature_is_accepted() {
         for (method, signature) in [
             ("HmacSHA256", "drSo9EmmYpV3gDT1f2J8wi6mVj52K4J+IGUWdu0maGA="),
             ("HmacSHA1", "nQiQNkOkXd8X64P/Ik807yYDewU="),
         ] {
             let more = format!("&SignatureMethod={method}");
-            assert!(good("POST", HOST, &more, signature), "{method}");
-            assert!(!good("GET", HOST, &more, signature));
-            assert!(!good("POST", "127.0.0.1:1", &more, signature));
-            assert!(!good("POST", HOST, &format!("{more}&a=1"), signature));
+            assert!(verifies("POST", HOST, &more, signature), "{method}");
+            assert!(!verifies("GET", HOST, &more, signature));
+            assert!(!verifies("POST", "127.0.0.1:1", &more, signature));
+            assert!(!verifies("POST", HOST, &format!("{more}&a=1"), signature));
         }
     }
 
@@ -258,32 +262,42 @@ mod test {
     }
 
     #[test]
-    fn what_other_clients_sign_is_good_too() {
+    fn signature_variants_of_other_clients_are_accepted() {
         const BODY: &str = "msgBody=hello wörld & more";
-        for (host, named) in [
+        for (host, signed_host) in [
             ("cmq", "cmq"),
             ("cmq", "cmq:80"),
             ("cmq:443", "cmq"),
             ("inside:9324", "queues.example.com"),
         ] {
-            assert!(good("GET", host, "", &signed(&text("GET", named, BODY))));
+            assert!(verifies(
+                "GET",
+                host,
+                "",
+                &signed(&text("GET", signed_host, BODY))
+            ));
         }
         let as_bytes = text("POST", "cmq", "msgBody=b'hello wörld & more'");
-        assert!(good("POST", "cmq", "", &signed(&as_bytes)));
+        assert!(verifies("POST", "cmq", "", &signed(&as_bytes)));
         let bodies = format!("{BODY}&msgBody.2=b&msgBody.10=c");
         let numeric = signed(&text("POST", "cmq", &bodies));
-        assert!(good("POST", "cmq", "&msgBody.10=c&msgBody.2=b", &numeric));
+        assert!(verifies(
+            "POST",
+            "cmq",
+            "&msgBody.10=c&msgBody.2=b",
+            &numeric
+        ));
         let dotted = signed(&text("POST", "cmq", &format!("{BODY}&msg.Tag=1")));
-        assert!(good("POST", "cmq", "&msg_Tag=1", &dotted));
+        assert!(verifies("POST", "cmq", "&msg_Tag=1", &dotted));
     }
 
     #[test]
-    fn only_what_begins_with_an_at_sign_may_be_unsigned_and_only_in_a_post() {
+    fn only_at_sign_values_in_a_post_may_be_unsigned() {
         const BODY: &str = "msgBody=hello wörld & more";
         let without = signed(&text("POST", "cmq", BODY));
-        assert!(good("POST", "cmq", "&msgTag.1=@all", &without));
-        assert!(!good("POST", "cmq", "&msgTag.1=all", &without));
+        assert!(verifies("POST", "cmq", "&msgTag.1=@all", &without));
+        assert!(!verifies("POST", "cmq", "&msgTag.1=all", &without));
         let without = signed(&text("GET", "cmq", BODY));
-        assert!(!good("GET", "cmq", "&msgTag.1=@all", &without));
+        assert!(!verifies("GET", "cmq", "&msgTag.1=@all", &without));
     }
 }

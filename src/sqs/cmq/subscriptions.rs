@@ -1,27 +1,29 @@
-//! Subscriptions: where a topic's messages go, in what form, and which of them.
+//! Subscriptions: the endpoint, format and filter for a topic's messages.
 //!
-//! Invariant: one to a queue gets messages as they are, whatever format its client names: SDKs name JSON unless they are told otherwise.
+//! A queue subscription always receives messages unchanged, whatever format the client specifies, because SDKs specify JSON by default.
 
 use http::Uri;
 use serde_json::{Value, json};
 
-use super::fault::{self, Fault};
+use super::error::{self, CmqError};
 use super::topics::id;
-use super::{Answer, Call, done, said};
-use leveret_pubsub::topics::{Format, Protocol, Retry, Routing, Subscription, Topic};
+use super::{ActionResult, CmqCall, empty_response, respond_with};
+use leveret_pubsub::topics::{
+    DeliveryFormat, RetryStrategy, Subscription, SubscriptionProtocol, Topic, TopicRouting,
+};
 
-/// Subscriptions in one answer, at most.
-const LISTED_MAX: u64 = 100;
+/// The maximum number of subscriptions in one response.
+const PAGE_SIZE_MAX: u64 = 100;
 const KEYS_MAX: usize = 5;
 const KEY_MAX: usize = 64;
 
 const BACKOFF: &str = "BACKOFF_RETRY";
 const DECAY: &str = "EXPONENTIAL_DECAY_RETRY";
 
-/// What may be changed of a subscription; what is not said stays.
+/// Changes to a subscription. Unspecified attributes keep their values.
 struct Changes {
-    retry: Option<Retry>,
-    format: Option<Format>,
+    retry: Option<RetryStrategy>,
+    format: Option<DeliveryFormat>,
     tags: Vec<String>,
     keys: Vec<String>,
     dead_letter_queue: Option<String>,
@@ -30,7 +32,7 @@ struct Changes {
 impl Changes {
     fn apply(self, subscription: &mut Subscription) {
         subscription.retry = self.retry.unwrap_or(subscription.retry);
-        if subscription.protocol == Protocol::Http {
+        if subscription.protocol == SubscriptionProtocol::Http {
             subscription.format = self.format.unwrap_or(subscription.format);
         }
         if !self.tags.is_empty() {
@@ -47,7 +49,7 @@ impl Changes {
 
 fn protocol(subscription: &Subscription) -> &'static str {
     match subscription.protocol {
-        Protocol::Queue => "queue",
+        SubscriptionProtocol::Queue => "queue",
         _ => subscription.sns_protocol(),
     }
 }
@@ -60,36 +62,36 @@ fn is_url(endpoint: &str) -> bool {
     })
 }
 
-impl Call {
-    /// What a request says of a subscription of `topic`.
-    fn changes(&self, topic: &Topic) -> Result<Changes, Fault> {
-        let given = |name: &str| {
+impl CmqCall {
+    /// Parses the request's attributes for a subscription to `topic`.
+    fn changes(&self, topic: &Topic) -> Result<Changes, CmqError> {
+        let non_empty = |name: &str| {
             let text = self.parameters.text(name);
             text.filter(|text| !text.is_empty())
         };
-        let retry = match given("notifyStrategy") {
+        let retry = match non_empty("notifyStrategy") {
             None => None,
-            Some(BACKOFF) => Some(Retry::Backoff),
-            Some(DECAY) => Some(Retry::Decay),
+            Some(BACKOFF) => Some(RetryStrategy::Backoff),
+            Some(DECAY) => Some(RetryStrategy::Decay),
             Some(_) => {
                 let text = format!("undefined notify retry stragety: it is {BACKOFF} or {DECAY}");
-                return Err(Fault::new(fault::STRATEGY, text));
+                return Err(CmqError::new(error::STRATEGY, text));
             }
         };
-        let format = match given("notifyContentFormat") {
+        let format = match non_empty("notifyContentFormat") {
             None => None,
-            Some("JSON") => Some(Format::Cmq),
-            Some("SIMPLIFIED") => Some(Format::Plain),
+            Some("JSON") => Some(DeliveryFormat::Cmq),
+            Some("SIMPLIFIED") => Some(DeliveryFormat::Plain),
             Some(_) => {
                 let text = "undefined notify content format: it is JSON or SIMPLIFIED";
-                return Err(Fault::new(fault::FORMAT, text));
+                return Err(CmqError::new(error::FORMAT, text));
             }
         };
         let (tags, keys) = (self.tags("filterTag")?, self.keys()?);
-        // A topic chooses by one of the two.
+        // A topic filters by either tags or binding keys, never both.
         let (tags, keys) = match topic.routing {
-            Routing::Tags => (tags, Vec::new()),
-            Routing::Keys => (Vec::new(), keys),
+            TopicRouting::Tags => (tags, Vec::new()),
+            TopicRouting::Keys => (Vec::new(), keys),
         };
         let dead_letter_queue = self.parameters.text("deadLetterQueue").map(str::to_owned);
         Ok(Changes {
@@ -101,33 +103,36 @@ impl Call {
         })
     }
 
-    fn keys(&self) -> Result<Vec<String>, Fault> {
+    fn keys(&self) -> Result<Vec<String>, CmqError> {
         let keys = self.parameters.list("bindingKey", KEYS_MAX)?;
         match keys.iter().all(|key| (1..=KEY_MAX).contains(&key.len())) {
             true => Ok(keys.into_iter().map(str::to_owned).collect()),
-            false => Err(Fault::range("bindingKey", "a key has 1 to 64 bytes")),
+            false => Err(CmqError::out_of_range(
+                "bindingKey",
+                "a key has 1 to 64 bytes",
+            )),
         }
     }
 
-    pub async fn subscribe(&self) -> Answer {
+    pub async fn subscribe(&self) -> ActionResult {
         let (topic, name) = (self.topic()?, self.new_name("subscriptionName")?);
-        let protocol = match self.parameters.need("protocol")? {
-            "queue" => Protocol::Queue,
-            "http" | "https" => Protocol::Http,
+        let protocol = match self.parameters.require("protocol")? {
+            "queue" => SubscriptionProtocol::Queue,
+            "http" | "https" => SubscriptionProtocol::Http,
             _ => {
                 let text = "undefined protocol: it is http or queue";
-                return Err(Fault::new(fault::PROTOCOL, text));
+                return Err(CmqError::new(error::PROTOCOL, text));
             }
         };
-        let endpoint = self.parameters.need("endpoint")?;
-        if protocol == Protocol::Http && !is_url(endpoint) {
+        let endpoint = self.parameters.require("endpoint")?;
+        if protocol == SubscriptionProtocol::Http && !is_url(endpoint) {
             let text = "endpoint format error: it is a URL that begins with http:// or https://";
-            return Err(Fault::new(fault::ENDPOINT, text));
+            return Err(CmqError::new(error::ENDPOINT, text));
         }
         let changes = self.changes(&topic)?;
-        if topic.routing == Routing::Keys && changes.keys.is_empty() {
-            return Err(Fault::new(
-                fault::NO_BINDING,
+        if topic.routing == TopicRouting::Keys && changes.keys.is_empty() {
+            return Err(CmqError::new(
+                error::NO_BINDING,
                 "parameters lack of bindingKey",
             ));
         }
@@ -137,28 +142,28 @@ impl Call {
             protocol,
             endpoint: endpoint.to_owned(),
             format: match protocol {
-                Protocol::Http => Format::Cmq,
-                _ => Format::Plain,
+                SubscriptionProtocol::Http => DeliveryFormat::Cmq,
+                _ => DeliveryFormat::Plain,
             },
             ..Subscription::default()
         };
         changes.apply(&mut subscription);
-        let subscription = self.desk().subscribe(subscription).await?;
-        said(json!({"subscriptionId": id("subsc", &self.vhost, &subscription.key())}))
+        let subscription = self.topic_service().subscribe(subscription).await?;
+        respond_with(json!({"subscriptionId": id("subsc", &self.vhost, &subscription.key())}))
     }
 
     /// The subscription that `topicName` and `subscriptionName` name.
-    fn subscription(&self) -> Result<(Topic, Subscription), Fault> {
-        let (topic, name) = (self.topic()?, self.parameters.need("subscriptionName")?);
-        let subscription = self.desk().subscription(&topic.name, name)?;
+    fn subscription(&self) -> Result<(Topic, Subscription), CmqError> {
+        let (topic, name) = (self.topic()?, self.parameters.require("subscriptionName")?);
+        let subscription = self.topic_service().subscription(&topic.name, name)?;
         Ok((topic, subscription))
     }
 
-    pub async fn unsubscribe(&self) -> Answer {
+    pub async fn unsubscribe(&self) -> ActionResult {
         let (topic, subscription) = self.subscription()?;
-        let desk = self.desk();
-        desk.unsubscribe(&topic.name, &subscription.name).await?;
-        done()
+        let service = self.topic_service();
+        service.unsubscribe(&topic.name, &subscription.name).await?;
+        empty_response()
     }
 
     async fn change(
@@ -166,42 +171,44 @@ impl Call {
         topic: &Topic,
         subscription: &Subscription,
         change: impl FnOnce(&mut Subscription) + Send,
-    ) -> Answer {
-        let desk = self.desk();
-        let changed = desk.change_subscription(&topic.name, &subscription.name, change);
+    ) -> ActionResult {
+        let service = self.topic_service();
+        let changed = service.update_subscription(&topic.name, &subscription.name, change);
         changed.await?;
-        done()
+        empty_response()
     }
 
-    pub async fn set_subscription(&self) -> Answer {
+    pub async fn set_subscription(&self) -> ActionResult {
         let (topic, subscription) = self.subscription()?;
         let changes = self.changes(&topic)?;
-        self.change(&topic, &subscription, |known| changes.apply(known))
+        self.change(&topic, &subscription, |existing| changes.apply(existing))
             .await
     }
 
-    pub async fn clear_tags(&self) -> Answer {
+    pub async fn clear_tags(&self) -> ActionResult {
         let (topic, subscription) = self.subscription()?;
-        self.change(&topic, &subscription, |known| known.filter_tags.clear())
-            .await
+        self.change(&topic, &subscription, |existing| {
+            existing.filter_tags.clear()
+        })
+        .await
     }
 
-    pub async fn get_subscription(&self) -> Answer {
+    pub async fn get_subscription(&self) -> ActionResult {
         let (_, subscription) = self.subscription()?;
         let protocol = protocol(&subscription);
-        said(json!({
+        respond_with(json!({
             "topicOwner": self.queues.account(&self.vhost),
-            "msgCount": self.desk().waiting(&subscription).await?,
+            "msgCount": self.topic_service().backlog(&subscription).await?,
             "protocol": protocol,
-            // As one SDK spells it.
+            // One SDK reads this misspelling.
             "protocal": protocol,
             "endpoint": subscription.endpoint,
             "notifyStrategy": match subscription.retry {
-                Retry::Decay => DECAY,
+                RetryStrategy::Decay => DECAY,
                 _ => BACKOFF,
             },
             "notifyContentFormat": match subscription.format {
-                Format::Plain => "SIMPLIFIED",
+                DeliveryFormat::Plain => "SIMPLIFIED",
                 _ => "JSON",
             },
             "createTime": subscription.created.0 / 1000,
@@ -211,11 +218,11 @@ impl Call {
         }))
     }
 
-    pub fn list_subscriptions(&self) -> Answer {
-        let (topic, (offset, limit)) = (self.topic()?, self.page(LISTED_MAX)?);
-        let word = self.parameters.text("searchWord").unwrap_or_default();
-        let mut all = self.desk().subscriptions(&topic.name)?;
-        all.retain(|subscription| subscription.name.contains(word));
+    pub fn list_subscriptions(&self) -> ActionResult {
+        let (topic, (offset, limit)) = (self.topic()?, self.page(PAGE_SIZE_MAX)?);
+        let search_word = self.parameters.text("searchWord").unwrap_or_default();
+        let mut all = self.topic_service().subscriptions(&topic.name)?;
+        all.retain(|subscription| subscription.name.contains(search_word));
         let rows = all.iter().skip(offset).take(limit).map(|subscription| {
             json!({
                 "subscriptionId": id("subsc", &self.vhost, &subscription.key()),
@@ -224,7 +231,7 @@ impl Call {
                 "endpoint": subscription.endpoint,
             })
         });
-        said(json!({"totalCount": all.len(), "subscriptionList": rows.collect::<Value>()}))
+        respond_with(json!({"totalCount": all.len(), "subscriptionList": rows.collect::<Value>()}))
     }
 }
 

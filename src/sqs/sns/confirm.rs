@@ -1,64 +1,68 @@
-//! Whether an endpoint wants to get messages: it is sent a token, and says it back.
+//! Subscription confirmation: an endpoint is sent a token, and confirms by returning it.
 //!
-//! Shape: a token names the subscription, under a seal that only this cluster can make, so that none is stored. The question goes
-//! through the subscription's own queue, and is repeated as messages are. Who leaves is asked too, and comes back by its answer.
-//! Limits: a token is good for two days.
+//! A token contains the subscription's name and a MAC that only this cluster can compute, so tokens need not be stored. The confirmation
+//! request goes through the subscription's own queue, and is retried like any message. An endpoint that unsubscribes also gets a token,
+//! with which it can resubscribe. Tokens are valid for two days.
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use serde_json::json;
 
-use super::fault::Fault;
+use super::error::SnsError;
 use super::subscriptions::AUTHENTICATED;
-use super::{Answer, Call, said};
+use super::{ActionResult, SnsCall, respond_with};
 use crate::error::uuid;
 use leveret_amqp::{AMQPValue, FieldTable, LongString, PERSISTENT, Properties};
 use leveret_base::{Clock, WallClock};
-use leveret_core::{Direct, MessageOrigin, PATIENT_WAIT, Publication};
+use leveret_core::{DirectClient, LONG_CONFIRM_TIMEOUT, MessageOrigin, Publication};
 use leveret_pubsub::topics::{Subscription, header};
 
-const GOOD_FOR_MS: u64 = 2 * 24 * 3_600_000;
+const TOKEN_LIFETIME_MS: u64 = 2 * 24 * 3_600_000;
 
-/// Hex digits of a seal, and then the name without its hyphens, which is a UUID.
+/// A token is this many hex digits of MAC, followed by the subscription's name, a UUID without its hyphens.
 const SEAL_DIGITS: usize = 32;
 
-/// The name that a token ends with.
-fn name_in(token: &str) -> Option<String> {
+/// Extracts the subscription's name from a token.
+fn subscription_name_in(token: &str) -> Option<String> {
     let digits = token.get(SEAL_DIGITS..)?;
-    let good = digits.len() == 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let valid = digits.len() == 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
     let parts = [0..8, 8..12, 12..16, 16..20, 20..32];
-    good.then(|| parts.map(|part| &digits[part]).join("-"))
+    valid.then(|| parts.map(|part| &digits[part]).join("-"))
 }
 
-impl Call {
+impl SnsCall {
     fn token(&self, vhost: &str, subscription: &Subscription) -> String {
-        let about = format!(
+        let payload = format!(
             "confirm\0{vhost}\0{}\0{}",
             subscription.key(),
-            subscription.asked_at().0
+            subscription.confirmation_requested_at().0
         );
-        let seal = self.queues.node.cluster.seal(about.as_bytes());
+        let seal = self.queues.node.cluster.seal(payload.as_bytes());
         HEXLOWER.encode(&seal) + &subscription.name.replace('-', "")
     }
 
-    /// Sends the question; to an endpoint that has left, whether it would rather stay.
-    pub async fn ask(&self, vhost: &str, subscription: &Subscription) -> Result<(), Fault> {
+    /// Sends a subscription confirmation request, or an unsubscribe confirmation if the endpoint has unsubscribed.
+    pub async fn send_confirmation(
+        &self,
+        vhost: &str,
+        subscription: &Subscription,
+    ) -> Result<(), SnsError> {
         let token = self.token(vhost, subscription);
         let mut headers = FieldTable::default();
         let value = AMQPValue::LongString(LongString::from(token));
         headers.insert(header::TOKEN.into(), value);
-        let text = match subscription.left {
+        let text = match subscription.unsubscribed {
             false => format!(
                 "You have chosen to subscribe to the topic {}.\nTo confirm the subscription, visit the SubscribeURL \
                  included in this message.",
-                self.arn(vhost, &subscription.topic)
+                self.topic_arn(vhost, &subscription.topic)
             ),
             true => {
-                headers.insert(header::LEFT.into(), AMQPValue::Boolean(true));
+                headers.insert(header::UNSUBSCRIBED.into(), AMQPValue::Boolean(true));
                 format!(
                     "You have chosen to deactivate subscription {}.\nTo cancel this operation and restore the subscription, visit the \
                      SubscribeURL included in this message.",
-                    self.arn_of(vhost, subscription)
+                    self.subscription_arn(vhost, subscription)
                 )
             }
         };
@@ -68,65 +72,67 @@ impl Call {
             message_id: Some(uuid().into()),
             ..Properties::default()
         };
-        let direct = Direct::operator(&self.queues.node, vhost);
+        let direct = DirectClient::operator(&self.queues.node, vhost);
         let publication = Publication {
             exchange: Bytes::new(),
-            routing_key: subscription.pipe().into(),
+            routing_key: subscription.queue_name().into(),
             properties: properties.encode(),
             body: text.into(),
         };
         direct
-            .publish_one(MessageOrigin::Broker, publication, PATIENT_WAIT)
+            .publish_one(MessageOrigin::Broker, publication, LONG_CONFIRM_TIMEOUT)
             .await?;
         Ok(())
     }
 
-    pub async fn confirm(&self) -> Answer {
-        let (vhost, topic) = self.place(self.need("TopicArn")?)?;
-        let token = self.need("Token")?;
-        let wrong = || Fault::invalid("Token");
-        let name = name_in(token).ok_or_else(wrong)?;
-        let desk = self.desk(&vhost);
-        desk.topic(&topic)?;
-        let subscription = desk.any_subscription(&topic, &name).map_err(|_| wrong())?;
+    pub async fn confirm(&self) -> ActionResult {
+        let (vhost, topic) = self.parse_topic_arn(self.require("TopicArn")?)?;
+        let token = self.require("Token")?;
+        let invalid = || SnsError::invalid("Token");
+        let name = subscription_name_in(token).ok_or_else(invalid)?;
+        let service = self.topic_service(&vhost);
+        service.topic(&topic)?;
+        let subscription = service
+            .any_subscription(&topic, &name)
+            .map_err(|_| invalid())?;
         if self.token(&vhost, &subscription) != token {
-            return Err(wrong());
+            return Err(invalid());
         }
         if subscription.pending {
-            if subscription.asked_at().0 + GOOD_FOR_MS < WallClock.now().0 {
-                return Err(Fault::invalid("Token Reason: it was good for two days"));
+            if subscription.confirmation_requested_at().0 + TOKEN_LIFETIME_MS < WallClock.now().0 {
+                return Err(SnsError::invalid("Token Reason: it was good for two days"));
             }
-            let closed = self.text(AUTHENTICATED) == Some("true") && !self.linked;
-            let change = |known: &mut Subscription| {
-                if closed {
-                    known
-                        .texts
+            let require_authentication = self.text(AUTHENTICATED) == Some("true") && !self.via_link;
+            let change = |existing: &mut Subscription| {
+                if require_authentication {
+                    existing
+                        .attributes
                         .insert(AUTHENTICATED.to_owned(), "true".to_owned());
                 }
             };
-            desk.agree(&topic, &name, change).await?;
+            service.confirm_subscription(&topic, &name, change).await?;
         }
-        said(json!({"SubscriptionArn": self.arn_of(&vhost, &subscription)}))
+        respond_with(json!({"SubscriptionArn": self.subscription_arn(&vhost, &subscription)}))
     }
 }
 
 #[cfg(test)]
 mod test {
-    use super::name_in;
+    use super::subscription_name_in;
 
     #[test]
-    fn a_token_ends_with_the_name() {
+    fn token_ends_with_the_subscription_name() {
         let token = format!("{}{}", "0".repeat(32), "0123456789abcdef0123456789abcdef");
         let name = "01234567-89ab-cdef-0123-456789abcdef";
-        assert_eq!(name_in(&token).as_deref(), Some(name));
-        for wrong in [
+        assert_eq!(subscription_name_in(&token).as_deref(), Some(name));
+        for invalid in [
             "",
             "ä",
             &token[1..],
             &format!("{token}0"),
             &token.replace('f', "g"),
         ] {
-            assert_eq!(name_in(wrong), None, "{wrong}");
+            assert_eq!(subscription_name_in(invalid), None, "{invalid}");
         }
     }
 }

@@ -1,19 +1,20 @@
-//! Amazon SNS: topics, their subscriptions, and publishing, over [`leveret_pubsub::topics`].
+//! Amazon SNS: topics, subscriptions and publishing, implemented on [`leveret_pubsub::topics`].
 //!
-//! Shape: parameters are read into one object of JSON and answers written from one ([`form`]); an action is a function between the
-//! two. What a topic or subscription has and only SNS knows stands in its texts, as clients said it.
-//! Invariant: what a subscriber's link does without a signature is proven by what only that subscriber was told.
-//! Not here: what is sent to endpoints ([`leveret_pubsub::push`]); SMS, mobile push, Lambda: refused.
+//! Parameters are parsed into one JSON object and responses are written from one ([`wire_format`]), so each action is a function between
+//! the two. SNS-only attributes of a topic or subscription are stored in its `texts`, as the client sent them.
+//!
+//! The confirm and unsubscribe links work without a signature, because they contain values that only the subscriber was sent. Delivery to
+//! endpoints is in [`leveret_pubsub::push`]. SMS, mobile push and Lambda are refused.
 
 mod confirm;
-mod fault;
-mod form;
+mod error;
+mod fifo_topics;
 mod names;
-mod order;
+mod policy;
 mod publish;
-mod rights;
 mod subscriptions;
 mod topics;
+mod wire_format;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,16 +23,16 @@ use axum::body::Body;
 use axum::http::{Method, Response, header};
 use serde_json::{Map, Value};
 
-use self::fault::Fault;
+use self::error::SnsError;
 use super::error::uuid;
-use super::{QueueRequest, Queues};
-use leveret_pubsub::topics::Desk;
+use super::{QueueApi, QueueRequest};
+use leveret_pubsub::topics::TopicService;
 use leveret_topology::OPERATOR;
 
-/// What an action answers.
-type Answer = Result<Map<String, Value>, Fault>;
+/// An action's result fields, or its error.
+type ActionResult = Result<Map<String, Value>, SnsError>;
 
-/// Every action.
+/// The names of all actions.
 const ACTIONS: [&str; 19] = [
     "AddPermission",
     CONFIRM,
@@ -57,123 +58,134 @@ const CONFIRM: &str = "ConfirmSubscription";
 const UNSUBSCRIBE: &str = "Unsubscribe";
 
 /// One request.
-struct Call {
-    queues: Arc<Queues>,
+struct SnsCall {
+    queues: Arc<QueueApi>,
     action: &'static str,
     members: Map<String, Value>,
-    /// What links in messages begin with.
-    base: String,
+    /// The base URL of the links in messages.
+    base_url: String,
     user: String,
-    /// The key's; an ARN may name another by its account.
+    /// The access key's virtual host. An ARN may name another one by its account ID.
     vhost: String,
-    /// It came by a link, and is nobody's.
-    linked: bool,
+    /// The request came from a confirm or unsubscribe link, and has no signature.
+    via_link: bool,
 }
 
-/// Whether a path is that of a certificate.
+/// Whether a path refers to the signing certificate.
 pub fn is_certificate(path: &str) -> bool {
     path.starts_with("/SimpleNotificationService-")
 }
 
-/// Answers a request.
-pub async fn answer(queues: Arc<Queues>, asked: QueueRequest) -> Response<Body> {
-    if asked.method == Method::GET && is_certificate(&asked.path) {
-        return certificate(&queues, &asked.path).await;
+/// Handles an SNS request.
+pub async fn sns_response(queues: Arc<QueueApi>, request: QueueRequest) -> Response<Body> {
+    if request.method == Method::GET && is_certificate(&request.path) {
+        return certificate(&queues, &request.path).await;
     }
-    let (begun, id) = (Instant::now(), uuid());
-    let named = asked.parameter("Action");
-    let action = ACTIONS.into_iter().find(|known| named == Some(*known));
-    let answer = perform(&queues, &asked, action).await;
+    let (started, id) = (Instant::now(), uuid());
+    let action_name = request.parameter("Action");
+    let action = ACTIONS
+        .into_iter()
+        .find(|known| action_name == Some(*known));
+    let sns_response = perform(&queues, &request, action).await;
     let stats = &queues.node.stats;
-    stats.queue_request("sns", action, answer.is_ok(), begun.elapsed());
-    let (status, body) = match &answer {
-        Ok(members) => (200, form::answer(action.unwrap_or_default(), members, &id)),
-        Err(fault) => {
-            let body = form::fault(fault.is_senders(), fault.code, &fault.text, &id);
-            (fault.status, body)
+    stats.record_queue_request("sns", action, sns_response.is_ok(), started.elapsed());
+    let (status, body) = match &sns_response {
+        Ok(members) => (
+            200,
+            wire_format::response_xml(action.unwrap_or_default(), members, &id),
+        ),
+        Err(error) => {
+            let body =
+                wire_format::error_xml(error.is_client_error(), error.code, &error.text, &id);
+            (error.status, body)
         }
     };
-    written(status, "text/xml", &id, body)
+    build_response(status, "text/xml", &id, body)
 }
 
-fn written(status: u16, kind: &'static str, id: &str, body: String) -> Response<Body> {
+fn build_response(
+    status: u16,
+    content_type: &'static str,
+    id: &str,
+    body: String,
+) -> Response<Body> {
     let response = Response::builder().status(status);
-    let response = response.header(header::CONTENT_TYPE, kind);
+    let response = response.header(header::CONTENT_TYPE, content_type);
     let response = response.header("x-amzn-RequestId", id);
     response.body(Body::from(body)).unwrap_or_default()
 }
 
-/// What subscribers check signatures with.
-async fn certificate(queues: &Arc<Queues>, path: &str) -> Response<Body> {
+/// Serves the certificate with which subscribers verify message signatures.
+async fn certificate(queues: &Arc<QueueApi>, path: &str) -> Response<Body> {
     // The first request creates the key, which needs a quorum.
     let pushes = Arc::clone(&queues.pushes);
     let key = queues.run_action("certificate", async move {
         let key = pushes.signer.key().await;
-        key.map(|key| (key.name(), key.certificate.clone()))
+        key.map(|key| (key.certificate_file_name(), key.certificate.clone()))
     });
     match key.await.unwrap_or_else(|timeout| Err(timeout.0)) {
         Ok((name, pem)) if path[1..] == name => {
-            written(200, "application/x-pem-file", &uuid(), pem)
+            build_response(200, "application/x-pem-file", &uuid(), pem)
         }
-        Ok(_) => written(
+        Ok(_) => build_response(
             404,
             "text/plain",
             &uuid(),
             "There is no such certificate.".to_owned(),
         ),
-        Err(why) => written(503, "text/plain", &uuid(), why),
+        Err(reason) => build_response(503, "text/plain", &uuid(), reason),
     }
 }
 
 async fn perform(
-    queues: &Arc<Queues>,
-    asked: &QueueRequest,
+    queues: &Arc<QueueApi>,
+    request: &QueueRequest,
     action: Option<&'static str>,
-) -> Answer {
+) -> ActionResult {
     let Some(action) = action else {
-        let named = asked.parameter("Action").unwrap_or_default();
-        let named: String = named.chars().take(80).collect();
-        let text = format!("The action {named} is not valid for this web service.");
-        return Err(Fault::new("InvalidAction", 400, text));
+        let action_name = request.parameter("Action").unwrap_or_default();
+        let action_name: String = action_name.chars().take(80).collect();
+        let text = format!("The action {action_name} is not valid for this web service.");
+        return Err(SnsError::new("InvalidAction", 400, text));
     };
-    let linked = asked.is_unsigned() && [CONFIRM, UNSUBSCRIBE].contains(&action);
-    let (user, vhost) = match linked {
+    let via_link = request.is_unsigned() && [CONFIRM, UNSUBSCRIBE].contains(&action);
+    let (user, vhost) = match via_link {
         true => (OPERATOR.to_owned(), "/".to_owned()),
-        false => queues.signer(asked).map(|key| (key.user, key.vhost))?,
+        false => queues.signer(request).map(|key| (key.user, key.vhost))?,
     };
-    if asked.malformed {
+    if request.malformed {
         let text = "The parameters are not URL-encoded UTF-8.";
-        return Err(Fault::new("MalformedInput", 400, text));
+        return Err(SnsError::new("MalformedInput", 400, text));
     }
-    let call = Call {
+    let call = SnsCall {
         queues: Arc::clone(queues),
         action,
-        members: form::members(&asked.parameters),
-        base: queues.base(asked),
+        members: wire_format::parameter_fields(&request.parameters),
+        base_url: queues.base_url(request),
         user,
         vhost,
-        linked,
+        via_link,
     };
-    let answer = queues.run_action(action, async move { call.act().await });
-    answer
+    let result = queues.run_action(action, async move { call.dispatch().await });
+    result
         .await
-        .unwrap_or_else(|timeout| Err(Fault::unavailable(timeout.0)))
+        .unwrap_or_else(|timeout| Err(SnsError::unavailable(timeout.0)))
 }
 
-/// An answer with these members.
-fn said(members: Value) -> Answer {
+/// Returns a successful result with these fields.
+fn respond_with(members: Value) -> ActionResult {
     match members {
         Value::Object(members) => Ok(members),
         _ => Ok(Map::new()),
     }
 }
 
-impl Call {
-    fn desk(&self, vhost: &str) -> Desk {
-        self.queues.topics.desk(&self.user, vhost)
+impl SnsCall {
+    fn topic_service(&self, vhost: &str) -> TopicService {
+        self.queues.topics.service(&self.user, vhost)
     }
 
-    async fn act(&self) -> Answer {
+    async fn dispatch(&self) -> ActionResult {
         match self.action {
             "AddPermission" => self.add_permission().await,
             CONFIRM => self.confirm().await,

@@ -1,33 +1,33 @@
-//! Parameters, and the ARNs among them: `arn:aws:sns:REGION:ACCOUNT:TOPIC`, and `:SUBSCRIPTION` behind it.
+//! Access to parameters, and to the ARNs among them: `arn:aws:sns:REGION:ACCOUNT:TOPIC`, followed by `:SUBSCRIPTION` for a subscription.
 //!
-//! The region in an ARN is not looked at; an account that is no vhost's is that of the key.
+//! The region in an ARN is ignored. An account ID that belongs to no virtual host means the access key's virtual host.
 
 use serde_json::{Map, Value};
 
-use super::Call;
-use super::fault::Fault;
+use super::SnsCall;
+use super::error::SnsError;
 use leveret_pubsub::topics::{Subscription, Topic, Topics};
 
-/// In one answer.
-const LISTED_MAX: usize = 100;
+/// The maximum number of items in one response.
+const PAGE_SIZE: usize = 100;
 
-/// Service, account, and all behind it.
-fn read(arn: &str) -> Option<(&str, &str, &str)> {
+/// Splits an ARN into its service, account and resource.
+fn parse_arn(arn: &str) -> Option<(&str, &str, &str)> {
     let mut parts = arn.splitn(6, ':');
     let (head, _, service) = (parts.next()?, parts.next()?, parts.next()?);
     let (_, account, name) = (parts.next()?, parts.next()?, parts.next()?);
     (head == "arn" && !name.is_empty()).then_some((service, account, name))
 }
 
-impl Call {
+impl SnsCall {
     pub fn text(&self, name: &str) -> Option<&str> {
         self.members.get(name).and_then(Value::as_str)
     }
 
-    /// A text that must be there and say something.
-    pub fn need(&self, name: &str) -> Result<&str, Fault> {
+    /// Returns a parameter that must be present and not empty.
+    pub fn require(&self, name: &str) -> Result<&str, SnsError> {
         let text = self.text(name).filter(|text| !text.is_empty());
-        text.ok_or_else(|| Fault::missing(name))
+        text.ok_or_else(|| SnsError::missing(name))
     }
 
     pub fn list(&self, name: &str) -> &[Value] {
@@ -40,7 +40,7 @@ impl Call {
         texts.map(str::to_owned).collect()
     }
 
-    /// Names and texts.
+    /// Returns a map parameter as names and values.
     pub fn map(&self, name: &str) -> Vec<(String, String)> {
         let pairs = self.members.get(name).and_then(Value::as_object);
         let pairs = pairs.into_iter().flatten();
@@ -49,60 +49,64 @@ impl Call {
         pairs.collect()
     }
 
-    fn vhost_named(&self, account: &str) -> String {
-        let vhost = self.queues.vhost_of(account);
+    fn vhost_for_account(&self, account: &str) -> String {
+        let vhost = self.queues.vhost_of_account(account);
         vhost.unwrap_or_else(|| self.vhost.clone())
     }
 
-    /// Vhost and topic of an ARN.
-    pub fn place(&self, arn: &str) -> Result<(String, String), Fault> {
-        match read(arn) {
+    /// Returns the virtual host and topic name in an ARN.
+    pub fn parse_topic_arn(&self, arn: &str) -> Result<(String, String), SnsError> {
+        match parse_arn(arn) {
             Some(("sns", account, name)) if !name.contains(':') => {
-                Ok((self.vhost_named(account), name.to_owned()))
+                Ok((self.vhost_for_account(account), name.to_owned()))
             }
-            _ => Err(Fault::invalid("TopicArn")),
+            _ => Err(SnsError::invalid("TopicArn")),
         }
     }
 
     /// The topic that a parameter names.
-    pub fn topic(&self, parameter: &str) -> Result<(String, Topic), Fault> {
-        let (vhost, name) = self.place(self.need(parameter)?)?;
-        let topic = self.desk(&vhost).topic(&name)?;
+    pub fn topic(&self, parameter: &str) -> Result<(String, Topic), SnsError> {
+        let (vhost, name) = self.parse_topic_arn(self.require(parameter)?)?;
+        let topic = self.topic_service(&vhost).topic(&name)?;
         Ok((vhost, topic))
     }
 
-    /// Vhost, topic and subscription that `SubscriptionArn` names.
-    pub fn subscription_place(&self) -> Result<(String, String, String), Fault> {
-        let arn = self.need("SubscriptionArn")?;
-        let wrong = || Fault::invalid("SubscriptionArn Reason: not an ARN of a subscription");
-        match read(arn) {
-            Some(("sns", account, place)) => {
-                let (topic, name) = place.split_once(':').ok_or_else(wrong)?;
-                Ok((self.vhost_named(account), topic.to_owned(), name.to_owned()))
+    /// Returns the virtual host, topic and subscription that `SubscriptionArn` names.
+    pub fn parse_subscription_arn(&self) -> Result<(String, String, String), SnsError> {
+        let arn = self.require("SubscriptionArn")?;
+        let invalid = || SnsError::invalid("SubscriptionArn Reason: not an ARN of a subscription");
+        match parse_arn(arn) {
+            Some(("sns", account, resource)) => {
+                let (topic, name) = resource.split_once(':').ok_or_else(invalid)?;
+                Ok((
+                    self.vhost_for_account(account),
+                    topic.to_owned(),
+                    name.to_owned(),
+                ))
             }
-            _ => Err(wrong()),
+            _ => Err(invalid()),
         }
     }
 
-    /// The queue of the same vhost that an ARN names.
-    pub fn queue(&self, vhost: &str, arn: &str) -> Option<String> {
-        match read(arn) {
-            Some(("sqs", account, name)) if self.vhost_named(account) == vhost => {
+    /// Returns the queue name in an ARN, if the queue is in `vhost`.
+    pub fn queue_in_arn(&self, vhost: &str, arn: &str) -> Option<String> {
+        match parse_arn(arn) {
+            Some(("sqs", account, name)) if self.vhost_for_account(account) == vhost => {
                 Some(name.to_owned())
             }
             _ => None,
         }
     }
 
-    pub fn arn(&self, vhost: &str, topic: &str) -> String {
+    pub fn topic_arn(&self, vhost: &str, topic: &str) -> String {
         let region = &self.queues.options.region;
         Topics::arn(region, &self.queues.account(vhost), topic)
     }
 
-    pub fn arn_of(&self, vhost: &str, subscription: &Subscription) -> String {
+    pub fn subscription_arn(&self, vhost: &str, subscription: &Subscription) -> String {
         format!(
             "{}:{}",
-            self.arn(vhost, &subscription.topic),
+            self.topic_arn(vhost, &subscription.topic),
             subscription.name
         )
     }
@@ -115,25 +119,25 @@ impl Call {
         )
     }
 
-    /// The part of a list that `NextToken` asks for, under this name.
+    /// Returns the page of a list that `NextToken` selects, as the field `name`.
     pub fn page<T>(
         &self,
         name: &str,
         all: Vec<T>,
         row: impl Fn(T) -> Value,
-    ) -> Result<Map<String, Value>, Fault> {
+    ) -> Result<Map<String, Value>, SnsError> {
         let from = match self.text("NextToken").filter(|token| !token.is_empty()) {
             Some(token) => token
                 .parse::<usize>()
-                .map_err(|_| Fault::invalid("NextToken"))?,
+                .map_err(|_| SnsError::invalid("NextToken"))?,
             None => 0,
         };
-        let left = all.len().saturating_sub(from);
-        let rows = all.into_iter().skip(from).take(LISTED_MAX).map(row);
+        let remaining = all.len().saturating_sub(from);
+        let rows = all.into_iter().skip(from).take(PAGE_SIZE).map(row);
         let mut members = Map::new();
         members.insert(name.to_owned(), rows.collect());
-        if left > LISTED_MAX {
-            let next = (from + LISTED_MAX).to_string();
+        if remaining > PAGE_SIZE {
+            let next = (from + PAGE_SIZE).to_string();
             members.insert("NextToken".to_owned(), next.into());
         }
         Ok(members)
@@ -142,12 +146,12 @@ impl Call {
 
 #[cfg(test)]
 mod test {
-    use super::read;
+    use super::parse_arn;
 
     #[test]
-    fn an_arn_names_service_account_and_the_rest() {
+    fn arn_is_split_into_service_account_and_resource() {
         let arn = "arn:aws:sns:us-east-1:000000000000:news:web";
-        assert_eq!(read(arn), Some(("sns", "000000000000", "news:web")));
+        assert_eq!(parse_arn(arn), Some(("sns", "000000000000", "news:web")));
         for arn in [
             "",
             "news",
@@ -155,7 +159,7 @@ mod test {
             "arn:aws:sns:us-east-1:0:",
             "a:b:c:d:e:f",
         ] {
-            assert_eq!(read(arn), None, "{arn}");
+            assert_eq!(parse_arn(arn), None, "{arn}");
         }
     }
 }

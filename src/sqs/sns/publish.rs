@@ -1,22 +1,22 @@
-//! Messages are published: one, or the entries of a batch together.
+//! Publishing single messages and batches.
 //!
-//! Shape: a message is stored as SQS stores it, so that who is bound to the topic's exchange reads the same. What is said to
-//! other protocols in other words stands in a header. Limits: [`SIZE_BYTES`] unless the topic says more; other wordings together
-//! [`WORDINGS_BYTES_MAX`], as headers must fit into a frame of AMQP.
+//! A message is stored in the same format as an SQS message, so consumers bound to the topic's exchange see the same thing. Bodies for
+//! other protocols are stored in a header. A message is limited to [`DEFAULT_SIZE_MAX`] unless the topic has its own limit. The other
+//! protocols' bodies are limited to [`PROTOCOL_BODIES_BYTES_MAX`] in total, because headers must fit in one AMQP frame.
 
 use serde_json::{Map, Value, json};
 
-use super::fault::Fault;
-use super::order::{self, Numbers};
-use super::{Answer, Call, said};
+use super::error::SnsError;
+use super::fifo_topics::{self, PublishedIds};
+use super::{ActionResult, SnsCall, respond_with};
 use crate::error::uuid;
 use crate::sqs::{self, SENDER};
 use leveret_amqp::attributes::{self, Attributes};
 use leveret_amqp::{AMQPValue, FieldTable, LongString, ShortString};
-use leveret_pubsub::topics::{Post, Topic, header};
+use leveret_pubsub::topics::{Topic, TopicMessage, header};
 
-const SIZE_BYTES: u64 = 256 << 10;
-const WORDINGS_BYTES_MAX: usize = 64 << 10;
+const DEFAULT_SIZE_MAX: u64 = 256 << 10;
+const PROTOCOL_BODIES_BYTES_MAX: usize = 64 << 10;
 const SUBJECT_MAX: usize = 100;
 const ENTRIES_MAX: usize = 10;
 
@@ -24,84 +24,92 @@ fn text(value: &str) -> AMQPValue {
     AMQPValue::LongString(LongString::from(value))
 }
 
-/// What a message says to queues, and what it says to others.
-fn wordings(message: &str) -> Result<(String, FieldTable), Fault> {
-    let wrong = |why: &str| Fault::invalid(format!("Message Structure - {why}"));
+/// Splits a JSON-structured message into the body for queues and the bodies for other protocols.
+fn protocol_bodies(message: &str) -> Result<(String, FieldTable), SnsError> {
+    let invalid = |reason: &str| SnsError::invalid(format!("Message Structure - {reason}"));
     let Ok(Value::Object(mut all)) = serde_json::from_str::<Value>(message) else {
-        return Err(wrong("JSON message body failed to parse"));
+        return Err(invalid("JSON message body failed to parse"));
     };
     all.retain(|_, text| text.is_string());
-    let said = |name: &str| all.get(name).and_then(Value::as_str);
-    let default = said("default").ok_or_else(|| wrong("No default entry in JSON message body"))?;
-    let body = said("sqs").unwrap_or(default).to_owned();
+    let body_for = |name: &str| all.get(name).and_then(Value::as_str);
+    let default =
+        body_for("default").ok_or_else(|| invalid("No default entry in JSON message body"))?;
+    let body = body_for("sqs").unwrap_or(default).to_owned();
     let mut others = FieldTable::default();
     let mut size = 0;
     for name in ["default", "http", "https"] {
-        if let Some(other) = said(name).filter(|other| *other != body || name != "default") {
+        if let Some(other) = body_for(name).filter(|other| *other != body || name != "default") {
             size += other.len();
             others.insert(ShortString::from(name), text(other));
         }
     }
-    if size > WORDINGS_BYTES_MAX {
-        return Err(wrong(
-            "what is said to http and https is longer than 64 KiB",
+    if size > PROTOCOL_BODIES_BYTES_MAX {
+        return Err(invalid(
+            "the messages for http and https are longer than 64 KiB",
         ));
     }
     Ok((body, others))
 }
 
-fn check_subject(subject: &str) -> Result<(), Fault> {
+fn check_subject(subject: &str) -> Result<(), SnsError> {
     let plain = subject.chars().all(|c| !c.is_control());
     match plain && (1..=SUBJECT_MAX).contains(&subject.chars().count()) {
         true => Ok(()),
-        false => Err(Fault::invalid("Subject")),
+        false => Err(SnsError::invalid("Subject")),
     }
 }
 
-impl Call {
-    fn attributes(members: &Map<String, Value>) -> Result<Attributes, Fault> {
-        let given = members.get("MessageAttributes").and_then(Value::as_object);
+impl SnsCall {
+    fn attributes(members: &Map<String, Value>) -> Result<Attributes, SnsError> {
+        let supplied = members.get("MessageAttributes").and_then(Value::as_object);
         let mut all = Attributes::new();
-        for (name, value) in given.into_iter().flatten() {
+        for (name, value) in supplied.into_iter().flatten() {
             all.insert(name.clone(), sqs::attribute(name, value)?);
         }
         Ok(all)
     }
 
-    /// One message, checked and ready.
-    fn post(&self, topic: &Topic, members: &Map<String, Value>) -> Result<Post, Fault> {
+    /// Validates one message and prepares it for publishing.
+    fn prepare_message(
+        &self,
+        topic: &Topic,
+        members: &Map<String, Value>,
+    ) -> Result<TopicMessage, SnsError> {
         let member = |name: &str| members.get(name).and_then(Value::as_str);
         let message = member("Message").filter(|message| !message.is_empty());
-        let message = message.ok_or_else(|| Fault::invalid("Empty message"))?;
+        let message = message.ok_or_else(|| SnsError::invalid("Empty message"))?;
         let mut headers = FieldTable::default();
         let body = match member("MessageStructure") {
             None | Some("") => message.to_owned(),
             Some("json") => {
-                let (body, others) = wordings(message)?;
+                let (body, others) = protocol_bodies(message)?;
                 if !others.inner().is_empty() {
-                    headers.insert(header::WORDINGS.into(), AMQPValue::FieldTable(others));
+                    headers.insert(
+                        header::PROTOCOL_MESSAGES.into(),
+                        AMQPValue::FieldTable(others),
+                    );
                 }
                 body
             }
-            Some(_) => return Err(Fault::invalid("MessageStructure")),
+            Some(_) => return Err(SnsError::invalid("MessageStructure")),
         };
-        let given = Self::attributes(members)?;
-        let sizes = given.iter();
+        let supplied = Self::attributes(members)?;
+        let sizes = supplied.iter();
         let size: usize = sizes
             .map(|(name, attribute)| name.len() + attribute.size())
             .sum();
-        let size_max = topic.size_max.unwrap_or(SIZE_BYTES);
+        let size_max = topic.size_max.unwrap_or(DEFAULT_SIZE_MAX);
         if (message.len() + size) as u64 > size_max {
-            return Err(Fault::invalid("Message too long"));
+            return Err(SnsError::invalid("Message too long"));
         }
         headers.insert(SENDER.into(), text(&self.user));
-        attributes::add_to(&mut headers, &given);
+        attributes::add_to_headers(&mut headers, &supplied);
         if let Some(subject) = member("Subject") {
             check_subject(subject)?;
             headers.insert(header::SUBJECT.into(), text(subject));
         }
-        order::put(topic, members, &mut headers)?;
-        Ok(Post {
+        fifo_topics::add_fifo_headers(topic, members, &mut headers)?;
+        Ok(TopicMessage {
             id: uuid(),
             routing_key: String::new(),
             headers,
@@ -109,40 +117,40 @@ impl Call {
         })
     }
 
-    pub async fn publish(&self) -> Answer {
+    pub async fn publish(&self) -> ActionResult {
         if self.text("PhoneNumber").is_some() {
-            return Err(Fault::invalid(
+            return Err(SnsError::invalid(
                 "PhoneNumber Reason: SMS are not served here",
             ));
         }
-        let named = match self.text("TopicArn") {
+        let arn_parameter = match self.text("TopicArn") {
             Some(_) => "TopicArn",
             None => "TargetArn",
         };
-        let (vhost, topic) = self.topic(named)?;
-        let post = self.post(&topic, &self.members)?;
-        let (posts, desk) = (vec![post], self.desk(&vhost));
-        let mut numbers = Numbers::of(&posts);
-        let repeats = |of, first| numbers.repeat(of, first);
-        let sent = desk.publish(&topic.name, posts, repeats).await?;
-        // Without subscribers it has reached all there are.
+        let (vhost, topic) = self.topic(arn_parameter)?;
+        let post = self.prepare_message(&topic, &self.members)?;
+        let (posts, service) = (vec![post], self.topic_service(&vhost));
+        let mut ids = PublishedIds::from_posts(&posts);
+        let on_duplicate = |index, first| ids.mark_duplicate(index, first);
+        let sent = service.publish(&topic.name, posts, on_duplicate).await?;
+        // A publish to a topic without subscribers succeeds.
         sent.into_iter().collect::<Result<Vec<bool>, _>>()?;
-        said(numbers.answer(0))
+        respond_with(ids.result(0))
     }
 
-    /// The entries of a batch with their ids, and what is wrong with all of them.
-    fn entries(&self) -> Result<Vec<(&str, &Map<String, Value>)>, Fault> {
-        let wrong = |code: &'static str, text: &str| Err(Fault::new(code, 400, text));
+    /// Validates a batch as a whole, and returns its entries with their IDs.
+    fn entries(&self) -> Result<Vec<(&str, &Map<String, Value>)>, SnsError> {
+        let invalid = |code: &'static str, text: &str| Err(SnsError::new(code, 400, text));
         let entries = self.list("PublishBatchRequestEntries");
         if entries.is_empty() {
-            return wrong(
+            return invalid(
                 "EmptyBatchRequest",
                 "The batch request doesn't contain any entries.",
             );
         }
         if entries.len() > ENTRIES_MAX {
             let text = "The batch request contains more entries than permissible.";
-            return wrong("TooManyEntriesInBatchRequest", text);
+            return invalid("TooManyEntriesInBatchRequest", text);
         }
         let mut all: Vec<(&str, &Map<String, Value>)> = Vec::with_capacity(entries.len());
         for entry in entries.iter().filter_map(Value::as_object) {
@@ -150,62 +158,66 @@ impl Call {
             let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
             if !(1..=80).contains(&id.len()) || !id.chars().all(plain) {
                 let text = "The Id of a batch entry in the batch request doesn't abide by the specification.";
-                return wrong("InvalidBatchEntryId", text);
+                return invalid("InvalidBatchEntryId", text);
             }
             if all.iter().any(|(known, _)| *known == id) {
                 let text = "Two or more batch entries in the request have the same Id.";
-                return wrong("BatchEntryIdsNotDistinct", text);
+                return invalid("BatchEntryIdsNotDistinct", text);
             }
             all.push((id, entry));
         }
         Ok(all)
     }
 
-    pub async fn publish_batch(&self) -> Answer {
+    pub async fn publish_batch(&self) -> ActionResult {
         let (vhost, topic) = self.topic("TopicArn")?;
         let entries = self.entries()?;
         let sizes = entries.iter().filter_map(|(_, entry)| entry.get("Message"));
         let size: usize = sizes.filter_map(Value::as_str).map(str::len).sum();
-        if size as u64 > topic.size_max.unwrap_or(SIZE_BYTES) {
+        if size as u64 > topic.size_max.unwrap_or(DEFAULT_SIZE_MAX) {
             let text = "The length of all the batch messages put together is more than the limit.";
-            return Err(Fault::new("BatchRequestTooLong", 400, text));
+            return Err(SnsError::new("BatchRequestTooLong", 400, text));
         }
         let (mut posts, mut results) = (Vec::new(), Vec::new());
         for (id, entry) in entries {
-            let ready = self.post(&topic, entry).map(|post| {
+            let ready = self.prepare_message(&topic, entry).map(|post| {
                 posts.push(post);
                 posts.len() - 1
             });
-            // Without these a FIFO topic takes nothing of a batch, as at Amazon.
-            if let Some(fault) = ready.as_ref().err().filter(|fault| order::lacks(fault)) {
-                return Err(fault.clone());
+            // As at Amazon, a missing FIFO parameter fails the entire batch.
+            if let Some(error) = ready
+                .as_ref()
+                .err()
+                .filter(|error| fifo_topics::is_missing_fifo_parameter(error))
+            {
+                return Err(error.clone());
             }
             results.push((id, ready));
         }
-        let (mut numbers, desk) = (Numbers::of(&posts), self.desk(&vhost));
-        let repeats = |of, first| numbers.repeat(of, first);
-        let sent = desk.publish(&topic.name, posts, repeats).await?;
+        let (mut ids, service) = (PublishedIds::from_posts(&posts), self.topic_service(&vhost));
+        let on_duplicate = |index, first| ids.mark_duplicate(index, first);
+        let sent = service.publish(&topic.name, posts, on_duplicate).await?;
         let mut sent = sent.into_iter();
         let (mut successful, mut failed) = (Vec::new(), Vec::new());
         for (id, result) in results {
-            let result = result.and_then(|of| match sent.next() {
-                Some(Err(refused)) => Err(Fault::from(refused)),
-                _ => Ok(numbers.answer(of)),
+            let result = result.and_then(|index| match sent.next() {
+                Some(Err(refused)) => Err(SnsError::from(refused)),
+                _ => Ok(ids.result(index)),
             });
             match result {
-                Ok(mut answer) => {
-                    answer["Id"] = json!(id);
-                    successful.push(answer);
+                Ok(mut row) => {
+                    row["Id"] = json!(id);
+                    successful.push(row);
                 }
-                Err(fault) => failed.push(json!({
+                Err(error) => failed.push(json!({
                     "Id": id,
-                    "Code": fault.code,
-                    "Message": fault.text,
-                    "SenderFault": fault.is_senders(),
+                    "Code": error.code,
+                    "Message": error.text,
+                    "SenderFault": error.is_client_error(),
                 })),
             }
         }
-        said(json!({"Successful": successful, "Failed": failed}))
+        respond_with(json!({"Successful": successful, "Failed": failed}))
     }
 }
 
@@ -214,25 +226,29 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_message_may_say_something_else_to_each_protocol() {
-        let (body, others) = wordings(r#"{"default": "d", "sqs": "s", "sms": "x"}"#).unwrap();
+    fn message_may_have_a_different_body_per_protocol() {
+        let (body, others) =
+            protocol_bodies(r#"{"default": "d", "sqs": "s", "sms": "x"}"#).unwrap();
         assert_eq!(body, "s");
         assert_eq!(others.inner().len(), 1);
-        assert_eq!(attributes::word(&others, "default").as_deref(), Some("d"));
-        let (body, others) = wordings(r#"{"default": "d", "http": "h"}"#).unwrap();
+        assert_eq!(
+            attributes::string_header(&others, "default").as_deref(),
+            Some("d")
+        );
+        let (body, others) = protocol_bodies(r#"{"default": "d", "http": "h"}"#).unwrap();
         assert_eq!((body.as_str(), others.inner().len()), ("d", 1));
-        for wrong in ["", "d", r#"{"sqs": "s"}"#, r#"{"default": 1}"#] {
-            assert!(wordings(wrong).is_err(), "{wrong}");
+        for invalid in ["", "d", r#"{"sqs": "s"}"#, r#"{"default": 1}"#] {
+            assert!(protocol_bodies(invalid).is_err(), "{invalid}");
         }
-        let long = json!({"default": "d", "http": "h".repeat(WORDINGS_BYTES_MAX + 1)});
-        assert!(wordings(&long.to_string()).is_err());
+        let long = json!({"default": "d", "http": "h".repeat(PROTOCOL_BODIES_BYTES_MAX + 1)});
+        assert!(protocol_bodies(&long.to_string()).is_err());
     }
 
     #[test]
     fn a_subject_is_one_short_line() {
         assert_eq!(check_subject("Hällo"), Ok(()));
-        for wrong in ["", "a\nb", &"s".repeat(101)] {
-            assert!(check_subject(wrong).is_err(), "{wrong}");
+        for invalid in ["", "a\nb", &"s".repeat(101)] {
+            assert!(check_subject(invalid).is_err(), "{invalid}");
         }
     }
 }

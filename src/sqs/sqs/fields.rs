@@ -1,6 +1,6 @@
-//! Reads the members of a request, whichever form they came in, and says what is wrong with them in SQS's words.
+//! Typed access to a request's fields in either protocol, with validation errors in SQS's wording.
 //!
-//! Numbers and switches may be texts: in the query form all are.
+//! Numbers and booleans may be strings, as all values are in the query protocol.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -9,15 +9,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json_borrow::{KeyStrType, Map, Value};
 
-use super::fault::{self, Fault};
+use super::error::{self, SqsError};
 use crate::attributes::{self, Attribute, Attributes};
 use crate::xml;
 
-/// Attributes of a message.
+/// The maximum number of attributes per message.
 const ATTRIBUTES_MAX: usize = 10;
 const KIND_BYTES_MAX: usize = 256;
 
-/// The members of a request, or of an entry of its batch.
+/// The fields of a request, or of one entry of a batch.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Fields<'a>(&'a [(KeyStrType<'a>, Value<'a>)]);
 
@@ -27,123 +27,127 @@ impl<'a> From<&'a Map<'a>> for Fields<'a> {
     }
 }
 
-fn not(value: &Value, name: &str, what: &str) -> Fault {
-    Fault::value(&value.to_string(), name, what)
+fn type_error(value: &Value, name: &str, reason: &str) -> SqsError {
+    SqsError::value(&value.to_string(), name, reason)
 }
 
 impl<'a> Fields<'a> {
     fn get(self, name: &str) -> Option<&'a Value<'a>> {
-        let last = self.0.iter().rfind(|(known, _)| **known == *name);
+        let last = self.0.iter().rfind(|(key, _)| **key == *name);
         last.map(|(_, value)| value)
             .filter(|value| !value.is_null())
     }
 
-    /// A text.
-    pub fn text(self, name: &str) -> Result<Option<&'a str>, Fault> {
+    /// Returns a string field.
+    pub fn text(self, name: &str) -> Result<Option<&'a str>, SqsError> {
         match self.get(name) {
             None => Ok(None),
             Some(Value::Str(text)) => Ok(Some(text)),
-            Some(other) => Err(not(other, name, "Must be a string.")),
+            Some(other) => Err(type_error(other, name, "Must be a string.")),
         }
     }
 
-    /// A text that must be there and say something.
-    pub fn need(self, name: &str) -> Result<&'a str, Fault> {
+    /// Returns a string field that must be present and not empty.
+    pub fn require(self, name: &str) -> Result<&'a str, SqsError> {
         let text = self.text(name)?.filter(|text| !text.is_empty());
-        text.ok_or_else(|| Fault::missing(name))
+        text.ok_or_else(|| SqsError::missing(name))
     }
 
-    /// A whole number.
-    pub fn number(self, name: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, Fault> {
-        let Some(given) = self.get(name) else {
+    /// Returns an integer field that must be in `range`.
+    pub fn number(self, name: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, SqsError> {
+        let Some(value) = self.get(name) else {
             return Ok(None);
         };
-        let read = given.as_u64().or_else(|| given.as_str()?.parse().ok());
-        match read.filter(|number| range.contains(number)) {
+        let parsed = value.as_u64().or_else(|| value.as_str()?.parse().ok());
+        match parsed.filter(|number| range.contains(number)) {
             Some(number) => Ok(Some(number)),
             None => {
-                let (least, most) = (range.start(), range.end());
+                let (min, max) = (range.start(), range.end());
                 let reason = match name {
-                    "WaitTimeSeconds" => format!("Must be >= {least} and <= {most}, if provided."),
+                    "WaitTimeSeconds" => format!("Must be >= {min} and <= {max}, if provided."),
                     "MaxNumberOfMessages" => {
-                        format!("Must be between {least} and {most}, if provided.")
+                        format!("Must be between {min} and {max}, if provided.")
                     }
-                    _ => format!("{name} must be >= {least} and <= {most}."),
+                    _ => format!("{name} must be >= {min} and <= {max}."),
                 };
-                let shown = given
+                let value_text = value
                     .as_str()
-                    .map_or_else(|| given.to_string(), str::to_owned);
-                Err(Fault::value(&shown, name, &reason))
+                    .map_or_else(|| value.to_string(), str::to_owned);
+                Err(SqsError::value(&value_text, name, &reason))
             }
         }
     }
 
-    /// Texts.
-    pub fn list(self, name: &str) -> Result<Vec<String>, Fault> {
+    /// Returns a list of strings.
+    pub fn list(self, name: &str) -> Result<Vec<String>, SqsError> {
         match self.get(name) {
             None => Ok(Vec::new()),
             Some(Value::Array(items)) => {
                 let text = |item: &Value| match item {
                     Value::Str(text) => Ok(text.to_string()),
-                    other => Err(not(other, name, "Must be a string.")),
+                    other => Err(type_error(other, name, "Must be a string.")),
                 };
                 items.iter().map(text).collect()
             }
-            Some(other) => Err(not(other, name, "Must be a list.")),
+            Some(other) => Err(type_error(other, name, "Must be a list.")),
         }
     }
 
-    fn object(self, name: &str) -> Result<Option<BTreeMap<&'a str, &'a Value<'a>>>, Fault> {
+    fn object(self, name: &str) -> Result<Option<BTreeMap<&'a str, &'a Value<'a>>>, SqsError> {
         match self.get(name) {
             None => Ok(None),
             Some(Value::Object(object)) => Ok(Some(object.iter().collect())),
-            Some(other) => Err(not(other, name, "Must be a map.")),
+            Some(other) => Err(type_error(other, name, "Must be a map.")),
         }
     }
 
-    /// Names and texts.
-    pub fn map(self, name: &str) -> Result<Vec<(&'a str, &'a str)>, Fault> {
+    /// Returns a map of strings as names and values.
+    pub fn map(self, name: &str) -> Result<Vec<(&'a str, &'a str)>, SqsError> {
         let pairs = self.object(name)?.into_iter().flatten();
         let pair = |(key, value): (&'a str, &'a Value)| match value {
             Value::Str(text) => Ok((key, &**text)),
-            other => Err(not(other, key, "Must be a string.")),
+            other => Err(type_error(other, key, "Must be a string.")),
         };
         pairs.map(pair).collect()
     }
 
-    /// The entries of a batch, and what is wrong with all of them; each entry may still be wrong by itself.
-    pub fn entries(self, action: &str, max: usize) -> Result<Vec<(&'a str, Self)>, Fault> {
+    /// Validates a batch as a whole, and returns its entries with their IDs. Individual entries may still be invalid.
+    pub fn entries(self, action: &str, max: usize) -> Result<Vec<(&'a str, Self)>, SqsError> {
         let entries = match self.get("Entries") {
             None => &[][..],
             Some(Value::Array(entries)) => entries,
-            Some(other) => return Err(not(other, "Entries", "Must be a list.")),
+            Some(other) => return Err(type_error(other, "Entries", "Must be a list.")),
         };
         if entries.is_empty() {
             let text = format!("There should be at least one {action}RequestEntry in the request.");
-            return Err(Fault::new(fault::EMPTY_BATCH, text));
+            return Err(SqsError::new(error::EMPTY_BATCH, text));
         }
         if entries.len() > max {
             let text = format!(
                 "Maximum number of entries per request are {max}. You have sent {}.",
                 entries.len()
             );
-            return Err(Fault::new(fault::TOO_MANY_ENTRIES, text));
+            return Err(SqsError::new(error::TOO_MANY_ENTRIES, text));
         }
         let mut all: Vec<(&str, Self)> = Vec::with_capacity(entries.len());
         for entry in entries {
             let Value::Object(entry) = entry else {
-                return Err(not(entry, "Entries", "Must be a list of structures."));
+                return Err(type_error(
+                    entry,
+                    "Entries",
+                    "Must be a list of structures.",
+                ));
             };
             let id = Self::from(entry).text("Id")?.unwrap_or_default();
             let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
             if !(1..=80).contains(&id.len()) || !id.chars().all(plain) {
                 let text = "A batch entry id can only contain alphanumeric characters, hyphens and underscores. It can be at most 80 \
                             letters long.";
-                return Err(Fault::new(fault::BATCH_ID, text));
+                return Err(SqsError::new(error::BATCH_ID, text));
             }
-            if all.iter().any(|(known, _)| *known == id) {
-                return Err(Fault::new(
-                    fault::IDS_NOT_DISTINCT,
+            if all.iter().any(|(key, _)| *key == id) {
+                return Err(SqsError::new(
+                    error::IDS_NOT_DISTINCT,
                     format!("Id {id} repeated."),
                 ));
             }
@@ -152,74 +156,74 @@ impl<'a> Fields<'a> {
         Ok(all)
     }
 
-    /// Attributes of a message.
-    pub fn attributes(self, member: &str) -> Result<Attributes, Fault> {
+    /// Parses the message attributes in the field `member`.
+    pub fn attributes(self, member: &str) -> Result<Attributes, SqsError> {
         let mut all = Attributes::new();
-        let Some(given) = self.object(member)? else {
+        let Some(supplied) = self.object(member)? else {
             return Ok(all);
         };
-        if given.len() > ATTRIBUTES_MAX {
+        if supplied.len() > ATTRIBUTES_MAX {
             let text = format!(
                 "Number of message attributes [{}] exceeds the allowed maximum [{ATTRIBUTES_MAX}].",
-                given.len()
+                supplied.len()
             );
-            return Err(Fault::new(fault::VALUE, text));
+            return Err(SqsError::new(error::VALUE, text));
         }
-        for (name, value) in given {
+        for (name, value) in supplied {
             all.insert(name.to_owned(), attribute(name, value)?);
         }
         Ok(all)
     }
 }
 
-/// One attribute of a message.
-pub fn attribute(name: &str, value: &Value) -> Result<Attribute, Fault> {
+/// Parses and validates one message attribute.
+pub fn attribute(name: &str, value: &Value) -> Result<Attribute, SqsError> {
     let reserved = ["aws.", "amazon."];
     let lower = name.to_ascii_lowercase();
-    if !attributes::is_name(name) || reserved.iter().any(|begin| lower.starts_with(begin)) {
+    if !attributes::is_valid_name(name) || reserved.iter().any(|prefix| lower.starts_with(prefix)) {
         let text = format!(
             "The message attribute name '{name}' is invalid. Attribute name can contain A-Z, a-z, 0-9, underscore (_), hyphen (-), \
              and period (.) characters."
         );
-        return Err(Fault::new(fault::VALUE, text));
+        return Err(SqsError::new(error::VALUE, text));
     }
     match value {
-        Value::Object(value) => typed(name, value.into()),
-        _ => Err(not(value, name, "Must be a structure.")),
+        Value::Object(value) => parse_typed_value(name, value.into()),
+        _ => Err(type_error(value, name, "Must be a structure.")),
     }
 }
 
-fn typed(name: &str, given: Fields<'_>) -> Result<Attribute, Fault> {
-    let wrong = |why: &str| {
-        Fault::new(
-            fault::VALUE,
-            format!("The message attribute '{name}' {why}"),
+fn parse_typed_value(name: &str, fields: Fields<'_>) -> Result<Attribute, SqsError> {
+    let invalid = |reason: &str| {
+        SqsError::new(
+            error::VALUE,
+            format!("The message attribute '{name}' {reason}"),
         )
     };
-    let kind = given.text("DataType")?.filter(|kind| !kind.is_empty());
-    let kind = kind.ok_or_else(|| wrong("must contain a non-empty message attribute type."))?;
-    if kind.len() > KIND_BYTES_MAX || !xml::can_say(kind) {
-        return Err(wrong("has an invalid message attribute type."));
+    let kind = fields.text("DataType")?.filter(|kind| !kind.is_empty());
+    let kind = kind.ok_or_else(|| invalid("must contain a non-empty message attribute type."))?;
+    if kind.len() > KIND_BYTES_MAX || !xml::is_valid_text(kind) {
+        return Err(invalid("has an invalid message attribute type."));
     }
     let base = kind.split('.').next().unwrap_or_default();
     let empty = || {
-        wrong(&format!(
+        invalid(&format!(
             "must contain a non-empty message attribute value for message attribute type '{kind}'."
         ))
     };
     let binary = base == "Binary";
     let value = match base {
         "String" | "Number" => {
-            let text = given.text("StringValue")?.filter(|text| !text.is_empty());
+            let text = fields.text("StringValue")?.filter(|text| !text.is_empty());
             let text = text.ok_or_else(empty)?;
-            if !xml::can_say(text) {
-                return Err(Fault::new(
-                    fault::CONTENTS,
+            if !xml::is_valid_text(text) {
+                return Err(SqsError::new(
+                    error::CONTENTS,
                     format!("The message attribute '{name}' has characters that are not allowed."),
                 ));
             }
             if base == "Number" && !text.parse::<f64>().is_ok_and(f64::is_finite) {
-                return Err(wrong(&format!(
+                return Err(invalid(&format!(
                     "has a value that is no number: '{}'.",
                     text.chars().take(50).collect::<String>()
                 )));
@@ -227,12 +231,12 @@ fn typed(name: &str, given: Fields<'_>) -> Result<Attribute, Fault> {
             text.as_bytes().to_vec()
         }
         "Binary" => {
-            let text = given.text("BinaryValue")?.filter(|text| !text.is_empty());
+            let text = fields.text("BinaryValue")?.filter(|text| !text.is_empty());
             let bytes = STANDARD.decode(text.ok_or_else(empty)?);
-            bytes.map_err(|_| wrong("has a BinaryValue that is not base64."))?
+            bytes.map_err(|_| invalid("has a BinaryValue that is not base64."))?
         }
         _ => {
-            return Err(wrong(
+            return Err(invalid(
                 "has an invalid message attribute type, the set of supported type prefixes is Binary, Number, and String.",
             ));
         }
@@ -244,9 +248,9 @@ fn typed(name: &str, given: Fields<'_>) -> Result<Attribute, Fault> {
     })
 }
 
-/// Attributes as they are answered.
-pub fn shown(attributes: &Attributes) -> serde_json::Value {
-    let one = |attribute: &Attribute| {
+/// Renders message attributes for a response.
+pub fn attributes_to_json(attributes: &Attributes) -> serde_json::Value {
+    let render = |attribute: &Attribute| {
         let (member, text) = match attribute.binary {
             true => ("BinaryValue", STANDARD.encode(&attribute.value)),
             false => (
@@ -258,7 +262,7 @@ pub fn shown(attributes: &Attributes) -> serde_json::Value {
     };
     let pairs = attributes
         .iter()
-        .map(|(name, attribute)| (name.clone(), one(attribute)));
+        .map(|(name, attribute)| (name.clone(), render(attribute)));
     pairs.collect()
 }
 
@@ -267,11 +271,11 @@ mod test {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::sqs::Members;
-    use crate::wire::test::asked;
+    use crate::sqs::ParsedRequest;
+    use crate::wire::test::test_request;
 
-    fn fields(value: Value) -> Members {
-        Members::of(asked(
+    fn fields(value: Value) -> ParsedRequest {
+        ParsedRequest::from_request(test_request(
             "POST",
             "/",
             &[("x-amz-target", "")],
@@ -281,38 +285,44 @@ mod test {
     }
 
     #[test]
-    fn a_number_may_be_a_text_and_has_a_range() {
+    fn number_may_be_a_string_and_must_be_in_range() {
         let map =
             fields(json!({"DelaySeconds": "901", "a": 5, "b": "5", "c": -1, "d": 1.5, "e": []}));
-        let fault = map.fields().number("DelaySeconds", 0..=900).unwrap_err();
+        let error = map.fields().number("DelaySeconds", 0..=900).unwrap_err();
         assert_eq!(
-            fault.text,
+            error.text,
             "Value 901 for parameter DelaySeconds is invalid. Reason: DelaySeconds must be >= 0 and <= 900."
         );
-        for (name, want) in [("a", Ok(Some(5))), ("b", Ok(Some(5))), ("none", Ok(None))] {
-            assert_eq!(map.fields().number(name, 0..=9), want);
+        for (name, expected) in [("a", Ok(Some(5))), ("b", Ok(Some(5))), ("none", Ok(None))] {
+            assert_eq!(map.fields().number(name, 0..=9), expected);
         }
         for name in ["c", "d", "e"] {
             assert_eq!(
                 map.fields().number(name, 0..=9).unwrap_err().kind,
-                fault::VALUE
+                error::VALUE
             );
         }
     }
 
     #[test]
-    fn an_attribute_is_of_a_known_type_with_a_value_that_fits() {
+    fn attribute_needs_a_known_type_and_a_matching_value() {
         let read = |value: Value| {
             let map = fields(json!({"MessageAttributes": {"n": value}}));
             map.fields().attributes("MessageAttributes")
         };
-        let good = json!({"DataType": "Number.int", "StringValue": "42"});
-        assert_eq!(read(good.clone()).unwrap()["n"].value, b"42");
-        assert_eq!(shown(&read(good.clone()).unwrap()), json!({"n": good}));
+        let valid = json!({"DataType": "Number.int", "StringValue": "42"});
+        assert_eq!(read(valid.clone()).unwrap()["n"].value, b"42");
+        assert_eq!(
+            attributes_to_json(&read(valid.clone()).unwrap()),
+            json!({"n": valid})
+        );
         let bytes = json!({"DataType": "Binary", "BinaryValue": "AP8="});
         assert_eq!(read(bytes.clone()).unwrap()["n"].value, [0, 255]);
-        assert_eq!(shown(&read(bytes.clone()).unwrap()), json!({"n": bytes}));
-        for wrong in [
+        assert_eq!(
+            attributes_to_json(&read(bytes.clone()).unwrap()),
+            json!({"n": bytes})
+        );
+        for invalid in [
             json!({}),
             json!({"DataType": "String"}),
             json!({"DataType": "String", "StringValue": ""}),
@@ -322,34 +332,34 @@ mod test {
             json!("a"),
         ] {
             assert_eq!(
-                read(wrong.clone()).unwrap_err().kind,
-                fault::VALUE,
-                "{wrong}"
+                read(invalid.clone()).unwrap_err().kind,
+                error::VALUE,
+                "{invalid}"
             );
         }
     }
 
     #[test]
-    fn a_batch_has_entries_with_ids_of_their_own() {
+    fn batch_entries_need_distinct_valid_ids() {
         let kind = |entries: Value| {
             let map = fields(json!({"Entries": entries}));
             let read = map.fields().entries("SendMessageBatch", 2);
             read.map(|entries| entries.len())
-                .map_err(|fault| fault.kind)
+                .map_err(|error| error.kind)
         };
         assert_eq!(kind(json!([{"Id": "a"}, {"Id": "b"}])), Ok(2));
-        assert_eq!(kind(json!([])), Err(fault::EMPTY_BATCH));
+        assert_eq!(kind(json!([])), Err(error::EMPTY_BATCH));
         assert_eq!(
             kind(json!([{"Id": "a"}, {"Id": "a"}])),
-            Err(fault::IDS_NOT_DISTINCT)
+            Err(error::IDS_NOT_DISTINCT)
         );
         assert_eq!(
             kind(json!([{"Id": "a"}, {"Id": "b"}, {"Id": "c"}])),
-            Err(fault::TOO_MANY_ENTRIES)
+            Err(error::TOO_MANY_ENTRIES)
         );
         for id in ["", "a b", &"i".repeat(81)] {
-            assert_eq!(kind(json!([{"Id": id}])), Err(fault::BATCH_ID), "{id}");
+            assert_eq!(kind(json!([{"Id": id}])), Err(error::BATCH_ID), "{id}");
         }
-        assert_eq!(kind(json!("a")), Err(fault::VALUE));
+        assert_eq!(kind(json!("a")), Err(error::VALUE));
     }
 }

@@ -1,21 +1,21 @@
-//! Amazon SQS: its 23 actions in both of its wire forms, JSON and query, over the broker's queues.
+//! Amazon SQS: its 23 actions in both the JSON and the query protocol, implemented on the broker's queues.
 //!
-//! Shape: whichever form a request has, its members are read from one JSON object ([`members`] makes it, [`fields`]
-//! reads it) and its answer is a [`Said`]; an action is a function between the two. What SQS knows of a queue and AMQP does not is in
-//! the queue's settings ([`settings`]).
-//! Invariants: a message is answered for when it is confirmed; what changes queues goes on when its client leaves.
-//! Not here: signatures, the rules of queues.
+//! A request in either protocol becomes one JSON object ([`members`] builds it, and [`fields`] reads it). Each action is a function from
+//! that object to a [`ResponseWriter`]. Queue attributes that AMQP lacks are stored in the queue's settings ([`settings`]).
+//!
+//! A send succeeds only after the message is confirmed. An action that changes queues completes even if its client disconnects. Signatures
+//! are verified in `sigv4`, and the queue semantics are in the lower layers.
 
-mod fault;
+mod error;
 mod fields;
-mod members;
-mod moves;
+mod move_tasks;
 mod names;
+mod parsed_request;
 mod policy;
 mod query;
 mod queues;
 mod receive;
-mod said;
+mod response_writer;
 mod send;
 mod settings;
 mod settle;
@@ -28,35 +28,35 @@ use axum::body::Body;
 use axum::http::{HeaderName, HeaderValue, Response, header};
 use serde_json::{Map, Value, json};
 
-pub use self::fault::Fault;
+pub use self::error::SqsError;
 use self::fields::Fields;
-use self::members::Members;
-use self::said::Said;
-pub use self::send::{known_by, sequence_number, written};
+use self::parsed_request::ParsedRequest;
+use self::response_writer::ResponseWriter;
+pub use self::send::{content_deduplication_id, format_sequence_number, sequence_number};
 use super::attributes::Attribute;
 use super::error::uuid;
 pub use super::messages::SENDER;
-use super::wire::Form;
-use super::{QueueRequest, Queues};
-use leveret_core::Direct;
+use super::wire::WireProtocol;
+use super::{QueueApi, QueueRequest};
+use leveret_core::DirectClient;
 
-/// A message's attribute by its name, as SNS has them too.
+/// Parses a message attribute. SNS uses the same format.
 ///
 /// # Errors
-/// What is wrong with it.
-pub fn attribute(name: &str, value: &Value) -> Result<Attribute, Fault> {
+/// Fails if the name, type or value is invalid.
+pub fn attribute(name: &str, value: &Value) -> Result<Attribute, SqsError> {
     fields::attribute(name, &value.into())
 }
 
-/// What an action answers; nothing where there is nothing to say.
-type Answer<T = Map<String, Value>> = Result<Option<T>, Fault>;
+/// An action's result, which is `None` if the response has no fields.
+type ActionResult<T = Map<String, Value>> = Result<Option<T>, SqsError>;
 
-/// About what an answer takes for a message, beside its body.
+/// The approximate size of one message in a response, excluding its body.
 const ITEM_BYTES: usize = 192;
 
 const TARGET: &str = "AmazonSQS.";
 
-/// Every action.
+/// The names of all actions.
 const ACTIONS: [&str; 23] = [
     "AddPermission",
     "CancelMessageMoveTask",
@@ -83,79 +83,81 @@ const ACTIONS: [&str; 23] = [
     "UntagQueue",
 ];
 
-/// One request whose user is known.
-struct Call {
-    queues: Arc<Queues>,
+/// An authenticated request.
+struct SqsCall {
+    queues: Arc<QueueApi>,
     action: &'static str,
-    form: Form,
-    /// Until it waits for messages: thousands do, and none keeps the buffer that its request came in.
-    members: Option<Members>,
-    /// What URLs in the answer begin with.
-    base: String,
+    form: WireProtocol,
+    /// Dropped before a long poll starts, so that thousands of waiting polls do not hold their request buffers.
+    members: Option<ParsedRequest>,
+    /// The base of the URLs in the response.
+    base_url: String,
     user: String,
-    /// The key's; a request may name another by its account.
+    /// The access key's virtual host. A request may name another one by its account ID.
     vhost: String,
 }
 
-/// Answers a request.
-pub async fn answer(queues: Arc<Queues>, asked: QueueRequest) -> Response<Body> {
-    let (begun, form) = (Instant::now(), asked.form());
-    let named = named(&asked);
-    let action = ACTIONS.into_iter().find(|known| named == Some(*known));
-    let answer = match Call::read(&queues, asked, action) {
+/// Handles an SQS request.
+pub async fn sqs_response(queues: Arc<QueueApi>, request: QueueRequest) -> Response<Body> {
+    let (started, form) = (Instant::now(), request.protocol());
+    let action_name = action_name(&request);
+    let action = ACTIONS
+        .into_iter()
+        .find(|known| action_name == Some(*known));
+    let sqs_response = match SqsCall::from_request(&queues, request, action) {
         Ok(call) => queues
             .run_action(call.action, call.perform())
             .await
-            .unwrap_or_else(|timeout| Err(Fault::new(fault::UNAVAILABLE, timeout.0))),
-        Err(fault) => Err(fault),
+            .unwrap_or_else(|timeout| Err(SqsError::new(error::UNAVAILABLE, timeout.0))),
+        Err(error) => Err(error),
     };
     let stats = &queues.node.stats;
-    stats.queue_request("sqs", action, answer.is_ok(), begun.elapsed());
+    stats.record_queue_request("sqs", action, sqs_response.is_ok(), started.elapsed());
     match form {
-        Form::SqsJson => in_json(answer, &uuid()),
-        _ => in_xml(answer, action.unwrap_or_default(), &uuid()),
+        WireProtocol::SqsJson => json_response(sqs_response, &uuid()),
+        _ => xml_response(sqs_response, action.unwrap_or_default(), &uuid()),
     }
 }
 
-/// What the request wants, as it says it.
-fn named(asked: &QueueRequest) -> Option<&str> {
-    match &asked.target {
+/// Returns the action name in a request.
+fn action_name(request: &QueueRequest) -> Option<&str> {
+    match &request.target {
         Some(target) => target.strip_prefix(TARGET),
-        None => asked.parameter("Action"),
+        None => request.parameter("Action"),
     }
 }
 
-impl Call {
-    /// What is asked, by whom.
-    fn read(
-        queues: &Arc<Queues>,
-        asked: QueueRequest,
+impl SqsCall {
+    /// Validates and authenticates a request.
+    fn from_request(
+        queues: &Arc<QueueApi>,
+        request: QueueRequest,
         action: Option<&'static str>,
-    ) -> Result<Self, Fault> {
+    ) -> Result<Self, SqsError> {
         let Some(action) = action else {
-            let text = match named(&asked) {
+            let text = match action_name(&request) {
                 Some(name) => format!(
                     "The action {} is not valid for this web service.",
                     name.chars().take(80).collect::<String>()
                 ),
                 None => "The request names no action.".to_owned(),
             };
-            return Err(Fault::new(fault::ACTION, text));
+            return Err(SqsError::new(error::ACTION, text));
         };
-        let key = queues.signer(&asked)?;
+        let key = queues.signer(&request)?;
         Ok(Self {
             queues: Arc::clone(queues),
             action,
-            form: asked.form(),
-            base: queues.base(&asked),
-            members: Some(Members::of(asked)?),
+            form: request.protocol(),
+            base_url: queues.base_url(&request),
+            members: Some(ParsedRequest::from_request(request)?),
             user: key.user,
             vhost: key.vhost,
         })
     }
 
     /// Dispatches the action. The handlers are boxed so that a long poll does not reserve memory for the largest of them.
-    async fn perform(mut self) -> Answer<Said> {
+    async fn perform(mut self) -> ActionResult<ResponseWriter> {
         match self.action {
             "ReceiveMessage" => self.receive().await,
             "SendMessage" => Box::pin(self.send()).await,
@@ -165,8 +167,8 @@ impl Call {
             "ChangeMessageVisibility" => Box::pin(self.change_visibility()).await,
             "ChangeMessageVisibilityBatch" => Box::pin(self.change_visibilities()).await,
             _ => {
-                let members = Box::pin(self.act()).await?;
-                Ok(members.map(|members| self.say(0).with(&members)))
+                let members = Box::pin(self.dispatch()).await?;
+                Ok(members.map(|members| self.response_writer(0).with_fields(&members)))
             }
         }
     }
@@ -174,19 +176,19 @@ impl Call {
     fn fields(&self) -> Fields<'_> {
         self.members
             .as_ref()
-            .map(Members::fields)
+            .map(ParsedRequest::fields)
             .unwrap_or_default()
     }
 
-    fn say(&self, bytes: usize) -> Said {
-        Said::new(self.form, self.action, bytes)
+    fn response_writer(&self, bytes: usize) -> ResponseWriter {
+        ResponseWriter::new(self.form, self.action, bytes)
     }
 
-    fn direct(&self, vhost: &str) -> Direct {
-        Direct::new(&self.queues.node, &self.user, vhost)
+    fn direct(&self, vhost: &str) -> DirectClient {
+        DirectClient::new(&self.queues.node, &self.user, vhost)
     }
 
-    async fn act(&self) -> Answer {
+    async fn dispatch(&self) -> ActionResult {
         match self.action {
             "AddPermission" => self.add_permission().await,
             "CancelMessageMoveTask" => self.cancel_move().await,
@@ -204,33 +206,33 @@ impl Call {
             "StartMessageMoveTask" => self.start_move().await,
             "TagQueue" => self.tag().await,
             "UntagQueue" => self.untag().await,
-            other => Err(Fault::new(
-                fault::INTERNAL,
+            other => Err(SqsError::new(
+                error::INTERNAL,
                 format!("{other} is not served."),
             )),
         }
     }
 }
 
-/// An answer with these members.
-fn said(members: Value) -> Answer {
+/// Returns a successful result with these fields.
+fn respond_with(members: Value) -> ActionResult {
     match members {
         Value::Object(members) => Ok(Some(members)),
         _ => Ok(None),
     }
 }
 
-/// What the answer to a batch needs of its request. That is not kept while the disk is waited for: its memory serves the next one, on
-/// the same core.
+/// The parts of a batch request that its response needs. The request itself is freed before waiting for the disk, so that the next request
+/// on the same core can reuse its memory.
 struct BatchIds {
-    /// Each before a space; none has one.
+    /// The entry IDs, each followed by a space. IDs never contain spaces.
     ids: String,
-    form: Form,
+    form: WireProtocol,
     action: &'static str,
 }
 
 impl BatchIds {
-    fn of(call: &Call, entries: &[(&str, Fields<'_>)]) -> Self {
+    fn from_entries(call: &SqsCall, entries: &[(&str, Fields<'_>)]) -> Self {
         let mut ids = String::with_capacity(entries.iter().map(|(id, _)| id.len() + 1).sum());
         ids.extend(entries.iter().flat_map(|(id, _)| [id, " "]));
         Self {
@@ -240,24 +242,28 @@ impl BatchIds {
         }
     }
 
-    /// What became of the batch: each entry by itself.
-    fn answer<T>(&self, results: &[Result<T, Fault>], say: impl Fn(&T, &mut Said)) -> Said {
-        let mut said = Said::new(self.form, self.action, results.len() * ITEM_BYTES);
+    /// Writes the batch's response, with a result for each entry.
+    fn write_results<T>(
+        &self,
+        results: &[Result<T, SqsError>],
+        write_success: impl Fn(&T, &mut ResponseWriter),
+    ) -> ResponseWriter {
+        let mut writer = ResponseWriter::new(self.form, self.action, results.len() * ITEM_BYTES);
         let all = || self.ids.split_ascii_whitespace().zip(results);
-        // Some SDKs want both lists, others neither when it is empty; those who do not look do not mind.
+        // Always write both lists. Some SDKs require both, and the others accept an empty one.
         let failed = all().filter_map(|(id, result)| Some((id, result.as_ref().err()?)));
-        said.list("Failed", failed, |said, (id, fault)| {
-            said.value("SenderFault", &fault.is_senders().into());
-            said.text("Code", fault.kind.code);
-            said.text("Message", &fault.text);
-            said.text("Id", id);
+        writer.list("Failed", failed, |writer, (id, error)| {
+            writer.value("SenderFault", &error.is_client_error().into());
+            writer.text("Code", error.kind.code);
+            writer.text("Message", &error.text);
+            writer.text("Id", id);
         });
         let successful = all().filter_map(|(id, result)| Some((id, result.as_ref().ok()?)));
-        said.list("Successful", successful, |said, (id, good)| {
-            say(good, said);
-            said.text("Id", id);
+        writer.list("Successful", successful, |writer, (id, success)| {
+            write_success(success, writer);
+            writer.text("Id", id);
         });
-        said
+        writer
     }
 }
 
@@ -268,22 +274,22 @@ fn response(status: u16, kind: &'static str, id: &str, body: impl Into<Body>) ->
     response.body(body.into()).unwrap_or_default()
 }
 
-fn in_json(answer: Answer<Said>, id: &str) -> Response<Body> {
+fn json_response(result: ActionResult<ResponseWriter>, id: &str) -> Response<Body> {
     const KIND: &str = "application/x-amz-json-1.0";
-    match answer {
+    match result {
         Ok(None) => response(200, KIND, id, "{}"),
-        Ok(Some(said)) => response(200, KIND, id, said.body(id)),
-        Err(fault) => {
-            let name = format!("com.amazonaws.sqs#{}", fault.kind.name);
-            let body = json!({"__type": name, "message": fault.text});
-            let mut response = response(fault.kind.status, KIND, id, body.to_string());
-            let whose = if fault.is_senders() {
+        Ok(Some(writer)) => response(200, KIND, id, writer.into_body(id)),
+        Err(error) => {
+            let name = format!("com.amazonaws.sqs#{}", error.kind.name);
+            let body = json!({"__type": name, "message": error.text});
+            let mut response = response(error.kind.status, KIND, id, body.to_string());
+            let fault_side = if error.is_client_error() {
                 "Sender"
             } else {
                 "Receiver"
             };
-            // What SDKs name the error by, as long as they are compatible with the query form.
-            if let Ok(code) = HeaderValue::from_str(&format!("{};{whose}", fault.kind.code)) {
+            // SDKs that remain compatible with the query protocol identify the error by this header.
+            if let Ok(code) = HeaderValue::from_str(&format!("{};{fault_side}", error.kind.code)) {
                 response.headers_mut().insert("x-amzn-query-error", code);
             }
             response
@@ -291,14 +297,14 @@ fn in_json(answer: Answer<Said>, id: &str) -> Response<Body> {
     }
 }
 
-fn in_xml(answer: Answer<Said>, action: &str, id: &str) -> Response<Body> {
+fn xml_response(result: ActionResult<ResponseWriter>, action: &str, id: &str) -> Response<Body> {
     const KIND: &str = "text/xml";
-    match answer {
-        Ok(None) => response(200, KIND, id, query::answer(action, None, id)),
-        Ok(Some(said)) => response(200, KIND, id, said.body(id)),
-        Err(fault) => {
-            let body = query::fault(fault.is_senders(), fault.kind.code, &fault.text, id);
-            response(fault.kind.status, KIND, id, body)
+    match result {
+        Ok(None) => response(200, KIND, id, query::response_xml(action, None, id)),
+        Ok(Some(writer)) => response(200, KIND, id, writer.into_body(id)),
+        Err(error) => {
+            let body = query::error_xml(error.is_client_error(), error.kind.code, &error.text, id);
+            response(error.kind.status, KIND, id, body)
         }
     }
 }

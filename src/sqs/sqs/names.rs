@@ -1,24 +1,24 @@
-//! What queues are called: URLs, ARNs, and names that may be given to new ones.
+//! Queue URLs and ARNs, and the naming rules for new queues.
 //!
-//! Clients echo URLs, and make them by hand: a queue is the last part of the path, whatever stands before it, but for an account
-//! that is a vhost's. Any queue of the broker is reached by its name; only new ones have SQS's rules.
+//! Clients both echo URLs and build them by hand, so the last path segment is taken as the queue's name. The rest is ignored, except for an
+//! account ID that belongs to a virtual host. Any existing queue can be addressed by name; SQS's naming rules apply only to new queues.
 
 use std::sync::Arc;
 
-use super::fault::{self, Fault};
-use super::{Call, Fields};
-use leveret_base::text::escaped;
+use super::error::{self, SqsError};
+use super::{Fields, SqsCall};
+use leveret_base::text::percent_encode;
 use leveret_management::api::decode;
 use leveret_topology::QueueRecord;
 
 pub const FIFO: &str = ".fifo";
 const NAME_MAX: usize = 80;
 
-/// Whether a new queue may be called so.
+/// Checks that a name is valid for a new queue.
 ///
 /// # Errors
-/// If not.
-pub fn check_new(name: &str) -> Result<(), Fault> {
+/// Fails if the name breaks SQS's rules.
+pub fn check_new_name(name: &str) -> Result<(), SqsError> {
     let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let stem = name.strip_suffix(FIFO).unwrap_or(name);
     if name.len() <= NAME_MAX && !stem.is_empty() && stem.chars().all(plain) {
@@ -26,11 +26,11 @@ pub fn check_new(name: &str) -> Result<(), Fault> {
     }
     let text =
         "Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length";
-    Err(Fault::new(fault::VALUE, text))
+    Err(SqsError::new(error::VALUE, text))
 }
 
-/// Account and name of a URL or a path.
-fn read_url(url: &str) -> Option<(&str, String)> {
+/// Returns the account ID and queue name in a URL or a path.
+fn parse_url(url: &str) -> Option<(&str, String)> {
     let path = match url.split_once("://") {
         Some((_, rest)) => rest.split_once('/')?.1,
         None => url,
@@ -43,14 +43,14 @@ fn read_url(url: &str) -> Option<(&str, String)> {
 }
 
 /// Account and name of `arn:aws:sqs:REGION:ACCOUNT:NAME`.
-fn read_arn(arn: &str) -> Option<(&str, &str)> {
+fn parse_arn(arn: &str) -> Option<(&str, &str)> {
     let mut parts = arn.splitn(6, ':');
     let head = (parts.next()?, parts.next()?, parts.next()?);
     let (_, account, name) = (parts.next()?, parts.next()?, parts.next()?);
     (head.0 == "arn" && head.2 == "sqs" && !name.is_empty()).then_some((account, name))
 }
 
-impl Call {
+impl SqsCall {
     /// The URL of a queue.
     pub fn url(&self, queue: &QueueRecord) -> String {
         self.url_of(&queue.vhost, &queue.name)
@@ -58,7 +58,7 @@ impl Call {
 
     pub fn url_of(&self, vhost: &str, name: &str) -> String {
         let account = self.queues.account(vhost);
-        format!("{}/{account}/{}", self.base, escaped(name))
+        format!("{}/{account}/{}", self.base_url, percent_encode(name))
     }
 
     /// The ARN of a queue.
@@ -67,34 +67,34 @@ impl Call {
         format!("arn:aws:sqs:{region}:{}:{name}", self.queues.account(vhost))
     }
 
-    fn vhost_named(&self, account: &str) -> String {
-        let vhost = self.queues.vhost_of(account);
+    fn vhost_for_account(&self, account: &str) -> String {
+        let vhost = self.queues.vhost_of_account(account);
         vhost.unwrap_or_else(|| self.vhost.clone())
     }
 
-    /// A queue that the user may know of.
-    pub fn look_up(&self, vhost: &str, name: &str) -> Result<Arc<QueueRecord>, Fault> {
-        let found = self.queues.look_up(&self.user, vhost, name)?;
-        found.ok_or_else(Fault::no_queue)
+    /// Looks up a queue that the user may see.
+    pub fn find_queue(&self, vhost: &str, name: &str) -> Result<Arc<QueueRecord>, SqsError> {
+        let found = self.queues.find_queue(&self.user, vhost, name)?;
+        found.ok_or_else(SqsError::no_queue)
     }
 
     /// The queue that `QueueUrl` names.
-    pub fn queue(&self) -> Result<Arc<QueueRecord>, Fault> {
-        let url = self.fields().need("QueueUrl")?;
-        let (account, name) = read_url(url).ok_or_else(Fault::no_queue)?;
-        self.look_up(&self.vhost_named(account), &name)
+    pub fn queue(&self) -> Result<Arc<QueueRecord>, SqsError> {
+        let url = self.fields().require("QueueUrl")?;
+        let (account, name) = parse_url(url).ok_or_else(SqsError::no_queue)?;
+        self.find_queue(&self.vhost_for_account(account), &name)
     }
 
     /// The queue that an ARN names.
-    pub fn queue_of(&self, arn: &str) -> Result<Arc<QueueRecord>, Fault> {
-        let (account, name) = read_arn(arn).ok_or_else(Fault::no_queue)?;
-        self.look_up(&self.vhost_named(account), name)
+    pub fn queue_in_arn(&self, arn: &str) -> Result<Arc<QueueRecord>, SqsError> {
+        let (account, name) = parse_arn(arn).ok_or_else(SqsError::no_queue)?;
+        self.find_queue(&self.vhost_for_account(account), name)
     }
 
-    /// The vhost in which `QueueName` is looked for.
-    pub fn vhost_wanted(&self, fields: Fields<'_>) -> Result<String, Fault> {
+    /// Returns the virtual host in which to look up `QueueName`.
+    pub fn requested_vhost(&self, fields: Fields<'_>) -> Result<String, SqsError> {
         let owner = fields.text("QueueOwnerAWSAccountId")?;
-        Ok(owner.map_or_else(|| self.vhost.clone(), |owner| self.vhost_named(owner)))
+        Ok(owner.map_or_else(|| self.vhost.clone(), |owner| self.vhost_for_account(owner)))
     }
 }
 
@@ -119,16 +119,16 @@ mod test {
             ("/000000000000/my%20queue%2F1", "000000000000", "my queue/1"),
             ("orders", "", "orders"),
         ] {
-            assert_eq!(read_url(url), Some((account, name.to_owned())), "{url}");
+            assert_eq!(parse_url(url), Some((account, name.to_owned())), "{url}");
         }
         for url in ["", "http://localhost", "http://localhost/", "/a/%ff"] {
-            assert_eq!(read_url(url), None, "{url}");
+            assert_eq!(parse_url(url), None, "{url}");
         }
     }
 
     #[test]
-    fn the_name_in_an_arn_is_all_behind_the_fifth_colon() {
-        let read = read_arn("arn:aws:sqs:us-east-1:000000000000:a:b");
+    fn arn_name_is_everything_after_the_fifth_colon() {
+        let read = parse_arn("arn:aws:sqs:us-east-1:000000000000:a:b");
         assert_eq!(read, Some(("000000000000", "a:b")));
         for arn in [
             "",
@@ -136,17 +136,17 @@ mod test {
             "arn:aws:sns:us-east-1:000000000000:a",
             "arn:aws:sqs:us-east-1:000000000000:",
         ] {
-            assert_eq!(read_arn(arn), None, "{arn}");
+            assert_eq!(parse_arn(arn), None, "{arn}");
         }
     }
 
     #[test]
-    fn new_queues_have_plain_names() {
-        for good in ["a", "a-b_9", "a.fifo", &"n".repeat(80)] {
-            assert!(check_new(good).is_ok(), "{good}");
+    fn new_queue_names_are_validated() {
+        for valid in ["a", "a-b_9", "a.fifo", &"n".repeat(80)] {
+            assert!(check_new_name(valid).is_ok(), "{valid}");
         }
-        for bad in ["", ".fifo", "a.b", "ä", "/my/test", &"n".repeat(81)] {
-            assert!(check_new(bad).is_err(), "{bad}");
+        for invalid in ["", ".fifo", "a.b", "ä", "/my/test", &"n".repeat(81)] {
+            assert!(check_new_name(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -1,24 +1,24 @@
-//! Attributes that are JSON: where dead letters go, who may send theirs here, and who else may use a queue.
+//! The queue attributes that are JSON documents: `RedrivePolicy`, `RedriveAllowPolicy` and `Policy`.
 //!
-//! The last is kept and given back: rights are those of the broker's users.
+//! `Policy` is stored and returned but not enforced; the broker's user permissions apply instead.
 
 use serde_json::{Map, Value, json};
 
-use super::fault::{self, Fault};
+use super::error::{self, SqsError};
 use super::settings;
-use super::{Answer, Call};
-use crate::given::{kept, put, word};
+use super::{ActionResult, SqsCall};
+use crate::settings::{put_setting, text_setting, text_value};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_topology::QueueRecord;
 
-pub use crate::given::{DEAD_LETTER_QUEUE, RECEIVE_LIMIT};
+pub use crate::settings::{DEAD_LETTER_QUEUE, RECEIVE_LIMIT};
 pub const MAX_RECEIVES: &str = "maxReceiveCount";
 const ALLOW: &str = "text.RedriveAllowPolicy";
 const POLICY: &str = "text.Policy";
 const SOURCES_MAX: usize = 10;
 const ACTIONS_MAX: usize = 7;
-/// What AddPermission can let others do.
-const SHARED: [&str; 8] = [
+/// The actions that AddPermission can grant.
+const SHAREABLE_ACTIONS: [&str; 8] = [
     "*",
     "ChangeMessageVisibility",
     "DeleteMessage",
@@ -29,8 +29,8 @@ const SHARED: [&str; 8] = [
     "SendMessage",
 ];
 
-/// An attribute as an object of JSON, numbers in texts as numbers; `None` if it is none.
-pub fn read(text: &str) -> Option<Map<String, Value>> {
+/// Parses an attribute as a JSON object, converting a string `maxReceiveCount` to a number. Returns `None` if it is not an object.
+pub fn parse_policy(text: &str) -> Option<Map<String, Value>> {
     let Ok(Value::Object(mut policy)) = serde_json::from_str(text) else {
         return None;
     };
@@ -42,21 +42,21 @@ pub fn read(text: &str) -> Option<Map<String, Value>> {
     Some(policy)
 }
 
-fn redrive_fault(value: &str, reason: &str) -> Fault {
-    Fault::value(value, "RedrivePolicy", reason)
+fn redrive_error(value: &str, reason: &str) -> SqsError {
+    SqsError::value(value, "RedrivePolicy", reason)
 }
 
-/// Whether `RedriveAllowPolicy` may be so.
+/// Validates a `RedriveAllowPolicy`.
 ///
 /// # Errors
-/// If not.
-pub fn check_allow(value: &str) -> Result<(), Fault> {
-    let wrong = |reason: &str| Err(Fault::value(value, "RedriveAllowPolicy", reason));
+/// Fails if the policy is malformed or inconsistent.
+pub fn check_redrive_allow_policy(value: &str) -> Result<(), SqsError> {
+    let invalid = |reason: &str| Err(SqsError::value(value, "RedriveAllowPolicy", reason));
     if value.is_empty() {
         return Ok(());
     }
-    let Some(policy) = read(value) else {
-        return wrong("It is not an object of JSON.");
+    let Some(policy) = parse_policy(value) else {
+        return invalid("It is not an object of JSON.");
     };
     let sources = policy
         .get("sourceQueueArns")
@@ -67,15 +67,15 @@ pub fn check_allow(value: &str) -> Result<(), Fault> {
     ) {
         (Some("allowAll" | "denyAll"), None) => Ok(()),
         (Some("byQueue"), Some(1..=SOURCES_MAX)) => Ok(()),
-        (Some("byQueue"), _) => wrong("byQueue needs sourceQueueArns, 1 to 10."),
-        (Some("allowAll" | "denyAll"), _) => wrong("Only byQueue has sourceQueueArns."),
-        _ => wrong("redrivePermission must be allowAll, denyAll or byQueue."),
+        (Some("byQueue"), _) => invalid("byQueue needs sourceQueueArns, 1 to 10."),
+        (Some("allowAll" | "denyAll"), _) => invalid("Only byQueue has sourceQueueArns."),
+        _ => invalid("redrivePermission must be allowAll, denyAll or byQueue."),
     }
 }
 
-/// Whether a queue takes the dead letters of another.
-fn allows(queue: &QueueRecord, source: &str) -> bool {
-    let Some(policy) = word(queue, ALLOW).and_then(|text| read(&text)) else {
+/// Whether a queue accepts dead letters from the queue with the ARN `source`.
+fn accepts_dead_letters_from(queue: &QueueRecord, source: &str) -> bool {
+    let Some(policy) = text_setting(queue, ALLOW).and_then(|text| parse_policy(&text)) else {
         return true;
     };
     match policy.get("redrivePermission").and_then(Value::as_str) {
@@ -88,70 +88,70 @@ fn allows(queue: &QueueRecord, source: &str) -> bool {
     }
 }
 
-impl Call {
-    /// `RedrivePolicy` as settings of the queue `name`.
-    pub fn redrive(
+impl SqsCall {
+    /// Converts a `RedrivePolicy` to settings of the queue `name`.
+    pub fn apply_redrive_policy(
         &self,
         settings: &mut FieldTable,
         (vhost, name): (&str, &str),
         fifo: bool,
         value: &str,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), SqsError> {
         if matches!(value.trim(), "" | "{}") {
-            put(settings, DEAD_LETTER_QUEUE, AMQPValue::Void);
-            put(settings, RECEIVE_LIMIT, AMQPValue::Void);
+            put_setting(settings, DEAD_LETTER_QUEUE, AMQPValue::Void);
+            put_setting(settings, RECEIVE_LIMIT, AMQPValue::Void);
             return Ok(());
         }
-        let policy = read(value);
-        let policy = policy.ok_or_else(|| redrive_fault(value, "It is not an object of JSON."))?;
-        let lacks = |key: &str| {
+        let policy = parse_policy(value);
+        let policy = policy.ok_or_else(|| redrive_error(value, "It is not an object of JSON."))?;
+        let missing = |key: &str| {
             let reason = format!("Redrive policy does not contain mandatory attribute: {key}.");
-            redrive_fault(value, &reason)
+            redrive_error(value, &reason)
         };
         let arn = policy.get("deadLetterTargetArn").and_then(Value::as_str);
-        let arn = arn.ok_or_else(|| lacks("deadLetterTargetArn"))?;
+        let arn = arn.ok_or_else(|| missing("deadLetterTargetArn"))?;
         let receives = policy
             .get(MAX_RECEIVES)
-            .ok_or_else(|| lacks(MAX_RECEIVES))?;
+            .ok_or_else(|| missing(MAX_RECEIVES))?;
         let receives = receives
             .as_i64()
             .filter(|receives| (1..=1000).contains(receives));
         let receives = receives.ok_or_else(|| {
-            redrive_fault(
+            redrive_error(
                 value,
                 "Invalid value for maxReceiveCount: must be a number from 1 to 1000.",
             )
         })?;
-        let target = self.queue_of(arn).map_err(|fault| match fault.kind {
-            fault::NO_QUEUE => Fault::new(
-                fault::NO_QUEUE,
+        let target = self.queue_in_arn(arn).map_err(|error| match error.kind {
+            error::NO_QUEUE => SqsError::new(
+                error::NO_QUEUE,
                 format!("The dead-letter queue {arn} does not exist."),
             ),
-            _ => fault,
+            _ => error,
         })?;
         if *target.vhost != *vhost || target.name == name {
-            return Err(redrive_fault(
+            return Err(redrive_error(
                 value,
                 "The dead-letter queue must be another queue of the same account.",
             ));
         }
         if settings::is_fifo(&target) != fifo {
             let text = "The dead-letter queue of a FIFO queue is a FIFO queue, that of a standard queue a standard one.";
-            return Err(Fault::new(fault::COMBINATION, text));
+            return Err(SqsError::new(error::COMBINATION, text));
         }
-        if !allows(&target, &self.arn(vhost, name)) {
-            return Err(redrive_fault(
+        if !accepts_dead_letters_from(&target, &self.arn(vhost, name)) {
+            return Err(redrive_error(
                 value,
                 "The redrive allow policy of the dead-letter queue does not allow it.",
             ));
         }
-        put(settings, DEAD_LETTER_QUEUE, kept(&target.name));
-        put(settings, RECEIVE_LIMIT, AMQPValue::LongLongInt(receives));
+        put_setting(settings, DEAD_LETTER_QUEUE, text_value(&target.name));
+        put_setting(settings, RECEIVE_LIMIT, AMQPValue::LongLongInt(receives));
         Ok(())
     }
 
     fn policy_of(&self, queue: &QueueRecord) -> Map<String, Value> {
-        let policy = word(queue, POLICY).and_then(|text| read(&text));
+        let policy = text_setting(queue, POLICY).and_then(|text| parse_policy(&text));
         policy.unwrap_or_else(|| {
             let mut policy = Map::new();
             let id = format!("{}/SQSDefaultPolicy", self.arn(&queue.vhost, &queue.name));
@@ -161,12 +161,12 @@ impl Call {
         })
     }
 
-    async fn keep_policy(
+    async fn store_policy(
         &self,
         queue: &QueueRecord,
         mut policy: Map<String, Value>,
         statements: Vec<Value>,
-    ) -> Answer {
+    ) -> ActionResult {
         let text = match statements.is_empty() {
             true => String::new(),
             false => {
@@ -175,45 +175,49 @@ impl Call {
             }
         };
         let mut settings = FieldTable::default();
-        put(&mut settings, POLICY, kept(&text));
+        put_setting(&mut settings, POLICY, text_value(&text));
         let direct = self.direct(&queue.vhost);
         direct
-            .give_queue(&queue.name, settings, Default::default())
+            .update_queue_settings(&queue.name, settings, Default::default())
             .await?;
         Ok(None)
     }
 
-    pub async fn add_permission(&self) -> Answer {
+    pub async fn add_permission(&self) -> ActionResult {
         let fields = self.fields();
-        let (queue, label) = (self.queue()?, fields.need("Label")?);
+        let (queue, label) = (self.queue()?, fields.require("Label")?);
         let (accounts, actions) = (fields.list("AWSAccountIds")?, fields.list("Actions")?);
         if actions.is_empty() {
-            return Err(Fault::missing("Actions"));
+            return Err(SqsError::missing("Actions"));
         }
         if accounts.is_empty() {
-            return Err(Fault::value("[]", "PrincipalId", "Unable to verify."));
+            return Err(SqsError::value("[]", "PrincipalId", "Unable to verify."));
         }
         if actions.len() > ACTIONS_MAX {
             let text = format!(
                 "{} Actions were found, maximum allowed is {ACTIONS_MAX}.",
                 actions.len()
             );
-            return Err(Fault::new(fault::OVER_LIMIT, text));
+            return Err(SqsError::new(error::OVER_LIMIT, text));
         }
         if let Some(other) = actions
             .iter()
-            .find(|action| !SHARED.contains(&action.as_str()))
+            .find(|action| !SHAREABLE_ACTIONS.contains(&action.as_str()))
         {
             let reason = "Only the queue owner is allowed to invoke this action.";
-            return Err(Fault::value(&format!("SQS:{other}"), "ActionName", reason));
+            return Err(SqsError::value(
+                &format!("SQS:{other}"),
+                "ActionName",
+                reason,
+            ));
         }
         let policy = self.policy_of(&queue);
         let mut statements = statements(&policy);
         if statements.iter().any(|statement| statement["Sid"] == label) {
-            return Err(Fault::value(label, "Label", "Already exists."));
+            return Err(SqsError::value(label, "Label", "Already exists."));
         }
-        // One is written without a list.
-        let some = |mut all: Vec<String>| match all.len() {
+        // A single item is written without an array.
+        let one_or_many = |mut all: Vec<String>| match all.len() {
             1 => json!(all.remove(0)),
             _ => json!(all),
         };
@@ -224,27 +228,27 @@ impl Call {
         statements.push(json!({
             "Sid": label,
             "Effect": "Allow",
-            "Principal": {"AWS": some(accounts.collect())},
-            "Action": some(actions.collect()),
+            "Principal": {"AWS": one_or_many(accounts.collect())},
+            "Action": one_or_many(actions.collect()),
             "Resource": self.arn(&queue.vhost, &queue.name),
         }));
-        self.keep_policy(&queue, policy, statements).await
+        self.store_policy(&queue, policy, statements).await
     }
 
-    pub async fn remove_permission(&self) -> Answer {
-        let (queue, label) = (self.queue()?, self.fields().need("Label")?);
+    pub async fn remove_permission(&self) -> ActionResult {
+        let (queue, label) = (self.queue()?, self.fields().require("Label")?);
         let policy = self.policy_of(&queue);
         let mut statements = statements(&policy);
         let before = statements.len();
         statements.retain(|statement| statement["Sid"] != label);
         if statements.len() == before {
-            return Err(Fault::value(
+            return Err(SqsError::value(
                 label,
                 "Label",
                 "can't find label on existing policy.",
             ));
         }
-        self.keep_policy(&queue, policy, statements).await
+        self.store_policy(&queue, policy, statements).await
     }
 }
 
@@ -258,30 +262,30 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_policy_is_the_same_whether_its_number_is_a_text() {
+    fn max_receive_count_may_be_a_string_or_a_number() {
         let text = r#"{"maxReceiveCount":"5","deadLetterTargetArn":"a"}"#;
         let number = r#"{"deadLetterTargetArn": "a", "maxReceiveCount": 5}"#;
-        assert_eq!(read(text), read(number));
-        assert_eq!(read("[]"), None);
+        assert_eq!(parse_policy(text), parse_policy(number));
+        assert_eq!(parse_policy("[]"), None);
     }
 
     #[test]
-    fn who_may_send_dead_letters_is_said_completely() {
-        for good in [
+    fn redrive_allow_policy_must_be_complete() {
+        for valid in [
             "",
             r#"{"redrivePermission":"denyAll"}"#,
             r#"{"redrivePermission":"byQueue","sourceQueueArns":["a"]}"#,
         ] {
-            assert_eq!(check_allow(good), Ok(()), "{good}");
+            assert_eq!(check_redrive_allow_policy(valid), Ok(()), "{valid}");
         }
-        for bad in [
+        for invalid in [
             "denyAll",
             "{}",
             r#"{"redrivePermission":"some"}"#,
             r#"{"redrivePermission":"byQueue"}"#,
             r#"{"redrivePermission":"allowAll","sourceQueueArns":["a"]}"#,
         ] {
-            assert!(check_allow(bad).is_err(), "{bad}");
+            assert!(check_redrive_allow_policy(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The query form: its parameters as the members of the JSON form, and answers of the JSON form as its XML.
+//! The SQS query protocol: converts its parameters to the JSON protocol's fields, and JSON results to XML.
 //!
-//! Parameters say by numbers what JSON says by nesting: `Attribute.1.Name=VisibilityTimeout&Attribute.1.Value=5`. Limits: numbers
-//! need not be without a gap; what is not known is kept as a text, and ignored.
+//! Parameters use indexes where JSON uses nesting: `Attribute.1.Name=VisibilityTimeout&Attribute.1.Value=5`. Indexes may have gaps. Unknown
+//! parameters are kept as strings and ignored.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::xml::{element, text};
 enum Shape {
     /// `X.1=a`.
     List,
-    /// `X.1.Name=a&X.1.Value=b`, by these two names.
+    /// `X.1.Name=a&X.1.Value=b`, with these two field names.
     Pairs(&'static str, &'static str),
     /// `X.1.Name=a&X.1.Value.DataType=b&…`.
     Typed,
@@ -50,16 +50,16 @@ fn value_of<'a>(pairs: &[Pair<'a>], name: &str) -> Option<&'a str> {
     found.map(|(_, value)| *value)
 }
 
-/// Parameters as members.
+/// Converts parameters to the fields of the JSON protocol.
 pub fn members(pairs: &[Pair<'_>]) -> Map<String, Value> {
     let mut members = Map::new();
     let mut numbered: BTreeMap<&str, BTreeMap<u32, Vec<Pair<'_>>>> = BTreeMap::new();
     for (name, value) in pairs {
-        let place = name.split_once('.').and_then(|(head, rest)| {
+        let indexed = name.split_once('.').and_then(|(head, rest)| {
             let (number, rest) = rest.split_once('.').unwrap_or((rest, ""));
             Some((head, number.parse::<u32>().ok()?, rest))
         });
-        match place {
+        match indexed {
             Some((head, number, rest)) => {
                 let items = numbered.entry(head).or_default();
                 items.entry(number).or_default().push((rest, value));
@@ -76,13 +76,13 @@ pub fn members(pairs: &[Pair<'_>]) -> Map<String, Value> {
                 .map(|pairs| Value::Object(self::members(pairs)));
             members.insert("Entries".to_owned(), entries.collect());
         } else if let Some((_, member, shape)) = NUMBERED.iter().find(|(name, ..)| *name == head) {
-            members.insert((*member).to_owned(), gathered(shape, &items));
+            members.insert((*member).to_owned(), collect_items(shape, &items));
         }
     }
     members
 }
 
-fn gathered(shape: &Shape, items: &BTreeMap<u32, Vec<Pair<'_>>>) -> Value {
+fn collect_items(shape: &Shape, items: &BTreeMap<u32, Vec<Pair<'_>>>) -> Value {
     match shape {
         Shape::List => {
             let texts = items.values().filter_map(|pairs| value_of(pairs, ""));
@@ -111,7 +111,7 @@ fn gathered(shape: &Shape, items: &BTreeMap<u32, Vec<Pair<'_>>>) -> Value {
     }
 }
 
-/// A member's element, where it is not called as the member.
+/// Returns a field's XML element name and, for a map, the names of its key and value elements.
 pub fn element_of<'a>(
     member: &'a str,
     action: &str,
@@ -130,7 +130,7 @@ pub fn element_of<'a>(
     (name.into(), key, "Value")
 }
 
-/// A member as XML.
+/// Writes a field as XML.
 pub fn write(out: &mut String, member: &str, value: &Value, action: &str) {
     let (name, key, inner) = element_of(member, action);
     match value {
@@ -165,8 +165,8 @@ fn write_one(out: &mut String, name: &str, value: &Value, action: &str) {
 
 const NAMESPACE: &str = "http://queue.amazonaws.com/doc/2012-11-05/";
 
-/// A good answer; one that says nothing has no result.
-pub fn answer(action: &str, result: Option<&str>, request: &str) -> String {
+/// Formats a successful response. Without `result`, there is no result element.
+pub fn response_xml(action: &str, result: Option<&str>, request_id: &str) -> String {
     let mut out = format!("<?xml version=\"1.0\"?><{action}Response xmlns=\"{NAMESPACE}\">");
     if let Some(result) = result {
         element(&mut out, &format!("{action}Result"), |out| {
@@ -174,22 +174,26 @@ pub fn answer(action: &str, result: Option<&str>, request: &str) -> String {
         });
     }
     element(&mut out, "ResponseMetadata", |out| {
-        text(out, "RequestId", request)
+        text(out, "RequestId", request_id)
     });
     out.push_str(&format!("</{action}Response>"));
     out
 }
 
-/// A fault.
-pub fn fault(senders: bool, code: &str, why: &str, request: &str) -> String {
+/// Formats an error response.
+pub fn error_xml(client_error: bool, code: &str, message: &str, request_id: &str) -> String {
     let mut out = format!("<?xml version=\"1.0\"?><ErrorResponse xmlns=\"{NAMESPACE}\">");
     element(&mut out, "Error", |out| {
-        text(out, "Type", if senders { "Sender" } else { "Receiver" });
+        text(
+            out,
+            "Type",
+            if client_error { "Sender" } else { "Receiver" },
+        );
         text(out, "Code", code);
-        text(out, "Message", why);
+        text(out, "Message", message);
         out.push_str("<Detail/>");
     });
-    text(&mut out, "RequestId", request);
+    text(&mut out, "RequestId", request_id);
     out.push_str("</ErrorResponse>");
     out
 }
@@ -199,10 +203,10 @@ mod test {
     use serde_json::json;
 
     use super::*;
-    use crate::sqs::{Form, Said};
+    use crate::sqs::{ResponseWriter, WireProtocol};
 
     #[test]
-    fn parameters_are_the_members_of_the_other_form() {
+    fn parameters_convert_to_the_json_protocol_fields() {
         let pairs = [
             ("QueueUrl", "http://x/0/q"),
             ("Attribute.2.Name", "DelaySeconds"),
@@ -227,7 +231,7 @@ mod test {
             ("Tag.1.Key", "k"),
             ("Tag.1.Value", "v"),
         ];
-        let want = json!({
+        let expected = json!({
             "QueueUrl": "http://x/0/q",
             "Attributes": {"VisibilityTimeout": "5", "DelaySeconds": "0"},
             "AttributeNames": ["All"],
@@ -237,35 +241,35 @@ mod test {
             ],
             "Tags": {"k": "v"},
         });
-        assert_eq!(Value::Object(members(&pairs)), want);
+        assert_eq!(Value::Object(members(&pairs)), expected);
     }
 
     #[test]
-    fn an_answer_repeats_flat_elements() {
+    fn lists_are_written_as_repeated_elements() {
         let members = json!({"Messages": [{
             "Body": "a<b",
             "Attributes": {"SentTimestamp": "1"},
             "MessageAttributes": {"n": {"DataType": "Number", "StringValue": "42"}},
         }]});
-        let mut said = Said::new(Form::SqsQuery, "ReceiveMessage", 0);
-        said.list("Messages", [&members["Messages"][0]], |said, one| {
-            said.value("Attributes", &one["Attributes"]);
-            said.text("Body", one["Body"].as_str().unwrap());
-            said.value("MessageAttributes", &one["MessageAttributes"]);
+        let mut writer = ResponseWriter::new(WireProtocol::SqsQuery, "ReceiveMessage", 0);
+        writer.list("Messages", [&members["Messages"][0]], |writer, one| {
+            writer.value("Attributes", &one["Attributes"]);
+            writer.text("Body", one["Body"].as_str().unwrap());
+            writer.value("MessageAttributes", &one["MessageAttributes"]);
         });
-        let out = String::from_utf8(said.body("r")).unwrap();
-        let want = "<ReceiveMessageResult><Message><Attribute><Name>SentTimestamp</Name><Value>1</Value></Attribute><Body>a&lt;b</Body>\
+        let out = String::from_utf8(writer.into_body("r")).unwrap();
+        let expected = "<ReceiveMessageResult><Message><Attribute><Name>SentTimestamp</Name><Value>1</Value></Attribute><Body>a&lt;b</Body>\
                     <MessageAttribute><Name>n</Name><Value><DataType>Number</DataType><StringValue>42</StringValue></Value>\
                     </MessageAttribute></Message></ReceiveMessageResult><ResponseMetadata><RequestId>r</RequestId></ResponseMetadata>";
-        assert!(out.contains(want), "{out}");
+        assert!(out.contains(expected), "{out}");
         let failed =
             json!({"Successful": [{"Id": "a"}], "Failed": [{"Id": "b", "SenderFault": true}]});
-        let said =
-            Said::new(Form::SqsQuery, "DeleteMessageBatch", 0).with(failed.as_object().unwrap());
-        let out = String::from_utf8(said.body("r")).unwrap();
-        let want = "<BatchResultErrorEntry><Id>b</Id><SenderFault>true</SenderFault></BatchResultErrorEntry>\
+        let writer = ResponseWriter::new(WireProtocol::SqsQuery, "DeleteMessageBatch", 0)
+            .with_fields(failed.as_object().unwrap());
+        let out = String::from_utf8(writer.into_body("r")).unwrap();
+        let expected = "<BatchResultErrorEntry><Id>b</Id><SenderFault>true</SenderFault></BatchResultErrorEntry>\
                     <DeleteMessageBatchResultEntry><Id>a</Id></DeleteMessageBatchResultEntry>";
-        assert!(out.contains(want), "{out}");
-        assert!(!answer("DeleteQueue", None, "r").contains("Result"));
+        assert!(out.contains(expected), "{out}");
+        assert!(!response_xml("DeleteQueue", None, "r").contains("Result"));
     }
 }

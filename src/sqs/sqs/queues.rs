@@ -1,4 +1,4 @@
-//! Queues are made, found, listed, emptied and deleted.
+//! Creating, finding, listing, purging and deleting queues.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -7,134 +7,139 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::json;
 
-use super::fault::{self, Fault};
-use super::moves::sends_to;
+use super::error::{self, SqsError};
+use super::move_tasks::sends_to;
 use super::names::{self, FIFO};
 use super::settings::defaults;
-use super::{Answer, Call, said, tags};
-use crate::purges::PURGE_LASTS;
-use crate::seen::may_see;
+use super::{ActionResult, SqsCall, respond_with, tags};
+use crate::purges::PURGE_COOLDOWN;
+use crate::visibility::may_see;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_topology::QueueRecord;
 
-/// A message that comes again within this time is dropped, if its queue is FIFO.
+/// The deduplication window of a FIFO queue.
 const DEDUPLICATION_MS: i32 = 300_000;
-/// Queues in one answer.
-const LISTED_MAX: usize = 1000;
+/// The maximum number of queues in one response.
+const PAGE_SIZE_MAX: usize = 1000;
 
-/// Where a list goes on: behind this name.
+/// Returns the `NextToken` that continues a list after this name.
 fn token(name: &str) -> String {
     URL_SAFE_NO_PAD.encode(name)
 }
 
-impl Call {
-    pub async fn create(&self) -> Answer {
+impl SqsCall {
+    pub async fn create(&self) -> ActionResult {
         let fields = self.fields();
         let name = fields
             .text("QueueName")?
-            .ok_or_else(|| Fault::missing("QueueName"))?;
+            .ok_or_else(|| SqsError::missing("QueueName"))?;
         let attributes = fields.map("Attributes")?;
         let mut pairs = fields.map("tags")?;
         pairs.extend(fields.map("Tags")?);
-        let tags = tags::wanted(&pairs)?;
-        // Two who make the same queue at the same time both get it, and the second sees all that the first has set.
-        let _turn = self.queues.creating(name).await;
-        if let Ok(queue) = self.look_up(&self.vhost, name) {
-            return match self.differs(&queue, &attributes) {
-                None => said(json!({"QueueUrl": self.url(&queue)})),
+        let tags = tags::validate(&pairs)?;
+        // Serialise creation, so that concurrent requests both succeed and the second sees all of the first one's settings.
+        let _guard = self.queues.lock_creation(name).await;
+        if let Ok(queue) = self.find_queue(&self.vhost, name) {
+            return match self.first_difference(&queue, &attributes) {
+                None => respond_with(json!({"QueueUrl": self.url(&queue)})),
                 Some(attribute) => {
                     let text = format!(
                         "A queue already exists with the same name and a different value for attribute {attribute}"
                     );
-                    Err(Fault::new(fault::QUEUE_EXISTS, text))
+                    Err(SqsError::new(error::QUEUE_EXISTS, text))
                 }
             };
         }
-        names::check_new(name)?;
+        names::check_new_name(name)?;
         let fifo = attributes
             .iter()
             .any(|(name, value)| *name == "FifoQueue" && *value == "true");
         if fifo != name.ends_with(FIFO) {
             let text = "The name of a FIFO queue ends in .fifo, and only that: it has the attribute FifoQueue=true.";
-            return Err(Fault::new(fault::VALUE, text));
+            return Err(SqsError::new(error::VALUE, text));
         }
         if fifo {
             self.check_groups().await?;
         }
-        let given = self.settings((&self.vhost, name), fifo, &attributes)?;
+        let requested = self.settings((&self.vhost, name), fifo, &attributes)?;
         let mut settings = defaults();
-        for (setting, value) in &given {
+        for (setting, value) in &requested {
             settings.insert(setting.clone(), value.clone());
         }
         let (direct, arguments) = (self.direct(&self.vhost), arguments(fifo));
-        let made = self.queues.make(&direct, name, arguments, settings, tags);
-        said(json!({"QueueUrl": self.url(&made.await?)}))
+        let created = self
+            .queues
+            .create_queue(&direct, name, arguments, settings, tags);
+        respond_with(json!({"QueueUrl": self.url(&created.await?)}))
     }
 
-    /// While a cluster is upgraded there are no message groups: SDKs try again.
-    async fn check_groups(&self) -> Result<(), Fault> {
-        match self.queues.node.knows_groups(Duration::ZERO).await {
+    /// Checks that the cluster supports message groups, which it may not during an upgrade. SDKs retry on this error.
+    async fn check_groups(&self) -> Result<(), SqsError> {
+        match self.queues.node.await_message_groups(Duration::ZERO).await {
             true => Ok(()),
-            false => Err(Fault::new(
-                fault::UNAVAILABLE,
+            false => Err(SqsError::new(
+                error::UNAVAILABLE,
                 "FIFO queues are there once every node runs a release that knows them.",
             )),
         }
     }
 
-    pub fn get_url(&self) -> Answer {
+    pub fn get_url(&self) -> ActionResult {
         let fields = self.fields();
-        let queue = self.look_up(&self.vhost_wanted(fields)?, fields.need("QueueName")?)?;
-        said(json!({"QueueUrl": self.url(&queue)}))
+        let queue =
+            self.find_queue(&self.requested_vhost(fields)?, fields.require("QueueName")?)?;
+        respond_with(json!({"QueueUrl": self.url(&queue)}))
     }
 
-    pub async fn delete(&self) -> Answer {
+    pub async fn delete(&self) -> ActionResult {
         let queue = self.queue()?;
         let direct = self.direct(&queue.vhost);
         direct.delete_queue(&queue.name, false, false).await?;
         Ok(None)
     }
 
-    pub async fn purge(&self) -> Answer {
+    pub async fn purge(&self) -> ActionResult {
         let (queue, purges) = (self.queue()?, &self.queues.purges);
-        if purges.lock().lasts(queue.id, Instant::now()) {
-            let (name, seconds) = (&queue.name, PURGE_LASTS.as_secs());
+        if purges.lock().is_recent(queue.id, Instant::now()) {
+            let (name, seconds) = (&queue.name, PURGE_COOLDOWN.as_secs());
             let text = format!(
                 "Only one PurgeQueue operation on {name} is allowed every {seconds} seconds."
             );
-            return Err(Fault::new(fault::PURGING, text));
+            return Err(SqsError::new(error::PURGING, text));
         }
         self.direct(&queue.vhost).purge(&queue.name).await?;
         if self.queues.options.strict_purge {
-            purges.lock().note(queue.id, Instant::now());
+            purges.lock().record(queue.id, Instant::now());
         }
         Ok(None)
     }
 
-    /// URLs of queues in the order of their names, from where the last answer ended; and where this one does.
+    /// Returns one page of queue URLs in name order, starting after `NextToken`, and the token for the next page.
     fn page(
         &self,
         vhost: &str,
-        fits: impl Fn(&QueueRecord) -> bool,
-    ) -> Result<(Vec<String>, Option<String>), Fault> {
+        is_match: impl Fn(&QueueRecord) -> bool,
+    ) -> Result<(Vec<String>, Option<String>), SqsError> {
         let fields = self.fields();
-        let max = fields.number("MaxResults", 1..=LISTED_MAX as u64)?;
+        let max = fields.number("MaxResults", 1..=PAGE_SIZE_MAX as u64)?;
         let after = fields.text("NextToken")?.map(|token| {
             let name = URL_SAFE_NO_PAD.decode(token).ok();
             let name = name.and_then(|name| String::from_utf8(name).ok());
-            name.ok_or_else(|| Fault::value(token, "NextToken", "It was not answered before."))
+            name.ok_or_else(|| SqsError::value(token, "NextToken", "It was not answered before."))
         });
         let after = after.transpose()?;
-        let count = max.map_or(LISTED_MAX, |max| usize::try_from(max).unwrap_or(LISTED_MAX));
+        let count = max.map_or(PAGE_SIZE_MAX, |max| {
+            usize::try_from(max).unwrap_or(PAGE_SIZE_MAX)
+        });
         let topology = &self.queues.node.cluster.topology;
         let (names, more) = topology.read(|topology| {
-            // The first so many names, whatever order they come in.
+            // Keep the `count` smallest names, whatever the iteration order.
             let (mut names, mut more) = (BTreeSet::new(), false);
             for queue in topology.queues() {
                 let name = queue.name.as_str();
                 if *queue.vhost != *vhost
                     || after.as_deref().is_some_and(|after| name <= after)
-                    || !fits(queue)
+                    || !is_match(queue)
                     || !may_see(topology, &self.user, queue)
                 {
                     continue;
@@ -156,7 +161,7 @@ impl Call {
         Ok((urls.collect(), next))
     }
 
-    pub fn list(&self) -> Answer {
+    pub fn list(&self) -> ActionResult {
         let prefix = self.fields().text("QueueNamePrefix")?.unwrap_or_default();
         let (urls, next) = self.page(&self.vhost, |queue| queue.name.starts_with(prefix))?;
         let mut members = serde_json::Map::new();
@@ -169,7 +174,7 @@ impl Call {
         Ok(Some(members))
     }
 
-    pub fn list_sources(&self) -> Answer {
+    pub fn list_sources(&self) -> ActionResult {
         let target = self.queue()?;
         let (urls, next) = self.page(&target.vhost, |queue| sends_to(queue, &target))?;
         let mut members = serde_json::Map::new();
@@ -181,8 +186,8 @@ impl Call {
     }
 }
 
-/// What a new queue is declared with, beside its settings: nothing, so that AMQP clients may declare it too; but what a FIFO queue must
-/// know from its first message on.
+/// Returns a new queue's declaration arguments. A standard queue has none, so that AMQP clients can declare it too. A FIFO queue has those
+/// that must apply from its first message.
 fn arguments(fifo: bool) -> FieldTable {
     let mut arguments = FieldTable::default();
     if fifo {

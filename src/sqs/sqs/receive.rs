@@ -1,4 +1,4 @@
-//! Messages come out, each leased to whoever has its receipt handle.
+//! Receiving messages. Each message is leased to the holder of its receipt handle.
 
 use std::borrow::Cow;
 use std::cell::LazyCell;
@@ -8,24 +8,24 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
 
-use super::fault::{self, Fault};
-use super::fields::shown;
-use super::send::id;
+use super::error::{self, SqsError};
+use super::fields::attributes_to_json;
+use super::send::fifo_id;
 use super::settings::is_fifo;
-use super::{Answer, Call, ITEM_BYTES, Said};
-use crate::attributes::{self, Attribute, TRACE, word};
-use crate::given::number;
-use crate::messages::{RECEIVED_BYTES_MAX, SENDER, VISIBILITY_S};
+use super::{ActionResult, ITEM_BYTES, ResponseWriter, SqsCall};
+use crate::attributes::{self, Attribute, TRACE, string_header};
+use crate::messages::{DEFAULT_VISIBILITY_S, RECEIVED_BYTES_MAX, SENDER};
+use crate::settings::number_setting;
 use crate::{digest, xml};
 use leveret_amqp::FieldTable;
 use leveret_base::Millis;
 use leveret_core::deadline::allow_wait;
 use leveret_core::fifo::{DEDUPLICATION, GROUP, SEQUENCE};
-use leveret_core::{Receive, Received};
+use leveret_core::{ReceiveRequest, ReceivedMessage};
 use leveret_management::api;
 use leveret_topology::QueueRecord;
 
-/// Says that a body is base64, because it is no text that XML has.
+/// The attribute that marks a body as base64, used when the body is not valid XML text.
 const ENCODING: &str = "amqp.body-encoding";
 
 const SYSTEM: [&str; 10] = [
@@ -41,22 +41,22 @@ const SYSTEM: [&str; 10] = [
     "DeadLetterQueueSourceArn",
 ];
 
-/// What a request wants to know of each message.
-struct Wanted {
+/// The attributes that a request wants for each message.
+struct RequestedAttributes {
     system: Vec<String>,
     attributes: Vec<String>,
 }
 
-/// A body itself, or its base64 if it is no text that XML has.
+/// Returns a body as text, or as base64 if it is not valid XML text.
 fn as_text(body: &[u8]) -> Cow<'_, str> {
     let text = simdutf8::basic::from_utf8(body)
         .ok()
-        .filter(|text| xml::can_say(text));
+        .filter(|text| xml::is_valid_text(text));
     text.map_or_else(|| STANDARD.encode(body).into(), Cow::Borrowed)
 }
 
-impl Call {
-    pub async fn receive(&mut self) -> Answer<Said> {
+impl SqsCall {
+    pub async fn receive(&mut self) -> ActionResult<ResponseWriter> {
         let (queue, fields) = (self.queue()?, self.fields());
         let count = fields.number("MaxNumberOfMessages", 1..=10)?.unwrap_or(1);
         let visibility = fields.number("VisibilityTimeout", 0..=43_200)?;
@@ -64,99 +64,105 @@ impl Call {
         let mut system = fields.list("AttributeNames")?;
         system.extend(fields.list("MessageSystemAttributeNames")?);
         if let Some(other) = system.iter().find(|name| !SYSTEM.contains(&name.as_str())) {
-            return Err(Fault::new(
-                fault::ATTRIBUTE_NAME,
+            return Err(SqsError::new(
+                error::ATTRIBUTE_NAME,
                 format!("Unknown Attribute {other}."),
             ));
         }
-        let wanted = Wanted {
+        let wanted = RequestedAttributes {
             system,
             attributes: fields.list("MessageAttributeNames")?,
         };
         let milliseconds = |seconds: u64| seconds * 1000;
         let visibility = visibility
             .map(milliseconds)
-            .or_else(|| number(&queue, "visibility-timeout"));
+            .or_else(|| number_setting(&queue, "visibility-timeout"));
         let wait = wait
             .map(milliseconds)
-            .or_else(|| number(&queue, "polling-wait"));
-        let wish = Receive {
+            .or_else(|| number_setting(&queue, "polling-wait"));
+        let options = ReceiveRequest {
             count: u32::try_from(count).unwrap_or(1),
-            visibility: Some(Millis(visibility.unwrap_or(VISIBILITY_S * 1000))),
+            visibility: Some(Millis(visibility.unwrap_or(DEFAULT_VISIBILITY_S * 1000))),
             wait: Duration::from_millis(wait.unwrap_or_default()),
             bytes_max: RECEIVED_BYTES_MAX,
         };
-        let attempt = id(fields, "ReceiveRequestAttemptId")?.filter(|_| is_fifo(&queue));
+        let attempt = fifo_id(fields, "ReceiveRequestAttemptId")?.filter(|_| is_fifo(&queue));
         let attempt = attempt.map(str::to_owned);
         self.members = None;
-        allow_wait(wish.wait);
+        allow_wait(options.wait);
         let direct = self.direct(&queue.vhost);
         let received = match attempt.as_deref() {
             Some(attempt) => {
-                let tell = |given| api::tell_attempt(&self.queues.api, queue.id, attempt, given);
-                direct.receive_as(attempt, &queue, &wish, tell).await?
+                let broadcast =
+                    |batch| api::broadcast_attempt(&self.queues.api, queue.id, attempt, batch);
+                direct
+                    .receive_with_attempt_id(attempt, &queue, &options, broadcast)
+                    .await?
             }
-            None => direct.receive(&queue.name, &wish).await?,
+            None => direct.receive(&queue.name, &options).await?,
         };
         if received.is_empty() {
-            return Ok(Some(self.say(0)));
+            return Ok(Some(self.response_writer(0)));
         }
-        let bodies: Vec<_> = received.iter().map(|one| as_text(&one.got.body)).collect();
+        let bodies: Vec<_> = received
+            .iter()
+            .map(|one| as_text(&one.message.body))
+            .collect();
         let digests = digest::of_bodies(bodies.iter().map(|body| &**body));
-        // A text asks for room for more than it mostly needs.
-        let mut said = self.say(
+        // Reserve extra space, because escaping a string reserves more than it usually needs.
+        let mut writer = self.response_writer(
             bodies
                 .iter()
                 .map(|body| 2 * (body.len() + ITEM_BYTES))
                 .sum(),
         );
         let messages = received.iter().zip(bodies.into_iter().zip(digests));
-        said.list("Messages", messages, |said, (one, body)| {
-            self.message(said, &queue, one, body, &wanted)
+        writer.list("Messages", messages, |writer, (one, body)| {
+            self.write_message(writer, &queue, one, body, &wanted)
         });
-        Ok(Some(said))
+        Ok(Some(writer))
     }
 
-    fn message(
+    fn write_message(
         &self,
-        said: &mut Said,
+        writer: &mut ResponseWriter,
         queue: &QueueRecord,
-        received: &Received,
+        received: &ReceivedMessage,
         (body, md5): (Cow<'_, str>, [u8; 16]),
-        wanted: &Wanted,
+        wanted: &RequestedAttributes,
     ) {
-        let properties = &received.got.properties;
-        let mut attributes = attributes::of(properties, &wanted.attributes);
+        let properties = &received.message.properties;
+        let mut attributes = attributes::from_properties(properties, &wanted.attributes);
         if let Cow::Owned(_) = body {
             attributes.insert(ENCODING.to_owned(), Attribute::string("base64"));
         }
-        said.text("MessageId", &received.id());
-        said.text("ReceiptHandle", &received.receipt);
-        said.text("MD5OfBody", digest::hex(md5, &mut [0; 32]));
-        said.text("Body", &body);
-        let system = self.system(queue, received, &wanted.system);
+        writer.text("MessageId", &received.id());
+        writer.text("ReceiptHandle", &received.receipt);
+        writer.text("MD5OfBody", digest::hex(md5, &mut [0; 32]));
+        writer.text("Body", &body);
+        let system = self.system_attributes(queue, received, &wanted.system);
         if !system.is_empty() {
-            said.value("Attributes", &system.into());
+            writer.value("Attributes", &system.into());
         }
         if let Some(digest) = digest::of_attributes(&attributes) {
-            said.text("MD5OfMessageAttributes", &digest);
-            said.value("MessageAttributes", &shown(&attributes));
+            writer.text("MD5OfMessageAttributes", &digest);
+            writer.value("MessageAttributes", &attributes_to_json(&attributes));
         }
     }
 
-    fn system(
+    fn system_attributes(
         &self,
         queue: &QueueRecord,
-        received: &Received,
+        received: &ReceivedMessage,
         names: &[String],
     ) -> Map<String, Value> {
         if names.is_empty() {
             return Map::new();
         }
-        let properties = &received.got.properties;
+        let properties = &received.message.properties;
         let headers = LazyCell::new(|| properties.headers().unwrap_or_default());
         let sender = || {
-            word(&headers, SENDER).or_else(|| {
+            string_header(&headers, SENDER).or_else(|| {
                 let user = properties.user_id()?;
                 Some(String::from_utf8_lossy(&user).into_owned())
             })
@@ -164,13 +170,13 @@ impl Call {
         let value = |name: &str| match name {
             "SenderId" => sender(),
             "SentTimestamp" => Some(received.published.0.to_string()),
-            "ApproximateReceiveCount" => Some(received.receives.to_string()),
+            "ApproximateReceiveCount" => Some(received.receive_count.to_string()),
             "ApproximateFirstReceiveTimestamp" => Some(received.first_received.0.to_string()),
-            "SequenceNumber" => word(&headers, SEQUENCE),
-            "MessageDeduplicationId" => word(&headers, DEDUPLICATION),
-            "MessageGroupId" => word(&headers, GROUP),
-            "AWSTraceHeader" => word(&headers, TRACE),
-            "DeadLetterQueueSourceArn" => self.source(queue, &headers),
+            "SequenceNumber" => string_header(&headers, SEQUENCE),
+            "MessageDeduplicationId" => string_header(&headers, DEDUPLICATION),
+            "MessageGroupId" => string_header(&headers, GROUP),
+            "AWSTraceHeader" => string_header(&headers, TRACE),
+            "DeadLetterQueueSourceArn" => self.source_queue(queue, &headers),
             _ => None,
         };
         let wanted = |name: &&str| names.iter().any(|wanted| wanted == "All" || wanted == name);
@@ -180,9 +186,9 @@ impl Call {
             .collect()
     }
 
-    /// The queue in which a message died last, if it has come from there.
-    fn source(&self, queue: &QueueRecord, headers: &FieldTable) -> Option<String> {
-        let source = word(headers, "x-last-death-queue")?;
-        (source != queue.name).then(|| self.arn(&queue.vhost, &source))
+    /// Returns the ARN of the queue from which a message was last dead-lettered, if that is another queue.
+    fn source_queue(&self, queue: &QueueRecord, headers: &FieldTable) -> Option<String> {
+        let source_queue = string_header(headers, "x-last-death-queue")?;
+        (source_queue != queue.name).then(|| self.arn(&queue.vhost, &source_queue))
     }
 }

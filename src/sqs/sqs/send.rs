@@ -1,68 +1,69 @@
-//! Messages go in: one, or the entries of a batch together.
+//! Sending single messages and batches.
 //!
-//! Shape: what is wrong with an entry is said of that entry; the others are published at once and each answered when it is
-//! confirmed. Invariants: what stands in the queue is what the digests in the answer are of. A FIFO queue knows a message by its
-//! deduplication id: it drops a repeat, which is answered with the first one's message id and number.
+//! An invalid entry fails by itself. The other entries are published together, and each succeeds when it is confirmed. The digests in the
+//! response are those of the stored messages. A FIFO queue drops a message whose deduplication ID it has already seen, and the response
+//! then has the original's message ID and sequence number.
 
 use bytes::Bytes;
 
-use super::fault::{self, Fault};
+use super::error::{self, SqsError};
 use super::fields::Fields;
 use super::settings::{SIZE_BYTES, is_fifo};
-use super::{Answer, BatchIds, Call, ITEM_BYTES, Said};
+use super::{ActionResult, BatchIds, ITEM_BYTES, ResponseWriter, SqsCall};
 use crate::attributes::{self, Attributes, TRACE};
-use crate::given::{number, word};
 use crate::messages::SENDER;
+use crate::settings::{number_setting, text_setting};
 use crate::sigv4::sha256;
 use crate::{digest, xml};
 use leveret_amqp::{AMQPValue, FieldTable, LongString, PERSISTENT, Properties, RawProperties};
-use leveret_base::uuid::uuid_in;
+use leveret_base::uuid::format_uuid;
 use leveret_base::{Clock, WallClock};
 use leveret_core::fifo::{DEDUPLICATION, GROUP, SCOPE, SEQUENCE};
-use leveret_core::{MessageOrigin, PATIENT_WAIT, Publication, Sending};
-use leveret_queue::set::First;
+use leveret_core::{LONG_CONFIRM_TIMEOUT, MessageOrigin, PendingPublishes, Publication};
+use leveret_queue::set::OriginalPublish;
 use leveret_topology::QueueRecord;
 
 const TRACE_ATTRIBUTE: &str = "AWSTraceHeader";
 const ENTRIES_MAX: usize = 10;
 const ID_MAX: usize = 128;
 
-/// What is the same for all messages of a request.
+/// The settings shared by all messages of a request.
 struct Destination<'a> {
     queue: &'a QueueRecord,
     routing_key: Bytes,
     size_max: u64,
     delay: Option<u64>,
     fifo: bool,
-    /// Of a message that is nothing but a body; without an id.
+    /// The properties of a message that has only a body, without the message ID.
     plain: RawProperties,
 }
 
-/// A message on its way, and what is answered when it is there.
+/// A message that is ready to publish, and the result to return once it is confirmed.
 struct Outgoing<'a> {
     publication: Publication<&'a str>,
     size: usize,
-    answer: Taken,
+    result: SendResult,
 }
 
-/// What is answered for a message. Mostly without memory of its own: it waits for the disk, and may go on at another core.
-struct Taken {
+/// The response fields for one message. It usually needs no heap allocation, which matters because it is held while waiting for the disk
+/// and may be dropped on another core.
+struct SendResult {
     id: [u8; 16],
     digest: [u8; 16],
     number: Option<String>,
-    more: Vec<(&'static str, String)>,
+    extra_fields: Vec<(&'static str, String)>,
 }
 
-impl Taken {
-    fn say(&self, said: &mut Said) {
+impl SendResult {
+    fn write_to(&self, writer: &mut ResponseWriter) {
         if let Some(number) = &self.number {
-            said.text("SequenceNumber", number);
+            writer.text("SequenceNumber", number);
         }
-        for (name, text) in &self.more {
-            said.text(name, text);
+        for (name, text) in &self.extra_fields {
+            writer.text(name, text);
         }
-        said.text("MessageId", uuid_in(self.id, &mut [0; 36]));
-        said.text("MD5OfMessageBody", digest::hex(self.digest, &mut [0; 32]));
+        writer.text("MessageId", format_uuid(self.id, &mut [0; 36]));
+        writer.text("MD5OfMessageBody", digest::hex(self.digest, &mut [0; 32]));
     }
 }
 
@@ -70,7 +71,7 @@ fn text(value: &str) -> AMQPValue {
     AMQPValue::LongString(LongString::from(value))
 }
 
-/// Empty if there is none, which is a fault of its message.
+/// Returns the body, or an empty string if it is missing. The error is reported later, for that message alone.
 fn body_of(fields: Fields<'_>) -> &str {
     fields
         .text("MessageBody")
@@ -79,16 +80,17 @@ fn body_of(fields: Fields<'_>) -> &str {
         .unwrap_or_default()
 }
 
-/// An id that a client gives a message of a FIFO queue, or a receive from one.
-pub fn id<'a>(fields: Fields<'a>, name: &str) -> Result<Option<&'a str>, Fault> {
-    let Some(id) = fields.text(name)? else {
+/// Returns and validates a client-supplied group, deduplication or receive attempt ID.
+pub fn fifo_id<'a>(fields: Fields<'a>, name: &str) -> Result<Option<&'a str>, SqsError> {
+    let Some(fifo_id) = fields.text(name)? else {
         return Ok(None);
     };
-    let good = (1..=ID_MAX).contains(&id.len()) && id.bytes().all(|c| c.is_ascii_graphic());
-    match good {
-        true => Ok(Some(id)),
-        false => Err(Fault::value(
-            id,
+    let valid =
+        (1..=ID_MAX).contains(&fifo_id.len()) && fifo_id.bytes().all(|c| c.is_ascii_graphic());
+    match valid {
+        true => Ok(Some(fifo_id)),
+        false => Err(SqsError::value(
+            fifo_id,
             name,
             &format!(
                 "{name} can only include alphanumeric and punctuation characters. 1 to {ID_MAX} in length."
@@ -97,20 +99,20 @@ pub fn id<'a>(fields: Fields<'a>, name: &str) -> Result<Option<&'a str>, Fault> 
     }
 }
 
-/// A message of a FIFO queue has nothing by which a repeat is known.
-fn unknown() -> Fault {
+/// The error for a FIFO message that has no deduplication ID.
+fn missing_deduplication_id() -> SqsError {
     let text = "The queue should either have ContentBasedDeduplication enabled or MessageDeduplicationId provided explicitly";
-    Fault::new(fault::VALUE, text)
+    SqsError::new(error::VALUE, text)
 }
 
-impl Call {
+impl SqsCall {
     fn destination<'a>(&self, queue: &'a QueueRecord) -> Destination<'a> {
-        let size_max = number(queue, "max-message-size").unwrap_or(SIZE_BYTES);
+        let size_max = number_setting(queue, "max-message-size").unwrap_or(SIZE_BYTES);
         Destination {
             queue,
             routing_key: queue.name.clone().into(),
             size_max: size_max.min(self.queues.node.access.load().session.max_message_size),
-            delay: number(queue, "delay"),
+            delay: number_setting(queue, "delay"),
             fifo: is_fifo(queue),
             plain: self.properties(FieldTable::default()),
         }
@@ -126,58 +128,58 @@ impl Call {
         properties.encode()
     }
 
-    /// One message, checked and ready; `digest` is that of its body.
+    /// Validates one message and prepares it for publishing. `digest` is the digest of its body.
     fn outgoing<'a>(
         &self,
         to: &Destination<'_>,
         fields: Fields<'a>,
         digest: [u8; 16],
-    ) -> Result<Outgoing<'a>, Fault> {
+    ) -> Result<Outgoing<'a>, SqsError> {
         let body = fields.text("MessageBody")?.filter(|body| !body.is_empty());
-        let body = body.ok_or_else(|| Fault::missing("MessageBody"))?;
-        if !xml::can_say(body) {
+        let body = body.ok_or_else(|| SqsError::missing("MessageBody"))?;
+        if !xml::is_valid_text(body) {
             let text = "Invalid characters found. Valid unicode characters are #x9 | #xA | #xD | #x20 to #xD7FF | #xE000 to #xFFFD | \
                         #x10000 to #x10FFFF";
-            return Err(Fault::new(fault::CONTENTS, text));
+            return Err(SqsError::new(error::CONTENTS, text));
         }
-        let given = fields.attributes("MessageAttributes")?;
+        let user_attributes = fields.attributes("MessageAttributes")?;
         let system = fields.attributes("MessageSystemAttributes")?;
         if let Some(other) = system.keys().find(|name| *name != TRACE_ATTRIBUTE) {
-            return Err(Fault::value(
+            return Err(SqsError::value(
                 other,
                 "MessageSystemAttributes",
                 "Only AWSTraceHeader can be sent.",
             ));
         }
-        let (size, size_max) = (body.len() + size_of(&given), to.size_max);
+        let (size, size_max) = (body.len() + size_of(&user_attributes), to.size_max);
         if size as u64 > size_max {
             let text = format!(
                 "One or more parameters are invalid. Reason: Message must be shorter than {size_max} bytes."
             );
-            return Err(Fault::new(fault::VALUE, text));
+            return Err(SqsError::new(error::VALUE, text));
         }
         let mut headers = FieldTable::default();
-        attributes::add_to(&mut headers, &given);
+        attributes::add_to_headers(&mut headers, &user_attributes);
         if let Some(trace) = system.get(TRACE_ATTRIBUTE) {
             headers.insert(TRACE.into(), text(&String::from_utf8_lossy(&trace.value)));
         }
-        let mut answer = Taken {
+        let mut result = SendResult {
             id: rand::random::<u128>().to_be_bytes(),
             digest,
             number: None,
-            more: Vec::new(),
+            extra_fields: Vec::new(),
         };
         let delay = fields.number("DelaySeconds", 0..=900)?;
-        if let Some(group) = id(fields, "MessageGroupId")? {
+        if let Some(group) = fifo_id(fields, "MessageGroupId")? {
             headers.insert(GROUP.into(), text(group));
         }
         if to.fifo {
-            answer.number = Some(self.in_order(to.queue, fields, body, &mut headers)?);
-        } else if let Some(known) = id(fields, "MessageDeduplicationId")? {
-            // Kept and given back: only FIFO queues drop repeats.
-            headers.insert(DEDUPLICATION.into(), text(known));
+            result.number = Some(self.add_fifo_headers(to.queue, fields, body, &mut headers)?);
+        } else if let Some(deduplication_id) = fifo_id(fields, "MessageDeduplicationId")? {
+            // The ID is stored and returned, but only FIFO queues drop duplicates.
+            headers.insert(DEDUPLICATION.into(), text(deduplication_id));
         }
-        // That of a FIFO queue counts, always.
+        // A FIFO queue always uses its own delay.
         let delay = delay.filter(|_| !to.fifo);
         let delay = delay.map(|seconds| seconds * 1000);
         let delay = delay.or(to.delay);
@@ -186,47 +188,47 @@ impl Call {
             headers.insert("x-delay".into(), AMQPValue::LongLongInt(delay));
         }
         for (name, attributes) in [
-            ("MD5OfMessageAttributes", &given),
+            ("MD5OfMessageAttributes", &user_attributes),
             ("MD5OfMessageSystemAttributes", &system),
         ] {
             if let Some(digest) = digest::of_attributes(attributes) {
-                answer.more.push((name, digest));
+                result.extra_fields.push((name, digest));
             }
         }
-        let own = (!headers.inner().is_empty()).then(|| self.properties(headers));
-        let properties = own.as_ref().unwrap_or(&to.plain);
+        let custom = (!headers.inner().is_empty()).then(|| self.properties(headers));
+        let properties = custom.as_ref().unwrap_or(&to.plain);
         let publication = Publication {
             exchange: Bytes::new(),
             routing_key: to.routing_key.clone(),
-            properties: properties.with_message_id(uuid_in(answer.id, &mut [0; 36])),
+            properties: properties.with_message_id(format_uuid(result.id, &mut [0; 36])),
             body,
         };
         Ok(Outgoing {
             publication,
             size,
-            answer,
+            result,
         })
     }
 
-    /// Headers of a message of a FIFO queue; its sequence number.
-    fn in_order(
+    /// Adds a FIFO message's headers, and returns its sequence number.
+    fn add_fifo_headers(
         &self,
         queue: &QueueRecord,
         fields: Fields<'_>,
         body: &str,
         headers: &mut FieldTable,
-    ) -> Result<String, Fault> {
-        if id(fields, "MessageGroupId")?.is_none() {
-            return Err(Fault::missing("MessageGroupId"));
+    ) -> Result<String, SqsError> {
+        if fifo_id(fields, "MessageGroupId")?.is_none() {
+            return Err(SqsError::missing("MessageGroupId"));
         }
         let delay = fields.number("DelaySeconds", 0..=900)?;
         if let Some(delay) = delay.filter(|delay| *delay > 0) {
             let reason = "The request include parameter that is not valid for this queue type.";
-            return Err(Fault::value(&delay.to_string(), "DelaySeconds", reason));
+            return Err(SqsError::value(&delay.to_string(), "DelaySeconds", reason));
         }
-        let known = self.deduplication(queue, fields, body)?;
-        headers.insert(DEDUPLICATION.into(), text(&known));
-        if let Some(scope) = word(queue, "text.DeduplicationScope") {
+        let deduplication_id = self.resolve_deduplication_id(queue, fields, body)?;
+        headers.insert(DEDUPLICATION.into(), text(&deduplication_id));
+        if let Some(scope) = text_setting(queue, "text.DeduplicationScope") {
             headers.insert(SCOPE.into(), text(&scope));
         }
         let number = sequence_number();
@@ -234,52 +236,60 @@ impl Call {
         Ok(number)
     }
 
-    /// What a message is known by: what the client says, or the digest of its body.
-    fn deduplication(
+    /// Returns a message's deduplication ID: the client's, or else the digest of its body.
+    fn resolve_deduplication_id(
         &self,
         queue: &QueueRecord,
         fields: Fields<'_>,
         body: &str,
-    ) -> Result<String, Fault> {
-        if let Some(id) = id(fields, "MessageDeduplicationId")? {
+    ) -> Result<String, SqsError> {
+        if let Some(id) = fifo_id(fields, "MessageDeduplicationId")? {
             return Ok(id.to_owned());
         }
         match queue.setting("content-based-deduplication") {
-            Some(AMQPValue::Boolean(true)) => Ok(known_by(body)),
-            _ => Err(unknown()),
+            Some(AMQPValue::Boolean(true)) => Ok(content_deduplication_id(body)),
+            _ => Err(missing_deduplication_id()),
         }
     }
 
-    pub async fn send(self) -> Answer<Said> {
+    pub async fn send(self) -> ActionResult<ResponseWriter> {
         let (queue, fields) = (self.queue()?, self.fields());
         let digest = digest::of_body(body_of(fields));
         let Outgoing {
             publication,
-            answer,
+            result,
             ..
         } = self.outgoing(&self.destination(&queue), fields, digest)?;
         let direct = self.direct(&queue.vhost);
         let sending = direct
-            .send(MessageOrigin::Client, &[publication], PATIENT_WAIT)
+            .send(MessageOrigin::Client, &[publication], LONG_CONFIRM_TIMEOUT)
             .await?;
-        let mut said = self.say(2 * ITEM_BYTES);
+        let mut writer = self.response_writer(2 * ITEM_BYTES);
         drop(self);
-        for taken in confirmed(sending, vec![Ok(answer)]).await {
-            taken?.say(&mut said);
+        for entry in await_confirms(sending, vec![Ok(result)]).await {
+            entry?.write_to(&mut writer);
         }
-        Ok(Some(said))
+        Ok(Some(writer))
     }
 
-    pub async fn send_batch(self) -> Answer<Said> {
-        let (ids, sending, answers) = self.batch_on_its_way().await?;
-        Ok(Some(
-            ids.answer(&confirmed(sending, answers).await, Taken::say),
-        ))
+    pub async fn send_batch(self) -> ActionResult<ResponseWriter> {
+        let (ids, sending, results) = self.start_batch().await?;
+        Ok(Some(ids.write_results(
+            &await_confirms(sending, results).await,
+            SendResult::write_to,
+        )))
     }
 
-    async fn batch_on_its_way(
+    async fn start_batch(
         self,
-    ) -> Result<(BatchIds, Sending, Vec<Result<Taken, Fault>>), Fault> {
+    ) -> Result<
+        (
+            BatchIds,
+            PendingPublishes,
+            Vec<Result<SendResult, SqsError>>,
+        ),
+        SqsError,
+    > {
         let queue = self.queue()?;
         let entries = self.fields().entries(self.action, ENTRIES_MAX)?;
         let bodies = || entries.iter().map(|(_, fields)| body_of(*fields));
@@ -288,7 +298,7 @@ impl Call {
             let text = format!(
                 "Batch requests cannot be longer than {SIZE_BYTES} bytes. You have sent {size} bytes."
             );
-            Err(Fault::new(fault::BATCH_TOO_LONG, text))
+            Err(SqsError::new(error::BATCH_TOO_LONG, text))
         };
         if size as u64 > SIZE_BYTES {
             return too_long(size);
@@ -298,59 +308,64 @@ impl Call {
         let ready: Vec<_> = digests
             .map(|((_, fields), digest)| self.outgoing(&to, *fields, digest))
             .collect();
-        // Without these a FIFO queue takes nothing of a batch, as at Amazon.
-        let needed = || [Fault::missing("MessageGroupId"), unknown()];
-        let mut faults = ready.iter().filter_map(|one| one.as_ref().err());
-        if let Some(fault) = faults.find(|fault| needed().contains(fault)) {
-            return Err(fault.clone());
+        // As at Amazon, a missing FIFO parameter fails the entire batch.
+        let fatal = || {
+            [
+                SqsError::missing("MessageGroupId"),
+                missing_deduplication_id(),
+            ]
+        };
+        let mut errors = ready.iter().filter_map(|one| one.as_ref().err());
+        if let Some(error) = errors.find(|error| fatal().contains(error)) {
+            return Err(error.clone());
         }
         let all: usize = ready.iter().flatten().map(|outgoing| outgoing.size).sum();
         if all as u64 > SIZE_BYTES {
             return too_long(all);
         }
-        let (mut publications, mut answers) = (
+        let (mut publications, mut results) = (
             Vec::with_capacity(ready.len()),
             Vec::with_capacity(ready.len()),
         );
         for one in ready {
-            answers.push(one.map(|outgoing| {
+            results.push(one.map(|outgoing| {
                 publications.push(outgoing.publication);
-                outgoing.answer
+                outgoing.result
             }));
         }
         let direct = self.direct(&queue.vhost);
         let sending = direct
-            .send(MessageOrigin::Client, &publications, PATIENT_WAIT)
+            .send(MessageOrigin::Client, &publications, LONG_CONFIRM_TIMEOUT)
             .await?;
-        Ok((BatchIds::of(&self, &entries), sending, answers))
+        Ok((BatchIds::from_entries(&self, &entries), sending, results))
     }
 }
 
-/// Waits for what was sent, which is what is good of `answers`; a repeat is answered as the first was.
-async fn confirmed(
-    sending: Sending,
-    mut answers: Vec<Result<Taken, Fault>>,
-) -> Vec<Result<Taken, Fault>> {
-    let repeats = |of: usize, first: First| {
-        if let Some(answer) = answers.iter_mut().flatten().nth(of) {
-            answer.id = first.id.to_be_bytes();
-            answer.number = Some(written(first.number));
+/// Waits for the confirms of the `Ok` entries of `results`. A duplicate gets the original's message ID and sequence number.
+async fn await_confirms(
+    sending: PendingPublishes,
+    mut results: Vec<Result<SendResult, SqsError>>,
+) -> Vec<Result<SendResult, SqsError>> {
+    let on_duplicate = |index: usize, first: OriginalPublish| {
+        if let Some(result) = results.iter_mut().flatten().nth(index) {
+            result.id = first.id.to_be_bytes();
+            result.number = Some(format_sequence_number(first.number));
         }
     };
-    let sent = sending.confirmed(repeats).await;
-    for (answer, sent) in answers.iter_mut().filter(|answer| answer.is_ok()).zip(sent) {
+    let sent = sending.confirmed(on_duplicate).await;
+    for (result, sent) in results.iter_mut().filter(|result| result.is_ok()).zip(sent) {
         match sent {
             Ok(true) => {}
-            // It was deleted just now.
-            Ok(false) => *answer = Err(Fault::no_queue()),
-            Err(refused) => *answer = Err(refused.into()),
+            // An unrouted message means that the queue has just been deleted.
+            Ok(false) => *result = Err(SqsError::no_queue()),
+            Err(refused) => *result = Err(refused.into()),
         }
     }
-    answers
+    results
 }
 
-/// What a message is known by that has no id for it.
-pub fn known_by(body: &str) -> String {
+/// Returns the deduplication ID for content-based deduplication.
+pub fn content_deduplication_id(body: &str) -> String {
     sha256(body.as_bytes())
 }
 
@@ -361,18 +376,18 @@ fn size_of(attributes: &Attributes) -> usize {
         .sum()
 }
 
-/// Twenty digits that rise with each message this node takes: the time, and dice for what comes in the same moment elsewhere.
+/// Returns a twenty-digit sequence number that increases with each message on this node. It is the time, with a counter in the low 20 bits.
 pub fn sequence_number() -> String {
     use std::sync::atomic::{AtomicU64, Ordering};
     static LAST: AtomicU64 = AtomicU64::new(0);
     let now = WallClock.now().0 << 20;
     let next = |last: u64| Some(now.max(last + 1));
     let last = LAST.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
-    written(now.max(last.unwrap_or_default() + 1))
+    format_sequence_number(now.max(last.unwrap_or_default() + 1))
 }
 
-/// A sequence number as clients see it.
-pub fn written(number: u64) -> String {
+/// Formats a sequence number as clients see it.
+pub fn format_sequence_number(number: u64) -> String {
     format!("{number:020}")
 }
 

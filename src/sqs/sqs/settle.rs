@@ -1,35 +1,35 @@
-//! What becomes of received messages: deleted, leased for longer, or given back.
+//! Settling received messages: deleting them, extending their leases, or returning them to the queue.
 //!
-//! | | the lease runs | it ended, nobody had the message since | somebody had it since | it is gone |
+//! | | Lease active | Lease expired, not received again | Received again | Message no longer exists |
 //! | --- | --- | --- | --- | --- |
-//! | delete | deleted | deleted; FIFO: refused | nothing, and success | success |
-//! | change | changed | not in flight | nothing, and success; FIFO: refused | refused |
+//! | Delete | Deleted | Deleted; FIFO: refused | Success with no effect; FIFO: refused | Success |
+//! | Change visibility | Changed | Not in flight | Success with no effect; FIFO: refused | Refused |
 
-use super::fault::{self, Fault};
+use super::error::{self, SqsError};
 use super::fields::Fields;
 use super::settings::is_fifo;
-use super::{Answer, BatchIds, Call, Said};
+use super::{ActionResult, BatchIds, ResponseWriter, SqsCall};
 use leveret_amqp::{ProtocolError, ReplyCode};
 use leveret_base::Millis;
-use leveret_core::Redeemed;
+use leveret_core::ReceiptResult;
 use leveret_queue::set::Outcome;
 use leveret_topology::QueueRecord;
 
 const ENTRIES_MAX: usize = 10;
 const VISIBILITY_MAX_S: u64 = 43_200;
 
-/// What a handle is to be used for.
-type Wish<'a> = Result<(&'a str, Outcome), Fault>;
-type Settled = Result<(), Fault>;
+/// A receipt handle and the requested outcome, or the error from parsing them.
+type SettleRequest<'a> = Result<(&'a str, Outcome), SqsError>;
+type SettleResult = Result<(), SqsError>;
 
-fn deletion(fields: Fields<'_>) -> Wish<'_> {
-    Ok((fields.need("ReceiptHandle")?, Outcome::Delete))
+fn parse_delete(fields: Fields<'_>) -> SettleRequest<'_> {
+    Ok((fields.require("ReceiptHandle")?, Outcome::Delete))
 }
 
-fn change(fields: Fields<'_>) -> Wish<'_> {
-    let handle = fields.need("ReceiptHandle")?;
+fn parse_visibility_change(fields: Fields<'_>) -> SettleRequest<'_> {
+    let handle = fields.require("ReceiptHandle")?;
     let seconds = fields.number("VisibilityTimeout", 0..=VISIBILITY_MAX_S)?;
-    let outcome = match seconds.ok_or_else(|| Fault::missing("VisibilityTimeout"))? {
+    let outcome = match seconds.ok_or_else(|| SqsError::missing("VisibilityTimeout"))? {
         0 => Outcome::Requeue { failed: false },
         seconds => Outcome::Extend {
             visibility: Millis(seconds * 1000),
@@ -38,113 +38,130 @@ fn change(fields: Fields<'_>) -> Wish<'_> {
     Ok((handle, outcome))
 }
 
-fn refused(handle: &str, error: ProtocolError) -> Fault {
+fn receipt_error(handle: &str, error: ProtocolError) -> SqsError {
     match error.code {
         ReplyCode::PreconditionFailed => {
-            let shown: String = handle.chars().take(100).collect();
+            let truncated: String = handle.chars().take(100).collect();
             let text =
-                format!("The input receipt handle \"{shown}\" is not a valid receipt handle.");
-            Fault::new(fault::RECEIPT, text)
+                format!("The input receipt handle \"{truncated}\" is not a valid receipt handle.");
+            SqsError::new(error::RECEIPT, text)
         }
         _ => error.into(),
     }
 }
 
-fn settled(fifo: bool, (handle, outcome): &(&str, Outcome), redeemed: Redeemed) -> Settled {
-    let wrong = |reason: &str| Err(Fault::value(handle, "ReceiptHandle", reason));
-    match (outcome, redeemed) {
-        (_, Redeemed::Done) => Ok(()),
-        (Outcome::Delete, Redeemed::Over | Redeemed::Taken) if fifo => {
-            wrong("The receipt handle has expired.")
+fn to_sqs_result(
+    fifo: bool,
+    (handle, outcome): &(&str, Outcome),
+    status: ReceiptResult,
+) -> SettleResult {
+    let invalid = |reason: &str| Err(SqsError::value(handle, "ReceiptHandle", reason));
+    match (outcome, status) {
+        (_, ReceiptResult::Done) => Ok(()),
+        (Outcome::Delete, ReceiptResult::Expired | ReceiptResult::Redelivered) if fifo => {
+            invalid("The receipt handle has expired.")
         }
         (Outcome::Delete, _) => Ok(()),
-        (_, Redeemed::Gone) => {
-            wrong("Message does not exist or is not available for visibility timeout change.")
+        (_, ReceiptResult::MessageGone) => {
+            invalid("Message does not exist or is not available for visibility timeout change.")
         }
-        (_, Redeemed::Taken) if fifo => wrong("The receipt handle has expired."),
-        // As Amazon answers it; but the lease is another's, and stays as it is.
-        (_, Redeemed::Taken) => Ok(()),
-        (_, Redeemed::Over) => Err(Fault::new(
-            fault::NOT_IN_FLIGHT,
+        (_, ReceiptResult::Redelivered) if fifo => invalid("The receipt handle has expired."),
+        // Amazon reports success here. The lease belongs to another receiver and is not changed.
+        (_, ReceiptResult::Redelivered) => Ok(()),
+        (_, ReceiptResult::Expired) => Err(SqsError::new(
+            error::NOT_IN_FLIGHT,
             "The specified message is not in flight.",
         )),
     }
 }
 
-impl Call {
-    /// All at once; the results in their order. They are on their way when this returns.
+impl SqsCall {
+    /// Settles all requests in one batch, with results in the same order. The commands have been submitted when this returns.
     fn settle(
         &self,
         queue: &QueueRecord,
-        wishes: Vec<Wish<'_>>,
-    ) -> impl Future<Output = Vec<Settled>> + use<> {
+        requests: Vec<SettleRequest<'_>>,
+    ) -> impl Future<Output = Vec<SettleResult>> + use<> {
         let fifo = is_fifo(queue);
-        let ask = |&(handle, outcome)| match outcome {
-            // Once its lease has ended, a message of a FIFO queue is not this receiver's any more.
+        let adjust_for_fifo = |&(handle, outcome)| match outcome {
+            // In a FIFO queue, a receiver cannot delete a message after its lease has expired.
             Outcome::Delete if fifo => (handle, Outcome::Ack),
             outcome => (handle, outcome),
         };
-        let receipts: Vec<_> = wishes.iter().flatten().map(ask).collect();
+        let receipts: Vec<_> = requests.iter().flatten().map(adjust_for_fifo).collect();
         let direct = self.direct(&queue.vhost);
-        let redeemed = direct.redeem_all(Some(&queue.name), &receipts);
-        // Faults name their handles: all are kept in one text.
+        let settlements = direct.settle_by_receipts(Some(&queue.name), &receipts);
+        // Errors quote their handles, so copy all handles into one string.
         let mut handles =
             String::with_capacity(receipts.iter().map(|(handle, _)| handle.len()).sum());
         let mut keep = |(handle, outcome): (&str, Outcome)| {
             handles.push_str(handle);
             (handles.len() - handle.len()..handles.len(), outcome)
         };
-        let wishes: Vec<_> = wishes.into_iter().map(|wish| wish.map(&mut keep)).collect();
+        let requests: Vec<_> = requests
+            .into_iter()
+            .map(|request| request.map(&mut keep))
+            .collect();
         async move {
-            let mut redeemed = redeemed.await.into_iter();
-            let results = wishes.into_iter().map(|wish| {
-                let wish = wish.map(|(place, outcome)| (&handles[place], outcome))?;
-                match redeemed.next() {
-                    Some(Ok(redeemed)) => settled(fifo, &wish, redeemed),
-                    Some(Err(error)) => Err(refused(wish.0, error)),
-                    None => Err(Fault::new(fault::INTERNAL, "There is no answer.")),
+            let mut settlements = settlements.await.into_iter();
+            let results = requests.into_iter().map(|request| {
+                let request = request.map(|(range, outcome)| (&handles[range], outcome))?;
+                match settlements.next() {
+                    Some(Ok(settlements)) => to_sqs_result(fifo, &request, settlements),
+                    Some(Err(error)) => Err(receipt_error(request.0, error)),
+                    None => Err(SqsError::new(
+                        error::INTERNAL,
+                        "The broker returned no result for this receipt handle.",
+                    )),
                 }
             });
             results.collect()
         }
     }
 
-    async fn settle_one(&self, wish: Wish<'_>) -> Answer<Said> {
-        let (queue, wish) = (self.queue()?, wish?);
-        let settled = self.settle(&queue, vec![Ok(wish)]).await;
-        let settled = settled.into_iter().collect::<Settled>();
-        // Alone it needs no name.
-        let named = |fault: Fault| match fault.kind {
-            fault::RECEIPT => Fault::new(fault::RECEIPT, "The input receipt handle is invalid."),
-            _ => fault,
+    async fn settle_one(&self, request: SettleRequest<'_>) -> ActionResult<ResponseWriter> {
+        let (queue, request) = (self.queue()?, request?);
+        let settled = self.settle(&queue, vec![Ok(request)]).await;
+        let settled = settled.into_iter().collect::<SettleResult>();
+        // With a single handle, the error does not need to quote it.
+        let without_handle = |error: SqsError| match error.kind {
+            error::RECEIPT => SqsError::new(error::RECEIPT, "The input receipt handle is invalid."),
+            _ => error,
         };
-        settled.map(|()| None).map_err(named)
+        settled.map(|()| None).map_err(without_handle)
     }
 
-    async fn settle_batch(self, read: fn(Fields<'_>) -> Wish<'_>) -> Answer<Said> {
+    async fn settle_batch(
+        self,
+        read: fn(Fields<'_>) -> SettleRequest<'_>,
+    ) -> ActionResult<ResponseWriter> {
         let queue = self.queue()?;
         let entries = self.fields().entries(self.action, ENTRIES_MAX)?;
-        let wishes = entries.iter().map(|(_, fields)| read(*fields)).collect();
-        let (ids, settled) = (BatchIds::of(&self, &entries), self.settle(&queue, wishes));
+        let requests = entries.iter().map(|(_, fields)| read(*fields)).collect();
+        let (ids, settled) = (
+            BatchIds::from_entries(&self, &entries),
+            self.settle(&queue, requests),
+        );
         drop(entries);
         drop(self);
-        Ok(Some(ids.answer(&settled.await, |(), _| {})))
+        Ok(Some(ids.write_results(&settled.await, |(), _| {})))
     }
 
-    pub async fn delete_message(&self) -> Answer<Said> {
-        self.settle_one(deletion(self.fields())).await
+    pub async fn delete_message(&self) -> ActionResult<ResponseWriter> {
+        self.settle_one(parse_delete(self.fields())).await
     }
 
-    pub async fn delete_messages(self) -> Answer<Said> {
-        self.settle_batch(deletion).await
+    pub async fn delete_messages(self) -> ActionResult<ResponseWriter> {
+        self.settle_batch(parse_delete).await
     }
 
-    pub async fn change_visibility(&self) -> Answer<Said> {
-        self.settle_one(change(self.fields())).await
+    pub async fn change_visibility(&self) -> ActionResult<ResponseWriter> {
+        self.settle_one(parse_visibility_change(self.fields()))
+            .await
     }
 
-    pub async fn change_visibilities(self) -> Answer<Said> {
-        self.settle_batch(change).await
+    pub async fn change_visibilities(self) -> ActionResult<ResponseWriter> {
+        self.settle_batch(parse_visibility_change).await
     }
 }
 
@@ -153,7 +170,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn what_comes_late_is_refused_of_fifo_queues_and_a_change_if_nobody_has_the_message() {
+    fn late_settlement_result_depends_on_queue_type_and_lease_state() {
         let delete = ("h", Outcome::Delete);
         let extend = (
             "h",
@@ -161,25 +178,33 @@ mod test {
                 visibility: Millis(1),
             },
         );
-        let kind = |fifo, wish, redeemed| settled(fifo, wish, redeemed).map_err(|fault| fault.kind);
-        for redeemed in [
-            Redeemed::Done,
-            Redeemed::Over,
-            Redeemed::Taken,
-            Redeemed::Gone,
+        let kind = |fifo, request, status| {
+            to_sqs_result(fifo, request, status).map_err(|error| error.kind)
+        };
+        for status in [
+            ReceiptResult::Done,
+            ReceiptResult::Expired,
+            ReceiptResult::Redelivered,
+            ReceiptResult::MessageGone,
         ] {
-            assert_eq!(kind(false, &delete, redeemed), Ok(()));
+            assert_eq!(kind(false, &delete, status), Ok(()));
         }
-        assert_eq!(kind(true, &delete, Redeemed::Over), Err(fault::VALUE));
-        assert_eq!(kind(true, &delete, Redeemed::Gone), Ok(()));
-        for (redeemed, want) in [
-            (Redeemed::Done, Ok(())),
-            (Redeemed::Over, Err(fault::NOT_IN_FLIGHT)),
-            (Redeemed::Taken, Ok(())),
-            (Redeemed::Gone, Err(fault::VALUE)),
+        assert_eq!(
+            kind(true, &delete, ReceiptResult::Expired),
+            Err(error::VALUE)
+        );
+        assert_eq!(kind(true, &delete, ReceiptResult::MessageGone), Ok(()));
+        for (status, expected) in [
+            (ReceiptResult::Done, Ok(())),
+            (ReceiptResult::Expired, Err(error::NOT_IN_FLIGHT)),
+            (ReceiptResult::Redelivered, Ok(())),
+            (ReceiptResult::MessageGone, Err(error::VALUE)),
         ] {
-            assert_eq!(kind(false, &extend, redeemed), want);
+            assert_eq!(kind(false, &extend, status), expected);
         }
-        assert_eq!(kind(true, &extend, Redeemed::Taken), Err(fault::VALUE));
+        assert_eq!(
+            kind(true, &extend, ReceiptResult::Redelivered),
+            Err(error::VALUE)
+        );
     }
 }

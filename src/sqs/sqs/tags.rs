@@ -1,11 +1,11 @@
-//! Tags of queues: for people and their tools.
+//! Queue tags, which are metadata for users and their tools.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use super::fault::{self, Fault};
-use super::{Answer, Call, said};
+use super::error::{self, SqsError};
+use super::{ActionResult, SqsCall, respond_with};
 use leveret_amqp::FieldTable;
 use leveret_topology::QueueRecord;
 
@@ -15,73 +15,73 @@ const VALUE_MAX: usize = 256;
 
 pub type Tags = BTreeMap<String, Option<String>>;
 
-/// Tags that are to be added.
+/// Validates the tags to add.
 ///
 /// # Errors
-/// For one that may not be.
-pub fn wanted(pairs: &[(&str, &str)]) -> Result<Tags, Fault> {
-    let one = |(key, value): &(&str, &str)| {
+/// Fails if a key or value has an invalid length.
+pub fn validate(pairs: &[(&str, &str)]) -> Result<Tags, SqsError> {
+    let validate_one = |(key, value): &(&str, &str)| {
         if !(1..=KEY_MAX).contains(&key.chars().count()) {
-            return Err(key_fault());
+            return Err(invalid_key());
         }
         if value.chars().count() > VALUE_MAX {
             let text =
                 format!("Tag values must be between 0 and {VALUE_MAX} characters in length.");
-            return Err(Fault::new(fault::VALUE, text));
+            return Err(SqsError::new(error::VALUE, text));
         }
         Ok(((*key).to_owned(), Some((*value).to_owned())))
     };
-    pairs.iter().map(one).collect()
+    pairs.iter().map(validate_one).collect()
 }
 
-fn key_fault() -> Fault {
+fn invalid_key() -> SqsError {
     let text = format!("Tag keys must be between 1 and {KEY_MAX} characters in length.");
-    Fault::new(fault::VALUE, text)
+    SqsError::new(error::VALUE, text)
 }
 
-impl Call {
-    async fn give_tags(&self, queue: &QueueRecord, tags: Tags) -> Answer {
+impl SqsCall {
+    async fn update_tags(&self, queue: &QueueRecord, tags: Tags) -> ActionResult {
         let direct = self.direct(&queue.vhost);
         direct
-            .give_queue(&queue.name, FieldTable::default(), tags)
+            .update_queue_settings(&queue.name, FieldTable::default(), tags)
             .await?;
         Ok(None)
     }
 
-    pub async fn tag(&self) -> Answer {
+    pub async fn tag(&self) -> ActionResult {
         let (queue, pairs) = (self.queue()?, self.fields().map("Tags")?);
         if pairs.is_empty() {
-            return Err(Fault::missing("Tags"));
+            return Err(SqsError::missing("Tags"));
         }
-        let tags = wanted(&pairs)?;
-        let more = tags
+        let tags = validate(&pairs)?;
+        let added = tags
             .keys()
-            .filter(|key| !queue.given.tags.contains_key(*key));
-        if queue.given.tags.len() + more.count() > TAGS_MAX {
+            .filter(|key| !queue.settings.tags.contains_key(*key));
+        if queue.settings.tags.len() + added.count() > TAGS_MAX {
             let text = format!("Too many tags added for queue {}.", queue.name);
-            return Err(Fault::new(fault::VALUE, text));
+            return Err(SqsError::new(error::VALUE, text));
         }
-        self.give_tags(&queue, tags).await
+        self.update_tags(&queue, tags).await
     }
 
-    pub async fn untag(&self) -> Answer {
+    pub async fn untag(&self) -> ActionResult {
         let (queue, keys) = (self.queue()?, self.fields().list("TagKeys")?);
         if keys.is_empty() {
-            return Err(key_fault());
+            return Err(invalid_key());
         }
-        self.give_tags(&queue, keys.into_iter().map(|key| (key, None)).collect())
+        self.update_tags(&queue, keys.into_iter().map(|key| (key, None)).collect())
             .await
     }
 
-    pub fn list_tags(&self) -> Answer {
+    pub fn list_tags(&self) -> ActionResult {
         let queue = self.queue()?;
-        let tags = queue.given.tags.iter();
+        let tags = queue.settings.tags.iter();
         let tags: Map<String, Value> = tags
             .map(|(key, value)| (key.clone(), json!(value)))
             .collect();
         match tags.is_empty() {
-            true => said(json!({})),
-            false => said(json!({"Tags": tags})),
+            true => respond_with(json!({})),
+            false => respond_with(json!({"Tags": tags})),
         }
     }
 }

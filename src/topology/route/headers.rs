@@ -1,22 +1,22 @@
-//! Headers matching: a binding's arguments against a message's headers.
+//! The headers exchange: matches a binding's arguments against a message's headers.
 //!
-//! Need: values compare by class (all integer widths together, text with byte arrays), not by their tag. Shape: headers
-//! are read once per message from the raw property bytes, then every binding is tried. Limits: linear in the exchange's
-//! bindings. Invariant: malformed properties read as no headers; nothing panics.
+//! Values are compared by class, not by type tag: all integer widths are one class, and so are strings and byte arrays. The headers are
+//! parsed once per message from the raw properties, and then every binding is tried, so the cost is linear in the number of bindings.
+//! Malformed properties count as having no headers, and never cause a panic.
 
 use super::Target;
-use crate::table::{Value, lookup, term, text, view};
+use crate::table::{Value, erlang_term, lookup, text, view};
 use leveret_amqp::value::{table_from_body, type_name};
 use leveret_amqp::{AMQPValue, FieldTable, ProtocolError, RawProperties, ReplyCode};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Mode {
+struct MatchMode {
     any: bool,
     with_x: bool,
 }
 
-impl Mode {
-    fn of(arguments: &FieldTable) -> Option<Self> {
+impl MatchMode {
+    fn parse(arguments: &FieldTable) -> Option<Self> {
         let (any, with_x) = match lookup(arguments, "x-match") {
             None => (false, false),
             Some(value) => match text(value)? {
@@ -31,19 +31,19 @@ impl Mode {
     }
 }
 
-/// Whether a headers exchange accepts the binding.
+/// Validates the `x-match` argument of a binding to a headers exchange.
 pub(crate) fn check_headers_binding(arguments: &FieldTable) -> Result<(), ProtocolError> {
-    if Mode::of(arguments).is_some() {
+    if MatchMode::parse(arguments).is_some() {
         return Ok(());
     }
-    let Some(given) = lookup(arguments, "x-match") else {
+    let Some(x_match) = lookup(arguments, "x-match") else {
         return Ok(());
     };
-    let shown = term(given);
-    let text = if text(given).is_some() {
+    let shown = erlang_term(x_match);
+    let text = if text(x_match).is_some() {
         format!("Invalid x-match field value {shown}; expected all, any, all-with-x, or any-with-x")
     } else {
-        let kind = type_name(given);
+        let kind = type_name(x_match);
         format!("Invalid x-match field type {kind} (value {shown}); expected longstr")
     };
     Err(ProtocolError::new(ReplyCode::PreconditionFailed, text))
@@ -59,25 +59,25 @@ struct HeaderBinding {
     key: String,
     identity: Vec<u8>,
     any: bool,
-    /// The arguments that count.
-    wanted: Vec<(String, AMQPValue)>,
+    /// The arguments that take part in matching.
+    expected: Vec<(String, AMQPValue)>,
 }
 
 impl HeaderBinding {
     fn matches(&self, headers: &[(&[u8], Value<'_>)]) -> bool {
-        let holds = |(name, value): &(String, AMQPValue)| {
-            // RabbitMQ: mc_amqpl.erl, routing_headers. Of several headers of one name the last one counts here.
+        let is_satisfied = |(name, value): &(String, AMQPValue)| {
+            // As in RabbitMQ (mc_amqpl.erl, routing_headers), the last of several headers with the same name is used.
             let last = headers.iter().rfind(|(other, _)| *other == name.as_bytes());
             last.is_some_and(|(_, actual)| match (view(value), actual) {
                 (Value::Void, _) => true,
-                (Value::Other(wanted), Value::Wire(bytes)) => is_on_wire(wanted, bytes),
-                (wanted, actual) => wanted == *actual,
+                (Value::Other(expected), Value::Wire(bytes)) => equals_encoded(expected, bytes),
+                (expected, actual) => expected == *actual,
             })
         };
         if self.any {
-            self.wanted.iter().any(holds)
+            self.expected.iter().any(is_satisfied)
         } else {
-            self.wanted.iter().all(holds)
+            self.expected.iter().all(is_satisfied)
         }
     }
 }
@@ -90,20 +90,20 @@ impl HeaderBindings {
         arguments: &FieldTable,
         identity: &[u8],
     ) {
-        let mode = Mode::of(arguments).unwrap_or(Mode {
+        let mode = MatchMode::parse(arguments).unwrap_or(MatchMode {
             any: false,
             with_x: false,
         });
-        let counts = |name: &str| name != "x-match" && (mode.with_x || !name.starts_with("x-"));
-        let wanted = arguments
+        let is_matched = |name: &str| name != "x-match" && (mode.with_x || !name.starts_with("x-"));
+        let expected = arguments
             .into_iter()
-            .filter(|(name, _)| counts(name.as_str()));
+            .filter(|(name, _)| is_matched(name.as_str()));
         self.0.push(HeaderBinding {
             target: target.clone(),
             key: key.to_owned(),
             identity: identity.to_vec(),
             any: mode.any,
-            wanted: wanted
+            expected: expected
                 .map(|(name, value)| (name.to_string(), value.clone()))
                 .collect(),
         });
@@ -148,7 +148,7 @@ fn long<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     take(rest, usize::try_from(len).ok()?)
 }
 
-/// The headers table of raw properties: flags, content type, content encoding, headers, ….
+/// Parses the headers table from raw properties, skipping the flags, content type and content encoding before it.
 fn read_headers(properties: &[u8]) -> Option<Vec<(&[u8], Value<'_>)>> {
     let mut rest = properties;
     let flags = u16::from_be_bytes(fixed(&mut rest)?);
@@ -173,11 +173,11 @@ fn read_headers(properties: &[u8]) -> Option<Vec<(&[u8], Value<'_>)>> {
     Some(headers)
 }
 
-/// Lists and tables are the same if all in them is, types included.
-fn is_on_wire(wanted: &AMQPValue, bytes: &[u8]) -> bool {
-    // A table with one entry without a name.
+/// Compares an array or table with an encoded value. All elements must be equal, including their types.
+fn equals_encoded(expected: &AMQPValue, bytes: &[u8]) -> bool {
+    // Decode the value as a table with one unnamed entry.
     let table = table_from_body(&[&[0], bytes].concat());
-    table.is_ok_and(|table| table.inner().values().next() == Some(wanted))
+    table.is_ok_and(|table| table.inner().values().next() == Some(expected))
 }
 
 fn wire_value<'a>(rest: &mut &'a [u8]) -> Option<Value<'a>> {
@@ -232,15 +232,15 @@ mod tests {
     }
 
     #[test]
-    fn lists_and_tables_match_if_all_in_them_is_the_same() {
+    fn arrays_and_tables_match_if_all_elements_are_equal() {
         let one = || AMQPValue::FieldTable(table(AMQPValue::LongLongInt(1)));
-        for (wanted, sent, want) in [
+        for (expected, sent, want) in [
             (list(&["a", "b"]), list(&["a", "b"]), true),
             (list(&["a", "b"]), list(&["a"]), false),
             (list(&[]), list(&[]), true),
             (list(&["a"]), AMQPValue::LongString("a".into()), false),
             (one(), one(), true),
-            // Within a table an integer of another width is another value, as in RabbitMQ.
+            // As in RabbitMQ, integers of different widths are not equal inside a table.
             (
                 one(),
                 AMQPValue::FieldTable(table(AMQPValue::LongInt(1))),
@@ -251,12 +251,12 @@ mod tests {
         ] {
             let mut bindings = HeaderBindings::default();
             let target = Target::Queue(QueueId(1));
-            bindings.insert(&target, "", &table(wanted.clone()), b"");
+            bindings.insert(&target, "", &table(expected.clone()), b"");
             let headers = table_to_bytes(&table(sent.clone())).unwrap();
             let properties = [&(1_u16 << 13).to_be_bytes()[..], &headers].concat();
             let mut found = 0;
             bindings.matches(&RawProperties(properties.into()), &mut |_| found += 1);
-            assert_eq!(found == 1, want, "{wanted:?} {sent:?}");
+            assert_eq!(found == 1, want, "{expected:?} {sent:?}");
         }
     }
 }

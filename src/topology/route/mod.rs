@@ -1,9 +1,10 @@
-//! Routing: the queues one message goes to.
+//! Routing: finds the queues that a message goes to.
 //!
-//! Need: one copy per queue, however many bindings lead there, in the same order on every node. Shape: each exchange
-//! keeps an [`Index`] by its type; routing walks exchanges breadth-first, each once. Invariants: cycles end, the result
-//! is sorted by queue id, and a direct or default exchange with one key allocates nothing. Not here: permissions,
-//! `internal`, and what becomes of an unroutable message.
+//! A queue gets one copy, however many bindings lead to it, and the order is the same on every node. Each exchange has a [`BindingIndex`]
+//! for its type. Routing visits exchanges breadth-first and each only once, so cycles terminate. The result is sorted by queue ID. Routing
+//! one key through a direct or default exchange allocates nothing.
+//!
+//! The caller checks permissions and `internal`, and handles unroutable messages.
 
 mod headers;
 mod spread;
@@ -12,7 +13,7 @@ mod topic;
 use std::sync::Arc;
 
 use self::headers::HeaderBindings;
-use self::spread::{HashOf, Weighted, hash};
+use self::spread::{HashSource, WeightedTargets, hash};
 use self::topic::Trie;
 use crate::{Exchange, ExchangeKind, Topology, history_queue, no_exchange};
 use leveret_amqp::{AMQPValue, FieldTable, ProtocolError, RawProperties};
@@ -21,18 +22,18 @@ use leveret_base::{HashMap, QueueId, SetId};
 pub use topic::KeyPattern;
 
 pub(crate) use headers::check_headers_binding;
-pub(crate) use spread::{HashOf as ConsistentHashOf, weight as consistent_hash_weight};
+pub(crate) use spread::{HashSource as ConsistentHashOf, weight as consistent_hash_weight};
 
-/// A queue a message goes to, and where it takes messages.
+/// A destination queue, and the broker set that accepts its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueueTarget {
     /// The queue.
     pub queue: QueueId,
-    /// Its set.
+    /// The queue's broker set.
     pub set: SetId,
 }
 
-/// What routing looks at.
+/// The inputs to routing.
 #[derive(Clone, Copy, Debug)]
 pub struct RouteInput<'a> {
     /// Vhost name.
@@ -43,27 +44,27 @@ pub struct RouteInput<'a> {
     pub keys: &'a [&'a [u8]],
     /// Read only by headers exchanges, and by those of x-consistent-hash that hash a header or a property.
     pub properties: &'a RawProperties,
-    /// Chance, for x-random: routing has none of its own.
-    pub dice: u64,
+    /// A random number for `x-random` exchanges, since routing itself is deterministic.
+    pub random: u64,
 }
 
-/// How a route came about.
+/// Information about a computed route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RouteResult {
-    /// Whether exchange and keys alone decided: until the topology's version changes they always give this.
+    /// Whether the route depends only on the exchange and keys, and so stays valid until the topology's version changes.
     pub cacheable: bool,
-    /// Queues among them that only keep the history of an exchange: without others the message is unroutable.
+    /// Number of targets that are history queues of an exchange. A message with no other targets is unroutable.
     pub histories: usize,
 }
 
-/// Where a binding leads, as indices keep it.
+/// The destination of a binding, as stored in an index.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Target {
     Queue(QueueId),
     Exchange(Arc<str>),
 }
 
-/// Targets in order, each with how many bindings lead to it.
+/// Sorted targets, each with the number of bindings that lead to it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Targets(Vec<(Target, u32)>);
 
@@ -89,20 +90,20 @@ impl Targets {
     }
 }
 
-/// The bindings of one exchange, arranged for its type.
+/// The bindings of one exchange, indexed for its type.
 #[derive(Debug)]
-pub(crate) enum Index {
-    /// By binding key. Lookup only.
+pub(crate) enum BindingIndex {
+    /// Keyed by binding key. The map is never iterated.
     Direct(HashMap<Box<[u8]>, Targets>),
     Fanout(Targets),
     Topic(Trie),
     Headers(HeaderBindings),
-    ConsistentHash(Weighted),
+    ConsistentHash(WeightedTargets),
     Modulus(Targets),
     Random(Targets),
 }
 
-impl Index {
+impl BindingIndex {
     pub(crate) fn new(exchange: &Exchange) -> Self {
         match exchange.routes_as() {
             ExchangeKind::Direct => Self::Direct(HashMap::default()),
@@ -110,17 +111,17 @@ impl Index {
             ExchangeKind::Topic => Self::Topic(Trie::default()),
             ExchangeKind::Headers => Self::Headers(HeaderBindings::default()),
             ExchangeKind::ConsistentHash => {
-                let of = HashOf::of(&exchange.arguments).unwrap_or(HashOf::Key);
-                Self::ConsistentHash(Weighted::new(of))
+                let of = HashSource::from_arguments(&exchange.arguments).unwrap_or(HashSource::Key);
+                Self::ConsistentHash(WeightedTargets::new(of))
             }
             ExchangeKind::ModulusHash => Self::Modulus(Targets::default()),
             ExchangeKind::Random | ExchangeKind::LocalRandom => Self::Random(Targets::default()),
-            // An exchange never routes as this one.
+            // Unreachable: a delayed exchange routes as its underlying type.
             ExchangeKind::Delayed => Self::Direct(HashMap::default()),
         }
     }
 
-    /// Adds a binding that is not there; `identity` is its arguments' bytes.
+    /// Adds a binding that must not exist yet. `identity` is its encoded arguments.
     pub(crate) fn insert(
         &mut self,
         target: &Target,
@@ -141,7 +142,7 @@ impl Index {
         }
     }
 
-    /// Removes a binding that is there.
+    /// Removes an existing binding.
     pub(crate) fn remove(&mut self, target: &Target, key: &str, identity: &[u8]) {
         match self {
             Self::Direct(keys) => {
@@ -161,26 +162,26 @@ impl Index {
     }
 }
 
-/// Where one walk stands.
-struct Walk<'a, 'o> {
+/// The state of one traversal of the exchange graph.
+struct Traversal<'a, 'o> {
     topology: &'a Topology,
     out: &'o mut Vec<QueueTarget>,
-    /// Exchanges met so far, in order, without the first.
+    /// The exchanges reached so far, in order, excluding the first.
     exchanges: Vec<&'a str>,
     found: bool,
 }
 
-impl<'a> Walk<'a, '_> {
-    fn take(&mut self, targets: &'a Targets) {
+impl<'a> Traversal<'a, '_> {
+    fn add_targets(&mut self, targets: &'a Targets) {
         for (target, _) in &targets.0 {
-            self.take_one(target);
+            self.add_target(target);
         }
     }
 
-    fn take_one(&mut self, target: &'a Target) {
+    fn add_target(&mut self, target: &'a Target) {
         self.found = true;
         match target {
-            Target::Queue(id) => self.out.extend(self.topology.place(*id)),
+            Target::Queue(id) => self.out.extend(self.topology.queue_target(*id)),
             Target::Exchange(name) => self.visit(name),
         }
     }
@@ -193,7 +194,7 @@ impl<'a> Walk<'a, '_> {
 }
 
 impl Topology {
-    /// The queues `input` goes to, into `out` (cleared first), sorted by id, each once.
+    /// Clears `out`, and fills it with the queues that `input` routes to, sorted by ID and without duplicates.
     ///
     /// # Errors
     /// 404 if the exchange does not exist.
@@ -211,14 +212,14 @@ impl Topology {
         };
         if input.exchange.is_empty() {
             out.extend(input.keys.iter().filter_map(|key| vhost.queue_named(key)));
-            tidy(out);
+            sort_and_dedup(out);
             return Ok(result);
         }
         let name = std::str::from_utf8(input.exchange).ok();
         let first = name
             .and_then(|name| vhost.exchange_named(name))
             .ok_or_else(missing)?;
-        let mut walk = Walk {
+        let mut walk = Traversal {
             topology: self,
             out,
             exchanges: Vec::new(),
@@ -229,55 +230,61 @@ impl Topology {
         loop {
             walk.found = false;
             match &state.index {
-                Index::Direct(_) if state.exchange.name.is_empty() => {
+                BindingIndex::Direct(_) if state.exchange.name.is_empty() => {
                     let found = input.keys.iter().filter_map(|key| vhost.queue_named(key));
                     let before = walk.out.len();
                     walk.out.extend(found);
                     walk.found = walk.out.len() > before;
                 }
-                Index::Direct(keys) => {
+                BindingIndex::Direct(keys) => {
                     for targets in input.keys.iter().filter_map(|key| keys.get(*key)) {
-                        walk.take(targets);
+                        walk.add_targets(targets);
                     }
                 }
-                Index::Fanout(targets) => {
-                    walk.take(targets);
+                BindingIndex::Fanout(targets) => {
+                    walk.add_targets(targets);
                     if state.exchange.kind == ExchangeKind::RecentHistory {
                         result.cacheable = false;
                         let history =
                             vhost.queue_named(history_queue(&state.exchange.name).as_bytes());
-                        if let Some(history) = history.filter(|_| stores(input.properties)) {
+                        if let Some(history) =
+                            history.filter(|_| should_store_in_history(input.properties))
+                        {
                             walk.out.push(history);
                             result.histories += 1;
                         }
                     }
                 }
-                Index::Topic(trie) => {
+                BindingIndex::Topic(trie) => {
                     for key in input.keys {
-                        trie.matches(key, &mut |targets| walk.take(targets));
+                        trie.matches(key, &mut |targets| walk.add_targets(targets));
                     }
                 }
-                Index::Headers(bindings) => {
+                BindingIndex::Headers(bindings) => {
                     result.cacheable = false;
-                    bindings.matches(input.properties, &mut |target| walk.take_one(target));
+                    bindings.matches(input.properties, &mut |target| walk.add_target(target));
                 }
-                Index::ConsistentHash(weighted) => {
-                    result.cacheable &= weighted.of == HashOf::Key;
+                BindingIndex::ConsistentHash(weighted) => {
+                    result.cacheable &= weighted.of == HashSource::Key;
                     let key = input.keys.first().copied().unwrap_or_default();
-                    let number = weighted.of.number(key, input.properties);
+                    let number = weighted.of.hash_message(key, input.properties);
                     weighted
                         .pick(number)
                         .into_iter()
-                        .for_each(|target| walk.take_one(target));
+                        .for_each(|target| walk.add_target(target));
                 }
-                Index::Modulus(targets) => {
+                BindingIndex::Modulus(targets) => {
                     let chosen = targets.nth(hash(input.keys));
-                    chosen.into_iter().for_each(|target| walk.take_one(target));
+                    chosen
+                        .into_iter()
+                        .for_each(|target| walk.add_target(target));
                 }
-                Index::Random(targets) => {
+                BindingIndex::Random(targets) => {
                     result.cacheable = false;
-                    let chosen = targets.nth(input.dice);
-                    chosen.into_iter().for_each(|target| walk.take_one(target));
+                    let chosen = targets.nth(input.random);
+                    chosen
+                        .into_iter()
+                        .for_each(|target| walk.add_target(target));
                 }
             }
             let alternate = state.exchange.alternate.as_deref().filter(|_| !walk.found);
@@ -288,7 +295,7 @@ impl Topology {
             loop {
                 match walk.exchanges.get(next) {
                     None => {
-                        tidy(walk.out);
+                        sort_and_dedup(walk.out);
                         return Ok(result);
                     }
                     Some(name) if *name == &*first.exchange.name => next += 1,
@@ -306,12 +313,12 @@ impl Topology {
     }
 }
 
-/// Whether x-recent-history keeps a message.
-fn stores(properties: &RawProperties) -> bool {
+/// Whether an `x-recent-history` exchange stores this message.
+fn should_store_in_history(properties: &RawProperties) -> bool {
     properties.header(b"x-recent-history-no-store") != Some(AMQPValue::Boolean(true))
 }
 
-fn tidy(out: &mut Vec<QueueTarget>) {
+fn sort_and_dedup(out: &mut Vec<QueueTarget>) {
     if out.len() > 1 {
         out.sort_unstable();
         out.dedup();

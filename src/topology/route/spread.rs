@@ -1,21 +1,21 @@
-//! Exchanges that give a message to one of their bindings: by hash, or by chance.
+//! Exchanges that route a message to just one of their bindings, by hash or at random.
 //!
-//! Need: one key goes to one target on every node, shares follow the weights, and a target that comes or goes moves no
-//! more keys than its own share. Shape: rendezvous hashing, weighted: each target draws a number from the key, and the
-//! largest wins; that needs no order of binding, which a snapshot does not keep. RabbitMQ's own placement is its
-//! language's (spec §9.6), only stability and shares count. Limit: a lookup looks at every target.
-//! Not here: what is hashed.
+//! A key maps to the same target on every node, each target's share follows its weight, and adding or removing a target moves only its own
+//! share of the keys. This is weighted rendezvous hashing: each target derives a score from the key, and the highest wins. It does not
+//! depend on the order of the bindings, which snapshots do not preserve. A lookup examines every target.
+//!
+//! RabbitMQ's placement depends on Erlang's hash function, so only its stability and its shares are reproduced.
 
 use std::collections::BTreeMap;
 
 use super::{Target, Targets};
-use crate::table::binary;
+use crate::table::erlang_binary;
 use leveret_amqp::{AMQPValue, FieldTable, ProtocolError, RawProperties, ReplyCode};
 use leveret_base::Digest;
 
-/// What an exchange of type x-consistent-hash hashes.
+/// The part of a message that an `x-consistent-hash` exchange hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum HashOf {
+pub(crate) enum HashSource {
     Key,
     Header(Box<[u8]>),
     MessageId,
@@ -27,7 +27,7 @@ fn precondition(text: String) -> ProtocolError {
     ProtocolError::new(ReplyCode::PreconditionFailed, text)
 }
 
-fn word(arguments: &FieldTable, name: &str) -> Option<String> {
+fn string_argument(arguments: &FieldTable, name: &str) -> Option<String> {
     match arguments.inner().get(name) {
         Some(AMQPValue::LongString(text)) => {
             Some(String::from_utf8_lossy(text.as_bytes()).into_owned())
@@ -36,14 +36,17 @@ fn word(arguments: &FieldTable, name: &str) -> Option<String> {
     }
 }
 
-impl HashOf {
-    /// From the exchange's arguments `hash-header` and `hash-property`.
+impl HashSource {
+    /// Reads the exchange arguments `hash-header` and `hash-property`.
     ///
     /// # Errors
-    /// 406 for both at once, or a property that cannot be hashed.
-    pub fn of(arguments: &FieldTable) -> Result<Self, ProtocolError> {
-        let property = word(arguments, "hash-property");
-        match (word(arguments, "hash-header"), property.as_deref()) {
+    /// 406 if both are set, or if the property cannot be hashed.
+    pub fn from_arguments(arguments: &FieldTable) -> Result<Self, ProtocolError> {
+        let property = string_argument(arguments, "hash-property");
+        match (
+            string_argument(arguments, "hash-header"),
+            property.as_deref(),
+        ) {
             (None, None) => Ok(Self::Key),
             (Some(_), Some(_)) => Err(precondition(
                 "hash-header and hash-property are mutually exclusive".to_owned(),
@@ -56,8 +59,8 @@ impl HashOf {
         }
     }
 
-    /// A number for the message; all without the value share one.
-    pub fn number(&self, key: &[u8], properties: &RawProperties) -> u64 {
+    /// Hashes a message. All messages that lack the value get the same hash.
+    pub fn hash_message(&self, key: &[u8], properties: &RawProperties) -> u64 {
         let mut digest = Digest::default();
         match self {
             Self::Key => digest.bytes(key),
@@ -77,15 +80,15 @@ impl HashOf {
 /// Largest weight of a binding.
 const WEIGHT_MAX: i64 = 10_000;
 
-/// The weight a binding key stands for.
+/// Parses a binding key as a weight.
 ///
 /// # Errors
-/// 406 for what is no integer from 1 to [`WEIGHT_MAX`].
+/// 406 unless it is an integer from 1 to [`WEIGHT_MAX`].
 pub(crate) fn weight(key: &str) -> Result<u32, ProtocolError> {
     let number: i64 = key.parse().map_err(|_| {
         precondition(format!(
             "The binding key must be an integer: {}",
-            binary(key.as_bytes())
+            erlang_binary(key.as_bytes())
         ))
     })?;
     if number < 1 {
@@ -101,15 +104,15 @@ pub(crate) fn weight(key: &str) -> Result<u32, ProtocolError> {
     Ok(u32::try_from(number).unwrap_or_default())
 }
 
-/// Targets with weights. Of several bindings to one target the lightest counts.
+/// Targets with weights. If a target has several bindings, the lowest weight applies.
 #[derive(Debug)]
-pub(crate) struct Weighted {
-    pub of: HashOf,
+pub(crate) struct WeightedTargets {
+    pub of: HashSource,
     targets: BTreeMap<Target, Vec<u32>>,
 }
 
-impl Weighted {
-    pub fn new(of: HashOf) -> Self {
+impl WeightedTargets {
+    pub fn new(of: HashSource) -> Self {
         Self {
             of,
             targets: BTreeMap::new(),
@@ -134,7 +137,7 @@ impl Weighted {
         }
     }
 
-    /// The target of a message's number.
+    /// Selects the target for a message's hash.
     pub fn pick(&self, number: u64) -> Option<&Target> {
         let draw = |target: &Target, weight: u32| {
             let mut digest = Digest::default();
@@ -144,8 +147,8 @@ impl Weighted {
                 Target::Exchange(name) => digest.bytes(name.as_bytes()),
             }
             // 53 bits, in (0, 1]: its logarithm, divided by the weight, is an exponential draw.
-            let part = ((digest.value() >> 11) + 1) as f64 / (1_u64 << 53) as f64;
-            part.ln() / f64::from(weight)
+            let uniform = ((digest.value() >> 11) + 1) as f64 / (1_u64 << 53) as f64;
+            uniform.ln() / f64::from(weight)
         };
         let drawn = self.targets.iter().filter_map(|(target, weights)| {
             let weight = *weights.first()?;
@@ -158,10 +161,10 @@ impl Weighted {
 }
 
 impl Targets {
-    /// The binding at `number`, modulo how many there are.
+    /// Returns the target of binding `number`, modulo the number of bindings.
     pub(super) fn nth(&self, number: u64) -> Option<&Target> {
-        let all: u64 = self.0.iter().map(|(_, count)| u64::from(*count)).sum();
-        let mut left = number.checked_rem(all)?;
+        let total: u64 = self.0.iter().map(|(_, count)| u64::from(*count)).sum();
+        let mut left = number.checked_rem(total)?;
         for (target, count) in &self.0 {
             match left.checked_sub(u64::from(*count)) {
                 Some(rest) => left = rest,
@@ -172,7 +175,7 @@ impl Targets {
     }
 }
 
-/// One number for all keys of a message.
+/// Hashes all routing keys of a message together.
 pub(super) fn hash(keys: &[&[u8]]) -> u64 {
     let mut digest = Digest::default();
     keys.iter().for_each(|key| digest.bytes(key));
@@ -184,7 +187,7 @@ mod test {
     use super::*;
     use leveret_base::QueueId;
 
-    fn shares(weighted: &Weighted, keys: u64) -> BTreeMap<Target, u64> {
+    fn shares(weighted: &WeightedTargets, keys: u64) -> BTreeMap<Target, u64> {
         let mut shares = BTreeMap::new();
         for key in 0..keys {
             let number = hash(&[&key.to_be_bytes()]);
@@ -197,7 +200,7 @@ mod test {
 
     #[test]
     fn shares_follow_the_weights() {
-        let mut weighted = Weighted::new(HashOf::Key);
+        let mut weighted = WeightedTargets::new(HashSource::Key);
         for (id, weight) in [(1, "1"), (2, "2"), (3, "5")] {
             weighted.insert(&Target::Queue(QueueId(id)), weight);
         }
@@ -210,34 +213,35 @@ mod test {
     }
 
     #[test]
-    fn a_target_that_goes_moves_only_its_own_keys() {
-        let mut weighted = Weighted::new(HashOf::Key);
+    fn removing_a_target_moves_only_its_own_keys() {
+        let mut weighted = WeightedTargets::new(HashSource::Key);
         for id in 1..=5 {
             weighted.insert(&Target::Queue(QueueId(id)), "10");
         }
-        let pick =
-            |weighted: &Weighted, key: u64| weighted.pick(hash(&[&key.to_be_bytes()])).cloned();
+        let pick = |weighted: &WeightedTargets, key: u64| {
+            weighted.pick(hash(&[&key.to_be_bytes()])).cloned()
+        };
         let before: Vec<_> = (0..1000).map(|key| pick(&weighted, key)).collect();
-        let gone = Target::Queue(QueueId(3));
-        weighted.remove(&gone, "10");
+        let removed = Target::Queue(QueueId(3));
+        weighted.remove(&removed, "10");
         for (key, before) in before.into_iter().enumerate() {
-            if before != Some(gone.clone()) {
+            if before != Some(removed.clone()) {
                 assert_eq!(pick(&weighted, key as u64), before);
             }
         }
-        assert_ne!(pick(&weighted, 1), Some(gone));
+        assert_ne!(pick(&weighted, 1), Some(removed));
     }
 
     #[test]
-    fn every_binding_has_its_turn_of_the_modulus() {
+    fn modulus_selects_every_binding() {
         let mut targets = Targets::default();
         let (one, two) = (Target::Queue(QueueId(1)), Target::Queue(QueueId(2)));
         assert_eq!(targets.nth(7), None);
         targets.insert(&one);
         targets.insert(&two);
         targets.insert(&two);
-        let turns: Vec<_> = (0..4).map(|number| targets.nth(number)).collect();
-        assert_eq!(turns, [Some(&one), Some(&two), Some(&two), Some(&one)]);
+        let picked: Vec<_> = (0..4).map(|number| targets.nth(number)).collect();
+        assert_eq!(picked, [Some(&one), Some(&two), Some(&two), Some(&one)]);
     }
 
     #[test]

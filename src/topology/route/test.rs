@@ -12,7 +12,7 @@ fn hits(pattern: &str, key: &str) -> bool {
 }
 
 #[test]
-fn topic_patterns_match_as_the_table_says() {
+fn topic_patterns_match_the_expected_keys() {
     let table = [
         ("#", "", true),
         ("#", "a.b", true),
@@ -70,14 +70,14 @@ proptest! {
     #[test]
     fn the_trie_agrees_with_a_naive_matcher(
         patterns in prop::collection::vec(joined(&["a", "b", "*", "#", ""]), 1..12),
-        gone in 0usize..12,
+        removed in 0usize..12,
         key in joined(&["a", "b", "c", ""]),
     ) {
         let mut trie = Trie::default();
         for (at, pattern) in patterns.iter().enumerate() {
             trie.insert(pattern.as_bytes(), &Target::Queue(QueueId(at as u64)));
         }
-        for (at, pattern) in patterns.iter().enumerate().take(gone) {
+        for (at, pattern) in patterns.iter().enumerate().take(removed) {
             trie.remove(pattern.as_bytes(), &Target::Queue(QueueId(at as u64)));
         }
         let mut found = Vec::new();
@@ -85,12 +85,12 @@ proptest! {
             found.extend(targets.0.iter().map(|(target, _)| target.clone()));
         });
         found.sort();
-        let expected = patterns.iter().enumerate().skip(gone)
+        let expected = patterns.iter().enumerate().skip(removed)
             .filter(|(_, pattern)| naive(&split(pattern), &split(&key)))
             .map(|(at, _)| Target::Queue(QueueId(at as u64)))
             .collect::<Vec<_>>();
         prop_assert_eq!(found, expected);
-        for (at, pattern) in patterns.iter().enumerate().skip(gone) {
+        for (at, pattern) in patterns.iter().enumerate().skip(removed) {
             trie.remove(pattern.as_bytes(), &Target::Queue(QueueId(at as u64)));
         }
         prop_assert_eq!(trie.nodes_in_use(), 1);

@@ -1,8 +1,8 @@
-//! Topic matching: a trie of words, matched by sets of states.
+//! The topic exchange: a trie of words, matched with a set of active states.
 //!
-//! Need: many patterns, one pass. Shape: nodes in an arena, children by word, plus one `*` and one `#` child each. A
-//! match keeps the set of nodes reached after each word; a `#` node stays in it. Limits: a step costs at most the nodes
-//! of the trie, so a match is O(words × nodes) whatever the patterns; never exponential. Words are bytes.
+//! All patterns are matched in one pass. Nodes are stored in an arena, and each has children by word plus one `*` and one `#` child.
+//! Matching tracks the set of nodes reached after each word, and a `#` node stays in that set. Each step visits a node at most once, so a
+//! match is O(words × nodes) for any patterns, never exponential. Words are compared as bytes.
 
 use super::{Target, Targets};
 use leveret_base::{HashMap, QueueId};
@@ -10,13 +10,13 @@ use leveret_base::{HashMap, QueueId};
 /// A topic exchange's bindings.
 #[derive(Debug)]
 pub(crate) struct Trie {
-    nodes: Vec<Node>,
+    nodes: Vec<TrieNode>,
     free: Vec<u32>,
 }
 
 #[derive(Debug, Default)]
-struct Node {
-    /// Literal words. Lookup only.
+struct TrieNode {
+    /// Children by literal word. The map is never iterated.
     words: HashMap<Box<[u8]>, u32>,
     star: Option<u32>,
     hash: Option<u32>,
@@ -25,7 +25,7 @@ struct Node {
     targets: Targets,
 }
 
-impl Node {
+impl TrieNode {
     fn child(&self, word: &[u8]) -> Option<u32> {
         match word {
             b"*" => self.star,
@@ -45,7 +45,7 @@ impl Node {
 impl Default for Trie {
     fn default() -> Self {
         Self {
-            nodes: vec![Node::default()],
+            nodes: vec![TrieNode::default()],
             free: Vec::new(),
         }
     }
@@ -63,16 +63,16 @@ impl Trie {
         for word in words(pattern) {
             at = match self.nodes[at as usize].child(word) {
                 Some(child) => child,
-                None => self.grow(at, word),
+                None => self.add_child(at, word),
             };
         }
         self.nodes[at as usize].targets.insert(target);
     }
 
-    fn grow(&mut self, parent: u32, word: &[u8]) -> u32 {
-        let node = Node {
+    fn add_child(&mut self, parent: u32, word: &[u8]) -> u32 {
+        let node = TrieNode {
             loops: word == b"#",
-            ..Node::default()
+            ..TrieNode::default()
         };
         let child = match self.free.pop() {
             Some(free) => {
@@ -127,30 +127,30 @@ impl Trie {
 
     /// Calls `found` for every pattern that matches `key`.
     pub(super) fn matches<'a>(&'a self, key: &[u8], found: &mut impl FnMut(&'a Targets)) {
-        let mut now = Vec::with_capacity(16);
-        let mut then = Vec::with_capacity(16);
-        self.enter(0, &mut now);
+        let mut states = Vec::with_capacity(16);
+        let mut next_states = Vec::with_capacity(16);
+        self.enter(0, &mut states);
         for word in words(key) {
-            for at in now.drain(..) {
+            for at in states.drain(..) {
                 let node = &self.nodes[at as usize];
                 if node.loops {
-                    then.push(at);
+                    next_states.push(at);
                 }
                 let literal = node.words.get(word).copied();
                 for child in literal.into_iter().chain(node.star) {
-                    self.enter(child, &mut then);
+                    self.enter(child, &mut next_states);
                 }
             }
-            then.sort_unstable();
-            then.dedup();
-            std::mem::swap(&mut now, &mut then);
+            next_states.sort_unstable();
+            next_states.dedup();
+            std::mem::swap(&mut states, &mut next_states);
         }
-        for at in now {
+        for at in states {
             found(&self.nodes[at as usize].targets);
         }
     }
 
-    /// The node, and those that `#` matching nothing leads to.
+    /// Adds a node to `states`, along with the nodes reached from it by `#` matching zero words.
     fn enter(&self, at: u32, states: &mut Vec<u32>) {
         let mut next = Some(at);
         while let Some(at) = next {
@@ -165,12 +165,12 @@ impl Trie {
     }
 }
 
-/// One pattern by itself.
+/// A single topic pattern.
 #[derive(Debug)]
 pub struct KeyPattern(Trie);
 
 impl KeyPattern {
-    /// `*` stands for a word, `#` for any number of them.
+    /// Compiles a pattern, in which `*` matches one word and `#` any number of words.
     #[must_use]
     pub fn new(pattern: &[u8]) -> Self {
         let mut trie = Trie::default();
@@ -178,11 +178,11 @@ impl KeyPattern {
         Self(trie)
     }
 
-    /// Whether a routing key fits.
+    /// Whether a routing key matches.
     #[must_use]
     pub fn matches(&self, key: &[u8]) -> bool {
-        let mut fits = false;
-        self.0.matches(key, &mut |_| fits = true);
-        fits
+        let mut matched = false;
+        self.0.matches(key, &mut |_| matched = true);
+        matched
     }
 }

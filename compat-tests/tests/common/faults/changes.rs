@@ -1,63 +1,65 @@
-//! What operators do to a cluster under load: queues move, nodes come, go, and start anew.
+//! Operator actions on a cluster under load: moving queues, and adding, removing and replacing nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use compat_tests::cluster::{Shape, TestCluster};
+use compat_tests::cluster::{ClusterSpec, TestCluster};
 use compat_tests::{eventually, eventually_async};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use serde_json::Value;
 
 use super::{Fault, Nemesis};
-use crate::common::load::{Load, Plan};
+use crate::common::load::{Load, LoadPlan};
 
-/// Replicas are made anew within this time.
-const REBUILT_WITHIN: Duration = Duration::from_secs(120);
-/// Confirms of each queue through a new node.
-const SERVED: usize = 20;
+/// Replicas must be rebuilt within this time.
+const REBUILD_TIMEOUT: Duration = Duration::from_secs(120);
+/// The number of confirms per queue that a new node must serve.
+const MIN_CONFIRMS: usize = 20;
 const REPLICAS: usize = 3;
 
-/// What changes are made to.
+/// The queues and nodes that operator actions apply to.
 #[derive(Default)]
-pub struct Field {
-    /// Names of queues. The first are those of the history, by number.
+pub struct FaultTargets {
+    /// Queue names. The first ones are the history's queues, by number.
     queues: Vec<String>,
-    judged: usize,
-    /// What nodes are started with.
+    checked_queues: usize,
+    /// The settings for new nodes.
     settings: Vec<(&'static str, String)>,
     /// Clients for a node that joins.
-    guests: Option<Plan>,
-    /// Queues that were on their way when last looked at.
+    new_node_clients: Option<LoadPlan>,
+    /// Queues that were still moving at the last check.
     moving: BTreeSet<u16>,
-    /// Nodes by the ids that the cluster gave them.
+    /// Node indexes by cluster node ID.
     ids: BTreeMap<u64, usize>,
 }
 
-impl Field {
-    /// The first `judged` of `queues` are those of the history.
+impl FaultTargets {
+    /// The first `checked_queues` of `queues` are recorded in the history.
     pub fn new(
         queues: Vec<String>,
-        judged: usize,
+        checked_queues: usize,
         settings: Vec<(&'static str, String)>,
-        guests: Plan,
+        new_node_clients: LoadPlan,
     ) -> Self {
         Self {
             queues,
-            judged,
+            checked_queues,
             settings,
-            guests: Some(guests),
+            new_node_clients: Some(new_node_clients),
             moving: BTreeSet::new(),
             ids: (0..3).map(|node| (node as u64 + 1, node)).collect(),
         }
     }
 }
 
-/// What the cluster says of itself, as `node` knows it.
+/// The cluster status, according to `node`.
 pub fn status(cluster: &TestCluster, node: usize) -> Option<Value> {
-    let status = cluster.operate(node, &["status", "--json"]).ok()?;
+    let status = cluster
+        .run_cluster_command(node, &["status", "--json"])
+        .ok()?;
     serde_json::from_str(&status).ok()
 }
 
@@ -66,7 +68,7 @@ pub fn rows<'a>(status: &'a Value, kind: &str) -> &'a [Value] {
     status[kind].as_array().map_or(&[], Vec::as_slice)
 }
 
-/// In how many parts a queue lives; `None` while some of them end.
+/// The number of a queue's partitions; `None` while any is draining.
 fn parts(status: &Value, queue: &str) -> Option<u16> {
     let row = rows(status, "queues")
         .iter()
@@ -75,8 +77,8 @@ fn parts(status: &Value, queue: &str) -> Option<u16> {
         return Some(1);
     };
     let parts = row["parts"].as_str()?;
-    let whole = !parts.contains("draining");
-    whole.then(|| u16::try_from(parts.matches("active").count()).expect("few parts"))
+    let stable = !parts.contains("draining");
+    stable.then(|| u16::try_from(parts.matches("active").count()).expect("few parts"))
 }
 
 /// The node ids in one field of a row.
@@ -85,36 +87,35 @@ pub fn ids(row: &Value, field: &str) -> BTreeSet<u64> {
     list.iter().filter_map(Value::as_u64).collect()
 }
 
-/// Whether every set has all the replicas it can have, and counts on nobody who is gone for good: only then may a disk be
-/// lost.
-pub fn whole(status: &Value, nodes: usize) -> bool {
+/// Whether every broker set has all its replicas, none of them on a removed node. Only then is it safe to lose a disk.
+pub fn is_fully_replicated(status: &Value, nodes: usize) -> bool {
     let known = rows(status, "nodes").iter();
     let known: BTreeSet<u64> = known.filter_map(|row| row["id"].as_u64()).collect();
     let sets = rows(status, "sets").iter();
     let sets = sets.map(|row| (&row["id"], ids(row, "members")));
     let topology = Value::from(0);
     let mut sets = sets.chain([(&topology, known.clone())]);
-    let is_whole = |(set, members): (&Value, BTreeSet<u64>)| {
+    let is_complete = |(set, members): (&Value, BTreeSet<u64>)| {
         let mut replicas = rows(status, "replicas").iter();
         let leader = replicas.find(|row| row["set"] == *set && row["role"] == "leader");
         let group = leader.map(|row| ids(row, "group")).unwrap_or_default();
         members.len() >= REPLICAS && members.is_subset(&group) && group.is_subset(&known)
     };
-    known.len() == nodes && sets.all(is_whole)
+    known.len() == nodes && sets.all(is_complete)
 }
 
-/// Waits until a disk may be lost; how long that took.
-pub fn rebuilt(cluster: &TestCluster) -> Duration {
+/// Waits until it is safe to lose a disk. Returns the elapsed time.
+pub fn wait_fully_replicated(cluster: &TestCluster) -> Duration {
     let begin = Instant::now();
-    eventually(REBUILT_WITHIN, || {
+    eventually(REBUILD_TIMEOUT, || {
         let status = status(cluster, cluster.leader(0)?)?;
-        whole(&status, cluster.len()).then_some(())
+        is_fully_replicated(&status, cluster.len()).then_some(())
     });
     begin.elapsed()
 }
 
-/// What a node that has stopped says it did not wait for any longer.
-pub fn gave_up(cluster: &TestCluster, node: usize) -> String {
+/// The log lines about timeouts during a node's last shutdown.
+pub fn shutdown_timeouts(cluster: &TestCluster, node: usize) -> String {
     let log = cluster.log(node);
     let end = log.rsplit("the node is asked to stop").next();
     let lines = end.unwrap_or_default().lines();
@@ -122,9 +123,9 @@ pub fn gave_up(cluster: &TestCluster, node: usize) -> String {
     late.map(|line| format!("\n  {node}: {line}")).collect()
 }
 
-/// Removes everything in a folder.
-pub fn empty(folder: &Path) {
-    for entry in std::fs::read_dir(folder).expect("a folder") {
+/// Removes everything in a directory.
+pub fn clear_dir(dir: &Path) {
+    for entry in std::fs::read_dir(dir).expect("a directory") {
         let path = entry.expect("an entry").path();
         let gone = match path.is_dir() {
             true => std::fs::remove_dir_all(&path),
@@ -135,9 +136,9 @@ pub fn empty(folder: &Path) {
 }
 
 impl Nemesis {
-    /// Tells the history which queues have come to where they go.
-    pub fn look_at_parts(&mut self, cluster: &TestCluster) {
-        let moving = &mut self.field.moving;
+    /// Records in the history the moves that have finished on all nodes.
+    pub fn record_finished_moves(&mut self, cluster: &TestCluster) {
+        let moving = &mut self.targets.moving;
         if moving.is_empty() {
             return;
         }
@@ -148,10 +149,10 @@ impl Nemesis {
             return;
         };
         moving.retain(|queue| {
-            let name = &self.field.queues[usize::from(*queue)];
-            let said = all.iter().map(|status| parts(status, name));
-            let said: BTreeSet<Option<u16>> = said.collect();
-            match (said.len(), said.first()) {
+            let name = &self.targets.queues[usize::from(*queue)];
+            let reported = all.iter().map(|status| parts(status, name));
+            let reported: BTreeSet<Option<u16>> = reported.collect();
+            match (reported.len(), reported.first()) {
                 (1, Some(Some(parts))) => {
                     self.history.parts(*queue, *parts);
                     false
@@ -161,34 +162,35 @@ impl Nemesis {
         });
     }
 
-    /// Some queues are moved, spread or gathered, one to three times each; every second time the next fault finds them on
-    /// their way.
-    pub(super) async fn place(&mut self, fault: Fault, cluster: &TestCluster) -> String {
+    /// Moves, spreads or merges two to six random queues. Half of the time it does not wait, so that the next fault hits during a move.
+    pub(super) async fn change_placement(&mut self, fault: Fault, cluster: &TestCluster) -> String {
         let sets = cluster.broker_sets();
         let mut done = Vec::new();
-        for _ in 0..self.chance.random_range(2..7) {
-            let queue = self.chance.random_range(0..self.field.queues.len());
-            let node = self.chance.random_range(0..cluster.len());
-            let (word, to) = match fault {
-                Fault::Move => ("move", *sets.choose(&mut self.chance).expect("a set")),
-                Fault::Spread => ("spread", self.chance.random_range(2..=3)),
+        for _ in 0..self.rng.random_range(2..7) {
+            let queue = self.rng.random_range(0..self.targets.queues.len());
+            let node = self.rng.random_range(0..cluster.len());
+            let (verb, to) = match fault {
+                Fault::Move => ("move", *sets.choose(&mut self.rng).expect("a set")),
+                Fault::Spread => ("spread", self.rng.random_range(2..=3)),
                 _ => ("spread", 1),
             };
-            if queue < self.field.judged {
+            if queue < self.targets.checked_queues {
                 let number = u16::try_from(queue).expect("few queues");
                 self.history.parts(number, 0);
-                self.field.moving.insert(number);
+                self.targets.moving.insert(number);
             }
-            let name = &self.field.queues[queue];
-            let asked = cluster.operate(node, &[word, name, &to.to_string()]);
-            let refused = asked.err().map(|why| format!(" refused: {}", why.trim()));
+            let name = &self.targets.queues[queue];
+            let result = cluster.run_cluster_command(node, &[verb, name, &to.to_string()]);
+            let refused = result
+                .err()
+                .map(|reason| format!(" refused: {}", reason.trim()));
             done.push(format!("{name} to {to}{}", refused.unwrap_or_default()));
         }
-        if self.chance.random_bool(0.5) {
+        if self.rng.random_bool(0.5) {
             let begin = Instant::now();
-            eventually_async(REBUILT_WITHIN, || {
-                self.look_at_parts(cluster);
-                let arrived = self.field.moving.is_empty();
+            eventually_async(REBUILD_TIMEOUT, || {
+                self.record_finished_moves(cluster);
+                let arrived = self.targets.moving.is_empty();
                 async move { arrived.then_some(()) }
             })
             .await;
@@ -199,107 +201,115 @@ impl Nemesis {
 
     pub(super) fn restart_all(&mut self, cluster: &mut TestCluster) -> String {
         let all: Vec<usize> = (0..cluster.len()).collect();
-        self.begin(&all);
+        self.record_begin(&all);
         let begin = Instant::now();
         for node in &all {
             cluster.terminate(*node);
         }
         for node in &all {
-            cluster.wait_end(*node);
+            cluster.wait_for_clean_exit(*node);
         }
         let stopped = begin.elapsed();
-        let late = all.iter().map(|node| gave_up(cluster, *node));
+        let late = all.iter().map(|node| shutdown_timeouts(cluster, *node));
         let late: String = late.collect::<Vec<String>>().concat();
         cluster.start_all();
-        self.end(&all);
+        self.record_end(&all);
         let (stopped, all) = (stopped.as_millis(), all.len());
         format!(", all {all} stopped after {stopped} ms{late}")
     }
 
-    /// The node to which the cluster gave this id.
-    pub fn node(&self, id: u64) -> Option<usize> {
-        self.field.ids.get(&id).copied()
+    /// The index of the node with this cluster node ID.
+    pub fn node_by_id(&self, id: u64) -> Option<usize> {
+        self.targets.ids.get(&id).copied()
     }
 
-    /// Which node has which id.
-    fn note_ids(&mut self, cluster: &TestCluster) {
+    /// Updates the mapping from cluster node IDs to node indexes.
+    fn refresh_node_ids(&mut self, cluster: &TestCluster) {
         let Some(status) = cluster.leader(0).and_then(|node| status(cluster, node)) else {
             return;
         };
         for row in rows(&status, "nodes") {
             let number = (0..cluster.len()).find(|node| row["name"] == cluster.name(*node));
             if let (Some(id), Some(number)) = (row["id"].as_u64(), number) {
-                self.field.ids.insert(id, number);
+                self.targets.ids.insert(id, number);
             }
         }
     }
 
     pub(super) async fn replace_disk(&mut self, cluster: &mut TestCluster, node: usize) -> String {
-        // With another disk not whole yet, two copies of three would be gone.
-        rebuilt(cluster);
-        self.begin(&[node]);
+        // If another replica were still being rebuilt, two copies of three would be lost.
+        wait_fully_replicated(cluster);
+        self.record_begin(&[node]);
         cluster.kill(node);
-        empty(cluster.data_dir(node));
-        self.last(0..2000).await;
+        clear_dir(cluster.data_dir(node));
+        self.sleep_random(0..2000).await;
         let begin = Instant::now();
         cluster.start_all();
-        self.end(&[node]);
-        self.note_ids(cluster);
+        self.record_end(&[node]);
+        self.refresh_node_ids(cluster);
         format!(", ready {} ms after its start", begin.elapsed().as_millis())
     }
 
-    /// A fourth node joins and serves clients; then all restart, or one is killed, or nothing happens; then it is taken out,
-    /// while it runs or when it is lost.
+    /// A fourth node joins and serves clients. Then all nodes restart, or one is killed, or nothing happens. Finally the new node is
+    /// removed, either while it runs or after it is killed.
     pub(super) async fn join(&mut self, cluster: &mut TestCluster) -> String {
-        rebuilt(cluster);
-        let shape = Shape {
-            settings: self.field.settings.clone(),
-            ..Shape::default()
+        wait_fully_replicated(cluster);
+        let shape = ClusterSpec {
+            settings: self.targets.settings.clone(),
+            ..ClusterSpec::default()
         };
-        let guest = cluster.grow(&shape);
-        cluster.spawn(guest);
-        cluster.ready(guest);
-        let plan = self.field.guests.clone().expect("clients for the new node");
-        let mut guests = Load::start(plan, Arc::clone(&self.history));
-        let served = |guests: &Load| {
-            let enough = guests.confirmed_each(0) >= SERVED;
+        let new_node = cluster.add_node(&shape);
+        cluster.spawn(new_node);
+        cluster.wait_ready(new_node);
+        let plan = self
+            .targets
+            .new_node_clients
+            .clone()
+            .expect("clients for the new node");
+        let mut new_node_clients = Load::start(plan, Arc::clone(&self.history));
+        let served = |new_node_clients: &Load| {
+            let enough = new_node_clients.min_confirms_since(0) >= MIN_CONFIRMS;
             async move { enough.then_some(()) }
         };
-        eventually_async(REBUILT_WITHIN, || served(&guests)).await;
-        let placed = rebuilt(cluster);
-        self.note_ids(cluster);
-        let mut story = format!(": placed on after {} ms", placed.as_millis());
-        match self.chance.random_range(0..3) {
-            0 => story += &self.restart_all(cluster),
+        eventually_async(REBUILD_TIMEOUT, || served(&new_node_clients)).await;
+        let placed = wait_fully_replicated(cluster);
+        self.refresh_node_ids(cluster);
+        let mut description = format!(": placed on after {} ms", placed.as_millis());
+        match self.rng.random_range(0..3) {
+            0 => description += &self.restart_all(cluster),
             1 => {
-                let node = self.chance.random_range(0..cluster.len());
+                let node = self.rng.random_range(0..cluster.len());
                 self.kill(cluster, &[node]).await;
-                story += &format!(", {node} killed");
+                description += &format!(", {node} killed");
             }
             _ => {}
         }
-        let name = cluster.name(guest).to_owned();
-        let lost = self.chance.random_bool(0.5);
-        self.begin(&[guest]);
+        let name = cluster.name(new_node).to_owned();
+        let lost = self.rng.random_bool(0.5);
+        self.record_begin(&[new_node]);
         if lost {
-            cluster.kill(guest);
-            story += ", lost";
-        } else if self.chance.random_bool(0.5) {
-            cluster.operate(0, &["drain", &name]).expect("drained");
-            story += ", drained";
+            cluster.kill(new_node);
+            description += ", lost";
+        } else if self.rng.random_bool(0.5) {
+            cluster
+                .run_cluster_command(0, &["drain", &name])
+                .expect("drained");
+            description += ", drained";
         }
         let begin = Instant::now();
-        cluster.operate(0, &["forget", &name]).expect("forgotten");
-        eventually(REBUILT_WITHIN, || {
+        cluster
+            .run_cluster_command(0, &["forget", &name])
+            .expect("forgotten");
+        eventually(REBUILD_TIMEOUT, || {
             let status = status(cluster, 0)?;
             let mut nodes = rows(&status, "nodes").iter();
             nodes.all(|row| row["name"] != *name).then_some(())
         });
-        story += &format!(", forgotten after {} ms", begin.elapsed().as_millis());
-        guests.stop_publishing().await;
-        guests.stop_consuming().await;
-        cluster.shrink();
-        self.end(&[guest]);
-        story
+        description += &format!(", forgotten after {} ms", begin.elapsed().as_millis());
+        new_node_clients.stop_publishing().await;
+        new_node_clients.stop_consuming().await;
+        cluster.remove_last_node();
+        self.record_end(&[new_node]);
+        description
     }
 }

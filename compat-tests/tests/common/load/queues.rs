@@ -1,74 +1,74 @@
-//! Kinds of queues that are under load, and who consumes them.
+//! The kinds of queues under load, and their consumers.
 
-use compat_tests::history::Mode;
+use compat_tests::history::ConsumerMode;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Connection, ConnectionProperties};
 
 const PREFETCH: u16 = 50;
-/// Fewer than publishers have under way, so that the queue fills up.
-const PREFETCH_OF_FULL: u16 = 4;
-/// Of a queue that refuses, and of one that drops.
+/// Fewer than publishers have in flight, so that the queue fills up.
+const SMALL_PREFETCH: u16 = 4;
+/// The length limit of `Refuses` and `Overflows` queues.
 const LENGTH_MAX: i32 = 8;
-/// So short that a fault lets all that waits die together.
+/// Short enough that all waiting messages expire together during a fault.
 const TTL_MS: i32 = 300;
 
-/// What a queue does with messages.
+/// The behaviour of a queue under load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum Kind {
+pub enum QueueKind {
     /// Its consumers acknowledge.
     #[default]
     Plain,
-    /// Its consumers do not.
-    Automatic,
-    /// What waits too long, or is rejected, dies, and goes to a second queue at least once.
+    /// Its consumers use no-ack mode.
+    NoAck,
+    /// Expired and rejected messages are dead-lettered at least once.
     Expires,
-    /// Short, and without a consumer: all that comes dies, most of it at the head, and goes to a second queue.
+    /// Has a length limit and no consumer, so every message is dead-lettered, mostly by `drop-head`.
     Overflows,
-    /// Short: it refuses what is too much.
+    /// Has a length limit, and rejects publishes beyond it.
     Refuses,
 }
 
-/// What a consumer does.
+/// The behaviour of a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
-    /// Acknowledges each message, and gives some back.
+pub enum ConsumerRole {
+    /// Acknowledges messages and requeues some. The value is its prefetch.
     Acks(u16),
-    /// Gets them without acks.
-    Automatic,
+    /// Consumes in no-ack mode.
+    NoAck,
     /// Acknowledges one, rejects the next.
     Rejects,
-    /// Acknowledges what died elsewhere.
-    Buries,
+    /// Consumes the dead-letter queue with acks.
+    DeadLetters,
 }
 
-impl Kind {
-    /// Who consumes it, when `count` may.
-    pub fn roles(self, count: usize) -> Vec<Role> {
+impl QueueKind {
+    /// The consumers of such a queue, when the plan specifies `count` per queue.
+    pub fn roles(self, count: usize) -> Vec<ConsumerRole> {
         match self {
-            Self::Plain => vec![Role::Acks(PREFETCH); count],
-            Self::Automatic => vec![Role::Automatic; count],
-            Self::Expires => vec![Role::Rejects, Role::Buries],
-            Self::Overflows => vec![Role::Buries; count],
-            Self::Refuses => vec![Role::Acks(PREFETCH_OF_FULL); count],
+            Self::Plain => vec![ConsumerRole::Acks(PREFETCH); count],
+            Self::NoAck => vec![ConsumerRole::NoAck; count],
+            Self::Expires => vec![ConsumerRole::Rejects, ConsumerRole::DeadLetters],
+            Self::Overflows => vec![ConsumerRole::DeadLetters; count],
+            Self::Refuses => vec![ConsumerRole::Acks(SMALL_PREFETCH); count],
         }
     }
 
-    /// Whether there is a second queue.
-    fn buries(self) -> bool {
+    /// Whether the queue has a dead-letter queue.
+    fn has_dead_letter_queue(self) -> bool {
         matches!(self, Self::Expires | Self::Overflows)
     }
 
     fn arguments(self, name: &str) -> FieldTable {
         let text = |text: &str| AMQPValue::LongString(text.into());
         let mut all = Vec::new();
-        if self.buries() {
+        if self.has_dead_letter_queue() {
             all.push(("x-message-ttl", AMQPValue::LongInt(TTL_MS)));
             all.push(("x-dead-letter-exchange", text("")));
-            all.push(("x-dead-letter-routing-key", text(&dead(name))));
+            all.push(("x-dead-letter-routing-key", text(&dead_letter_queue(name))));
         }
         match self {
-            Self::Plain | Self::Automatic => {}
+            Self::Plain | Self::NoAck => {}
             Self::Expires => {
                 all.push(("x-queue-type", text("quorum")));
                 all.push(("x-overflow", text("reject-publish")));
@@ -88,20 +88,20 @@ impl Kind {
     }
 }
 
-impl Role {
-    /// What its queue owes it.
-    pub fn mode(self) -> Mode {
+impl ConsumerRole {
+    /// The delivery guarantee that applies to this consumer.
+    pub fn mode(self) -> ConsumerMode {
         match self {
-            Self::Acks(_) => Mode::Acks,
-            Self::Automatic => Mode::Automatic,
-            Self::Rejects | Self::Buries => Mode::Letters,
+            Self::Acks(_) => ConsumerMode::ManualAck,
+            Self::NoAck => ConsumerMode::NoAck,
+            Self::Rejects | Self::DeadLetters => ConsumerMode::DeadLetters,
         }
     }
 
-    /// The queue it consumes, of the one that publishers know as `name`.
+    /// The queue that it consumes, if publishers send to `name`.
     pub fn queue(self, name: &str) -> String {
         match self {
-            Self::Buries => dead(name),
+            Self::DeadLetters => dead_letter_queue(name),
             _ => name.to_owned(),
         }
     }
@@ -114,20 +114,23 @@ impl Role {
     }
 }
 
-/// Where goes what dies in `name`.
-fn dead(name: &str) -> String {
+/// The name of the dead-letter queue of `name`.
+fn dead_letter_queue(name: &str) -> String {
     format!("{name}-dead")
 }
 
-/// All queues behind those that publishers know.
-pub fn with_second(names: &[String], kinds: &[Kind]) -> Vec<String> {
-    let second = names.iter().zip(kinds).filter(|(_, kind)| kind.buries());
-    let second = second.map(|(name, _)| dead(name));
-    names.iter().cloned().chain(second).collect()
+/// The queue names, followed by those of their dead-letter queues.
+pub fn with_dead_letter_queues(names: &[String], kinds: &[QueueKind]) -> Vec<String> {
+    let dead_letter_queues = names
+        .iter()
+        .zip(kinds)
+        .filter(|(_, kind)| kind.has_dead_letter_queue());
+    let dead_letter_queues = dead_letter_queues.map(|(name, _)| dead_letter_queue(name));
+    names.iter().cloned().chain(dead_letter_queues).collect()
 }
 
 /// Declares durable queues, at `url`.
-pub async fn declare_kinds(url: &str, prefix: &str, kinds: &[Kind]) -> Vec<String> {
+pub async fn declare_kinds(url: &str, prefix: &str, kinds: &[QueueKind]) -> Vec<String> {
     let connection = Connection::connect(url, ConnectionProperties::default());
     let connection = connection.await.expect("connected");
     let channel = connection.create_channel().await.expect("a channel");
@@ -135,8 +138,8 @@ pub async fn declare_kinds(url: &str, prefix: &str, kinds: &[Kind]) -> Vec<Strin
     let names: Vec<String> = (0..kinds.len()).map(name).collect();
     for (name, kind) in names.iter().zip(kinds) {
         let mut queues = vec![(name.clone(), kind.arguments(name))];
-        if kind.buries() {
-            queues.push((dead(name), FieldTable::default()));
+        if kind.has_dead_letter_queue() {
+            queues.push((dead_letter_queue(name), FieldTable::default()));
         }
         for (name, arguments) in queues {
             let durable = QueueDeclareOptions::durable();

@@ -1,8 +1,8 @@
-//! Clients that give up their requests on a node without a quorum.
+//! Clients that abandon their requests on a node without a quorum.
 //!
-//! One node is cut off. Clients send it purges, destructive gets and publishes, each for a queue of its own, and close their
-//! connections. When the cluster has given the node up, other nodes confirm new messages for those queues. Then the node returns.
-//! The new messages must all arrive, and no abandoned message may follow them.
+//! One node is cut off. Clients send it purges, destructive gets and publishes, each for its own queue, and close their connections. When
+//! the cluster has declared the node lost, other nodes confirm new messages for those queues. Then the node returns. The new messages must
+//! all arrive, and no abandoned message may follow them.
 
 use std::net::TcpStream;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::amqp::Client;
-use super::load::in_time;
+use super::load::with_client_timeout;
 use super::queues::Queue;
 use super::sqs::Request;
 use super::{DISCONNECTED_TIMEOUT, HEARTBEAT_MS, Result, Run, ensure, retry};
-use crate::common::raw::Raw;
+use crate::common::raw::RawClient;
 
 /// The time after which a node that is cut off has stopped trying its old leaders.
 const ELECTION_TIME: Duration = Duration::from_millis(10 * HEARTBEAT_MS);
@@ -59,15 +59,16 @@ impl Run {
         let host = self.cluster.host(node);
         let holder = retry(async || hold_all(&host, &queues).await).await?;
         let connect = || TcpStream::connect((host.as_str(), 5672));
-        let amqp = [connect()?, connect()?, connect()?].map(|socket| Raw::over(socket, false));
+        let amqp = [connect()?, connect()?, connect()?]
+            .map(|socket| RawClient::from_socket(socket, false));
 
         self.cluster.net().isolate(node);
-        let sent = self.give_up_and_go_on(node, other, &queues, amqp).await;
+        let sent = self.abandon_then_publish(node, other, &queues, amqp).await;
         self.cluster.net().heal();
         sent?;
         drop(holder);
         for queue in &queues {
-            // This publishes through the node, so it comes after all that the node still had for the queue's set.
+            // This publishes through the node, so it follows every command that the node still had for the queue's broker set.
             self.consume_all(node, queue).await?;
             self.delete_temporary(other, queue).await?;
         }
@@ -75,12 +76,12 @@ impl Run {
     }
 
     /// Abandons the requests on `node`, and publishes through `other` once they must have expired.
-    async fn give_up_and_go_on(
+    async fn abandon_then_publish(
         &self,
         node: usize,
         other: usize,
         queues: &[Queue],
-        mut amqp: [Raw; 3],
+        mut amqp: [RawClient; 3],
     ) -> Result<()> {
         let (clients, journal, host) = (&*self.clients, self.journal(), self.cluster.host(node));
         sleep(ELECTION_TIME).await;
@@ -130,7 +131,7 @@ impl Run {
         // The time counts from a moment when the node has run, and so has had the chance to see that its clients are gone.
         retry(async || Ok(self.cluster.sets(node).ok_or("the node has no metrics")?)).await?;
         sleep(DISCONNECTED_TIMEOUT).await;
-        // A set has given the node up when it has taken back the message that the node held.
+        // A broker set has declared the node lost once it has requeued the message that the node held.
         for queue in queues {
             retry(async || {
                 let client = Client::connect(&self.cluster.host(other)).await?;
@@ -164,8 +165,10 @@ async fn hold_all(host: &str, queues: &[Queue]) -> Result<Client> {
                 .channel
                 .basic_get(queue.name.as_str().into(), options)
         };
-        in_time(get()).await?.ok_or("the queue is empty")?;
-        while in_time(get()).await?.is_some() {}
+        with_client_timeout(get())
+            .await?
+            .ok_or("the queue is empty")?;
+        while with_client_timeout(get()).await?.is_some() {}
     }
     Ok(client)
 }

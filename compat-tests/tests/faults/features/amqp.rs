@@ -16,7 +16,7 @@ use lapin::{Consumer, PublisherConfirm};
 use tokio::time::Instant;
 
 use super::Result;
-use super::load::{PUBLISH_INTERVAL, Publisher, Session, in_time};
+use super::load::{PUBLISH_INTERVAL, Publisher, Session, with_client_timeout};
 use super::queues::{Feature, Queue};
 use crate::common::persistent;
 
@@ -48,7 +48,7 @@ impl Drop for Client {
             let consumers = std::mem::take(&mut self.consumers);
             tokio::spawn(async move {
                 // The node may be down, so the result does not matter.
-                drop(in_time(connection.close(200, "done".into())).await);
+                drop(with_client_timeout(connection.close(200, "done".into())).await);
                 drop(consumers);
             });
         }
@@ -62,14 +62,15 @@ impl Client {
     }
 
     pub async fn connect_to(url: &str) -> Result<Self> {
-        let connection = in_time(Connection::connect(url, ConnectionProperties::default())).await?;
+        let connection =
+            with_client_timeout(Connection::connect(url, ConnectionProperties::default())).await?;
         let client = Self {
-            channel: in_time(connection.create_channel()).await?,
+            channel: with_client_timeout(connection.create_channel()).await?,
             connection: Some(connection),
             consumers: Mutex::default(),
         };
         let confirms = ConfirmSelectOptions::default();
-        in_time(client.channel.confirm_select(confirms)).await?;
+        with_client_timeout(client.channel.confirm_select(confirms)).await?;
         Ok(client)
     }
 
@@ -80,7 +81,7 @@ impl Client {
         let own = (queue.name.clone(), queue.arguments());
         for (name, arguments) in dead_letters.into_iter().chain([own]) {
             let (name, durable) = (name.as_str().into(), QueueDeclareOptions::durable());
-            in_time(self.channel.queue_declare(name, durable, arguments)).await?;
+            with_client_timeout(self.channel.queue_declare(name, durable, arguments)).await?;
         }
         Ok(())
     }
@@ -92,7 +93,7 @@ impl Client {
             ..QueueDeclareOptions::durable()
         };
         let (name, arguments) = (queue.into(), FieldTable::default());
-        in_time(self.channel.queue_declare(name, passive, arguments)).await
+        with_client_timeout(self.channel.queue_declare(name, passive, arguments)).await
     }
 
     pub async fn send(
@@ -106,7 +107,7 @@ impl Client {
         let sending = self
             .channel
             .basic_publish("".into(), key, options, body, properties);
-        in_time(sending).await
+        with_client_timeout(sending).await
     }
 
     pub async fn subscribe(&self, queue: &str, access: Access) -> Result<Consumer> {
@@ -118,7 +119,7 @@ impl Client {
         let subscribing = self
             .channel
             .basic_consume(name, "".into(), options, arguments);
-        let consumer = in_time(subscribing).await?;
+        let consumer = with_client_timeout(subscribing).await?;
         self.consumers.lock().unwrap().push(consumer.clone());
         Ok(consumer)
     }
@@ -126,12 +127,15 @@ impl Client {
 
 /// Waits for a confirm. Returns false for a nack.
 pub async fn is_confirmed(confirm: PublisherConfirm) -> Result<bool> {
-    Ok(matches!(in_time(confirm).await?, Confirmation::Ack(_)))
+    Ok(matches!(
+        with_client_timeout(confirm).await?,
+        Confirmation::Ack(_)
+    ))
 }
 
-/// The next delivery, which must come as soon as any reply.
+/// Returns the next delivery, which must arrive within the client timeout.
 pub async fn next(consumer: &mut Consumer) -> Result<Delivery> {
-    in_time(async { consumer.next().await.transpose() })
+    with_client_timeout(async { consumer.next().await.transpose() })
         .await?
         .ok_or_else(|| "the consumer was cancelled".into())
 }
@@ -145,14 +149,17 @@ async fn next_before(consumer: &mut Consumer, deadline: Instant) -> Result<Optio
 }
 
 fn properties(journal: &Journal, queue: &Queue, id: MessageId) -> BasicProperties {
-    let wanted = journal.properties(id);
+    let recorded_properties = journal.properties(id);
     let mut headers = FieldTable::default();
     if queue.has(Feature::MessageGroups) {
-        let group = AMQPValue::LongString(wanted.group.to_string().into());
+        let group = AMQPValue::LongString(recorded_properties.group.to_string().into());
         headers.insert("x-group-id".into(), group);
     }
-    if wanted.delay > 0 {
-        headers.insert("x-delay".into(), AMQPValue::LongInt(wanted.delay.into()));
+    if recorded_properties.delay > 0 {
+        headers.insert(
+            "x-delay".into(),
+            AMQPValue::LongInt(recorded_properties.delay.into()),
+        );
     }
     let message_id = id.0.to_string().into();
     persistent()
@@ -178,7 +185,7 @@ pub async fn publish(session: &Session<'_>, publisher: &mut Publisher) -> Result
     Ok(())
 }
 
-/// Consumes until the session ends. It rejects the messages that are meant to die, and acknowledges the others.
+/// Consumes until the session ends. It rejects the messages that are meant to be dead-lettered, and acknowledges the others.
 pub async fn consume(session: &Session<'_>) -> Result<()> {
     let (journal, queue) = (&session.clients.journal, session.queue);
     let client = Client::connect(session.host).await?;
@@ -186,7 +193,7 @@ pub async fn consume(session: &Session<'_>) -> Result<()> {
     // the redelivered flag, which the check would take for a wrong order. That cannot happen with a single active consumer.
     if queue.has(Feature::SingleActive) {
         let options = BasicQosOptions::default();
-        in_time(client.channel.basic_qos(PREFETCH, options)).await?;
+        with_client_timeout(client.channel.basic_qos(PREFETCH, options)).await?;
     }
     let id = journal.add_consumer(queue.id);
     let mut consumer = client.subscribe(&queue.name, Access::Shared).await?;
@@ -203,9 +210,12 @@ pub async fn consume(session: &Session<'_>) -> Result<()> {
         }
         for (message, record, delivery) in &held {
             journal.settle(*record);
-            match journal.properties(*message).dies {
-                true => in_time(delivery.reject(BasicRejectOptions { requeue: false })).await?,
-                false => in_time(delivery.ack(BasicAckOptions::default())).await?,
+            match journal.properties(*message).expect_dead_letter {
+                true => {
+                    with_client_timeout(delivery.reject(BasicRejectOptions { requeue: false }))
+                        .await?
+                }
+                false => with_client_timeout(delivery.ack(BasicAckOptions::default())).await?,
             };
         }
         if !held.is_empty() {
@@ -227,7 +237,7 @@ pub async fn consume_dead_letters(session: &Session<'_>) -> Result<()> {
     while session.may_consume() {
         if let Some(delivery) = next_before(&mut consumer, Instant::now() + HOLD).await? {
             journal.dead_lettered(queue.id, &delivery.data);
-            in_time(delivery.ack(BasicAckOptions::default())).await?;
+            with_client_timeout(delivery.ack(BasicAckOptions::default())).await?;
         }
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! A backup that is taken under load, restored on a new broker and consumed there.
 //!
-//! While the backup runs, the messages of one queue expire one after another into a dead-letter queue in another set. A backup that
-//! saves the sets at different times misses some of them.
+//! While the backup runs, the messages of one queue expire one after another into a dead-letter queue in another broker set. A backup that
+//! saves the broker sets at different times would miss some of them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,10 +15,10 @@ use lapin::options::BasicAckOptions;
 use tokio::time::{sleep, timeout};
 
 use super::amqp::{Access, Client, is_confirmed, next};
-use super::load::in_time;
+use super::load::with_client_timeout;
 use super::operations::BACKLOG_TIME;
 use super::queues::{Feature, Queue};
-use super::{DRAIN_LIMIT, POLL_INTERVAL, Result, Run, ensure, retry};
+use super::{DRAIN_TIMEOUT, POLL_INTERVAL, Result, Run, ensure, retry};
 use crate::common::persistent;
 
 const EXPIRING_MESSAGES: usize = 400;
@@ -29,24 +29,27 @@ impl Run {
         let node = self.any_node();
         let expiring = self.temporary_queue("expiring", &[Feature::DeadLetters]);
         self.declare(std::slice::from_ref(&expiring)).await?;
-        // The dead-letter queue goes to the first set and its source to the last. If a move is refused, the test is only weaker.
+        // The dead-letter queue goes to the first broker set and its source to the last. If a move is refused, the test is only weaker.
         let sets = self.cluster.broker_sets();
         for (name, set) in expiring.names().zip([sets.last(), sets.first()]) {
             let set = set.ok_or("there are no sets")?.to_string();
-            drop(self.cluster.operate(node, &["move", &name, &set]));
+            drop(
+                self.cluster
+                    .run_cluster_command(node, &["move", &name, &set]),
+            );
         }
         self.clients.pause_consumers(true);
         sleep(BACKLOG_TIME).await;
-        let mut dying = BTreeSet::new();
-        retry(async || self.publish_expiring(node, &expiring, &mut dying).await).await?;
+        let mut pending = BTreeSet::new();
+        retry(async || self.publish_expiring(node, &expiring, &mut pending).await).await?;
         self.clients.pause_consumers(false);
 
-        let folder = TempDir::new()?;
-        let file = folder.path().join("backup");
+        let dir = TempDir::new()?;
+        let file = dir.path().join("backup");
         let command = format!("leveret backup {}", file.display());
         let (start, end) = retry(async || {
             let start = self.journal().now();
-            self.cluster.tool(node, &command)?;
+            self.cluster.run_tool(node, &command)?;
             Ok((start, self.journal().now()))
         })
         .await?;
@@ -55,11 +58,11 @@ impl Run {
         let required = self.journal().required_in_backup(start, end);
         let queues = self.queues.iter().chain([&expiring]);
         let names: Vec<String> = queues.flat_map(Queue::names).collect();
-        let restored = consume_restored(&restore(folder, &file)?, &names, &required).await?;
+        let restored = consume_restored(&restore(dir, &file)?, &names, &required).await?;
         let missing = required.difference(&restored).count();
         self.journal().backup_restored(start, end, restored);
 
-        retry(async || self.consume_expired(node, &expiring, &mut dying).await).await?;
+        retry(async || self.consume_expired(node, &expiring, &mut pending).await).await?;
         self.delete_temporary(node, &expiring).await?;
         let (time, required) = (end - start, required.len());
         Ok(format!(
@@ -67,21 +70,21 @@ impl Run {
         ))
     }
 
-    /// Publishes messages that expire one after another, and adds the confirmed ones to `dying`.
+    /// Publishes messages that expire one after another, and adds the confirmed ones to `pending`.
     async fn publish_expiring(
         &self,
         node: usize,
         queue: &Queue,
-        dying: &mut BTreeSet<MessageId>,
+        pending: &mut BTreeSet<MessageId>,
     ) -> Result<()> {
         let client = Client::connect(&self.cluster.host(node)).await?;
-        let dies = Properties {
-            dies: true,
+        let expiring_properties = Properties {
+            expect_dead_letter: true,
             ..Properties::default()
         };
         let mut confirms = Vec::new();
         for number in 1..=EXPIRING_MESSAGES {
-            let id = self.journal().send(queue.id, dies);
+            let id = self.journal().send(queue.id, expiring_properties);
             let expiration = (number * EXPIRY_INTERVAL_MS).to_string();
             let properties = persistent().with_expiration(expiration.into());
             confirms.push((id, client.send(queue, id, properties).await?));
@@ -89,39 +92,39 @@ impl Run {
         for (id, confirm) in confirms {
             if is_confirmed(confirm).await? {
                 self.journal().confirmed(id);
-                dying.insert(id);
+                pending.insert(id);
             }
         }
         Ok(())
     }
 
-    /// Consumes the dead-letter queue of the running cluster until `dying` is empty.
+    /// Consumes the dead-letter queue of the running cluster until `pending` is empty.
     async fn consume_expired(
         &self,
         node: usize,
         queue: &Queue,
-        dying: &mut BTreeSet<MessageId>,
+        pending: &mut BTreeSet<MessageId>,
     ) -> Result<()> {
         let client = Client::connect(&self.cluster.host(node)).await?;
         let name = queue.dead_letter_queue().expect("a dead-letter queue");
         let mut consumer = client.subscribe(&name, Access::Shared).await?;
-        while !dying.is_empty() {
+        while !pending.is_empty() {
             let next = next(&mut consumer).await;
-            let delivery = next.map_err(|_| format!("{name} lacks {} messages", dying.len()))?;
+            let delivery = next.map_err(|_| format!("{name} lacks {} messages", pending.len()))?;
             self.journal().dead_lettered(queue.id, &delivery.data);
-            if let Some(id) = MessageId::of_body(&delivery.data) {
-                dying.remove(&id);
+            if let Some(id) = MessageId::from_body(&delivery.data) {
+                pending.remove(&id);
             }
-            in_time(delivery.ack(BasicAckOptions::default())).await?;
+            with_client_timeout(delivery.ack(BasicAckOptions::default())).await?;
         }
         Ok(())
     }
 }
 
-/// Restores the backup into `folder`, and starts a broker there.
-fn restore(folder: TempDir, file: &Path) -> Result<Broker> {
+/// Restores the backup into `dir`, and starts a broker there.
+fn restore(dir: TempDir, file: &Path) -> Result<Broker> {
     let mut command = Command::new(binary());
-    command.arg("--data-dir").arg(folder.path().join("data"));
+    command.arg("--data-dir").arg(dir.path().join("data"));
     let output = command.arg("restore").arg(file).output()?;
     ensure(output.status.success(), || {
         let error = String::from_utf8_lossy(&output.stderr);
@@ -129,7 +132,7 @@ fn restore(folder: TempDir, file: &Path) -> Result<Broker> {
     })?;
     // Messages that consumers held come back after this time.
     let settings = [("consumer_disconnected_timeout", "1000")];
-    let broker = Broker::attempt(folder, &settings);
+    let broker = Broker::try_start_in_dir(dir, &settings);
     Ok(broker.map_err(|refused| format!("the restored broker does not start: {refused:?}"))?)
 }
 
@@ -148,15 +151,15 @@ async fn consume_restored(
         }
         let mut deliveries = select_all(consumers);
         while !required.is_subset(&found) {
-            let Ok(delivery) = timeout(DRAIN_LIMIT, deliveries.next()).await else {
+            let Ok(delivery) = timeout(DRAIN_TIMEOUT, deliveries.next()).await else {
                 break;
             };
             let delivery = delivery.ok_or("the consumers were cancelled")??;
-            let Some(id) = MessageId::of_body(&delivery.data) else {
+            let Some(id) = MessageId::from_body(&delivery.data) else {
                 return Ok(Err("the backup contains a damaged message".into()));
             };
             found.insert(id);
-            in_time(delivery.ack(BasicAckOptions::default())).await?;
+            with_client_timeout(delivery.ack(BasicAckOptions::default())).await?;
         }
         Ok(Ok(()))
     });

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 
 use super::queues::{Feature, Queue};
 use super::{Result, amqp, sqs};
-use crate::common::cmq::Key;
+use crate::common::cmq::AccessKey;
 
 /// A client gives up a request after this time. Many faults last longer.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,12 +33,12 @@ pub struct Clients {
     pub journal: Journal,
     /// The IP address of each node.
     pub hosts: Vec<String>,
-    pub key: Key,
+    pub key: AccessKey,
     consumers_paused: AtomicBool,
 }
 
 impl Clients {
-    pub fn new(hosts: Vec<String>, key: Key) -> Self {
+    pub fn new(hosts: Vec<String>, key: AccessKey) -> Self {
         Self {
             journal: Journal::default(),
             hosts,
@@ -58,7 +58,9 @@ impl Clients {
 }
 
 /// Waits for a reply as long as a client does.
-pub async fn in_time<T, E>(reply: impl IntoFuture<Output = std::result::Result<T, E>>) -> Result<T>
+pub async fn with_client_timeout<T, E>(
+    reply: impl IntoFuture<Output = std::result::Result<T, E>>,
+) -> Result<T>
 where
     E: Into<super::Error>,
 {
@@ -75,12 +77,12 @@ pub struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    fn draw(clients: &'a Clients, queue: &'a Queue, random: &mut StdRng) -> Self {
+    fn draw(clients: &'a Clients, queue: &'a Queue, rng: &mut StdRng) -> Self {
         Self {
             clients,
             queue,
-            host: &clients.hosts[random.random_range(0..clients.hosts.len())],
-            end: Instant::now() + Duration::from_millis(random.random_range(SESSION_MS)),
+            host: &clients.hosts[rng.random_range(0..clients.hosts.len())],
+            end: Instant::now() + Duration::from_millis(rng.random_range(SESSION_MS)),
         }
     }
 
@@ -95,7 +97,7 @@ impl<'a> Session<'a> {
 
 /// The state that a publisher keeps from one session to the next.
 pub struct Publisher {
-    random: StdRng,
+    rng: StdRng,
     unconfirmed: Vec<MessageId>,
     confirmed: VecDeque<MessageId>,
 }
@@ -105,16 +107,16 @@ impl Publisher {
     pub fn next_burst(&mut self, session: &Session<'_>, size: usize) -> Vec<MessageId> {
         let (journal, queue) = (&session.clients.journal, session.queue);
         let repeats = queue.has(Feature::Deduplication) && !self.confirmed.is_empty();
-        if self.unconfirmed.is_empty() && repeats && self.random.random_ratio(1, 5) {
+        if self.unconfirmed.is_empty() && repeats && self.rng.random_ratio(1, 5) {
             // A publisher does this when it has lost a confirm. The queue must drop the copy.
-            let old = self.random.random_range(0..self.confirmed.len());
+            let old = self.rng.random_range(0..self.confirmed.len());
             self.unconfirmed.extend(self.confirmed.remove(old));
         }
         for id in &self.unconfirmed {
             journal.resend(*id);
         }
         if self.unconfirmed.is_empty() {
-            let new = |_| journal.send(queue.id, queue.draw_properties(&mut self.random));
+            let new = |_| journal.send(queue.id, queue.draw_properties(&mut self.rng));
             self.unconfirmed = (0..size).map(new).collect();
         }
         self.unconfirmed.clone()
@@ -163,14 +165,19 @@ pub struct Load {
 }
 
 impl Load {
-    pub fn start(clients: &Arc<Clients>, queues: &[Queue], random: &mut StdRng) -> Self {
+    pub fn start(clients: &Arc<Clients>, queues: &[Queue], rng: &mut StdRng) -> Self {
         let (mut publishers, mut consumers) = (JoinSet::new(), JoinSet::new());
         for queue in queues {
-            let own = StdRng::from_rng(random);
-            publishers.spawn(publish(Arc::clone(clients), queue.clone(), own));
+            let client_rng = StdRng::from_rng(rng);
+            publishers.spawn(publish(Arc::clone(clients), queue.clone(), client_rng));
             for consumer in Consumer::all_of(queue) {
-                let own = StdRng::from_rng(random);
-                consumers.spawn(consume(Arc::clone(clients), queue.clone(), consumer, own));
+                let client_rng = StdRng::from_rng(rng);
+                consumers.spawn(consume(
+                    Arc::clone(clients),
+                    queue.clone(),
+                    consumer,
+                    client_rng,
+                ));
             }
         }
         Self {
@@ -185,14 +192,14 @@ impl Load {
     }
 }
 
-async fn publish(clients: Arc<Clients>, queue: Queue, random: StdRng) {
+async fn publish(clients: Arc<Clients>, queue: Queue, rng: StdRng) {
     let mut publisher = Publisher {
-        random,
+        rng,
         unconfirmed: Vec::new(),
         confirmed: VecDeque::new(),
     };
     loop {
-        let session = Session::draw(&clients, &queue, &mut publisher.random);
+        let session = Session::draw(&clients, &queue, &mut publisher.rng);
         let ended = match queue.has(Feature::Sqs) {
             true => sqs::publish(&session, &mut publisher).await,
             false => amqp::publish(&session, &mut publisher).await,
@@ -203,19 +210,19 @@ async fn publish(clients: Arc<Clients>, queue: Queue, random: StdRng) {
     }
 }
 
-async fn consume(clients: Arc<Clients>, queue: Queue, consumer: Consumer, mut random: StdRng) {
+async fn consume(clients: Arc<Clients>, queue: Queue, consumer: Consumer, mut rng: StdRng) {
     loop {
         while clients.consumers_are_paused() {
             tokio::time::sleep(RECONNECT_DELAY).await;
         }
-        let session = Session::draw(&clients, &queue, &mut random);
+        let session = Session::draw(&clients, &queue, &mut rng);
         let ended = match consumer {
             Consumer::Amqp => amqp::consume(&session).await,
             Consumer::Sqs => sqs::consume(&session).await,
             Consumer::DeadLetters => amqp::consume_dead_letters(&session).await,
         };
         let pause = match ended.is_ok() && !clients.consumers_are_paused() {
-            true => Duration::from_millis(random.random_range(CONSUMER_PAUSE_MS)),
+            true => Duration::from_millis(rng.random_range(CONSUMER_PAUSE_MS)),
             false => RECONNECT_DELAY,
         };
         tokio::time::sleep(pause).await;

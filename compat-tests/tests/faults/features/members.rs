@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::queues::{Feature, Queue};
 use super::{REPLACE_AFTER, Result, Run, ensure, retry};
-use crate::common::faults::{empty, ids, rows, status, whole};
+use crate::common::faults::{clear_dir, ids, is_fully_replicated, rows, status};
 
 /// An outage lasts this much longer than `replace_after`, in milliseconds.
 const OUTAGE_EXCESS_MS: std::ops::Range<u64> = 3000..6000;
@@ -26,7 +26,8 @@ impl Run {
 
     /// Fails if a node has exited that the test did not end.
     pub(super) fn check_processes(&mut self) -> Result<()> {
-        let exited = |node: &usize| self.cluster.runs(*node) && self.cluster.has_ended(*node);
+        let exited =
+            |node: &usize| self.cluster.is_running(*node) && self.cluster.has_exited(*node);
         let exited: Vec<usize> = (0..self.clients.hosts.len()).filter(exited).collect();
         ensure(exited.is_empty(), || format!("nodes {exited:?} exited"))
     }
@@ -50,7 +51,7 @@ impl Run {
         .await?
     }
 
-    /// Waits until every node is ready and a member, and every set has a leader.
+    /// Waits until every node is ready and a member, and every broker set has a leader.
     pub(super) async fn await_healthy(&mut self) -> Result<()> {
         self.await_status(|run, status| {
             let leaders = rows(status, "replicas").iter();
@@ -70,11 +71,12 @@ impl Run {
         .await
     }
 
-    /// Waits until every set has three replicas on current members, so that it survives the loss of any node.
+    /// Waits until every broker set has three replicas on current members, so that it survives the loss of any node.
     pub(super) async fn await_replicated(&mut self) -> Result<()> {
         self.await_status(|run, status| {
             let nodes = run.cluster.len();
-            let complete = rows(status, "sets").len() >= nodes && whole(status, nodes);
+            let complete =
+                rows(status, "sets").len() >= nodes && is_fully_replicated(status, nodes);
             ensure(complete, || "a set lacks replicas".to_owned())
         })
         .await
@@ -83,7 +85,7 @@ impl Run {
     /// Waits until every running node has applied what the topology's leader has applied now.
     pub(super) async fn await_topology(&self) -> Result<()> {
         let applied = |node| Some(self.cluster.sets(node)?.get(&TOPOLOGY)?.applied);
-        let running = || (0..self.cluster.len()).filter(|node| self.cluster.runs(*node));
+        let running = || (0..self.cluster.len()).filter(|node| self.cluster.is_running(*node));
         let goal = retry(async || {
             let all: Option<Vec<u64>> = running().map(applied).collect();
             Ok(all.ok_or("a node has no metrics")?.into_iter().max())
@@ -103,20 +105,20 @@ impl Run {
         members.rfind(|row| row["name"] == self.cluster.name(node))?["id"].as_u64()
     }
 
-    /// Kills several nodes for longer than `replace_after`. Mostly they are two members of one set, which then has no quorum.
+    /// Kills several nodes for longer than `replace_after`. Usually they are two members of one broker set, which then has no quorum.
     pub(super) async fn outage(&mut self) -> Result<String> {
         self.await_replicated().await?;
         let status = retry(async || self.status()).await?;
         let count = self.cluster.len();
         let sets = rows(&status, "sets");
-        let set = sets.choose(&mut self.random).ok_or("there are no sets")?;
+        let set = sets.choose(&mut self.rng).ok_or("there are no sets")?;
         let mut nodes: Vec<usize> = (0..count).collect();
-        nodes.shuffle(&mut self.random);
-        let size = match self.random.random_ratio(2, 3) {
+        nodes.shuffle(&mut self.rng);
+        let size = match self.rng.random_ratio(2, 3) {
             true => 2,
-            false => self.random.random_range(2..count),
+            false => self.rng.random_range(2..count),
         };
-        let length = self.random.random_range(OUTAGE_EXCESS_MS);
+        let length = self.rng.random_range(OUTAGE_EXCESS_MS);
         let length = REPLACE_AFTER + Duration::from_millis(length);
         let is_member = |set: &Value, node: usize| {
             let id = self.id_of(&status, node);
@@ -163,7 +165,7 @@ impl Run {
         try_join_all(checks).await.map(drop)
     }
 
-    /// Checks that new queues work during an outage. They must be placed on sets that have a quorum.
+    /// Checks that new queues work during an outage. They must be placed in broker sets that have a quorum.
     async fn use_new_queues(&mut self, node: usize) -> Result<()> {
         let host = self.cluster.host(node);
         let queues = [(); 3].map(|()| self.temporary_queue("outage", &[]));
@@ -178,17 +180,20 @@ impl Run {
         Ok(())
     }
 
-    /// Forgets a running node, mostly the topology's leader. The node then joins again with an empty data folder.
+    /// Forgets a running node, usually the topology's leader. The node then joins again with an empty data directory.
     pub(super) async fn forget(&mut self) -> Result<String> {
         self.await_replicated().await?;
-        let (drawn, prefer_leader) = (self.any_node(), self.random.random_ratio(2, 3));
+        let (drawn, prefer_leader) = (self.any_node(), self.rng.random_ratio(2, 3));
         let leader = self.cluster.leader(TOPOLOGY).filter(|_| prefer_leader);
         let node = leader.unwrap_or(drawn);
         let other = (node + 1) % self.cluster.len();
         // A move that has not finished keeps the topology's leader writing to the topology. The broker may refuse it.
         for queue in self.queues.iter().filter(|q| q.has(Feature::Rewind)) {
-            let set = self.random.random_range(1..=self.cluster.len()).to_string();
-            drop(self.cluster.operate(other, &["move", &queue.name, &set]));
+            let set = self.rng.random_range(1..=self.cluster.len()).to_string();
+            drop(
+                self.cluster
+                    .run_cluster_command(other, &["move", &queue.name, &set]),
+            );
         }
         let name = self.cluster.name(node).to_owned();
         retry(async || {
@@ -198,25 +203,26 @@ impl Run {
             };
             let leaving = |row: &Value| row["id"] == id && row["state"] == "leaving";
             if !rows(&status, "nodes").iter().any(leaving) {
-                self.cluster.operate(other, &["forget", &name])?;
+                self.cluster
+                    .run_cluster_command(other, &["forget", &name])?;
             }
             Err(format!("{name} is still a member").into())
         })
         .await?;
-        // Its disk may be wiped only when no Raft group counts on it any more. Until then it goes on running, if it wants to.
+        // Its disk may be wiped only when it belongs to no Raft group. Until then, the test leaves it running.
         let remaining = self.cluster.len() - 1;
         let released = retry(async || {
             let status = status(&self.cluster, other).ok_or("`leveret cluster status` fails")?;
             let members = rows(&status, "nodes").len();
-            let released = members > remaining || whole(&status, remaining);
+            let released = members > remaining || is_fully_replicated(&status, remaining);
             ensure(released, || format!("a set still counts on {name}"))?;
             Ok(members == remaining)
         });
         ensure(released.await?, || {
             format!("{name} came back as a member after it was forgotten")
         })?;
-        self.cluster.collect(node);
-        empty(self.cluster.data_dir(node));
+        self.cluster.reap(node);
+        clear_dir(self.cluster.data_dir(node));
         self.cluster.spawn(node);
         Ok(format!("node {node}"))
     }

@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::amqp::{Access, Client, is_confirmed, next};
-use super::load::in_time;
+use super::load::with_client_timeout;
 use super::queues::{Feature, Queue};
 use super::sqs::Request;
 use super::{POLL_INTERVAL, Result, Run, ensure, retry};
@@ -25,7 +25,7 @@ const REWIND_SPAN: Millis = 3000;
 impl Run {
     fn any_queue_with(&mut self, feature: Feature) -> Queue {
         let queues: Vec<&Queue> = self.queues.iter().filter(|q| q.has(feature)).collect();
-        let queue = queues.choose(&mut self.random);
+        let queue = queues.choose(&mut self.rng);
         (*queue.expect("a queue with each feature")).clone()
     }
 
@@ -120,33 +120,35 @@ impl Run {
         Ok(())
     }
 
-    /// Runs `leveret cluster move` or `spread` on queues that have a backlog. The broker may refuse; the check finds out whether it
-    /// should have. The next fault may find the queues on their way.
-    pub(super) async fn place(&mut self, command: &str) -> Result<String> {
+    /// Runs `leveret cluster move` or `spread` on queues that have a backlog. The broker may refuse; the journal check finds out whether it
+    /// should have. The next fault may hit while the queues are still moving.
+    pub(super) async fn change_placement(&mut self, command: &str) -> Result<String> {
         // Any other queue would lose its order when it is spread, and rightly so.
         let spreadable = |queue: &&Queue| {
             queue.has(Feature::Spread) || queue.features.iter().any(|one| one.forbids_spread())
         };
-        let certain = match command {
+        let target_feature = match command {
             "move" => Feature::Movable,
             _ => Feature::Spread,
         };
-        let (mut chosen, mut others): (Vec<&Queue>, Vec<&Queue>) =
-            self.queues.iter().partition(|queue| queue.has(certain));
+        let (mut chosen, mut others): (Vec<&Queue>, Vec<&Queue>) = self
+            .queues
+            .iter()
+            .partition(|queue| queue.has(target_feature));
         others.retain(|queue| command == "move" || spreadable(queue));
-        chosen.extend(others.choose_multiple(&mut self.random, OTHER_QUEUES_PLACED));
+        chosen.extend(others.choose_multiple(&mut self.rng, OTHER_QUEUES_PLACED));
         let (sets, mut results) = (self.cluster.broker_sets(), Vec::new());
-        self.clients.pause_consumers(self.random.random_ratio(2, 3));
+        self.clients.pause_consumers(self.rng.random_ratio(2, 3));
         sleep(BACKLOG_TIME).await;
         for queue in chosen {
             let target = match command {
-                "move" => sets.choose(&mut self.random).copied().unwrap_or(1),
-                _ => self.random.random_range(1..=3),
+                "move" => sets.choose(&mut self.rng).copied().unwrap_or(1),
+                _ => self.rng.random_range(1..=3),
             };
-            let node = self.random.random_range(0..self.cluster.len());
-            let words = [command, &queue.name, &target.to_string()];
-            let refused = self.cluster.operate(node, &words).err();
-            let refused = refused.map(|why| format!(" ({})", why.trim()));
+            let node = self.rng.random_range(0..self.cluster.len());
+            let args = [command, &queue.name, &target.to_string()];
+            let refused = self.cluster.run_cluster_command(node, &args).err();
+            let refused = refused.map(|reason| format!(" ({})", reason.trim()));
             let (name, refused) = (&queue.name, refused.unwrap_or_default());
             results.push(format!("\n    {name} to {target}{refused}"));
         }
@@ -158,7 +160,7 @@ impl Run {
     /// Purges a queue that has a backlog, over AMQP, SQS or the management API.
     pub(super) async fn purge(&mut self) -> Result<String> {
         let (queue, host) = (self.any_queue_with(Feature::Removals), self.any_host());
-        let by_http = self.random.random_bool(0.5);
+        let by_http = self.rng.random_bool(0.5);
         self.clients.pause_consumers(true);
         sleep(BACKLOG_TIME).await;
         let removal = self.journal().begin_removal(queue.id);
@@ -172,7 +174,8 @@ impl Run {
                 (false, _) => {
                     let client = Client::connect(&host).await?;
                     let (name, options) = (queue.name.as_str(), QueuePurgeOptions::default());
-                    let purged = in_time(client.channel.queue_purge(name.into(), options)).await;
+                    let purged =
+                        with_client_timeout(client.channel.queue_purge(name.into(), options)).await;
                     return purged.map(drop);
                 }
             };
@@ -221,6 +224,6 @@ impl Run {
 async fn delete(host: &str, queue: &str) -> Result<()> {
     let client = Client::connect(host).await?;
     let options = QueueDeleteOptions::default();
-    in_time(client.channel.queue_delete(queue.into(), options)).await?;
+    with_client_timeout(client.channel.queue_delete(queue.into(), options)).await?;
     Ok(())
 }

@@ -34,14 +34,14 @@ pub enum Feature {
     DeadLetters,
     /// It is purged and deleted. The other queues must not lose any message.
     Removals,
-    /// It is spread over several sets, so it has no order.
+    /// It is spread over several broker sets, so it has no order.
     Spread,
     /// It has no feature that would make the broker refuse to move it with a backlog.
     Movable,
 }
 
-/// One queue for each row. The row's features are certain, so that every run has each of them.
-const CERTAIN: [&[Feature]; 12] = [
+/// One queue for each row. The row's features are always present, so that every run covers each of them.
+const REQUIRED: [&[Feature]; 12] = [
     &[Deduplication, LengthLimit],
     &[Deduplication, Movable],
     &[MessageGroups],
@@ -100,11 +100,11 @@ pub struct Queue {
 }
 
 /// Draws the queues that are under load, and adds them to the journal.
-pub fn draw(random: &mut StdRng, journal: &Journal) -> Vec<Queue> {
-    let queues = CERTAIN.iter().enumerate().map(|(number, certain)| {
-        let mut features = certain.to_vec();
+pub fn draw(rng: &mut StdRng, journal: &Journal) -> Vec<Queue> {
+    let queues = REQUIRED.iter().enumerate().map(|(number, required)| {
+        let mut features = required.to_vec();
         for feature in OPTIONAL {
-            if random.random_bool(OPTIONAL_PROBABILITY) && feature.fits(&features) {
+            if rng.random_bool(OPTIONAL_PROBABILITY) && feature.fits(&features) {
                 features.push(feature);
             }
         }
@@ -178,12 +178,12 @@ impl Queue {
     }
 
     /// Draws the properties of a new message.
-    pub fn draw_properties(&self, random: &mut StdRng) -> Properties {
-        let delayed = self.has(Delays) && random.random_ratio(1, 8);
+    pub fn draw_properties(&self, rng: &mut StdRng) -> Properties {
+        let delayed = self.has(Delays) && rng.random_ratio(1, 8);
         Properties {
-            group: random.random_range(0..GROUPS),
+            group: rng.random_range(0..GROUPS),
             delay: if delayed { DELAY_MS } else { 0 },
-            dies: self.has(DeadLetters) && random.random_ratio(1, 4),
+            expect_dead_letter: self.has(DeadLetters) && rng.random_ratio(1, 4),
         }
     }
 }

@@ -5,7 +5,7 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::load::{Clients, PUBLISH_INTERVAL, Publisher, Session, in_time};
+use super::load::{Clients, PUBLISH_INTERVAL, Publisher, Session, with_client_timeout};
 use super::queues::{Feature, Queue};
 use super::{Result, ensure};
 use crate::common::sqs::{self, text_of};
@@ -37,9 +37,9 @@ impl Request {
 
     /// `SendMessage`.
     pub fn send_message(clients: &Clients, host: &str, queue: &Queue, id: MessageId) -> Self {
-        let (wanted, body) = (clients.journal.properties(id), id.body());
-        let (group, number) = (wanted.group.to_string(), id.0.to_string());
-        let delay = wanted.delay.div_ceil(1000).to_string();
+        let (properties, body) = (clients.journal.properties(id), id.body());
+        let (group, number) = (properties.group.to_string(), id.0.to_string());
+        let delay = properties.delay.div_ceil(1000).to_string();
         let mut parameters = vec![("MessageBody", body.as_str())];
         if queue.has(Feature::MessageGroups) {
             parameters.push(("MessageGroupId", &group));
@@ -65,15 +65,15 @@ impl Request {
 
     /// Sends the request. The caller gives it up by dropping the socket.
     pub async fn start(&self) -> Result<TcpStream> {
-        let mut socket = in_time(TcpStream::connect(&self.address)).await?;
-        in_time(socket.write_all(self.text.as_bytes())).await?;
+        let mut socket = with_client_timeout(TcpStream::connect(&self.address)).await?;
+        with_client_timeout(socket.write_all(self.text.as_bytes())).await?;
         Ok(socket)
     }
 
     /// The status and body of the response.
     pub async fn response(&self) -> Result<(u16, String)> {
         let mut response = String::new();
-        in_time(self.start().await?.read_to_string(&mut response)).await?;
+        with_client_timeout(self.start().await?.read_to_string(&mut response)).await?;
         let (head, body) = response.split_once("\r\n\r\n").ok_or("no response")?;
         let status = head.split(' ').nth(1).ok_or("no status")?.parse()?;
         Ok((status, body.to_owned()))

@@ -17,13 +17,13 @@ use leveret_queue::batch::{BatchBuilder, restamp};
 #[derive(Debug)]
 pub(super) struct Batches<R> {
     pub builder: BatchBuilder,
-    /// Commands in `builder` that are no reason to send it.
-    pub unhurried: u32,
+    /// The number of deferred commands in `builder`. They alone do not cause it to be sent.
+    pub deferred: u32,
     first_seq: u64,
     pub next_seq: u64,
     pub batch: u64,
     pub contributors: Vec<Arc<Mailbox>>,
-    /// Batches closed by their size, before `builder`.
+    /// Closed batches that wait to be sent. They precede `builder`.
     closed: VecDeque<ClosedBatch>,
     closed_bytes: usize,
     pub sent: VecDeque<SentBatch>,
@@ -46,7 +46,7 @@ pub(super) struct SentBatch {
     first_seq: u64,
     pub last_seq: u64,
     /// The time at which it was first sent.
-    pub since: Option<Instant>,
+    pub sent_at: Option<Instant>,
     payload: Bytes,
     pub contributors: Vec<Arc<Mailbox>>,
 }
@@ -55,7 +55,7 @@ impl<R> Default for Batches<R> {
     fn default() -> Self {
         Self {
             builder: BatchBuilder::default(),
-            unhurried: 0,
+            deferred: 0,
             first_seq: 1,
             next_seq: 1,
             batch: 0,
@@ -72,7 +72,7 @@ impl<R> Default for Batches<R> {
 
 impl<R> Batches<R> {
     /// Bytes of commands not proposed yet.
-    pub fn waiting(&self) -> usize {
+    pub fn pending_bytes(&self) -> usize {
         let open = if self.builder.commands() == 0 {
             0
         } else {
@@ -81,7 +81,7 @@ impl<R> Batches<R> {
         self.closed_bytes + open
     }
 
-    /// Closes the open batch, which then waits for its turn.
+    /// Closes the open batch and queues it for sending.
     pub fn close(&mut self, pipe: PipeId) {
         let payload = self.builder.close(pipe, self.first_seq);
         self.closed_bytes += payload.len();
@@ -92,7 +92,7 @@ impl<R> Batches<R> {
         });
         self.first_seq = self.next_seq;
         self.batch += 1;
-        self.unhurried = 0;
+        self.deferred = 0;
     }
 
     /// Whether a closed batch waits.
@@ -101,18 +101,18 @@ impl<R> Batches<R> {
     }
 
     /// Puts the oldest closed batch in flight and returns its payload.
-    pub fn send(&mut self, set: SetId, stamp: Millis, since: Option<Instant>) -> Option<Bytes> {
+    pub fn send(&mut self, set: SetId, stamp: Millis, sent_at: Option<Instant>) -> Option<Bytes> {
         let mut batch = self.closed.pop_front()?;
         self.closed_bytes -= batch.payload.len();
         self.withdrawals
             .apply(set, batch.seqs.clone(), &mut batch.payload);
-        let whole = restamp(&mut batch.payload, stamp);
-        debug_assert!(whole, "a batch was closed");
+        let is_valid = restamp(&mut batch.payload, stamp);
+        debug_assert!(is_valid, "a closed batch has a valid header");
         let payload = batch.payload.freeze();
         self.sent.push_back(SentBatch {
             first_seq: *batch.seqs.start(),
             last_seq: *batch.seqs.end(),
-            since,
+            sent_at,
             payload: payload.clone(),
             contributors: batch.contributors,
         });
@@ -120,7 +120,7 @@ impl<R> Batches<R> {
     }
 
     /// Returns the payloads in flight, oldest first, as they are to be sent again.
-    pub fn send_again(&mut self, set: SetId) -> Vec<Bytes> {
+    pub fn payloads_to_resend(&mut self, set: SetId) -> Vec<Bytes> {
         if self.withdrawals.is_active() {
             for batch in &mut self.sent {
                 let mut payload = BytesMut::from(std::mem::take(&mut batch.payload));
@@ -152,6 +152,6 @@ fn take_reply<R>(
     replies: &mut VecDeque<(u64, oneshot::Sender<R>)>,
     seq: u64,
 ) -> Option<oneshot::Sender<R>> {
-    let at = replies.binary_search_by_key(&seq, |(asked, _)| *asked);
+    let at = replies.binary_search_by_key(&seq, |(request_seq, _)| *request_seq);
     replies.remove(at.ok()?).map(|(_, caller)| caller)
 }

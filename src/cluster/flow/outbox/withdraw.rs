@@ -90,7 +90,7 @@ impl<R> Outbox<R> {
     #[must_use]
     pub fn is_awaited(&self, seq: u64) -> bool {
         let replies = &self.inner.lock().replies;
-        let at = replies.binary_search_by_key(&seq, |(asked, _)| *asked);
+        let at = replies.binary_search_by_key(&seq, |(request_seq, _)| *request_seq);
         at.is_ok_and(|at| !replies[at].1.is_closed())
     }
 
@@ -128,7 +128,7 @@ impl<R> AbandonOnDrop<R> {
         Self(Some((Arc::clone(outbox), seq)))
     }
 
-    /// Lets the command stand.
+    /// Disarms the guard, so that the command is not abandoned.
     pub fn disarm(mut self) {
         self.0 = None;
     }

@@ -1,8 +1,8 @@
-//! Questions about the cluster itself, and their answers, as bytes: a version, a tag, the fields in order.
+//! Control requests and responses between nodes. Each is encoded as a version, a tag and the fields in order.
 
 use bytes::{BufMut, Bytes};
 
-use crate::run::neighbours::Card;
+use crate::run::neighbours::NodeIdentity;
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_runtime::audit::{self, Name};
@@ -10,58 +10,58 @@ use leveret_topology::Formation;
 
 const VERSION: u8 = 1;
 
-/// A question.
+/// A control request to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ask {
-    /// Who are you, and do you belong to a cluster? From a node that does not yet.
+pub enum PeerRequest {
+    /// Requests a node's identity and the cluster that it belongs to. Sent by a node that has not joined one yet.
     Hello,
-    /// Take me in.
+    /// Requests that the sender be added to the cluster.
     Join {
         /// Node name.
         name: String,
-        /// Where its peers reach it.
+        /// The address at which peers reach the node.
         address: String,
-        /// Names its data folder.
+        /// The token that identifies its data directory.
         token: u64,
     },
-    /// From an operator: leave your own cluster and join the one of this member.
+    /// From an operator: leave the current cluster and join the cluster of `member`.
     JoinOther {
-        /// Its address.
+        /// The address of a member of the other cluster.
         member: String,
     },
-    /// What there is and how it is: lines of fields apart by tabs, see `cluster::control`.
+    /// Requests the cluster's status, as lines of tab-separated fields. See `cluster::control`.
     Status,
-    /// What this node holds: its part of `Status`.
+    /// Requests this node's part of the `Status` response.
     Report,
-    /// To the controller: this node is there, see `cluster::presence`.
-    Here {
-        /// Who asks.
+    /// A node's periodic check-in with the controller. See `cluster::presence`.
+    CheckIn {
+        /// The sender.
         node: NodeId,
     },
     /// Asks a set's leader to add a node as a learner. Releases up to 0.2.0 refuse it.
     Follow {
         /// The set of which the node runs a replica that was reassigned.
         set: SetId,
-        /// The node that asks.
+        /// The sender.
         node: NodeId,
     },
-    /// Which level does your build know? The first release refuses the question.
+    /// Requests the highest feature level that the node's release supports. The first release rejects this request.
     Level,
-    /// What do you know of a node that starts? See `cluster::copies`.
-    Seen {
-        /// Who asks.
+    /// Requests the last known state of a node that is starting. See `cluster::copies`.
+    LastSeen {
+        /// The sender.
         node: NodeId,
     },
-    /// This is who I am, see `cluster::neighbours`. Releases that do not know the question refuse it.
-    Meet(Card),
-    /// Give a node's replicas and leaderships to others, or (false) let it take its share again.
+    /// Presents the sender's identity for verification. See `cluster::neighbours`. Older releases reject this request.
+    Identify(NodeIdentity),
+    /// Drains a node by moving its replicas and leaderships to other nodes, or undrains it.
     Drain {
         /// The node's name.
         node: String,
-        /// Whether it is to give or to take.
+        /// True to drain the node, false to undrain it.
         drain: bool,
     },
-    /// Take a node out that never comes back.
+    /// Removes a node from the cluster permanently.
     Forget {
         /// The node's name.
         node: String,
@@ -72,53 +72,53 @@ pub enum Ask {
         vhost: String,
         /// Queue.
         queue: String,
-        /// Where it is to live; empty: the controller chooses as many as `parts`.
+        /// The target broker sets. If empty, the controller chooses `parts` of them.
         sets: Vec<SetId>,
-        /// How many sets, if none are named.
+        /// The number of partitions, if `sets` is empty.
         parts: u32,
     },
-    /// From the coordinator of a queue move: catch up with the topology, then with this set. The response is `Noted`.
+    /// From the coordinator of a queue move: catch up with the topology, then with this broker set. The response is `Acknowledged`.
     Flush {
         /// The set that the queue leaves.
         set: SetId,
     },
-    /// Figures of this node, as whoever shows them asks for them.
-    Figures(Bytes),
+    /// Requests this node's statistics. The payload is opaque to this layer.
+    Stats(Bytes),
 }
 
-/// An answer.
+/// The response to a [`PeerRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Told {
-    /// To `Hello`.
+pub enum PeerResponse {
+    /// The response to `Hello`.
     Hello {
         /// Node name.
         name: String,
-        /// Names its data folder.
+        /// The token that identifies its data directory.
         token: u64,
-        /// The addresses it was told to form a cluster with, sorted.
+        /// The peer addresses that it is configured to form a cluster with, sorted.
         peers: Vec<String>,
         /// Its cluster, if it has one.
         formed: Option<Formation>,
     },
-    /// To `Join`: the id, and the cluster's members.
+    /// The response to `Join`: the new node's ID and the cluster's members.
     Joined(NodeId, Formation),
-    /// To `Here`: the controller has noted it. To `Meet`: nothing is wrong.
-    Noted,
-    /// To `Level`.
+    /// The successful response to `CheckIn`, `Identify` and `Flush`.
+    Acknowledged,
+    /// The response to `Level`.
     Level(ClusterLevel),
-    /// To `Seen`.
-    Seen {
-        /// Its latest incarnation; 0: none.
+    /// The response to `LastSeen`.
+    LastSeen {
+        /// The starting node's latest incarnation, or 0 if it has none.
         incarnation: u64,
-        /// Sets that are led here, and the last entry it has of each.
+        /// The broker sets that the responder leads, each with the last log index that the starting node had.
         held: Vec<(SetId, u64)>,
     },
-    /// Text for people; to `Meet`, what is wrong with who asks.
+    /// Human-readable text. In response to `Identify`, it describes the problem with the sender's identity.
     Text(String),
-    /// Why not.
+    /// The request was rejected for this reason.
     Refused(String),
-    /// To `Figures`.
-    Figures(Bytes),
+    /// The response to `Stats`.
+    Stats(Bytes),
 }
 
 fn put_text(out: &mut Vec<u8>, text: &str) {
@@ -135,8 +135,8 @@ fn get_formation(reader: &mut Reader<'_>) -> Result<Formation, Truncated> {
     Formation::decode(&mut Reader::new(reader.blob()?)).map_err(|_| Truncated)
 }
 
-impl Ask {
-    /// As bytes.
+impl PeerRequest {
+    /// Encodes the request.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = vec![VERSION];
@@ -158,7 +158,7 @@ impl Ask {
             }
             Self::Status => out.put_u8(3),
             Self::Report => out.put_u8(7),
-            Self::Here { node } => {
+            Self::CheckIn { node } => {
                 out.put_u8(8);
                 out.put_varint(node.0);
             }
@@ -168,17 +168,17 @@ impl Ask {
                 out.put_varint(node.0);
             }
             Self::Level => out.put_u8(10),
-            Self::Seen { node } => {
+            Self::LastSeen { node } => {
                 out.put_u8(12);
                 out.put_varint(node.0);
             }
-            Self::Meet(card) => {
+            Self::Identify(identity) => {
                 out.put_u8(11);
-                out.put_varint(card.node.0);
-                put_text(&mut out, &card.name);
-                out.put_varint(card.incarnation);
-                out.put_flag(card.entered);
-                out.put_flag(card.leaves);
+                out.put_varint(identity.node.0);
+                put_text(&mut out, &identity.name);
+                out.put_varint(identity.incarnation);
+                out.put_flag(identity.announced);
+                out.put_flag(identity.stopping);
             }
             Self::Drain { node, drain } => {
                 out.put_u8(4);
@@ -208,18 +208,18 @@ impl Ask {
                 out.put_u8(40);
                 out.put_u32_le(set.0);
             }
-            Self::Figures(question) => {
+            Self::Stats(request) => {
                 out.put_u8(32);
-                out.put_blob(question);
+                out.put_blob(request);
             }
         }
         out.into()
     }
 
-    /// From bytes.
+    /// Decodes a request.
     ///
     /// # Errors
-    /// They are no question of this version.
+    /// Fails if the bytes are not a valid request of this version.
     pub fn decode(bytes: &[u8]) -> Result<Self, Truncated> {
         let mut reader = Reader::new(bytes);
         if reader.u8()? != VERSION {
@@ -237,7 +237,7 @@ impl Ask {
             },
             3 => Self::Status,
             7 => Self::Report,
-            8 => Self::Here {
+            8 => Self::CheckIn {
                 node: NodeId(reader.varint()?),
             },
             20 => Self::Follow {
@@ -245,15 +245,15 @@ impl Ask {
                 node: NodeId(reader.varint()?),
             },
             10 => Self::Level,
-            12 => Self::Seen {
+            12 => Self::LastSeen {
                 node: NodeId(reader.varint()?),
             },
-            11 => Self::Meet(Card {
+            11 => Self::Identify(NodeIdentity {
                 node: NodeId(reader.varint()?),
                 name: reader.text()?,
                 incarnation: reader.varint()?,
-                entered: reader.flag()?,
-                leaves: reader.flag()?,
+                announced: reader.flag()?,
+                stopping: reader.flag()?,
             }),
             4 => Self::Drain {
                 node: reader.text()?,
@@ -275,7 +275,7 @@ impl Ask {
                     parts: reader.u32()?,
                 }
             }
-            32 => Self::Figures(Bytes::copy_from_slice(reader.blob()?)),
+            32 => Self::Stats(Bytes::copy_from_slice(reader.blob()?)),
             40 => Self::Flush {
                 set: SetId(reader.u32()?),
             },
@@ -284,8 +284,8 @@ impl Ask {
     }
 }
 
-impl Told {
-    /// As bytes.
+impl PeerResponse {
+    /// Encodes the response.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = vec![VERSION];
@@ -313,12 +313,12 @@ impl Told {
                 out.put_varint(node.0);
                 put_formation(&mut out, formation);
             }
-            Self::Noted => out.put_u8(5),
+            Self::Acknowledged => out.put_u8(5),
             Self::Level(level) => {
                 out.put_u8(6);
                 out.put_u8(level.0);
             }
-            Self::Seen { incarnation, held } => {
+            Self::LastSeen { incarnation, held } => {
                 out.put_u8(7);
                 out.put_varint(*incarnation);
                 out.put_varint(held.len() as u64);
@@ -331,22 +331,22 @@ impl Told {
                 out.put_u8(3);
                 put_text(&mut out, text);
             }
-            Self::Refused(why) => {
+            Self::Refused(reason) => {
                 out.put_u8(4);
-                put_text(&mut out, why);
+                put_text(&mut out, reason);
             }
-            Self::Figures(figures) => {
+            Self::Stats(stats) => {
                 out.put_u8(32);
-                out.put_blob(figures);
+                out.put_blob(stats);
             }
         }
         out.into()
     }
 
-    /// From bytes.
+    /// Decodes a response.
     ///
     /// # Errors
-    /// They are no answer of this version.
+    /// Fails if the bytes are not a valid response of this version.
     pub fn decode(bytes: &[u8]) -> Result<Self, Truncated> {
         let mut reader = Reader::new(bytes);
         if reader.u8()? != VERSION {
@@ -373,8 +373,8 @@ impl Told {
             2 => Self::Joined(NodeId(reader.varint()?), get_formation(&mut reader)?),
             3 => Self::Text(reader.text()?),
             4 => Self::Refused(reader.text()?),
-            32 => Self::Figures(Bytes::copy_from_slice(reader.blob()?)),
-            5 => Self::Noted,
+            32 => Self::Stats(Bytes::copy_from_slice(reader.blob()?)),
+            5 => Self::Acknowledged,
             6 => Self::Level(ClusterLevel(reader.u8()?)),
             7 => {
                 let incarnation = reader.varint()?;
@@ -382,40 +382,44 @@ impl Told {
                 for _ in 0..reader.varint()? {
                     held.push((SetId(reader.u32()?), reader.varint()?));
                 }
-                Self::Seen { incarnation, held }
+                Self::LastSeen { incarnation, held }
             }
             _ => return Err(Truncated),
         })
     }
 }
 
-/// What a question changes, in words; most change nothing.
-fn deed(ask: &Ask) -> Option<String> {
-    Some(match ask {
-        Ask::Join { name, address, .. } => {
+/// Describes the change that a request makes, for the audit log. Returns `None` for requests that change nothing.
+fn describe_change(request: &PeerRequest) -> Option<String> {
+    Some(match request {
+        PeerRequest::Join { name, address, .. } => {
             format!("take node {} at {} in", Name(name), Name(address))
         }
-        Ask::JoinOther { member } => format!("join the cluster of {}", Name(member)),
-        Ask::Drain { node, drain: true } => format!("drain node {}", Name(node)),
-        Ask::Drain { node, drain: false } => format!("undrain node {}", Name(node)),
-        Ask::Forget { node } => format!("forget node {}", Name(node)),
-        Ask::Place { vhost, queue, .. } => {
+        PeerRequest::JoinOther { member } => format!("join the cluster of {}", Name(member)),
+        PeerRequest::Drain { node, drain: true } => format!("drain node {}", Name(node)),
+        PeerRequest::Drain { node, drain: false } => format!("undrain node {}", Name(node)),
+        PeerRequest::Forget { node } => format!("forget node {}", Name(node)),
+        PeerRequest::Place { vhost, queue, .. } => {
             format!("move queue {} in vhost {}", Name(queue), Name(vhost))
         }
         _ => return None,
     })
 }
 
-/// Tells what somebody who knows the cluster's secret changed in it.
-pub fn audit(question: &[u8], answer: &[u8], from: &dyn std::fmt::Display) {
-    let Some(deed) = Ask::decode(question).ok().as_ref().and_then(deed) else {
+/// Writes an audit event for a cluster change requested by a caller that holds the cluster secret.
+pub fn audit(request: &[u8], response: &[u8], from: &dyn std::fmt::Display) {
+    let Some(action) = PeerRequest::decode(request)
+        .ok()
+        .as_ref()
+        .and_then(describe_change)
+    else {
         return;
     };
-    let refused = match Told::decode(answer) {
-        Ok(Told::Refused(why)) => Some(why),
+    let refused = match PeerResponse::decode(response) {
+        Ok(PeerResponse::Refused(reason)) => Some(reason),
         _ => None,
     };
-    audit::tell("leveret cluster", from, &deed, refused.as_deref());
+    audit::record("leveret cluster", from, &action, refused.as_deref());
 }
 
 #[cfg(test)]
@@ -424,7 +428,7 @@ mod test {
     use leveret_topology::{NodeRecord, NodeState};
 
     #[test]
-    fn every_question_and_answer_comes_back_from_its_bytes_and_no_cut_of_them_does() {
+    fn requests_and_responses_round_trip_and_reject_truncation() {
         let node = NodeRecord {
             id: NodeId(3),
             name: "rabbit@c".into(),
@@ -437,74 +441,74 @@ mod test {
             cluster: 7,
             nodes: vec![node],
         };
-        let asks = [
-            Ask::Hello,
-            Ask::Join {
+        let requests = [
+            PeerRequest::Hello,
+            PeerRequest::Join {
                 name: "rabbit@a".into(),
                 address: "a:1".into(),
                 token: 5,
             },
-            Ask::JoinOther {
+            PeerRequest::JoinOther {
                 member: "b:1".into(),
             },
-            Ask::Status,
-            Ask::Report,
-            Ask::Here { node: NodeId(3) },
-            Ask::Follow {
+            PeerRequest::Status,
+            PeerRequest::Report,
+            PeerRequest::CheckIn { node: NodeId(3) },
+            PeerRequest::Follow {
                 set: SetId(2),
                 node: NodeId(3),
             },
-            Ask::Level,
-            Ask::Seen { node: NodeId(3) },
-            Ask::Meet(Card {
+            PeerRequest::Level,
+            PeerRequest::LastSeen { node: NodeId(3) },
+            PeerRequest::Identify(NodeIdentity {
                 node: NodeId(3),
                 name: "rabbit@c".into(),
                 incarnation: 300,
-                entered: true,
-                leaves: false,
+                announced: true,
+                stopping: false,
             }),
-            Ask::Drain {
+            PeerRequest::Drain {
                 node: "rabbit@a".into(),
                 drain: true,
             },
-            Ask::Forget {
+            PeerRequest::Forget {
                 node: "rabbit@a".into(),
             },
-            Ask::Place {
+            PeerRequest::Place {
                 vhost: "/".into(),
                 queue: "q".into(),
                 sets: vec![SetId(2), SetId(1)],
                 parts: 2,
             },
-            Ask::Figures(Bytes::from_static(b"which")),
+            PeerRequest::Stats(Bytes::from_static(b"which")),
         ];
-        for ask in asks {
-            let bytes = ask.encode();
-            assert_eq!(Ask::decode(&bytes), Ok(ask));
-            assert!((0..bytes.len()).all(|cut| Ask::decode(&bytes[..cut]).is_err()));
+        for request in requests {
+            let bytes = request.encode();
+            assert_eq!(PeerRequest::decode(&bytes), Ok(request));
+            assert!((0..bytes.len()).all(|cut| PeerRequest::decode(&bytes[..cut]).is_err()));
         }
-        let answers = [
-            Told::Hello {
+        let responses = [
+            PeerResponse::Hello {
                 name: "rabbit@a".into(),
                 token: 1,
                 peers: vec!["a:1".into(), "b:1".into()],
                 formed: Some(formation.clone()),
             },
-            Told::Joined(NodeId(4), formation),
-            Told::Noted,
-            Told::Level(ClusterLevel(2)),
-            Told::Seen {
+            PeerResponse::Joined(NodeId(4), formation),
+            PeerResponse::Acknowledged,
+            PeerResponse::Level(ClusterLevel(2)),
+            PeerResponse::LastSeen {
                 incarnation: 4,
                 held: vec![(SetId(0), 7), (SetId(2), 900)],
             },
-            Told::Text("{}".into()),
-            Told::Refused("no".into()),
-            Told::Figures(Bytes::from_static(b"these")),
+            PeerResponse::Text("{}".into()),
+            PeerResponse::Refused("no".into()),
+            PeerResponse::Stats(Bytes::from_static(b"these")),
         ];
-        for told in answers {
-            let bytes = told.encode();
-            assert_eq!(Told::decode(&bytes), Ok(told));
-            assert!((0..bytes.len()).all(|cut| Told::decode(&bytes[..cut]).is_err()));
+        for response in responses {
+            let bytes = response.encode();
+            assert_eq!(PeerResponse::decode(&bytes), Ok(response));
+            assert!((0..bytes.len()).all(|cut| PeerResponse::decode(&bytes[..cut]).is_err()));
         }
     }
 }

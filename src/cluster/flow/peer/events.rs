@@ -1,62 +1,61 @@
-//! The bytes of a watch: what a set did for one node, with the bodies of what it delivers.
+//! Wire format of a watch, which streams a broker set's results for one node, with the bodies of delivered messages.
 //!
-//! | message | fields |
+//! | Message | Fields |
 //! | --- | --- |
-//! | request | pipe, last entry seen (or that it is new), the set's incarnation it knows |
-//! | head | incarnation of the set's owner, whether the watch goes on where it was, entry, pipe applied up to, leader |
-//! | events | entry they end with, leader, events; bodies follow in their order |
-//!
-//! Not here: who reads them when.
+//! | request | pipe, last entry seen (if any), known owner incarnation |
+//! | header | owner incarnation, resumed flag, entry index, applied sequence number, leader |
+//! | events | last entry index, leader, events; the bodies follow in the same order |
 
 use bytes::{BufMut, Bytes};
 
 use crate::flow::ring::PipeEvent;
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, QueueId};
-use leveret_queue::set::{First, TimedOut};
+use leveret_queue::set::{OriginalPublish, TimedOut};
 use leveret_raft::PeerFrame;
 
 use super::replies::{get_delivery, get_reply, put_delivery, put_reply};
 
-/// What a watcher wants.
+/// The request that opens a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchRequest {
-    /// Its pipe.
+    /// The watcher's pipe.
     pub pipe: PipeId,
-    /// Last entry of which it has seen all; `None`: it has seen none, and begins now.
+    /// The last entry whose events the watcher has received in full. `None` starts a new watch at the current entry.
     pub after: Option<u64>,
-    /// The owner's incarnation it knows, for a node's own set; 0: any.
+    /// For a node's local set, the owner's incarnation as the watcher knows it. 0 matches any.
     pub owner: u64,
 }
 
 /// The first message of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
-    /// Incarnation of the node whose own set this is; 0 for a replicated set.
+pub struct WatchHeader {
+    /// For a local set, the incarnation of the node that owns it. 0 for a replicated set.
     pub owner: u64,
-    /// Whether nothing is missing after the entry the watcher named.
+    /// Whether the watch continues from the requested entry without missing events.
     pub resumed: bool,
     /// The entry after which events follow.
     pub index: u64,
-    /// What the set has applied of the pipe.
+    /// The sequence number up to which the watcher's pipe is applied.
     pub applied: u64,
-    /// Who leads, if known.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
 }
 
-/// Any later message.
+/// A group of events. Every message of a watch after the header is one of these.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PipeEvents {
-    /// The entry they end with.
+    /// The index of the last entry that the events cover.
     pub index: u64,
-    /// Who leads, if known.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// What was done, each delivery with the part of its entry that holds its messages; empty: they cannot be read there.
+    /// The events. Each delivery comes with the slice of its entry that holds its messages, which is empty if the sender could not read
+    /// them.
     pub events: Vec<(PipeEvent, Bytes)>,
 }
 
 impl WatchRequest {
-    /// As bytes.
+    /// Encodes the request.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(40);
@@ -68,10 +67,10 @@ impl WatchRequest {
         out.into()
     }
 
-    /// From bytes.
+    /// Decodes a request.
     ///
     /// # Errors
-    /// They are none.
+    /// Fails if the bytes are truncated or invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, Truncated> {
         let mut reader = Reader::new(bytes);
         let pipe = PipeId {
@@ -96,8 +95,8 @@ fn get_leader(reader: &mut Reader<'_>) -> Result<Option<NodeId>, Truncated> {
     Ok((leader.0 != 0).then_some(leader))
 }
 
-impl Head {
-    /// As bytes.
+impl WatchHeader {
+    /// Encodes the header.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(40);
@@ -109,10 +108,10 @@ impl Head {
         out.into()
     }
 
-    /// From bytes.
+    /// Decodes a header.
     ///
     /// # Errors
-    /// They are none.
+    /// Fails if the bytes are truncated or invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, Truncated> {
         let mut reader = Reader::new(bytes);
         Ok(Self {
@@ -132,14 +131,14 @@ const DELIVER: u8 = 4;
 const CANCELLED: u8 = 5;
 const GAP: u8 = 6;
 const TIMED_OUT: u8 = 7;
-const REDEEMED: u8 = 8;
+const SETTLED_BY_RECEIPT: u8 = 8;
 const AVAILABLE: u8 = 9;
-const REPEATS: u8 = 10;
+const DUPLICATE: u8 = 10;
 const RECALLED: u8 = 11;
 const FENCED: u8 = 12;
 
 impl PipeEvents {
-    /// As the parts of a message: the fields, then the bodies uncopied.
+    /// Encodes the events as a frame: the fields, followed by the bodies, which are not copied.
     #[must_use]
     pub fn encode(self) -> PeerFrame {
         let mut out = Vec::with_capacity(32 + self.events.len() * 32);
@@ -157,10 +156,10 @@ impl PipeEvents {
         frame
     }
 
-    /// From a message; bodies are parts of it.
+    /// Decodes a message. The bodies are slices of it.
     ///
     /// # Errors
-    /// It is none.
+    /// Fails if the message is truncated or invalid.
     pub fn decode(message: &Bytes) -> Result<Self, Truncated> {
         let mut reader = Reader::new(message);
         let index = reader.u64()?;
@@ -184,18 +183,18 @@ impl PipeEvents {
     }
 }
 
-/// The messages of several runs as one body: each behind its length.
-pub struct Bodies(pub Bytes);
+/// The messages of several runs in one buffer, each run prefixed with its length.
+pub struct RunBodies(pub Bytes);
 
-impl Bodies {
-    /// Adds one at the end of `out`.
+impl RunBodies {
+    /// Appends one run's messages to `out`.
     pub fn put(out: &mut Vec<u8>, body: &Bytes) {
         out.put_u32_le(u32::try_from(body.len()).unwrap_or(u32::MAX));
         out.put_slice(body);
     }
 }
 
-impl Iterator for Bodies {
+impl Iterator for RunBodies {
     type Item = Bytes;
 
     fn next(&mut self) -> Option<Bytes> {
@@ -225,8 +224,8 @@ fn put_event(out: &mut Vec<u8>, event: &PipeEvent) {
             out.put_u8(REFUSED);
             out.put_varint(*seq);
         }
-        PipeEvent::Repeats(seq, first) => {
-            out.put_u8(REPEATS);
+        PipeEvent::Duplicate(seq, first) => {
+            out.put_u8(DUPLICATE);
             out.put_varint(*seq);
             out.put_u128_le(first.id);
             out.put_varint(first.number);
@@ -244,14 +243,14 @@ fn put_event(out: &mut Vec<u8>, event: &PipeEvent) {
             out.put_u8(CANCELLED);
             out.put_varint(consumer.0);
         }
-        PipeEvent::TimedOut(late) => {
+        PipeEvent::TimedOut(timed_out) => {
             out.put_u8(TIMED_OUT);
-            out.put_varint(late.consumer.0);
-            out.put_flag(late.close);
-            out.put_varint(late.timeout.0);
+            out.put_varint(timed_out.consumer.0);
+            out.put_flag(timed_out.close);
+            out.put_varint(timed_out.timeout.0);
         }
-        PipeEvent::Redeemed(consumer, no) => {
-            out.put_u8(REDEEMED);
+        PipeEvent::SettledByReceipt(consumer, no) => {
+            out.put_u8(SETTLED_BY_RECEIPT);
             out.put_varint(consumer.0);
             out.put_varint(*no);
         }
@@ -272,12 +271,12 @@ fn get_event(reader: &mut Reader<'_>) -> Result<PipeEvent, Truncated> {
         GAP => PipeEvent::Gap(reader.varint()?),
         FENCED => PipeEvent::Fenced(reader.varint()?),
         REFUSED => PipeEvent::Refused(reader.varint()?),
-        REPEATS => {
+        DUPLICATE => {
             let seq = reader.varint()?;
             let (low, high) = (reader.u64()?, reader.u64()?);
             let id = u128::from(high) << 64 | u128::from(low);
             let number = reader.varint()?;
-            PipeEvent::Repeats(seq, First { id, number })
+            PipeEvent::Duplicate(seq, OriginalPublish { id, number })
         }
         REPLY => PipeEvent::Reply(reader.varint()?, get_reply(reader)?),
         DELIVER => PipeEvent::Deliver(get_delivery(reader)?),
@@ -287,7 +286,9 @@ fn get_event(reader: &mut Reader<'_>) -> Result<PipeEvent, Truncated> {
             close: reader.flag()?,
             timeout: Millis(reader.varint()?),
         }),
-        REDEEMED => PipeEvent::Redeemed(ConsumerId(reader.varint()?), reader.varint()?),
+        SETTLED_BY_RECEIPT => {
+            PipeEvent::SettledByReceipt(ConsumerId(reader.varint()?), reader.varint()?)
+        }
         RECALLED => PipeEvent::Recalled(ConsumerId(reader.varint()?)),
         AVAILABLE => PipeEvent::Available(QueueId(reader.varint()?)),
         _ => return Err(Truncated),
@@ -298,10 +299,10 @@ fn get_event(reader: &mut Reader<'_>) -> Result<PipeEvent, Truncated> {
 mod test {
     use super::*;
     use leveret_base::Position;
-    use leveret_queue::set::{Delivery, Ended, ReceivedRun, Reply, Rewound};
+    use leveret_queue::set::{Delivery, EndedLease, ReceivedRun, Reply, Rewound};
 
     #[test]
-    fn every_event_comes_back_from_its_bytes_with_its_body() {
+    fn events_round_trip_with_their_bodies() {
         let delivery = Delivery {
             consumer: ConsumerId(1 << 60),
             first_no: 3,
@@ -311,7 +312,7 @@ mod test {
             redelivered: true,
             acquired: 9,
             failed: 10,
-            ahead: true,
+            read_ahead: true,
             offset: Some(0),
         };
         let replies = [
@@ -357,9 +358,9 @@ mod test {
             },
             Reply::Picked(vec![delivery; 2]),
             Reply::Full,
-            Reply::Ended(Ended::Free),
-            Reply::Ended(Ended::Taken),
-            Reply::Ended(Ended::Gone),
+            Reply::EndedLease(EndedLease::Requeued),
+            Reply::EndedLease(EndedLease::Redelivered),
+            Reply::EndedLease(EndedLease::Removed),
             Reply::Returned(5),
             Reply::Part(leveret_queue::set::PartStatus {
                 sealed: true,
@@ -379,9 +380,9 @@ mod test {
             (PipeEvent::Fenced(2), Bytes::new()),
             (PipeEvent::Refused(8), Bytes::new()),
             (
-                PipeEvent::Repeats(
+                PipeEvent::Duplicate(
                     8,
-                    First {
+                    OriginalPublish {
                         id: 1 << 99,
                         number: 7,
                     },
@@ -399,8 +400,8 @@ mod test {
                 Bytes::new(),
             ),
         ];
-        let redeemed = PipeEvent::Redeemed(ConsumerId(7), 9);
-        events.push((redeemed, Bytes::new()));
+        let settled = PipeEvent::SettledByReceipt(ConsumerId(7), 9);
+        events.push((settled, Bytes::new()));
         events.push((PipeEvent::Recalled(ConsumerId(8)), Bytes::new()));
         events.push((PipeEvent::Available(QueueId(300)), Bytes::new()));
         for reply in replies {
@@ -416,14 +417,14 @@ mod test {
         for cut in 0..message.len() {
             assert!(PipeEvents::decode(&message.slice(..cut)).is_err(), "{cut}");
         }
-        let head = Head {
+        let head = WatchHeader {
             owner: 1,
             resumed: true,
             index: 2,
             applied: 3,
             leader: None,
         };
-        assert_eq!(Head::decode(&head.encode()), Ok(head));
+        assert_eq!(WatchHeader::decode(&head.encode()), Ok(head));
         for after in [None, Some(4)] {
             let request = WatchRequest {
                 pipe: PipeId {

@@ -1,9 +1,8 @@
-//! gRPC's messages on an HTTP/2 body: one byte of flags, four of length, the message.
+//! gRPC message framing on an HTTP/2 body: one flag byte, a four-byte length, and the message.
 //!
-//! Need: a payload of megabytes goes to the socket as it is, and arrives in a buffer of its size. tonic's own codec copies
-//! into a buffer that grows, so framing is done here; connections, flow control and TLS are tonic's.
-//! Limits: a message is at most [`MESSAGE_BYTES_MAX`]; longer is an error of the stream.
-//! Not here: what messages mean.
+//! tonic's codec copies each message into a growing buffer. Framing here lets a payload of several megabytes go to the socket without a
+//! copy, and arrive in a buffer of the right size. Connections, flow control and TLS are left to tonic. A message longer than
+//! [`MESSAGE_BYTES_MAX`] fails the stream.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::{Stream, StreamExt};
@@ -14,9 +13,9 @@ use tonic::body::Body;
 
 use leveret_raft::PeerFrame;
 
-/// Longest message: an entry of one publish of the largest body to which a batch was added, and a snapshot's chunk.
+/// The maximum message size. It fits a snapshot chunk, or an entry with a full batch plus one message of the maximum size.
 pub const MESSAGE_BYTES_MAX: usize = 640 * 1024 * 1024;
-const PREFIX: usize = 5;
+const PREFIX_BYTES: usize = 5;
 /// A first part up to this size shares its HTTP/2 frame with the prefix.
 const JOIN_MAX: usize = 4096;
 
@@ -24,7 +23,7 @@ const JOIN_MAX: usize = 4096;
 fn chunks(message: PeerFrame) -> Vec<Bytes> {
     let len: usize = message.iter().map(Bytes::len).sum();
     let mut parts = message.into_iter();
-    let mut head = BytesMut::with_capacity(PREFIX + 256);
+    let mut head = BytesMut::with_capacity(PREFIX_BYTES + 256);
     head.put_u8(0);
     head.put_u32(u32::try_from(len).unwrap_or(u32::MAX));
     let mut chunks = Vec::with_capacity(3);
@@ -42,7 +41,7 @@ fn chunks(message: PeerFrame) -> Vec<Bytes> {
     chunks
 }
 
-/// A body of messages.
+/// Builds an HTTP body from a stream of messages.
 pub fn body<E>(messages: impl Stream<Item = Result<PeerFrame, E>> + Send + 'static) -> Body
 where
     E: Into<Status> + Send + 'static,
@@ -60,7 +59,7 @@ where
     Body::new(StreamBody::new(frames))
 }
 
-/// The messages of a body.
+/// A reader of the gRPC messages in an HTTP body.
 pub struct Messages {
     body: Body,
     chunk: Bytes,
@@ -80,28 +79,28 @@ impl Messages {
     /// # Errors
     /// The stream broke, or a message is too long or cut off.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Status> {
-        let mut prefix = [0; PREFIX];
-        let mut have = 0;
-        while have < PREFIX {
+        let mut prefix = [0; PREFIX_BYTES];
+        let mut filled = 0;
+        while filled < PREFIX_BYTES {
             if self.chunk.is_empty() && !self.fill().await? {
-                return match have {
+                return match filled {
                     0 => Ok(None),
-                    _ => Err(cut_off()),
+                    _ => Err(truncated_error()),
                 };
             }
-            let take = (PREFIX - have).min(self.chunk.len());
-            prefix[have..have + take].copy_from_slice(&self.chunk.split_to(take));
-            have += take;
+            let take = (PREFIX_BYTES - filled).min(self.chunk.len());
+            prefix[filled..filled + take].copy_from_slice(&self.chunk.split_to(take));
+            filled += take;
         }
         let len = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
         if prefix[0] != 0 || len > MESSAGE_BYTES_MAX {
             return Err(Status::resource_exhausted("message too long or compressed"));
         }
-        // Memory follows what has arrived, not what was announced.
+        // Limit the initial allocation, so that memory grows with the bytes received and not with the announced length.
         let mut message = Vec::with_capacity(len.min(4 << 20));
         while message.len() < len {
             if self.chunk.is_empty() && !self.fill().await? {
-                return Err(cut_off());
+                return Err(truncated_error());
             }
             let take = (len - message.len()).min(self.chunk.len());
             message.extend_from_slice(&self.chunk.split_to(take));
@@ -109,7 +108,7 @@ impl Messages {
         Ok(Some(message))
     }
 
-    /// Whether another chunk has come.
+    /// Reads the next chunk of the body. Returns false at its end.
     async fn fill(&mut self) -> Result<bool, Status> {
         while let Some(frame) = self.body.frame().await {
             let frame = frame?;
@@ -121,7 +120,7 @@ impl Messages {
                 Ok(_) => {}
                 Err(frame) => {
                     if let Ok(trailers) = frame.into_trailers() {
-                        return ended(&trailers).map(|()| false);
+                        return check_grpc_status(&trailers).map(|()| false);
                     }
                 }
             }
@@ -142,12 +141,12 @@ impl Messages {
     }
 }
 
-fn cut_off() -> Status {
+fn truncated_error() -> Status {
     Status::data_loss("the stream ended inside a message")
 }
 
-/// What a `grpc-status` header or trailer says; nothing counts as well.
-pub fn ended(headers: &http::HeaderMap) -> Result<(), Status> {
+/// Returns the error in a `grpc-status` header or trailer. A missing status counts as success.
+pub fn check_grpc_status(headers: &http::HeaderMap) -> Result<(), Status> {
     match Status::from_header_map(headers) {
         Some(status) if status.code() != tonic::Code::Ok => Err(status),
         _ => Ok(()),
@@ -182,14 +181,14 @@ mod test {
 
     #[tokio::test]
     async fn any_chunking_gives_the_same_messages_and_a_cut_one_is_an_error() {
-        let whole: Vec<u8> = chunks(vec![
+        let encoded: Vec<u8> = chunks(vec![
             Bytes::from_static(b"abc"),
             Bytes::from_static(b"defg"),
         ])
         .concat();
-        for cut in 0..whole.len() {
-            for end in cut..=whole.len() {
-                let parts = [&whole[..cut], &whole[cut..end]];
+        for cut in 0..encoded.len() {
+            for end in cut..=encoded.len() {
+                let parts = [&encoded[..cut], &encoded[cut..end]];
                 let frames: Vec<Result<_, Infallible>> = parts
                     .iter()
                     .map(|part| Ok(BodyFrame::data(Bytes::copy_from_slice(part))))
@@ -198,10 +197,10 @@ mod test {
                 let mut messages = Messages::new(body);
                 match messages.next().await {
                     Ok(Some(message)) => {
-                        assert_eq!((&message[..], end), (&b"abcdefg"[..], whole.len()))
+                        assert_eq!((&message[..], end), (&b"abcdefg"[..], encoded.len()))
                     }
                     Ok(None) => assert_eq!(end, 0),
-                    Err(_) => assert!(end > 0 && end < whole.len()),
+                    Err(_) => assert!(end > 0 && end < encoded.len()),
                 }
             }
         }

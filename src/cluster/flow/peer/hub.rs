@@ -1,59 +1,59 @@
-//! What this node offers its peers: the replicas it holds, by set.
+//! The registry of replicas and handlers that this node serves to its peers.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use crate::flow::clock::Stamp;
-use crate::flow::ring::Ring;
+use crate::flow::clock::SharedLeaderClock;
+use crate::flow::ring::EventRing;
 use crate::flow::set_handle::SetHandle;
 use leveret_base::{HashMap, NodeId, SetId};
 use leveret_raft::{BoxFuture, Group};
 
-/// One set as peers reach it.
+/// A set that this node serves to its peers.
 #[derive(Clone)]
-pub struct Hosted {
+pub struct HostedSet {
     /// This node.
-    pub own: NodeId,
-    /// How it is used here; `None` for the topology.
+    pub own_node: NodeId,
+    /// This node's handle to the set, or `None` for the topology.
     pub handle: Option<SetHandle>,
-    /// The replica's group; `None` for this node's own set.
+    /// The replica's Raft group, or `None` for this node's local set.
     pub group: Option<Group>,
     /// The leader's clock.
-    pub stamp: Arc<Stamp>,
-    /// What it did for nodes without a replica.
-    pub ring: Arc<Ring>,
+    pub clock: Arc<SharedLeaderClock>,
+    /// Buffered results for nodes without a replica.
+    pub ring: Arc<EventRing>,
 }
 
-/// Answers a question about the cluster.
-pub type Answerer = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
+/// Handles an encoded control request and returns the encoded response.
+pub type ControlHandler = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
 
-/// See the module's head.
+/// The hosted sets and the control handler that the peer listener dispatches to.
 #[derive(Default)]
-pub struct Hub {
-    sets: RwLock<HashMap<SetId, Hosted>>,
-    control: RwLock<Option<Answerer>>,
+pub struct PeerHub {
+    sets: RwLock<HashMap<SetId, HostedSet>>,
+    control: RwLock<Option<ControlHandler>>,
 }
 
-impl Hub {
-    /// Offers a set.
-    pub fn host(&self, set: SetId, hosted: Hosted) {
+impl PeerHub {
+    /// Makes a set available to peers.
+    pub fn host(&self, set: SetId, hosted: HostedSet) {
         self.sets.write().insert(set, hosted);
     }
 
-    /// A set, if it is here.
+    /// Returns a set if this node hosts it.
     #[must_use]
-    pub fn hosted(&self, set: SetId) -> Option<Hosted> {
+    pub fn hosted(&self, set: SetId) -> Option<HostedSet> {
         self.sets.read().get(&set).cloned()
     }
 
-    /// Who answers questions about the cluster from now on.
-    pub fn answer_control(&self, answer: Answerer) {
-        *self.control.write() = Some(answer);
+    /// Installs the handler for control requests.
+    pub fn set_control_handler(&self, handler: ControlHandler) {
+        *self.control.write() = Some(handler);
     }
 
-    pub(super) fn control(&self) -> Option<Answerer> {
+    pub(super) fn control(&self) -> Option<ControlHandler> {
         self.control.read().clone()
     }
 }

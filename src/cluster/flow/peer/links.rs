@@ -1,10 +1,10 @@
-//! Connections to other nodes.
+//! Client connections to other nodes. The server side is in [`super::service`].
 //!
-//! Shape: one HTTP/2 connection per node and lane, made at first use and made again by tonic when it broke. A peer that
-//! fell silent is noticed by pings, so that a healed partition does not wait for TCP's patience.
-//! Invariants: every request says which cluster and node it comes from and which node it is meant for, and proves the
-//! shared secret.
-//! Not here: the answering side ([`super::service`]).
+//! There is one HTTP/2 connection per node and lane. It is opened on first use, and tonic reconnects it after a failure. Pings detect an
+//! unreachable peer, so that recovery from a network partition does not wait for TCP timeouts.
+//!
+//! Every request names its cluster and its sender, and carries proof of the shared secret. Requests to a broker set also name the intended
+//! recipient.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,31 +30,31 @@ use leveret_raft::{BoxFuture, BoxStream, Lane, Peer, PeerFrame, Transport, Trans
 pub(super) const STREAM_WINDOW: u32 = 16 << 20;
 /// See [`STREAM_WINDOW`].
 pub(super) const CONNECTION_WINDOW: u32 = 32 << 20;
-/// Bytes of one HTTP/2 frame. Each costs a write, a read and a hand-over between tasks: most batches fit into one.
+/// The maximum size of an HTTP/2 frame. Each frame costs a write, a read and a task switch, so most batches should fit in one.
 pub(super) const HTTP_FRAME_BYTES: u32 = 1 << 20;
-const CONNECT_LIMIT: Duration = Duration::from_secs(1);
-const PING_EVERY: Duration = Duration::from_secs(2);
-const PONG_LIMIT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Which connection to a node a call takes.
+/// Selects which of the connections to a node a call uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Way {
+enum ChannelKind {
     Urgent,
     Entries,
     Snapshot,
     Pipe,
 }
 
-/// Whom a call is for.
-struct To {
-    /// `None`: whoever is there.
+/// The recipient of a call.
+struct CallTarget {
+    /// The expected node, or `None` for any node at the address.
     node: Option<NodeId>,
     address: String,
 }
 
-/// Who this node is to its peers.
+/// The identity that this node presents to its peers.
 #[derive(Debug, Default)]
-pub struct Own {
+pub struct OwnIdentity {
     /// This node; 0 until it is a member.
     pub(super) node: AtomicU64,
     /// The cluster's id; 0 until it is known.
@@ -62,8 +62,8 @@ pub struct Own {
     incarnation: AtomicU64,
 }
 
-impl Own {
-    /// This node, in this incarnation.
+impl OwnIdentity {
+    /// Returns this node's ID and incarnation.
     #[must_use]
     pub fn pipe(&self) -> PipeId {
         PipeId {
@@ -72,7 +72,7 @@ impl Own {
         }
     }
 
-    /// This node is a member from now on.
+    /// Sets the identity once this node has become a member.
     pub fn set(&self, membership: &Membership, incarnation: u64) {
         self.node.store(membership.node.0, Ordering::Release);
         self.incarnation.store(incarnation, Ordering::Release);
@@ -81,50 +81,50 @@ impl Own {
     }
 }
 
-/// See the module's head. Clones share the connections.
+/// A pool of connections to other nodes. Clones share the connections.
 #[derive(Clone)]
-pub struct Links(Arc<Inner>);
+pub struct PeerLinks(Arc<Inner>);
 
-/// Connections, and the certificates they are made with.
+/// The open connections, and the certificates for new ones.
 struct Channels {
-    made: HashMap<(String, Way), Channel>,
+    open: HashMap<(String, ChannelKind), Channel>,
     tls: watch::Receiver<Option<Arc<PeerTls>>>,
 }
 
 struct Inner {
-    own: Arc<Own>,
+    own: Arc<OwnIdentity>,
     security: PeerSecurity,
     channels: Mutex<Channels>,
-    /// Where nodes are, as the topology says; a member's own record may be older.
+    /// Node addresses from the topology. The addresses in a Raft membership may be older.
     addresses: RwLock<HashMap<NodeId, String>>,
 }
 
-fn failed(error: impl std::fmt::Display) -> TransportError {
+fn transport_error(error: impl std::fmt::Display) -> TransportError {
     TransportError(error.to_string())
 }
 
-/// What the peer says, without gRPC's words for it.
-fn refused(status: &tonic::Status) -> TransportError {
+/// Converts a gRPC status to an error with only the peer's message, if there is one.
+fn status_error(status: &tonic::Status) -> TransportError {
     match status.message() {
-        "" => failed(status),
-        message => failed(message),
+        "" => transport_error(status),
+        message => transport_error(message),
     }
 }
 
-/// With what it comes from: the outermost says only that there is an error.
-fn unreached(error: &dyn std::error::Error) -> TransportError {
+/// Converts an error including its causes, because the outermost one has no detail.
+fn error_with_causes(error: &dyn std::error::Error) -> TransportError {
     let causes = std::iter::successors(Some(error), |error| error.source());
     let mut causes: Vec<String> = causes.map(ToString::to_string).collect();
     causes.dedup();
     TransportError(causes.join(": "))
 }
 
-impl Links {
-    /// No connection yet.
+impl PeerLinks {
+    /// Creates a pool without connections.
     #[must_use]
-    pub fn new(own: Arc<Own>, security: PeerSecurity) -> Self {
+    pub fn new(own: Arc<OwnIdentity>, security: PeerSecurity) -> Self {
         let channels = Channels {
-            made: HashMap::default(),
+            open: HashMap::default(),
             tls: security.tls.subscribe(),
         };
         Self(Arc::new(Inner {
@@ -135,25 +135,25 @@ impl Links {
         }))
     }
 
-    /// The same secret and certificates, but of no cluster: for a first word to another cluster's member.
+    /// Returns a pool with the same secret and certificates but no identity, for the first contact with another cluster.
     #[must_use]
-    pub fn stranger(&self) -> Self {
+    pub fn without_identity(&self) -> Self {
         Self::new(Arc::default(), self.0.security.clone())
     }
 
-    /// What only a member of this cluster can have made of these bytes.
+    /// Returns a message authentication code for `bytes` that only members of this cluster can compute.
     #[must_use]
     pub fn seal(&self, bytes: &[u8]) -> [u8; 16] {
         let cluster = self.0.own.cluster.load(Ordering::Acquire);
         self.0.security.seal(cluster, bytes)
     }
 
-    /// What seals the secrets of access keys.
+    /// Returns the vault that encrypts the secrets of access keys.
     pub(crate) fn vault(&self) -> &Vault {
         &self.0.security.vault
     }
 
-    /// Where a node is from now on.
+    /// Updates a node's address.
     pub fn set_address(&self, node: NodeId, address: &str) {
         let known = self
             .0
@@ -166,62 +166,63 @@ impl Links {
         }
     }
 
-    /// Where a node is, if known.
+    /// Returns a node's address, if it is known.
     #[must_use]
     pub fn address(&self, node: NodeId) -> Option<String> {
         self.0.addresses.read().get(&node).cloned()
     }
 
-    fn to(&self, node: NodeId) -> Result<To, TransportError> {
+    fn node_target(&self, node: NodeId) -> Result<CallTarget, TransportError> {
         let address = self.address(node);
-        let address = address.ok_or_else(|| failed(format!("node {node} has no address")))?;
-        Ok(To {
+        let address =
+            address.ok_or_else(|| transport_error(format!("node {node} has no address")))?;
+        Ok(CallTarget {
             node: Some(node),
             address,
         })
     }
 
-    /// The members' own record of an address may be older.
-    fn member(&self, peer: &Peer) -> To {
-        self.to(peer.node).unwrap_or_else(|_| To {
+    /// Returns the target for a Raft peer. The topology's address is preferred, because the membership's may be older.
+    fn peer_target(&self, peer: &Peer) -> CallTarget {
+        self.node_target(peer.node).unwrap_or_else(|_| CallTarget {
             node: Some(peer.node),
             address: peer.address.clone(),
         })
     }
 
-    fn channel(&self, address: &str, way: Way) -> Result<Channel, TransportError> {
+    fn channel(&self, address: &str, kind: ChannelKind) -> Result<Channel, TransportError> {
         let mut channels = self.0.channels.lock();
         if channels.tls.has_changed().unwrap_or(false) {
-            channels.made.clear();
+            channels.open.clear();
         }
         let tls = channels.tls.borrow_and_update().clone();
-        if let Some(channel) = channels.made.get(&(address.to_owned(), way)) {
+        if let Some(channel) = channels.open.get(&(address.to_owned(), kind)) {
             return Ok(channel.clone());
         }
         let scheme = if tls.is_some() { "https" } else { "http" };
         let mut endpoint = Endpoint::from_shared(format!("{scheme}://{address}"))
-            .map_err(failed)?
+            .map_err(transport_error)?
             .tcp_nodelay(true)
-            .connect_timeout(CONNECT_LIMIT)
+            .connect_timeout(CONNECT_TIMEOUT)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_frame_size(HTTP_FRAME_BYTES)
-            .http2_keep_alive_interval(PING_EVERY)
-            .keep_alive_timeout(PONG_LIMIT)
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true);
         if let Some(tls) = tls {
             let config = ClientTlsConfig::new()
                 .ca_certificate(Certificate::from_pem(&tls.ca))
                 .identity(Identity::from_pem(&tls.certificate, &tls.key));
-            endpoint = endpoint.tls_config(config).map_err(failed)?;
+            endpoint = endpoint.tls_config(config).map_err(transport_error)?;
         }
         #[cfg(feature = "sim")]
         let channel = super::wire::connect(&endpoint);
         #[cfg(not(feature = "sim"))]
         let channel = endpoint.connect_lazy();
         channels
-            .made
-            .insert((address.to_owned(), way), channel.clone());
+            .open
+            .insert((address.to_owned(), kind), channel.clone());
         Ok(channel)
     }
 
@@ -243,16 +244,16 @@ impl Links {
         headers
     }
 
-    /// Starts a call; the answer's messages follow as they come.
+    /// Starts a call and returns the stream of response messages.
     async fn call(
         &self,
-        to: &To,
-        way: Way,
+        to: &CallTarget,
+        kind: ChannelKind,
         method: &'static str,
         set: SetId,
         body: Body,
     ) -> Result<Messages, TransportError> {
-        let mut channel = self.channel(&to.address, way)?;
+        let mut channel = self.channel(&to.address, kind)?;
         let mut request = http::Request::new(body);
         *request.method_mut() = http::Method::POST;
         *request.version_mut() = http::Version::HTTP_2;
@@ -260,57 +261,59 @@ impl Links {
         *request.headers_mut() = self.headers(set, to.node);
         std::future::poll_fn(|cx| channel.poll_ready(cx))
             .await
-            .map_err(|error| unreached(&error))?;
+            .map_err(|error| error_with_causes(&error))?;
         let response = channel.call(request).await;
-        let response = response.map_err(|error| unreached(&error))?;
-        frame::ended(response.headers()).map_err(|status| refused(&status))?;
+        let response = response.map_err(|error| error_with_causes(&error))?;
+        frame::check_grpc_status(response.headers()).map_err(|status| status_error(&status))?;
         Ok(Messages::new(response.into_body()))
     }
 
-    async fn ask(
+    async fn call_unary(
         &self,
-        to: &To,
-        way: Way,
+        to: &CallTarget,
+        kind: ChannelKind,
         method: &'static str,
         set: SetId,
         frame: PeerFrame,
     ) -> Result<Bytes, TransportError> {
         let once = futures_util::stream::once(async { Ok::<_, tonic::Status>(frame) });
-        let mut answer = self.call(to, way, method, set, frame::body(once)).await?;
-        match answer.next().await.map_err(failed)? {
+        let mut response = self.call(to, kind, method, set, frame::body(once)).await?;
+        match response.next().await.map_err(transport_error)? {
             Some(message) => Ok(Bytes::from(message)),
-            None => Err(failed("the peer gave no answer")),
+            None => Err(transport_error("the peer sent no response")),
         }
     }
 
-    /// Asks the node at `address` what `frame` says, of the cluster itself: see [`super::control`].
+    /// Sends a control request to the node at `address`. See [`super::control`].
     ///
     /// # Errors
-    /// It cannot be reached, or refuses.
+    /// Fails if the node is unreachable or rejects the call.
     pub async fn control(&self, address: &str, frame: Bytes) -> Result<Bytes, TransportError> {
-        self.question(address, Way::Urgent, frame).await
+        self.call_control(address, ChannelKind::Urgent, frame).await
     }
 
-    /// As [`Self::control`], for long answers: they take a connection on which no vote waits behind them.
+    /// Like [`Self::control`], for large responses. It uses a separate connection, so that they do not delay votes.
     ///
     /// # Errors
-    /// It cannot be reached, or refuses.
-    pub async fn figures(&self, address: &str, frame: Bytes) -> Result<Bytes, TransportError> {
-        self.question(address, Way::Snapshot, frame).await
+    /// Fails if the node is unreachable or rejects the call.
+    pub async fn control_bulk(&self, address: &str, frame: Bytes) -> Result<Bytes, TransportError> {
+        self.call_control(address, ChannelKind::Snapshot, frame)
+            .await
     }
 
-    async fn question(
+    async fn call_control(
         &self,
         address: &str,
-        way: Way,
+        kind: ChannelKind,
         frame: Bytes,
     ) -> Result<Bytes, TransportError> {
-        let to = To {
+        let to = CallTarget {
             node: None,
             address: address.to_owned(),
         };
         let set = SetId::TOPOLOGY;
-        self.ask(&to, way, super::CONTROL, set, vec![frame]).await
+        self.call_unary(&to, kind, super::CONTROL, set, vec![frame])
+            .await
     }
 
     /// The payload of an entry of `set`, from the replica on `node`.
@@ -323,20 +326,27 @@ impl Links {
         set: SetId,
         index: u64,
     ) -> Result<Bytes, TransportError> {
-        let to = self.to(node)?;
+        let to = self.node_target(node)?;
         let frame = vec![Bytes::copy_from_slice(&index.to_le_bytes())];
-        self.ask(&to, Way::Snapshot, super::ENTRY, set, frame).await
+        self.call_unary(&to, ChannelKind::Snapshot, super::ENTRY, set, frame)
+            .await
     }
 
-    /// All that `set`, which `node` leads, holds: frames of a snapshot.
+    /// Streams a snapshot of everything in `set` from its leader `node`.
     ///
     /// # Errors
     /// The node cannot be reached, or does not lead the set.
     pub async fn backup(&self, node: NodeId, set: SetId) -> Result<Messages, TransportError> {
-        let to = self.to(node)?;
-        let nothing = futures_util::stream::empty::<Result<PeerFrame, tonic::Status>>();
-        self.call(&to, Way::Snapshot, super::BACKUP, set, frame::body(nothing))
-            .await
+        let to = self.node_target(node)?;
+        let empty = futures_util::stream::empty::<Result<PeerFrame, tonic::Status>>();
+        self.call(
+            &to,
+            ChannelKind::Snapshot,
+            super::BACKUP,
+            set,
+            frame::body(empty),
+        )
+        .await
     }
 
     /// Sends the steps of a backup of `set` to `node`, which should lead it, and returns the answers.
@@ -349,9 +359,9 @@ impl Links {
         set: SetId,
         steps: BoxStream<Bytes>,
     ) -> Result<Messages, TransportError> {
-        let to = self.to(node)?;
+        let to = self.node_target(node)?;
         let body = frame::body(steps.map(|step| Ok::<_, tonic::Status>(vec![step])));
-        self.call(&to, Way::Snapshot, super::BACKUP_STEPS, set, body)
+        self.call(&to, ChannelKind::Snapshot, super::BACKUP_STEPS, set, body)
             .await
     }
 
@@ -362,47 +372,55 @@ impl Links {
         set: SetId,
         batches: impl Stream<Item = Bytes> + Send + 'static,
     ) -> TransportError {
-        let to = match self.to(node) {
+        let to = match self.node_target(node) {
             Ok(to) => to,
             Err(error) => return error,
         };
         let body = frame::body(batches.map(|batch| Ok::<_, tonic::Status>(vec![batch])));
-        match self.call(&to, Way::Pipe, super::PIPE, set, body).await {
-            Ok(mut answers) => match answers.next().await {
-                Ok(_) => failed("the leader closed the pipe"),
-                Err(error) => failed(error),
+        match self
+            .call(&to, ChannelKind::Pipe, super::PIPE, set, body)
+            .await
+        {
+            Ok(mut responses) => match responses.next().await {
+                Ok(_) => transport_error("the leader closed the pipe"),
+                Err(error) => transport_error(error),
             },
             Err(error) => error,
         }
     }
 
-    /// Opens a watch of `set` at `node`: the request goes out, what it says comes back.
+    /// Opens a watch of `set` on `node` and returns its stream of messages.
     ///
     /// # Errors
-    /// The node cannot be reached, or refuses.
+    /// Fails if the node is unreachable or rejects the call.
     pub async fn watch(
         &self,
         node: NodeId,
         set: SetId,
         request: Bytes,
     ) -> Result<Messages, TransportError> {
-        let to = self.to(node)?;
+        let to = self.node_target(node)?;
         let once = futures_util::stream::once(async { Ok::<_, tonic::Status>(vec![request]) });
         let body = frame::body(once);
-        self.call(&to, Way::Pipe, super::WATCH, set, body).await
+        self.call(&to, ChannelKind::Pipe, super::WATCH, set, body)
+            .await
     }
 }
 
-impl Transport for Links {
+impl Transport for PeerLinks {
     fn request(
         &self,
         to: &Peer,
         lane: Lane,
         frame: PeerFrame,
     ) -> BoxFuture<Result<Bytes, TransportError>> {
-        let (links, set, to) = (self.clone(), to.set, self.member(to));
-        let way = way(lane);
-        Box::pin(async move { links.ask(&to, way, super::REQUEST, set, frame).await })
+        let (links, set, to) = (self.clone(), to.set, self.peer_target(to));
+        let kind = channel_kind(lane);
+        Box::pin(async move {
+            links
+                .call_unary(&to, kind, super::REQUEST, set, frame)
+                .await
+        })
     }
 
     fn appends(
@@ -411,13 +429,15 @@ impl Transport for Links {
         lane: Lane,
         frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<BoxStream<Result<Bytes, TransportError>>, TransportError>> {
-        let (links, set, to) = (self.clone(), to.set, self.member(to));
-        let way = way(lane);
+        let (links, set, to) = (self.clone(), to.set, self.peer_target(to));
+        let kind = channel_kind(lane);
         Box::pin(async move {
             let body = frame::body(frames.map(Ok::<_, tonic::Status>));
-            let answers = links.call(&to, way, super::APPENDS, set, body).await?;
-            let answers = answers.into_stream().map(|answer| answer.map_err(failed));
-            let boxed: BoxStream<Result<Bytes, TransportError>> = Box::pin(answers);
+            let responses = links.call(&to, kind, super::APPENDS, set, body).await?;
+            let responses = responses
+                .into_stream()
+                .map(|response| response.map_err(transport_error));
+            let boxed: BoxStream<Result<Bytes, TransportError>> = Box::pin(responses);
             Ok(boxed)
         })
     }
@@ -427,22 +447,22 @@ impl Transport for Links {
         to: &Peer,
         frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<Bytes, TransportError>> {
-        let (links, set, to) = (self.clone(), to.set, self.member(to));
+        let (links, set, to) = (self.clone(), to.set, self.peer_target(to));
         Box::pin(async move {
             let body = frame::body(frames.map(Ok::<_, tonic::Status>));
-            let call = links.call(&to, Way::Snapshot, super::SNAPSHOT, set, body);
-            match call.await?.next().await.map_err(failed)? {
+            let call = links.call(&to, ChannelKind::Snapshot, super::SNAPSHOT, set, body);
+            match call.await?.next().await.map_err(transport_error)? {
                 Some(message) => Ok(Bytes::from(message)),
-                None => Err(failed("the peer gave no answer")),
+                None => Err(transport_error("the peer sent no response")),
             }
         })
     }
 }
 
-fn way(lane: Lane) -> Way {
+fn channel_kind(lane: Lane) -> ChannelKind {
     match lane {
-        Lane::Urgent => Way::Urgent,
-        Lane::Appends => Way::Entries,
-        Lane::Snapshot => Way::Snapshot,
+        Lane::Urgent => ChannelKind::Urgent,
+        Lane::Appends => ChannelKind::Entries,
+        Lane::Snapshot => ChannelKind::Snapshot,
     }
 }

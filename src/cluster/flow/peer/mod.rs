@@ -1,39 +1,37 @@
-//! How nodes talk: gRPC over HTTP/2 by tonic, on one listener, with a shared secret and, if wanted, mutual TLS.
+//! Inter-node RPC: gRPC over HTTP/2 with tonic, on one listener, with a shared secret and optional mutual TLS.
 //!
-//! | method | request | answer |
+//! | Method | Request | Response |
 //! | --- | --- | --- |
-//! | `Request` | one Raft message | one |
-//! | `Appends` | a stream of entries | a stream, in order |
-//! | `Snapshot` | a snapshot, the pages it names and the entries it leans on, as a stream | one |
-//! | `Entry` | an index | the entry's payload, for a replica whose own is damaged |
-//! | `Pipe` | sealed batches of one node for a set this node leads | nothing; the stream ends when it no longer leads |
-//! | `Watch` | which pipe, and what it has seen | what the set did for that pipe |
-//! | `Backup` | nothing | all that the set led here holds, as frames of a snapshot; release 0.2.0 asks this |
-//! | `BackupSteps` | the steps of a backup of the set led here | one answer per step, then the frames of a snapshot |
-//! | `Control` | one question about the cluster | one answer |
-//!
-//! Not here: what a batch does, what Raft decides.
+//! | `Request` | one Raft message | one Raft message |
+//! | `Appends` | a stream of entries | a stream of responses, in order |
+//! | `Snapshot` | a stream of a snapshot and the pages and entries that it refers to | one response |
+//! | `Entry` | an index | the entry's payload, for a replica whose copy is corrupt |
+//! | `Pipe` | one node's sealed batches for a set that this node leads | none; the stream ends when this node stops leading |
+//! | `Watch` | a pipe and the last entry seen | a stream of the set's results for that pipe |
+//! | `Backup` | empty; used by release 0.2.0 | snapshot frames of a set that this node leads |
+//! | `BackupSteps` | the steps of a backup of a set that this node leads | one response per step, then snapshot frames |
+//! | `Control` | one control request | one response |
 
 pub mod control;
-mod ending;
 mod events;
 mod frame;
 mod hub;
 mod links;
 #[cfg(test)]
-mod refusal_test;
+mod rejection_test;
 mod replies;
 mod service;
+mod stoppable_io;
 mod unauthenticated;
 mod watch;
 #[cfg(feature = "sim")]
 pub mod wire;
 
-pub use events::{Bodies, Head, PipeEvents, WatchRequest};
+pub use events::{PipeEvents, RunBodies, WatchHeader, WatchRequest};
 pub use frame::Messages;
-pub use hub::{Hosted, Hub};
-pub use links::{Links, Own};
-pub(crate) use service::STARTS;
+pub use hub::{HostedSet, PeerHub};
+pub use links::{OwnIdentity, PeerLinks};
+pub(crate) use service::NODE_STARTING;
 pub use service::{serve, serve_incoming};
 
 use std::sync::{Arc, OnceLock};
@@ -55,40 +53,40 @@ const BACKUP: &str = "/leveret.Peer/Backup";
 const BACKUP_STEPS: &str = "/leveret.Peer/BackupSteps";
 const CONTROL: &str = "/leveret.Peer/Control";
 
-/// The answer of every release to a method that it does not have.
+/// The error text with which every release rejects an unknown method.
 pub(crate) const NO_SUCH_METHOD: &str = "no such method";
 
 const CLUSTER: HeaderName = HeaderName::from_static("x-leveret-cluster");
 const NODE: HeaderName = HeaderName::from_static("x-leveret-node");
-/// The node that is meant: at an address there may be another one than before.
+/// The intended recipient, because another node may have taken over the address.
 const TO: HeaderName = HeaderName::from_static("x-leveret-to");
 const SET: HeaderName = HeaderName::from_static("x-leveret-set");
 const AUTH: HeaderName = HeaderName::from_static("x-leveret-auth");
 
-/// Certificates for talk between nodes, PEM.
+/// PEM certificates for inter-node TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerTls {
-    /// Who may have signed a peer's certificate.
+    /// The certificate authorities that are trusted to sign a peer's certificate.
     pub ca: Vec<u8>,
-    /// This node's certificate, and those between it and the authority.
+    /// This node's certificate, followed by any intermediate certificates.
     pub certificate: Vec<u8>,
     /// Its key.
     pub key: Vec<u8>,
 }
 
-/// What a peer must prove.
+/// The credentials with which nodes authenticate each other.
 #[derive(Clone, Debug)]
 pub struct PeerSecurity {
-    /// Sent with every request: made of the shared secret, not the secret itself.
+    /// A hash of the shared secret, sent with every request.
     token: HeaderValue,
     tls: Arc<Sender<Option<Arc<PeerTls>>>>,
     vault: Vault,
-    /// The cluster that was sealed for first, and its key.
+    /// The cached signing key of the first cluster ID that was used.
     sealing: OnceLock<(u64, hmac::Key)>,
 }
 
 impl PeerSecurity {
-    /// From the secret all nodes share. Without TLS whoever can read the wire can learn the token.
+    /// Derives the credentials from the shared secret. Without TLS, anyone who can read the network traffic can learn the token.
     #[must_use]
     pub fn new(secret: &str, tls: Option<PeerTls>) -> Self {
         let mut token = digest::Context::new(&digest::SHA256);
@@ -106,35 +104,34 @@ impl PeerSecurity {
         }
     }
 
-    /// With what the nodes shared before: access keys that were sealed with it are still opened. It may be empty.
+    /// Adds the previous shared secret, which may be empty, so that access keys encrypted with it can still be decrypted.
     #[must_use]
-    pub fn knowing(mut self, former: &str) -> Self {
-        self.vault.know(former);
+    pub fn with_previous_secret(mut self, previous: &str) -> Self {
+        self.vault.add_previous_secret(previous);
         self
     }
 
-    /// New certificates for connections from now on; those that are open keep what they began with. There is TLS or none for
-    /// as long as the node runs.
-    pub fn renew(&self, tls: PeerTls) {
-        self.tls.send_if_modified(|now| {
-            let renewed = now.as_ref().is_some_and(|now| **now != tls);
+    /// Replaces the certificates for new connections. Open connections keep theirs. TLS cannot be enabled or disabled while the node runs.
+    pub fn reload_tls(&self, tls: PeerTls) {
+        self.tls.send_if_modified(|current| {
+            let renewed = current.as_ref().is_some_and(|current| **current != tls);
             if renewed {
-                *now = Some(Arc::new(tls));
+                *current = Some(Arc::new(tls));
             }
             renewed
         });
     }
 
-    /// What only a member of the cluster can have made of these bytes.
+    /// Returns a message authentication code for `bytes` that only members of the cluster can compute.
     fn seal(&self, cluster: u64, bytes: &[u8]) -> [u8; 16] {
-        let whole = match self
+        let tag = match self
             .sealing
             .get_or_init(|| (cluster, self.sealing_key(cluster)))
         {
-            (of, key) if *of == cluster => hmac::sign(key, bytes),
+            (cached_cluster, key) if *cached_cluster == cluster => hmac::sign(key, bytes),
             _ => hmac::sign(&self.sealing_key(cluster), bytes),
         };
-        std::array::from_fn(|at| whole.as_ref()[at])
+        std::array::from_fn(|at| tag.as_ref()[at])
     }
 
     fn sealing_key(&self, cluster: u64) -> hmac::Key {
@@ -145,8 +142,8 @@ impl PeerSecurity {
         hmac::Key::new(hmac::HMAC_SHA256, key.finish().as_ref())
     }
 
-    /// Compares in a time that does not depend on where they differ.
-    fn proves(&self, token: Option<&HeaderValue>) -> bool {
+    /// Compares `token` with this node's token in constant time.
+    fn is_valid_token(&self, token: Option<&HeaderValue>) -> bool {
         let Some(token) = token.filter(|token| token.len() == self.token.len()) else {
             return false;
         };

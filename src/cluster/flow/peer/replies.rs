@@ -1,11 +1,11 @@
-//! The bytes of what a set answers and delivers, inside a [watch](super::events).
+//! Encoding of a broker set's replies and deliveries inside a [watch](super::events).
 
 use bytes::BufMut;
 
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ConsumerId, Millis, Position, QueueId};
 use leveret_queue::batch::{get_part_status, get_window, put_part_status, put_window};
-use leveret_queue::set::{Delivery, Ended, ReceivedRun, Reply, Rewound};
+use leveret_queue::set::{Delivery, EndedLease, ReceivedRun, Reply, Rewound};
 
 pub(super) fn put_delivery(out: &mut Vec<u8>, delivery: &Delivery) {
     out.put_varint(delivery.consumer.0);
@@ -13,7 +13,7 @@ pub(super) fn put_delivery(out: &mut Vec<u8>, delivery: &Delivery) {
     out.put_u64_le(delivery.first.0);
     out.put_varint(u64::from(delivery.count));
     out.put_u32_le(delivery.size);
-    out.put_u8(u8::from(delivery.redelivered) | u8::from(delivery.ahead) << 1);
+    out.put_u8(u8::from(delivery.redelivered) | u8::from(delivery.read_ahead) << 1);
     out.put_u32_le(delivery.acquired);
     out.put_u32_le(delivery.failed);
     out.put_varint(delivery.offset.map_or(0, |offset| offset.saturating_add(1)));
@@ -32,7 +32,7 @@ pub(super) fn get_delivery(reader: &mut Reader<'_>) -> Result<Delivery, Truncate
         count,
         size,
         redelivered: flags & 1 != 0,
-        ahead: flags & 2 != 0,
+        read_ahead: flags & 2 != 0,
         acquired: reader.u32()?,
         failed: reader.u32()?,
         offset: reader.varint()?.checked_sub(1),
@@ -114,12 +114,12 @@ pub(super) fn put_reply(out: &mut Vec<u8>, reply: &Reply) {
             out.put_u8(21);
             put_window(out, entries);
         }
-        Reply::Ended(ended) => {
+        Reply::EndedLease(ended) => {
             out.put_u8(17);
             out.put_u8(match ended {
-                Ended::Free => 0,
-                Ended::Taken => 1,
-                Ended::Gone => 2,
+                EndedLease::Requeued => 0,
+                EndedLease::Redelivered => 1,
+                EndedLease::Removed => 2,
             });
         }
         Reply::Returned(times) => {
@@ -188,10 +188,10 @@ pub(super) fn get_reply(reader: &mut Reader<'_>) -> Result<Reply, Truncated> {
                 ready: reader.varint()?,
             }
         }
-        17 => Reply::Ended(match reader.u8()? {
-            0 => Ended::Free,
-            1 => Ended::Taken,
-            2 => Ended::Gone,
+        17 => Reply::EndedLease(match reader.u8()? {
+            0 => EndedLease::Requeued,
+            1 => EndedLease::Redelivered,
+            2 => EndedLease::Removed,
             _ => return Err(Truncated),
         }),
         18 => {

@@ -1,10 +1,11 @@
-//! The listener for peers, and what each method does.
+//! The listener for inter-node RPC, and the handlers of its methods.
 //!
-//! Invariants: nothing is read of a request before its secret is proved; a node of another cluster is refused with a
-//! text that says so; a pipe's batches are proposed in their order, and the first that cannot be ends the pipe. What is
-//! meant for the node that was at this address before is not answered: an empty replica would vote in its place, and what
-//! that one had confirmed could be lost.
-//! Not here: what the replicas do with what arrives.
+//! Invariants:
+//! - A request's body is not read before its secret has been verified.
+//! - A node of another cluster is rejected with an error that explains why.
+//! - A pipe's batches are proposed in order, and the first failure ends the pipe.
+//! - A request for the node that previously had this address is rejected. Otherwise an empty replica could vote in that node's place, and
+//!   entries that it had acknowledged could be lost.
 
 use std::any::Any;
 use std::convert::Infallible;
@@ -31,15 +32,15 @@ use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
 use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
 
 use super::control;
-use super::ending::Ending;
 use super::events::WatchRequest;
 use super::frame::{self, Messages};
-use super::hub::{Hosted, Hub};
-use super::links::{CONNECTION_WINDOW, HTTP_FRAME_BYTES, Own, STREAM_WINDOW};
+use super::hub::{HostedSet, PeerHub};
+use super::links::{CONNECTION_WINDOW, HTTP_FRAME_BYTES, OwnIdentity, STREAM_WINDOW};
+use super::stoppable_io::StoppableIo;
 use super::unauthenticated::Unauthenticated;
 use super::watch::watch;
 use super::{AUTH, CLUSTER, NODE, PeerSecurity, PeerTls, SET, TO};
-use crate::flow::clock::Stamp;
+use crate::flow::clock::SharedLeaderClock;
 use crate::flow::local_set::LocalSet;
 use crate::flow::set_handle::SetHandle;
 use leveret_base::SetId;
@@ -47,38 +48,39 @@ use leveret_queue::batch::restamp;
 use leveret_raft::{BoxStream, Group, PeerFrame, ProposalReceipt, ProposeError};
 use leveret_runtime::Supervisor;
 
-const PING_EVERY: Duration = Duration::from_secs(5);
-const PONG_LIMIT: Duration = Duration::from_secs(5);
-/// Calls that peers have given up before this node saw them, as they do while it stands still: many, and no attack.
-const GIVEN_UP_MAX: usize = 10_000;
-/// The answer of a node that is there, and answers no questions yet.
-pub const STARTS: &str = "the node starts";
-/// Time between two lines about peers that are refused for the same reason.
-const SELDOM: Duration = Duration::from_secs(10);
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
+/// The limit on calls that peers cancelled before this node accepted them. It is high, because many accumulate while the node is stalled,
+/// and that is not an attack.
+const PENDING_RESET_STREAMS_MAX: usize = 10_000;
+/// The error text of a node that is still starting and does not handle control requests yet.
+pub const NODE_STARTING: &str = "the node starts";
+/// The minimum time between two log lines about peers that are rejected for the same reason.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-type Answers = Pin<Box<dyn Stream<Item = Result<PeerFrame, Status>> + Send>>;
+type Responses = Pin<Box<dyn Stream<Item = Result<PeerFrame, Status>> + Send>>;
 
-/// What every request needs.
+/// The gRPC service, with the state that all requests share.
 #[derive(Clone)]
-struct Peers {
-    hub: Arc<Hub>,
-    own: Arc<Own>,
+struct PeerService {
+    hub: Arc<PeerHub>,
+    own: Arc<OwnIdentity>,
     security: PeerSecurity,
-    strangers: Arc<Seldom>,
-    foreigners: Arc<Seldom>,
+    wrong_secret_log: Arc<LogThrottle>,
+    wrong_cluster_log: Arc<LogThrottle>,
     unauthenticated: Arc<Unauthenticated>,
 }
 
-/// Where a request came from, as far as that is known.
-struct Caller(Option<TcpConnectInfo>);
+/// The address that a request came from, if it is known.
+struct RemoteAddress(Option<TcpConnectInfo>);
 
-impl Caller {
+impl RemoteAddress {
     fn address(&self) -> Option<SocketAddr> {
         self.0.as_ref()?.remote_addr()
     }
 }
 
-impl fmt::Display for Caller {
+impl fmt::Display for RemoteAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.address() {
             Some(address) => write!(f, "{address}"),
@@ -87,14 +89,14 @@ impl fmt::Display for Caller {
     }
 }
 
-/// A line about somebody who knocks many times a second.
+/// Limits the rate of a log line that a peer can trigger many times a second.
 #[derive(Default)]
-struct Seldom(Mutex<Option<Instant>>);
+struct LogThrottle(Mutex<Option<Instant>>);
 
-impl Seldom {
-    fn speaks(&self) -> bool {
+impl LogThrottle {
+    fn should_log(&self) -> bool {
         let mut last = self.0.lock();
-        let due = last.is_none_or(|last| last.elapsed() >= SELDOM);
+        let due = last.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
         if due {
             *last = Some(Instant::now());
         }
@@ -108,8 +110,8 @@ impl Seldom {
 /// TLS cannot be set up, or the listener failed.
 pub async fn serve(
     listener: TcpListener,
-    hub: Arc<Hub>,
-    own: Arc<Own>,
+    hub: Arc<PeerHub>,
+    own: Arc<OwnIdentity>,
     security: PeerSecurity,
     supervisor: Supervisor,
 ) -> io::Result<()> {
@@ -123,8 +125,8 @@ pub async fn serve(
 /// TLS cannot be set up, or no more connections come.
 pub async fn serve_incoming<IO>(
     incoming: impl Stream<Item = io::Result<IO>>,
-    hub: Arc<Hub>,
-    own: Arc<Own>,
+    hub: Arc<PeerHub>,
+    own: Arc<OwnIdentity>,
     security: PeerSecurity,
     supervisor: Supervisor,
 ) -> io::Result<()>
@@ -132,35 +134,35 @@ where
     IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
     let mut tls = security.tls.subscribe();
-    let peers = Peers {
+    let service = PeerService {
         hub,
         own,
         security,
-        strangers: Arc::default(),
-        foreigners: Arc::default(),
+        wrong_secret_log: Arc::default(),
+        wrong_cluster_log: Arc::default(),
         unauthenticated: Arc::default(),
     };
-    // Streams of peers last as long as they do, so nobody waits for their end; their connections are cut.
-    let ends = supervisor.clone();
-    let unauthenticated = Arc::clone(&peers.unauthenticated);
+    // Peers keep their streams open indefinitely, so shutdown closes their connections instead of waiting for them.
+    let shutdown = supervisor.clone();
+    let unauthenticated = Arc::clone(&service.unauthenticated);
     let incoming = incoming.map(move |io| {
         let io = io?;
         let tcp = (&io.connect_info() as &dyn Any).downcast_ref().cloned();
-        let closed = Caller(tcp)
+        let closed = RemoteAddress(tcp)
             .address()
             .map(|from| unauthenticated.accepted(from));
-        Ok::<_, io::Error>(Ending::new(io, &ends, closed))
+        Ok::<_, io::Error>(StoppableIo::new(io, &shutdown, closed))
     });
     let mut incoming = std::pin::pin!(incoming);
     loop {
         let now = tls.borrow_and_update().clone();
         let mut server = server(now.as_deref()).map_err(io::Error::other)?;
-        let server = server.add_service(peers.clone());
+        let server = server.add_service(service.clone());
         tokio::select! {
             served = server.serve_with_incoming(incoming.as_mut()) => {
                 return served.map_err(io::Error::other);
             }
-            // What is open goes on by itself.
+            // Restart the server with the new certificates. Open connections keep running in their own tasks.
             Ok(()) = tls.changed() => {}
             () = supervisor.stopping() => return Ok(()),
         }
@@ -172,9 +174,9 @@ fn server(tls: Option<&PeerTls>) -> Result<Server, tonic::transport::Error> {
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(HTTP_FRAME_BYTES)
-        .http2_max_pending_accept_reset_streams(Some(GIVEN_UP_MAX))
-        .http2_keepalive_interval(Some(PING_EVERY))
-        .http2_keepalive_timeout(Some(PONG_LIMIT));
+        .http2_max_pending_accept_reset_streams(Some(PENDING_RESET_STREAMS_MAX))
+        .http2_keepalive_interval(Some(PING_INTERVAL))
+        .http2_keepalive_timeout(Some(PING_TIMEOUT));
     let Some(tls) = tls else {
         return Ok(server);
     };
@@ -184,11 +186,11 @@ fn server(tls: Option<&PeerTls>) -> Result<Server, tonic::transport::Error> {
     server.tls_config(config)
 }
 
-impl NamedService for Peers {
+impl NamedService for PeerService {
     const NAME: &'static str = "leveret.Peer";
 }
 
-impl tower_service::Service<http::Request<Body>> for Peers {
+impl tower_service::Service<http::Request<Body>> for PeerService {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
@@ -198,19 +200,19 @@ impl tower_service::Service<http::Request<Body>> for Peers {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let peers = self.clone();
+        let service = self.clone();
         Box::pin(async move {
-            Ok(match peers.dispatch(request).await {
-                Ok(answers) => answered(answers),
+            Ok(match service.dispatch(request).await {
+                Ok(responses) => grpc_response(responses),
                 Err(status) => status.into_http(),
             })
         })
     }
 }
 
-/// Says at the end how it went, as gRPC wants it.
-fn answered(answers: Answers) -> http::Response<Body> {
-    let mut response = http::Response::new(frame::body(answers));
+/// Wraps a stream of messages in a gRPC response.
+fn grpc_response(responses: Responses) -> http::Response<Body> {
+    let mut response = http::Response::new(frame::body(responses));
     let kind = http::HeaderValue::from_static("application/grpc");
     response
         .headers_mut()
@@ -218,18 +220,18 @@ fn answered(answers: Answers) -> http::Response<Body> {
     response
 }
 
-fn number(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
+fn numeric_header(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
-fn one(frame: Bytes) -> Answers {
+fn single_response(frame: Bytes) -> Responses {
     Box::pin(futures_util::stream::once(async { Ok(vec![frame]) }))
 }
 
-impl Peers {
-    fn admit(&self, headers: &HeaderMap, from: &Caller) -> Result<(), Status> {
-        if !self.security.proves(headers.get(AUTH)) {
-            if self.strangers.speaks() {
+impl PeerService {
+    fn admit(&self, headers: &HeaderMap, from: &RemoteAddress) -> Result<(), Status> {
+        if !self.security.is_valid_token(headers.get(AUTH)) {
+            if self.wrong_secret_log.should_log() {
                 tracing::warn!(
                     %from,
                     "a peer without the shared secret was refused: if it is one of ours, give it the same leveret.cluster.secret"
@@ -243,10 +245,10 @@ impl Peers {
             self.unauthenticated.authenticated(address);
         }
         let own = self.own.cluster.load(Ordering::Acquire);
-        let theirs = number(headers, &CLUSTER).unwrap_or(0);
+        let theirs = numeric_header(headers, &CLUSTER).unwrap_or(0);
         if own != 0 && theirs != 0 && own != theirs {
-            let node = number(headers, &NODE).unwrap_or(0);
-            if self.foreigners.speaks() {
+            let node = numeric_header(headers, &NODE).unwrap_or(0);
+            if self.wrong_cluster_log.should_log() {
                 let (theirs, own) = (format_args!("{theirs:016x}"), format_args!("{own:016x}"));
                 tracing::warn!(node, %theirs, %own, %from, "a node of another cluster was refused");
             }
@@ -256,15 +258,16 @@ impl Peers {
         Ok(())
     }
 
-    fn hosted(&self, headers: &HeaderMap) -> Result<Hosted, Status> {
-        let set = number(headers, &SET).and_then(|set| u32::try_from(set).ok());
-        let set = SetId(set.ok_or_else(|| Status::invalid_argument("which set?"))?);
-        if number(headers, &CLUSTER).unwrap_or(0) == 0 {
+    fn hosted(&self, headers: &HeaderMap) -> Result<HostedSet, Status> {
+        let set = numeric_header(headers, &SET).and_then(|set| u32::try_from(set).ok());
+        let set =
+            SetId(set.ok_or_else(|| Status::invalid_argument("missing or invalid set header"))?);
+        if numeric_header(headers, &CLUSTER).unwrap_or(0) == 0 {
             return Err(Status::failed_precondition("not a member of a cluster"));
         }
         let own = self.own.node.load(Ordering::Acquire);
-        // Nodes of release 6b25ac8 do not say whom they mean.
-        let to = number(headers, &TO).unwrap_or(own);
+        // Nodes of release 6b25ac8 do not name the recipient.
+        let to = numeric_header(headers, &TO).unwrap_or(own);
         if to != own {
             let text = format!("this is node {own}, and no longer node {to}");
             return Err(Status::failed_precondition(text));
@@ -273,42 +276,42 @@ impl Peers {
         hosted.ok_or_else(|| Status::unavailable(format!("no replica of set {set} here")))
     }
 
-    async fn dispatch(self, request: http::Request<Body>) -> Result<Answers, Status> {
+    async fn dispatch(self, request: http::Request<Body>) -> Result<Responses, Status> {
         let (head, body) = request.into_parts();
-        let from = Caller(head.extensions.get::<TcpConnectInfo>().cloned());
+        let from = RemoteAddress(head.extensions.get::<TcpConnectInfo>().cloned());
         self.admit(&head.headers, &from)?;
         let mut messages = Messages::new(body);
         match head.uri.path() {
             super::REQUEST => {
                 let hosted = self.hosted(&head.headers)?;
-                let frame = wanted(messages.next().await?)?;
-                Ok(one(group(&hosted)?.answer(frame).await))
+                let frame = require_message(messages.next().await?)?;
+                Ok(single_response(group(&hosted)?.answer(frame).await))
             }
             super::APPENDS => {
                 let hosted = self.hosted(&head.headers)?;
-                let frames: BoxStream<Bytes> = Box::pin(unbroken(messages));
-                let answers = group(&hosted)?.answer_appends(frames);
-                Ok(Box::pin(answers.map(|answer| Ok(vec![answer]))))
+                let frames: BoxStream<Bytes> = Box::pin(until_first_error(messages));
+                let responses = group(&hosted)?.answer_appends(frames);
+                Ok(Box::pin(responses.map(|response| Ok(vec![response]))))
             }
             super::SNAPSHOT => {
                 let hosted = self.hosted(&head.headers)?;
-                let frames: BoxStream<Bytes> = Box::pin(unbroken(messages));
-                let answer = group(&hosted)?.answer_snapshot(frames);
-                Ok(one(answer.await))
+                let frames: BoxStream<Bytes> = Box::pin(until_first_error(messages));
+                let response = group(&hosted)?.answer_snapshot(frames);
+                Ok(single_response(response.await))
             }
             super::ENTRY => {
                 let hosted = self.hosted(&head.headers)?;
-                let frame = wanted(messages.next().await?)?;
-                Ok(one(entry(&hosted, &frame).await?))
+                let frame = require_message(messages.next().await?)?;
+                Ok(single_response(entry(&hosted, &frame).await?))
             }
             super::PIPE => {
                 let hosted = self.hosted(&head.headers)?;
-                let end = async move { Err(take_batches(hosted, messages).await) };
+                let end = async move { Err(serve_pipe(hosted, messages).await) };
                 Ok(Box::pin(futures_util::stream::once(end)))
             }
             super::WATCH => {
                 let hosted = self.hosted(&head.headers)?;
-                let request = wanted(messages.next().await?)?;
+                let request = require_message(messages.next().await?)?;
                 let request = WatchRequest::decode(&request)
                     .map_err(|_| Status::invalid_argument("no watch request"))?;
                 let own = self.own.pipe();
@@ -325,57 +328,58 @@ impl Peers {
             }
             super::BACKUP_STEPS => {
                 let hosted = self.hosted(&head.headers)?;
-                let answers = group(&hosted)?.answer_backup(Box::pin(unbroken(messages)));
+                let responses =
+                    group(&hosted)?.answer_backup(Box::pin(until_first_error(messages)));
                 Ok(Box::pin(
-                    answers.map(|answer| answer.map_err(Status::data_loss)),
+                    responses.map(|response| response.map_err(Status::data_loss)),
                 ))
             }
             super::CONTROL => {
-                let frame = wanted(messages.next().await?)?;
-                let answer = self.hub.control();
-                let answer = answer.ok_or_else(|| Status::unavailable(STARTS))?;
-                let told = answer(frame.clone()).await;
-                control::audit(&frame, &told, &from);
-                Ok(one(told))
+                let frame = require_message(messages.next().await?)?;
+                let response = self.hub.control();
+                let response = response.ok_or_else(|| Status::unavailable(NODE_STARTING))?;
+                let encoded_response = response(frame.clone()).await;
+                control::audit(&frame, &encoded_response, &from);
+                Ok(single_response(encoded_response))
             }
             _ => Err(Status::unimplemented(super::NO_SUCH_METHOD)),
         }
     }
 }
 
-fn wanted(message: Option<Vec<u8>>) -> Result<Bytes, Status> {
+fn require_message(message: Option<Vec<u8>>) -> Result<Bytes, Status> {
     let message = message.ok_or_else(|| Status::invalid_argument("no message"))?;
     Ok(Bytes::from(message))
 }
 
-/// The messages until the stream breaks: what follows a break never arrives.
-fn unbroken(messages: Messages) -> impl Stream<Item = Bytes> + Send {
+/// Yields the messages up to the first error, and none after it.
+fn until_first_error(messages: Messages) -> impl Stream<Item = Bytes> + Send {
     messages
         .into_stream()
         .take_while(|message| std::future::ready(message.is_ok()))
         .filter_map(|message| std::future::ready(message.ok()))
 }
 
-async fn entry(hosted: &Hosted, index: &[u8]) -> Result<Bytes, Status> {
+async fn entry(hosted: &HostedSet, index: &[u8]) -> Result<Bytes, Status> {
     let index = index
         .try_into()
         .map(u64::from_le_bytes)
         .map_err(|_| Status::invalid_argument("no index"))?;
     let handle = hosted.handle.as_ref();
     let handle = handle.ok_or_else(|| Status::invalid_argument("the topology has no messages"))?;
-    let payload = handle.load_here(index).await;
+    let payload = handle.load_from_this_node(index).await;
     payload.map_err(|error| Status::data_loss(error.to_string()))
 }
 
-fn group(hosted: &Hosted) -> Result<&Group, Status> {
+fn group(hosted: &HostedSet) -> Result<&Group, Status> {
     let group = hosted.group.as_ref();
     group.ok_or_else(|| Status::invalid_argument("the set is not replicated"))
 }
 
-/// Takes a peer's batches until one cannot be; why.
-async fn take_batches(hosted: Hosted, messages: Messages) -> Status {
+/// Proposes or applies a peer's batches until one fails, and returns the reason.
+async fn serve_pipe(hosted: HostedSet, messages: Messages) -> Status {
     match (&hosted.group, &hosted.handle) {
-        (Some(group), _) => propose_batches(group, &hosted.stamp, messages).await,
+        (Some(group), _) => propose_batches(group, &hosted.clock, messages).await,
         (None, Some(SetHandle::Local { set, .. })) => apply_batches(set, messages).await,
         (None, _) => Status::invalid_argument("the set takes no batches"),
     }
@@ -384,7 +388,7 @@ async fn take_batches(hosted: Hosted, messages: Messages) -> Status {
 async fn apply_batches(set: &LocalSet, mut messages: Messages) -> Status {
     loop {
         match messages.next().await {
-            Ok(Some(message)) => set.take_batch(message),
+            Ok(Some(message)) => set.apply_peer_batch(message),
             Ok(None) => return Status::cancelled("the peer closed the pipe"),
             Err(error) => return error,
         }
@@ -393,12 +397,12 @@ async fn apply_batches(set: &LocalSet, mut messages: Messages) -> Status {
 
 pub(super) async fn propose_batches(
     group: &Group,
-    stamp: &Stamp,
+    clock: &SharedLeaderClock,
     mut messages: Messages,
 ) -> Status {
     let mut last: Option<ProposalReceipt> = None;
-    // Batches that were proposed in a tenure that has ended may be gone: the peer must send them again before it goes on,
-    // and if it waits for them, nothing more will come.
+    // Batches that were proposed in a tenure that has ended may be lost. End the stream even if it is idle, so that the peer resends them
+    // before it continues.
     let mut leadership = group.leadership();
     let tenure = leadership.borrow_and_update().tenure();
     let term = tenure.term;
@@ -406,14 +410,14 @@ pub(super) async fn propose_batches(
     loop {
         let message = tokio::select! {
             message = messages.next() => message,
-            _ = &mut ended => return Status::unavailable("the lead was interrupted"),
+            _ = &mut ended => return Status::unavailable("leadership was interrupted"),
         };
         let mut message = match message {
             Ok(Some(message)) => message,
             Ok(None) => return Status::cancelled("the peer closed the pipe"),
             Err(error) => return error,
         };
-        let Some(now) = stamp.now() else {
+        let Some(now) = clock.now() else {
             return Status::unavailable("not the leader");
         };
         if !restamp(&mut message, now) {
@@ -427,7 +431,7 @@ pub(super) async fn propose_batches(
                     break;
                 }
                 Err(ProposeError::Busy) => match last.take() {
-                    // Room comes with the end of what was proposed before.
+                    // Wait for the previous proposal to complete, which frees capacity.
                     Some(receipt) => drop(receipt.await),
                     None => tokio::task::yield_now().await,
                 },

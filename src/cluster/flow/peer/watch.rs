@@ -1,12 +1,12 @@
-//! The serving side of a watch: reads the ring of a set, adds the bodies, and sends.
+//! The server side of a watch: reads events from a set's ring, attaches the message bodies, and sends them.
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::events::{Bodies, Head, PipeEvents, WatchRequest};
-use super::hub::Hosted;
+use super::events::{PipeEvents, RunBodies, WatchHeader, WatchRequest};
+use super::hub::HostedSet;
 use crate::flow::ring::PipeEvent;
 use crate::flow::set_handle::SetHandle;
 use leveret_base::{NodeId, Position};
@@ -14,22 +14,22 @@ use leveret_queue::batch;
 use leveret_queue::set::{Delivery, Reply};
 use leveret_raft::{Leadership, PeerFrame};
 
-/// Events one message carries at most, except those of one entry.
+/// The maximum number of events per message. The events of one entry are never split, and may exceed it.
 const EVENTS_PER_MESSAGE: usize = 256;
 
 struct Watch {
-    hosted: Hosted,
+    hosted: HostedSet,
     handle: SetHandle,
     request: WatchRequest,
-    head: Option<Head>,
+    head: Option<WatchHeader>,
     after: u64,
-    seen: watch::Receiver<u64>,
+    new_events: watch::Receiver<u64>,
     leadership: Option<watch::Receiver<Leadership>>,
 }
 
-/// What `hosted` does for the watcher's pipe, from now on or from where the watcher was.
+/// Streams the results of `hosted` for the watcher's pipe, from the watcher's last entry if possible and otherwise from now.
 pub fn watch(
-    hosted: Hosted,
+    hosted: HostedSet,
     own: NodeId,
     own_incarnation: u64,
     request: WatchRequest,
@@ -39,16 +39,16 @@ pub fn watch(
         .clone()
         .ok_or_else(|| Status::invalid_argument("the topology is not watched"))?;
     let node = request.pipe.node;
-    if !hosted.ring.keeps(node) {
+    if !hosted.ring.buffers_for(node) {
         return Err(Status::unavailable(
-            "not known yet that the node holds no replica",
+            "this node does not know yet that the watcher has no replica",
         ));
     }
-    let seen = hosted.ring.watch(node);
+    let new_events = hosted.ring.watch(node);
     let group = handle.group().cloned();
     let owner = if group.is_some() { 0 } else { own_incarnation };
-    let known = request.owner == 0 || request.owner == owner;
-    // Both are read under the machine's lock, so no entry is applied between them.
+    let same_owner = request.owner == 0 || request.owner == owner;
+    // Both are read under the state machine's lock, so no entry is applied between them.
     let found = handle.with(|replica| {
         let machine = replica.machine();
         (machine.applied_index(), machine.last_seq(request.pipe))
@@ -56,14 +56,14 @@ pub fn watch(
     let (index, applied) = found.ok_or_else(|| Status::unavailable("no replica here"))?;
     let resumed = request
         .after
-        .filter(|after| known && hosted.ring.read(request.pipe, *after, 0).is_some());
+        .filter(|after| same_owner && hosted.ring.read(request.pipe, *after, 0).is_some());
     let leadership = group.map(|group| group.leadership());
     let leader = match &leadership {
         Some(leadership) => leadership.borrow().leader,
         None => Some(own),
     };
     let after = resumed.unwrap_or(index);
-    let head = Head {
+    let head = WatchHeader {
         owner,
         resumed: resumed.is_some(),
         index: after,
@@ -76,7 +76,7 @@ pub fn watch(
         request,
         head: Some(head),
         after,
-        seen,
+        new_events,
         leadership,
     };
     Ok(stream::unfold(Some(state), |state| async move {
@@ -94,7 +94,7 @@ impl Watch {
             return Ok(vec![head.encode()]);
         }
         loop {
-            self.seen.borrow_and_update();
+            self.new_events.borrow_and_update();
             let found = self
                 .hosted
                 .ring
@@ -107,8 +107,8 @@ impl Watch {
                 return Ok(self.events(found).await);
             }
             tokio::select! {
-                seen = self.seen.changed() => if seen.is_err() {
-                    return Err(Status::unavailable("no longer kept"));
+                new_events = self.new_events.changed() => if new_events.is_err() {
+                    return Err(Status::unavailable("events for the watcher are no longer buffered"));
                 },
                 () = changed(&mut self.leadership) => return Ok(self.events(Vec::new()).await),
             }
@@ -140,7 +140,7 @@ impl Watch {
         let leader = self.leadership.as_ref().map(|one| one.borrow().leader);
         let events = PipeEvents {
             index: self.after,
-            leader: leader.unwrap_or(Some(self.hosted.own)),
+            leader: leader.unwrap_or(Some(self.hosted.own_node)),
             events,
         };
         events.encode()
@@ -150,7 +150,7 @@ impl Watch {
         let mut bodies = Vec::new();
         for Delivery { first, count, .. } in runs {
             let body = self.messages(first, count, last).await;
-            Bodies::put(&mut bodies, &body);
+            RunBodies::put(&mut bodies, &body);
         }
         bodies.into()
     }
@@ -168,14 +168,14 @@ impl Watch {
             _ => match self.handle.load(first).await {
                 Ok(payload) => payload,
                 Err(error) => {
-                    tracing::error!(position = ?first, %error, "messages cannot be read for a peer");
+                    tracing::error!(position = ?first, %error, "failed to read messages for a peer");
                     return Bytes::new();
                 }
             },
         };
         *last = Some((index, payload.clone()));
         let slots = first.slot()..first.slot() + count;
-        batch::survivors(&payload, slots).unwrap_or_default()
+        batch::compact_entry(&payload, slots).unwrap_or_default()
     }
 }
 

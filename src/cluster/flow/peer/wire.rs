@@ -1,6 +1,4 @@
-//! The network of a simulation in place of the machine's: who dials, and what is dialled.
-//!
-//! Only under the feature `sim`. Not here: what is sent.
+//! Replaces TCP between nodes with a simulated network. Compiled only with the `sim` feature.
 
 use std::future::Future;
 use std::io;
@@ -21,11 +19,11 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 /// One connection.
 pub struct PeerWire(pub Box<dyn Duplex>);
 
-/// A connection to come.
-pub type Dialled = Pin<Box<dyn Future<Output = io::Result<PeerWire>> + Send>>;
+/// A connection attempt in progress.
+pub type DialFuture = Pin<Box<dyn Future<Output = io::Result<PeerWire>> + Send>>;
 
-/// Makes connections to `host:port`; set once, before the first.
-pub static DIAL: OnceLock<fn(String) -> Dialled> = OnceLock::new();
+/// The function that connects to `host:port`. It must be set once, before the first connection.
+pub static DIAL: OnceLock<fn(String) -> DialFuture> = OnceLock::new();
 
 /// A channel over [`DIAL`], connected at first use.
 pub(super) fn connect(endpoint: &Endpoint) -> Channel {

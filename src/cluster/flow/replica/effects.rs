@@ -1,27 +1,33 @@
-//! What an entry did besides changing the state: told to the connections here, or kept for the nodes whom it concerns.
+//! Runs the effects of an entry: posts them to this node's connections, or buffers them for the nodes that they concern.
 
 use super::*;
 
 impl SetReplica {
-    /// Posts to whom a consumer belongs, or keeps it for the consumer's node.
-    fn tell(&mut self, index: u64, consumer: ConsumerId, event: Event, kept: PipeEvent) {
+    /// Posts an event to a consumer's connection on this node, or else buffers it for the consumer's node.
+    fn notify_consumer(
+        &mut self,
+        index: u64,
+        consumer: ConsumerId,
+        event: Event,
+        remote_event: PipeEvent,
+    ) {
         if let Some(mailbox) = self.mailbox(consumer) {
             mailbox.post(event);
         } else {
-            self.keep(node_of(consumer), index, kept);
+            self.buffer_for_node(node_of(consumer), index, remote_event);
         }
     }
 
     pub(super) fn run_effects(&mut self, index: u64) {
-        if let Some(fault) = self.machine.fault() {
-            // What the machine says after a page it could not read is not to be believed.
+        if let Some(fault) = self.machine.page_error() {
+            // The state machine's output cannot be trusted after it has failed to read a page.
             tracing::error!(
                 set = %self.set,
                 %fault,
-                "the set's index cannot be read: the node stops, and has the set from its peers when it starts again"
+                "failed to read the broker set's index; aborting, and the replica will be rebuilt from its peers at the next start"
             );
             if let Some(pages) = &self.pages {
-                pages.give_up_replica();
+                pages.mark_replica_corrupt();
             }
             std::process::abort();
         }
@@ -29,54 +35,59 @@ impl SetReplica {
         for effect in effects.drain(..) {
             match effect {
                 Effect::Deliver(delivery) => self.deliver(index, delivery),
-                Effect::Refused(source) if self.tells(source.pipe) => {
-                    self.outbox.refused(source.seq)
+                Effect::Refused(source) if self.reports_to(source.pipe) => {
+                    self.outbox.report_rejected(source.seq)
                 }
-                Effect::Reply(source, reply) if self.tells(source.pipe) => {
+                Effect::Reply(source, reply) if self.reports_to(source.pipe) => {
                     self.outbox.reply(source.seq, reply);
                 }
-                Effect::Repeats(source, first) if self.tells(source.pipe) => {
-                    self.outbox.repeats(source.seq, first);
+                Effect::Duplicate(source, first) if self.reports_to(source.pipe) => {
+                    self.outbox.report_duplicate(source.seq, first);
                 }
-                Effect::Repeats(source, first) => {
-                    let repeats = PipeEvent::Repeats(source.seq, first);
-                    self.keep_for(source.pipe, index, repeats);
+                Effect::Duplicate(source, first) => {
+                    let duplicate = PipeEvent::Duplicate(source.seq, first);
+                    self.buffer_for_pipe(source.pipe, index, duplicate);
                 }
                 Effect::Refused(source) => {
-                    self.keep_for(source.pipe, index, PipeEvent::Refused(source.seq));
+                    self.buffer_for_pipe(source.pipe, index, PipeEvent::Refused(source.seq));
                 }
                 Effect::Reply(source, reply) => {
-                    self.keep_for(source.pipe, index, PipeEvent::Reply(source.seq, reply));
+                    self.buffer_for_pipe(source.pipe, index, PipeEvent::Reply(source.seq, reply));
                 }
                 Effect::Cancelled(id) => {
-                    self.tell(index, id, Event::Cancelled(id), PipeEvent::Cancelled(id));
+                    self.notify_consumer(index, id, Event::Cancelled(id), PipeEvent::Cancelled(id));
                 }
-                Effect::TimedOut(late) => {
-                    let (event, kept) = (Event::TimedOut(late), PipeEvent::TimedOut(late));
-                    self.tell(index, late.consumer, event, kept);
+                Effect::TimedOut(timed_out) => {
+                    let (event, remote_event) =
+                        (Event::TimedOut(timed_out), PipeEvent::TimedOut(timed_out));
+                    self.notify_consumer(index, timed_out.consumer, event, remote_event);
                 }
-                Effect::Redeemed(id, no) => {
-                    let (event, kept) = (Event::Redeemed(id, no), PipeEvent::Redeemed(id, no));
-                    self.tell(index, id, event, kept);
+                Effect::SettledByReceipt(id, no) => {
+                    let (event, remote_event) = (
+                        Event::SettledByReceipt(id, no),
+                        PipeEvent::SettledByReceipt(id, no),
+                    );
+                    self.notify_consumer(index, id, event, remote_event);
                 }
                 Effect::Recalled(id) => {
-                    self.tell(index, id, Event::Recalled(id), PipeEvent::Recalled(id));
+                    self.notify_consumer(index, id, Event::Recalled(id), PipeEvent::Recalled(id));
                 }
-                Effect::Available(pipe, queue) if self.tells(pipe) => {
+                Effect::Available(pipe, queue) if self.reports_to(pipe) => {
                     if let Some(mailbox) = self.registry.mailbox(receiver_of(queue)) {
                         mailbox.post(Event::Available(queue));
                     }
                 }
                 Effect::Available(pipe, queue) => {
-                    self.keep_for(pipe, index, PipeEvent::Available(queue));
+                    self.buffer_for_pipe(pipe, index, PipeEvent::Available(queue));
                 }
                 Effect::DeadLetter(letter) if self.leading => {
-                    self.leader.send(SetEffect::DeadLetter(self.set, letter));
+                    self.leader_effects
+                        .send(SetEffect::DeadLetter(self.set, letter));
                 }
-                Effect::QueueGone(queue) if self.leading => {
-                    self.leader.send(SetEffect::QueueGone(queue));
+                Effect::QueueDeleted(queue) if self.leading => {
+                    self.leader_effects.send(SetEffect::QueueGone(queue));
                 }
-                Effect::DeadLetter(_) | Effect::QueueGone(_) => {}
+                Effect::DeadLetter(_) | Effect::QueueDeleted(_) => {}
             }
         }
         self.effects = effects;

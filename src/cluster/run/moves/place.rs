@@ -6,23 +6,23 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Cluster, MoveError};
-use crate::flow::peer::control::{Ask, Told};
+use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use crate::run::placement::has_quorum;
 use leveret_base::SetId;
 use leveret_queue::set::{Command, PartChange, PartStatus, QueueConfig};
 use leveret_topology::{Part, PartState, QueueKind, QueueRecord, SetRecord};
 
 /// Time limit for a whole request. A move that has begun by then is completed in the background.
-const PLACE_LIMIT: Duration = Duration::from_secs(25);
+const PLACE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Extra time for the response of the topology's leader.
-const FORWARD_LIMIT: Duration = Duration::from_secs(3);
-/// A move back to a draining part waits this long for the last acknowledgements there.
+const FORWARD_MARGIN: Duration = Duration::from_secs(3);
+/// A move back to a draining partition waits this long for the last acknowledgements there.
 const TARGET_DRAINS_WITHIN: Duration = Duration::from_secs(5);
-const TARGET_CHECK_EVERY: Duration = Duration::from_millis(50);
+const TARGET_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Names a feature that only works while all stored messages of the queue are in one part.
+/// Returns the name of a feature of the queue that requires all its stored messages to be in one partition.
 fn needs_one_backlog(record: &QueueRecord, config: &QueueConfig) -> Option<&'static str> {
-    if config.keeps.is_some() {
+    if config.retain.is_some() {
         Some("rewind")
     } else if config.max_length.is_some() || config.max_length_bytes.is_some() {
         Some("a length limit")
@@ -33,9 +33,9 @@ fn needs_one_backlog(record: &QueueRecord, config: &QueueConfig) -> Option<&'sta
     }
 }
 
-/// Names a feature that only works while one part takes all publishes.
+/// Returns the name of a feature of the queue that requires one partition to take all publishes.
 fn needs_one_part(record: &QueueRecord, config: &QueueConfig) -> Option<&'static str> {
-    if config.once.is_some() {
+    if config.deduplication.is_some() {
         Some("deduplication")
     } else if config.single_active {
         Some("a single active consumer")
@@ -44,7 +44,7 @@ fn needs_one_part(record: &QueueRecord, config: &QueueConfig) -> Option<&'static
     }
 }
 
-/// The parts of `record` other than `targets`, all draining and oldest first, followed by `targets` as the active parts.
+/// Returns the partitions of `record` other than `targets`, all draining and oldest first, followed by `targets` as the active ones.
 pub(super) fn with_active(record: &QueueRecord, targets: &[SetId]) -> Vec<Part> {
     let mut old = record.parts.clone();
     old.retain(|part| !targets.contains(&part.set));
@@ -57,16 +57,16 @@ pub(super) fn with_active(record: &QueueRecord, targets: &[SetId]) -> Vec<Part> 
 }
 
 impl Cluster {
-    /// Handles [`Ask::Place`]: on the topology's leader if that is reachable, otherwise here.
-    pub(in crate::run) async fn place_queue(&self, ask: Ask) -> Told {
-        let Ask::Place {
+    /// Handles [`PeerRequest::Place`]: on the topology's leader if that is reachable, otherwise here.
+    pub(in crate::run) async fn place_queue(&self, request: PeerRequest) -> PeerResponse {
+        let PeerRequest::Place {
             vhost,
             queue,
             sets,
             parts,
-        } = &ask
+        } = &request
         else {
-            return Told::Refused("the request does not name a queue to move".to_owned());
+            return PeerResponse::Refused("the request does not name a queue to move".to_owned());
         };
         let title = format!("queue '{queue}' in vhost '{vhost}'");
         let verb = if sets.len() > 1 || *parts > 1 {
@@ -74,19 +74,24 @@ impl Cluster {
         } else {
             "move"
         };
-        let refused = |error: MoveError| Told::Refused(format!("cannot {verb} {title}: {error}"));
-        match tokio::time::timeout(PLACE_LIMIT + FORWARD_LIMIT, self.forward_to_leader(&ask)).await
+        let refused =
+            |error: MoveError| PeerResponse::Refused(format!("cannot {verb} {title}: {error}"));
+        match tokio::time::timeout(
+            PLACE_TIMEOUT + FORWARD_MARGIN,
+            self.forward_to_leader(&request),
+        )
+        .await
         {
             Ok(Some(response)) => return response,
             Ok(None) => {}
             Err(_) => return refused(MoveError::TimedOut),
         }
-        let placed = self.place_here(vhost, queue, sets.clone(), *parts as usize);
-        match tokio::time::timeout(PLACE_LIMIT, placed).await {
+        let placed = self.place_locally(vhost, queue, sets.clone(), *parts as usize);
+        match tokio::time::timeout(PLACE_TIMEOUT, placed).await {
             Ok(Ok(sets)) => {
                 let noun = if sets.len() > 1 { "sets" } else { "set" };
                 let sets: Vec<String> = sets.iter().map(SetId::to_string).collect();
-                Told::Text(format!(
+                PeerResponse::Text(format!(
                     "{title} is now in broker {noun} {}",
                     sets.join(", ")
                 ))
@@ -97,23 +102,23 @@ impl Cluster {
     }
 
     /// Returns the response of the topology's leader, or `None` if that is this node or cannot be reached.
-    async fn forward_to_leader(&self, ask: &Ask) -> Option<Told> {
+    async fn forward_to_leader(&self, request: &PeerRequest) -> Option<PeerResponse> {
         let leader = self.topology_group.leader();
         let leader = leader.filter(|leader| *leader != self.pipe.node)?;
         let address = self.options.links.address(leader)?;
-        let response = self.options.links.control(&address, ask.encode()).await;
-        Told::decode(&response.ok()?).ok()
+        let response = self.options.links.control(&address, request.encode()).await;
+        PeerResponse::decode(&response.ok()?).ok()
     }
 
     /// Places a queue in `sets`, or in `count` sets of this node's choice if none is named. Returns the sets.
-    async fn place_here(
+    async fn place_locally(
         &self,
         vhost: &str,
         name: &str,
         mut sets: Vec<SetId>,
         count: usize,
     ) -> Result<Vec<SetId>, MoveError> {
-        if !self.serves.load(Ordering::Acquire) {
+        if !self.is_serving.load(Ordering::Acquire) {
             return Err(MoveError::Starting);
         }
         self.catch_up_topology().await?;
@@ -148,12 +153,12 @@ impl Cluster {
         }
         let config = self.config_of(&record);
         match (&active[..], &sets[..], needs_one_part(&record, &config)) {
-            ([_], [target], _) if self.moves_in_order() => {
+            ([_], [target], _) if self.supports_ordered_moves() => {
                 self.move_in_order(&record, *target).await?
             }
             ([_], [_], Some(feature)) => return Err(MoveError::NotUpgraded(feature)),
-            // Gathering harms only deduplication, because each key belongs to one of the parts.
-            (_, _, Some(feature)) if sets.len() > 1 || config.once.is_some() => {
+            // Gathering only breaks deduplication, because each key belongs to one of the partitions.
+            (_, _, Some(feature)) if sets.len() > 1 || config.deduplication.is_some() => {
                 return Err(MoveError::NotSpreadable(feature));
             }
             _ => self.place_unordered(&record, &sets).await?,
@@ -163,7 +168,7 @@ impl Cluster {
 
     /// Prefers the sets that have a quorum; among those the ones that the queue is in, then those with the fewest queues.
     fn choose_sets(&self, record: &QueueRecord, count: usize) -> Vec<SetId> {
-        let unreachable = self.neighbours.silent_nodes();
+        let unreachable = self.neighbours.unreachable_ids();
         let mut ranked: Vec<_> = self.topology.read(|topology| {
             let rank = |set: &SetRecord| {
                 let down = !has_quorum(&set.members, &unreachable);
@@ -171,7 +176,7 @@ impl Cluster {
                 (
                     down,
                     !active,
-                    !record.lives_in(set.id),
+                    !record.has_part_in(set.id),
                     topology.queues_in(set.id),
                     set.id,
                 )
@@ -197,7 +202,7 @@ impl Cluster {
         let queue = self.queue_snapshot(record.id)?;
         for set in sets {
             self.create_part(record, *set).await?;
-            if self.moves_in_order() && record.lives_in(*set) {
+            if self.supports_ordered_moves() && record.has_part_in(*set) {
                 // An earlier move may have left it sealed or held.
                 self.change_part(&queue, *set, PartChange::Open).await?;
                 self.change_part(&queue, *set, PartChange::Release { active: None })
@@ -221,7 +226,7 @@ impl Cluster {
             if Instant::now() >= deadline {
                 return Err(MoveError::TargetNotEmpty(target));
             }
-            tokio::time::sleep(TARGET_CHECK_EVERY).await;
+            tokio::time::sleep(TARGET_CHECK_INTERVAL).await;
         }
         self.create_part(record, target).await?;
         let mut parts = record.parts.clone();
@@ -234,7 +239,7 @@ impl Cluster {
         self.switch(record.id).await
     }
 
-    /// Fails if the messages in the queue's active part would break a guarantee when they stay behind.
+    /// Fails if leaving the messages of the active partition behind would break one of the queue's guarantees.
     pub(super) async fn check_backlog(&self, record: &QueueRecord) -> Result<(), MoveError> {
         let part = self.inspect_part(record.set(), record.id).await?;
         let part = part.ok_or(MoveError::Deleted)?;

@@ -1,9 +1,10 @@
-//! The release of a queue's held part, once the parts before it have delivered their backlog.
+//! Releases a queue's held partition once the older partitions have delivered their backlog.
 //!
-//! A held part is released when the older parts have no ready and no leased message. Delayed messages do not hold it.
-//! A consumer that acknowledges in batches waits for more messages before it settles the last old ones, and a slow job can keep its
-//! lease for hours. So leases hold the part only for [`LEASES_WAIT`]; first deliveries still keep their order. A queue with a single
-//! active consumer waits for all leases and delayed retries, because each part has an active consumer of its own.
+//! A held partition is released when the older ones have no ready and no leased message. Delayed messages do not block it. A consumer that
+//! acknowledges in batches waits for more messages before it settles the last old ones, and a slow job can keep its lease for hours. So
+//! leases block the release only for [`LEASES_WAIT`]; first deliveries still keep their order.
+//!
+//! A queue with a single active consumer waits for all leases and delayed retries, because each partition has its own active consumer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::{CHECK_EVERY, Cluster, MoveError};
+use super::{CHECK_INTERVAL, Cluster, MoveError};
 use leveret_base::{HashMap, QueueId, SetId};
 use leveret_queue::set::{PartChange, PartStatus};
 
@@ -21,11 +22,11 @@ const POLL_MAX: Duration = Duration::from_millis(250);
 
 /// While this node leads the topology, runs one task for each moving queue.
 pub(super) async fn run(cluster: &Arc<Cluster>) {
-    // Each task, and the version of the parts at its start.
+    // Each queue's task, and the placement version when it started.
     let mut tasks: HashMap<QueueId, (u64, JoinHandle<Option<()>>)> = HashMap::default();
     let mut changes = cluster.topology.changes();
     loop {
-        let coordinates = cluster.topology_group.is_leader() && cluster.moves_in_order();
+        let coordinates = cluster.topology_group.is_leader() && cluster.supports_ordered_moves();
         let version = cluster.topology.parts_version();
         tasks.retain(|_, (started, task)| {
             !task.is_finished() || (coordinates && *started == version)
@@ -37,15 +38,18 @@ pub(super) async fn run(cluster: &Arc<Cluster>) {
             for queue in moving {
                 tasks.entry(queue).or_insert_with(|| {
                     let task = release_all(Arc::clone(cluster), queue);
-                    (version, cluster.supervisor.spawn_chore("queue move", task))
+                    (
+                        version,
+                        cluster.supervisor.spawn_cancellable("queue move", task),
+                    )
                 });
             }
         }
-        drop(tokio::time::timeout(CHECK_EVERY, changes.changed()).await);
+        drop(tokio::time::timeout(CHECK_INTERVAL, changes.changed()).await);
     }
 }
 
-/// Runs until no part of the queue is held, or this node no longer leads the topology.
+/// Runs until no partition of the queue is held, or this node no longer leads the topology.
 async fn release_all(cluster: Arc<Cluster>, queue: QueueId) {
     let (mut pause, mut only_leases_since) = (POLL_MIN, None);
     while cluster.topology_group.is_leader() {
@@ -62,7 +66,7 @@ async fn release_all(cluster: Arc<Cluster>, queue: QueueId) {
 }
 
 impl Cluster {
-    /// Releases the oldest held part if it may deliver. Returns whether no part is held.
+    /// Releases the oldest held partition if it may deliver. Returns whether no partition is held.
     async fn release_next(
         &self,
         id: QueueId,
@@ -103,7 +107,7 @@ impl Cluster {
         Ok(true)
     }
 
-    /// As [`Self::inspect_part`]. A local replica that shows a backlog saves the write to the log.
+    /// Like [`Self::inspect_part`], but avoids a log write if the local replica already shows a backlog.
     async fn read_part(&self, set: SetId, queue: QueueId) -> Result<Option<PartStatus>, MoveError> {
         let local = self
             .set(set)

@@ -1,6 +1,6 @@
-//! The removal of a queue's draining parts.
+//! Removes a queue's draining partitions.
 //!
-//! Invariant: a part is removed only when it is empty, and every node that may have clients knows that it takes no publishes.
+//! Invariant: a partition is removed only when it is empty, and every node that may have clients knows that it accepts no publishes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,26 +8,27 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Cluster, MoveError};
-use crate::flow::peer::control::{Ask, Told};
+use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use crate::flow::set_handle::SetHandle;
 use leveret_base::{HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply};
 use leveret_raft::Group;
 use leveret_topology::{PartState, QueueRecord};
 
-/// A part drains for at least this long, so that publishes that were routed to it can arrive.
+/// A partition drains for at least this long, so that publishes that were routed to it can arrive.
 const DRAIN_MIN: Duration = Duration::from_secs(2);
-/// The set's own leader removes a part that has been empty for this long: the topology's leader may run an older release.
+/// The broker set's own leader removes a partition that has been empty for this long, because the topology's leader may run an older
+/// release.
 const EMPTY_MAX: Duration = Duration::from_secs(30);
 /// A node that does not respond within this time is asked again at the next check.
-const REPORT_LIMIT: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The progress of one draining part.
+/// The progress of one draining partition.
 pub(super) struct Drain {
     since: Instant,
-    /// The time since which the part is empty, as far as this node knows.
+    /// The time since which the partition has been empty, as far as this node knows.
     empty_since: Instant,
-    /// A topology index at which the part was draining.
+    /// A topology log index at which the partition was already draining.
     announced: Option<u64>,
 }
 
@@ -36,11 +37,13 @@ fn drains_in(record: &QueueRecord, set: SetId) -> bool {
     parts.any(|part| part.set == set && part.state == PartState::Draining)
 }
 
-/// Whether a part has messages; `None` if this node has no replica of its set.
+/// Returns whether a partition has messages, or `None` if this node has no replica of its broker set.
 fn has_messages(handle: &SetHandle, queue: QueueId) -> Option<bool> {
     handle.with(|replica| {
         let stats = replica.machine().queue_stats(queue);
-        stats.is_some_and(|of| of.ready + of.unsettled + of.delayed + of.dead_letters > 0)
+        stats.is_some_and(|stats| {
+            stats.ready + stats.unsettled + stats.delayed + stats.dead_letters > 0
+        })
     })
 }
 
@@ -83,9 +86,9 @@ impl Cluster {
             if indexes.is_none() {
                 indexes = Some(self.topology_indexes().await);
             }
-            let waited_out = drain.since.elapsed() >= self.options.patience.leases;
+            let waited_out = drain.since.elapsed() >= self.options.timeouts.leases;
             let behind = indexes.iter().flatten().find(|(node, index)| {
-                let has_no_clients = *index == 0 && (waited_out || self.is_given_up(*node));
+                let has_no_clients = *index == 0 && (waited_out || self.is_presumed_lost(*node));
                 *index < announced && !has_no_clients
             });
             if let Some((node, _)) = behind {
@@ -96,7 +99,7 @@ impl Cluster {
                 continue;
             };
             let cluster = Arc::clone(self);
-            self.supervisor.spawn_chore("retire part", async move {
+            self.supervisor.spawn_cancellable("retire part", async move {
                 let _lock = lock;
                 match cluster.retire_part(queue, set).await {
                     Ok(()) | Err(MoveError::Deleted) => {}
@@ -106,7 +109,7 @@ impl Cluster {
         }
     }
 
-    /// Removes a part if it is still draining and is empty.
+    /// Removes a partition if it is still draining and is empty.
     async fn retire_part(&self, id: QueueId, set: SetId) -> Result<(), MoveError> {
         self.catch_up_topology().await?;
         let queue = self.queue_snapshot(id)?;
@@ -114,7 +117,7 @@ impl Cluster {
         if !drains_in(record, set) {
             return Ok(());
         }
-        if self.moves_in_order() {
+        if self.supports_ordered_moves() {
             match self.change_part(&queue, set, PartChange::Seal).await {
                 // An earlier attempt removed it from the set.
                 Ok(_) | Err(MoveError::Deleted) => {}
@@ -141,11 +144,14 @@ impl Cluster {
             others.map(|node| (node.id, node.address.clone())).collect()
         });
         let requests = nodes.into_iter().map(|(node, address)| async move {
-            let request = self.options.links.control(&address, Ask::Report.encode());
-            let response = tokio::time::timeout(REPORT_LIMIT, request).await;
+            let request = self
+                .options
+                .links
+                .control(&address, PeerRequest::Report.encode());
+            let response = tokio::time::timeout(REPORT_TIMEOUT, request).await;
             let response = response.ok().and_then(Result::ok);
-            let index = match response.map(|bytes| Told::decode(&bytes)) {
-                Some(Ok(Told::Text(report))) => applied_in(&report),
+            let index = match response.map(|bytes| PeerResponse::decode(&bytes)) {
+                Some(Ok(PeerResponse::Text(report))) => parse_applied_index(&report),
                 _ => None,
             };
             (node, index.unwrap_or(0))
@@ -155,7 +161,7 @@ impl Cluster {
 }
 
 /// Reads the applied index of the topology from a node's report.
-fn applied_in(report: &str) -> Option<u64> {
+fn parse_applied_index(report: &str) -> Option<u64> {
     let topology = SetId::TOPOLOGY.to_string();
     report.lines().find_map(|line| {
         let fields: Vec<&str> = line.split('\t').collect();
@@ -171,7 +177,10 @@ mod test {
     #[test]
     fn a_report_gives_the_applied_index_of_the_topology() {
         let report = "replica\t1\t2\tfollower\t3\t10\t10\t9\t1,2,3\nreplica\t0\t2\tleader\t3\t12\t11\t8\t2,4\n";
-        assert_eq!(applied_in(report), Some(8));
-        assert_eq!(applied_in("replica\t1\t2\tfollower\t3\t10\t10\t9\t1"), None);
+        assert_eq!(parse_applied_index(report), Some(8));
+        assert_eq!(
+            parse_applied_index("replica\t1\t2\tfollower\t3\t10\t10\t9\t1"),
+            None
+        );
     }
 }

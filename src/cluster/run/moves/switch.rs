@@ -1,8 +1,9 @@
-//! The switch of a queue's publishers from its active part to its incoming one. Publishers wait while this runs, for a few commits.
+//! Switches a queue's publishers from its active partition to its incoming one. Publishers wait during the switch, which takes a few
+//! commits.
 //!
-//! Invariant: every publish in the old part precedes every publish in the new one. The old part is sealed only after all nodes have
-//! stopped publishing to it, so it refuses only the publishes of nodes that the cluster had given up.
-//! If a step fails, the queue stays where it was and the incoming part is retired.
+//! Invariant: every publish in the old partition precedes every publish in the new one. The old partition is sealed only after all nodes
+//! have stopped publishing to it, so it rejects only the publishes of nodes that are presumed lost. If a step fails, the queue stays where
+//! it was and the incoming partition is retired.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,9 +11,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::place::with_active;
-use super::{Cluster, MoveError, STEP_LIMIT, Snapshot};
-use crate::flow::outbox::Refusal;
-use crate::flow::peer::control::{Ask, Told};
+use super::{Cluster, MoveError, QueueSnapshot, STEP_TIMEOUT};
+use crate::flow::outbox::SetUnavailable;
+use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use leveret_base::{NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply};
 use leveret_topology::NodeRecord;
@@ -37,11 +38,11 @@ impl Cluster {
         if error != MoveError::Superseded {
             tracing::warn!(queue = name, %from, %to, %error, "queue move aborted; the queue stays in its broker set");
             if error != MoveError::SetUnavailable(source) {
-                // If this fails too, the set's leader opens the part later.
+                // If this fails too, the broker set's leader opens the partition later.
                 drop(self.change_part(&queue, source, PartChange::Open).await);
             }
             let mut parts = with_active(record, &[source]);
-            // The abandoned part is empty, so it must not wait for the others.
+            // The abandoned partition is empty, so it goes first and does not wait for the others.
             parts.sort_by_key(|part| part.set != target);
             self.replace_parts(record, parts).await?;
         }
@@ -50,7 +51,7 @@ impl Cluster {
 
     async fn hand_over(
         &self,
-        queue: &Snapshot,
+        queue: &QueueSnapshot,
         source: SetId,
         target: SetId,
     ) -> Result<(), MoveError> {
@@ -70,7 +71,7 @@ impl Cluster {
 
     async fn copy_window(
         &self,
-        queue: &Snapshot,
+        queue: &QueueSnapshot,
         source: SetId,
         target: SetId,
     ) -> Result<(), MoveError> {
@@ -89,15 +90,15 @@ impl Cluster {
         }
     }
 
-    /// Runs [`Self::flush`] on every node that the cluster has not given up.
+    /// Runs [`Self::flush`] on every node that is not presumed lost.
     pub(super) async fn flush_all(&self, set: SetId) -> Result<(), MoveError> {
         let nodes: Vec<NodeRecord> = self
             .topology
             .read(|topology| topology.nodes().cloned().collect());
         let flushed = nodes.iter().map(|node| async move {
-            let flushed = tokio::time::timeout(STEP_LIMIT, self.flush_node(node, set)).await;
+            let flushed = tokio::time::timeout(STEP_TIMEOUT, self.flush_node(node, set)).await;
             match flushed {
-                Err(_) if !self.is_given_up(node.id) => {
+                Err(_) if !self.is_presumed_lost(node.id) => {
                     Err(MoveError::NodeUnreachable(node.name.clone()))
                 }
                 _ => Ok(()),
@@ -107,14 +108,16 @@ impl Cluster {
     }
 
     async fn flush_node(&self, node: &NodeRecord, set: SetId) {
-        while !self.is_given_up(node.id) {
+        while !self.is_presumed_lost(node.id) {
             let retry_at = Instant::now() + FLUSH_RETRY;
             let flushed = if node.id == self.pipe.node {
                 self.flush(set).await.is_ok()
             } else {
-                let request = Ask::Flush { set }.encode();
+                let request = PeerRequest::Flush { set }.encode();
                 let response = self.options.links.control(&node.address, request).await;
-                response.is_ok_and(|bytes| Told::decode(&bytes) == Ok(Told::Noted))
+                response.is_ok_and(|bytes| {
+                    PeerResponse::decode(&bytes) == Ok(PeerResponse::Acknowledged)
+                })
             };
             if flushed {
                 return;
@@ -124,17 +127,17 @@ impl Cluster {
     }
 
     /// Whether a node has been unreachable for so long that its consumers have lost their leases.
-    pub(super) fn is_given_up(&self, node: NodeId) -> bool {
+    pub(super) fn is_presumed_lost(&self, node: NodeId) -> bool {
         let silence = self.topology_group.heard().members.get(&node).copied();
         silence
             .flatten()
-            .is_some_and(|silence| silence >= self.options.patience.leases)
+            .is_some_and(|silence| silence >= self.options.timeouts.leases)
     }
 
-    /// Completes when this node has the current topology, `set` has applied all that the node routed by an older one, and the
-    /// node's consumers have been handed all that `set` leased to them so far.
-    pub(in crate::run) async fn flush(&self, set: SetId) -> Result<(), Refusal> {
-        if !self.serves.load(Ordering::Acquire) {
+    /// Completes when this node has the current topology, `set` has applied every publish that the node routed with an older one, and the
+    /// node's consumers have received everything that `set` has leased to them so far.
+    pub(in crate::run) async fn flush(&self, set: SetId) -> Result<(), SetUnavailable> {
+        if !self.is_serving.load(Ordering::Acquire) {
             // It has no clients yet, and catches up with the topology before it accepts any.
             return Ok(());
         }

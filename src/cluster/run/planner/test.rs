@@ -46,14 +46,14 @@ fn ring(nodes: u64) -> Vec<SetRecord> {
 
 fn lost(nodes: &[u64]) -> NodeHealth {
     NodeHealth {
-        silent: ids(nodes),
+        unreachable: ids(nodes),
         lost: ids(nodes),
     }
 }
 
-fn silent(nodes: &[u64]) -> NodeHealth {
+fn unreachable(nodes: &[u64]) -> NodeHealth {
     NodeHealth {
-        silent: ids(nodes),
+        unreachable: ids(nodes),
         lost: BTreeSet::new(),
     }
 }
@@ -62,7 +62,7 @@ fn silent(nodes: &[u64]) -> NodeHealth {
 fn groups(sets: &[SetRecord], health: &NodeHealth) -> BTreeMap<SetId, GroupStatus> {
     let group = |set: &SetRecord| {
         let members = set.members.iter();
-        let up = members.filter(|node| !health.silent.contains(node));
+        let up = members.filter(|node| !health.unreachable.contains(node));
         GroupStatus {
             has_leader: up.count() * 2 > set.members.len(),
             ..GroupStatus::as_recorded(set)
@@ -181,7 +181,7 @@ fn a_lost_member_is_replaced_only_if_a_spare_node_exists() {
 }
 
 #[test]
-fn no_loss_of_nodes_changes_a_set_without_quorum_and_an_outage_changes_nothing() {
+fn sets_are_unchanged_without_quorum_or_during_an_outage() {
     for count in 5..=9_u64 {
         let (nodes, before) = (active(count), ring(count));
         for mask in 0..1_u32 << count {
@@ -205,10 +205,10 @@ fn no_loss_of_nodes_changes_a_set_without_quorum_and_an_outage_changes_nothing()
 }
 
 #[test]
-fn a_silent_node_keeps_its_replicas_and_receives_none() {
-    let sets = settle(&active(4), &ring(3), &silent(&[4]));
+fn unreachable_node_keeps_its_replicas_and_receives_none() {
+    let sets = settle(&active(4), &ring(3), &unreachable(&[4]));
     assert_eq!(sets, ring(3));
-    assert_eq!(settle(&active(4), &ring(4), &silent(&[4])), ring(4));
+    assert_eq!(settle(&active(4), &ring(4), &unreachable(&[4])), ring(4));
 }
 
 #[test]
@@ -242,14 +242,17 @@ fn a_forgotten_node_is_removed_only_after_it_has_stopped_voting() {
 #[test]
 fn a_forgotten_node_that_runs_keeps_voting_until_its_successor_answers() {
     let (nodes, record) = (with_last(4, NodeState::Leaving), set(1, &[1, 2, 4], 1));
-    assert_eq!(plan_one(&nodes, &record, &[1, 2, 4], &silent(&[3])), []);
+    assert_eq!(
+        plan_one(&nodes, &record, &[1, 2, 4], &unreachable(&[3])),
+        []
+    );
 }
 
 #[test]
 fn a_nameless_record_loses_its_replicas_and_its_vote_and_is_removed() {
     let mut nodes = active(4);
     (nodes[3].name, nodes[3].token) = (String::new(), 0);
-    let health = silent(&[4]);
+    let health = unreachable(&[4]);
     let sets = settle(&nodes, &ring(4), &health);
     assert_eq!(replicas_on(&sets, 4), 0);
     let voters = topology_voters(&nodes, &ids(&[1, 2, 3, 4]), &health);
@@ -264,7 +267,7 @@ fn topology_voters_are_replaced_like_replicas() {
     let draining = |count| with_last(count, NodeState::Draining);
     let cases: [(Vec<NodeRecord>, &[u64], NodeHealth, &[u64]); 9] = [
         (active(7), &[1], lost(&[]), FIRST),
-        (active(7), FIRST, silent(&[2]), FIRST),
+        (active(7), FIRST, unreachable(&[2]), FIRST),
         (active(7), FIRST, lost(&[2]), &[1, 3, 4, 5, 6]),
         (active(7), &[1, 3, 4, 5, 6], lost(&[]), &[1, 3, 4, 5, 6]),
         (active(7), FIRST, lost(&[1, 2, 7]), FIRST),

@@ -1,9 +1,11 @@
-//! From facts to findings: what is wrong, how bad it is, and the next step to take.
+//! Turns facts into findings: the problem, its severity, and the next step to take.
 //!
-//! Need: whoever is woken at night reads what to do, not figures. Shape: pure functions. Each node judges itself
-//! ([`of_node`]) and tells its findings to whoever asks; the one that was asked adds what only all together show
-//! ([`of_cluster`]). So nodes of two releases understand each other: a finding is text, and a kind that is not known is
-//! [`FindingKind::Other`]. Invariant: a healthy cluster has none. Not here: how facts are had.
+//! An on-call operator needs instructions rather than raw metrics. All functions here are pure, and the facts are gathered elsewhere. Each
+//! node checks itself ([`node_findings`]) and reports its findings on request. The node that received the request adds those that need data
+//! from all nodes ([`cluster_findings`]).
+//!
+//! A finding is plain text, and an unknown kind becomes [`FindingKind::Other`], so nodes of different releases understand each other. A
+//! healthy cluster has no findings.
 
 mod cluster;
 
@@ -11,55 +13,55 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-pub use self::cluster::{ClusterFacts, Member, MemberFacts, SetFacts, of_cluster};
+pub use self::cluster::{ClusterFacts, ClusterMember, MemberFacts, SetFacts, cluster_findings};
 
-/// Free disk space that is little whatever the limit is, bytes.
-const DISK_LITTLE: u64 = 1 << 30;
-/// A certificate is to be renewed so long before its end, seconds.
-const RENEW_S: i64 = 30 * 86_400;
-/// A queue that gained fewer messages is not worth a word.
-pub const GAINED_MIN: u64 = 1_000;
+/// Free disk space below this many bytes is low, whatever the configured limit.
+const DISK_LOW_BYTES: u64 = 1 << 30;
+/// A certificate should be renewed this many seconds before it expires.
+const RENEW_BEFORE_S: i64 = 30 * 86_400;
+/// A queue that grew by fewer messages is not reported.
+pub const GROWTH_MIN: u64 = 1_000;
 
-/// How bad it is; the worst first.
+/// The severity of a finding. The worst sorts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// Clients are held up, or soon will be.
+    /// Clients are blocked, or soon will be.
     Critical,
-    /// Nothing is held up yet.
+    /// Clients are not blocked yet.
     Warning,
 }
 
-/// What is wrong, as a label.
+/// The category of a finding, used as a label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FindingKind {
-    /// A broker set, or the topology, is led by nobody.
+    /// A broker set or the topology has no leader.
     Majority,
-    /// A node does not answer.
+    /// A node is unreachable.
     Node,
     /// Disk space.
     Disk,
     /// Memory.
     Memory,
-    /// A certificate ends.
+    /// A certificate has expired or expires soon.
     Certificate,
-    /// A consumer acks nothing.
+    /// A consumer does not acknowledge its messages.
     Consumer,
-    /// A queue only grows.
+    /// A queue keeps growing.
     Queue,
-    /// Somebody holds clients back.
+    /// An operator has blocked connections.
     Connection,
-    /// Releases or levels differ.
+    /// Releases or feature levels differ.
     Release,
     /// A broker set, or the topology, has fewer voters than it should.
     Voters,
     /// A shovel does not run.
     Shovel,
-    /// Something a newer release knows.
+    /// A kind that only a newer release knows.
     Other,
 }
 
 impl Severity {
-    /// Both.
+    /// All severities.
     pub const ALL: [Self; 2] = [Self::Critical, Self::Warning];
 
     /// Its name.
@@ -72,7 +74,7 @@ impl Severity {
 }
 
 impl FindingKind {
-    /// All of them.
+    /// All kinds.
     pub const ALL: [Self; 12] = [
         Self::Majority,
         Self::Node,
@@ -107,18 +109,18 @@ impl FindingKind {
     }
 }
 
-/// Something that is wrong.
+/// A problem that was detected.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Finding {
-    /// How bad.
+    /// Its severity.
     pub severity: Severity,
-    /// Of which kind.
+    /// Its category.
     pub kind: FindingKind,
-    /// What it is about: a node, a set, a queue.
+    /// The affected node, broker set or queue.
     pub about: String,
-    /// What is wrong with it.
+    /// A description of the problem.
     pub what: String,
-    /// What to do next.
+    /// The recommended next step.
     pub next: String,
 }
 
@@ -138,7 +140,7 @@ impl Finding {
         self
     }
 
-    /// As programs and other nodes read it.
+    /// Encodes the finding for API clients and other nodes.
     pub fn to_json(&self) -> Value {
         json!({
             "severity": self.severity.name(),
@@ -149,7 +151,7 @@ impl Finding {
         })
     }
 
-    /// Another node's.
+    /// Decodes a finding from another node.
     pub fn from_json(value: &Value) -> Option<Self> {
         let text = |key: &str| value[key].as_str();
         let severity = text("severity")?;
@@ -166,48 +168,48 @@ impl Finding {
     }
 }
 
-/// A certificate that is served.
+/// A certificate that a listener serves.
 #[derive(Clone, Debug)]
 pub struct Certificate {
     /// Its subject.
     pub subject: String,
     /// Its file.
     pub file: String,
-    /// The protocol it is served to.
+    /// The protocol of its listener.
     pub protocol: &'static str,
-    /// Seconds since 1970.
-    pub ends_s: i64,
+    /// Its expiry time, in seconds since the Unix epoch.
+    pub expires_s: i64,
 }
 
 /// A channel that holds messages and settles none.
 #[derive(Clone, Debug)]
-pub struct Stuck {
+pub struct StuckChannel {
     /// The connection's name.
     pub connection: String,
     /// The channel's number.
     pub channel: u16,
-    /// Whose it is.
+    /// The connection's user.
     pub user: String,
     /// Tags and queues of its consumers.
     pub consumers: Vec<String>,
-    /// What it holds.
+    /// The number of unsettled messages.
     pub unsettled: u64,
-    /// For how long it has settled nothing.
-    pub quiet: Duration,
+    /// The time since it last settled a message.
+    pub idle_for: Duration,
 }
 
-/// A queue that only grows.
+/// A queue that keeps growing.
 #[derive(Clone, Debug)]
-pub struct Growing {
+pub struct GrowingQueue {
     /// `queue 'q' in vhost '/'`
     pub title: String,
-    /// Its length when that began.
+    /// Its length when the growth began.
     pub from: u64,
-    /// And by now.
+    /// Its current length.
     pub to: u64,
-    /// For how long.
-    pub long: Duration,
-    /// Its consumers.
+    /// The duration of the growth.
+    pub duration: Duration,
+    /// The number of its consumers.
     pub consumers: u32,
 }
 
@@ -222,34 +224,34 @@ pub struct FailedShovel {
     pub reason: String,
 }
 
-/// What a node knows of itself.
+/// The facts that a node gathers about itself.
 #[derive(Clone, Debug)]
 pub struct NodeFacts {
     /// Its name.
     pub node: String,
-    /// Its data folder.
-    pub folder: String,
-    /// Seconds since 1970.
+    /// Its data directory.
+    pub data_dir: String,
+    /// The current time, in seconds since the Unix epoch.
     pub now_s: i64,
     /// Memory in use and the watermark, bytes.
     pub memory: (u64, u64),
     /// Free disk space and its limit, bytes.
     pub disk: (u64, u64),
-    /// Certificates of its listeners, the one for peers too.
+    /// The certificates of its listeners, including the inter-node listener.
     pub certificates: Vec<Certificate>,
-    /// Of its connections.
-    pub stuck: Vec<Stuck>,
-    /// Of the sets it leads.
-    pub growing: Vec<Growing>,
-    /// Connections whose publishes somebody holds back.
+    /// The stuck channels of its connections.
+    pub stuck: Vec<StuckChannel>,
+    /// The growing queues in the broker sets that it leads.
+    pub growing: Vec<GrowingQueue>,
+    /// The number of connections on which an operator has blocked publishing.
     pub held: usize,
     /// The shovels on this node that do not run.
     pub shovels: Vec<FailedShovel>,
 }
 
-/// In the unit that says enough.
-fn span(span: Duration) -> String {
-    let s = span.as_secs();
+/// Formats a duration in a suitable unit.
+fn format_duration(format_duration: Duration) -> String {
+    let s = format_duration.as_secs();
     match s {
         0..120 => format!("{s} s"),
         120..7_200 => format!("{} min", s / 60),
@@ -262,12 +264,12 @@ fn mib(bytes: u64) -> String {
     format!("{} MiB", bytes >> 20)
 }
 
-/// What is wrong with a node by itself.
-pub fn of_node(facts: &NodeFacts) -> Vec<Finding> {
+/// Returns the findings that concern a single node.
+pub fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
     let disk = disk(facts).into_iter();
     let mut all: Vec<Finding> = disk.chain(memory(facts)).collect();
-    let ends = |one| certificate(facts, one);
-    all.extend(facts.certificates.iter().filter_map(ends));
+    let expiry_finding = |one| certificate(facts, one);
+    all.extend(facts.certificates.iter().filter_map(expiry_finding));
     all.extend(facts.stuck.iter().map(|one| stuck(&facts.node, one)));
     all.extend(facts.growing.iter().map(growing));
     all.extend(held(facts));
@@ -302,26 +304,26 @@ fn held(facts: &NodeFacts) -> Option<Finding> {
 
 fn disk(facts: &NodeFacts) -> Option<Finding> {
     let (free, limit) = facts.disk;
-    let (severity, then) = match free {
+    let (severity, consequence) = match free {
         _ if free < limit => (Severity::Critical, "publishers are blocked on every node"),
-        _ if free < DISK_LITTLE.max(limit.saturating_mul(2)) => (
+        _ if free < DISK_LOW_BYTES.max(limit.saturating_mul(2)) => (
             Severity::Warning,
             "publishers will be blocked below the limit",
         ),
         _ => return None,
     };
     let (free, limit) = (mib(free), mib(limit));
-    let what = format!("{free} of disk space is free and the limit is {limit}: {then}");
+    let what = format!("{free} of disk space is free and the limit is {limit}: {consequence}");
     let next = format!(
         "Free space on the disk that holds {}, or enlarge it. To find large queues: rabbitmqctl list_queues name messages message_bytes",
-        facts.folder
+        facts.data_dir
     );
     Some(Finding::new(severity, FindingKind::Disk, &facts.node, what).next(next))
 }
 
 fn memory(facts: &NodeFacts) -> Option<Finding> {
     let (used, limit) = facts.memory;
-    let (severity, then) = match used {
+    let (severity, consequence) = match used {
         _ if used > limit => (Severity::Critical, "publishers are blocked on every node"),
         _ if used > limit / 10 * 9 => (
             Severity::Warning,
@@ -330,29 +332,29 @@ fn memory(facts: &NodeFacts) -> Option<Finding> {
         _ => return None,
     };
     let (used, limit) = (mib(used), mib(limit));
-    let what = format!("{used} of memory is in use and the watermark is {limit}: {then}");
+    let what = format!("{used} of memory is in use and the watermark is {limit}: {consequence}");
     let next = "Give the node more memory, raise vm_memory_high_watermark, or use fewer connections and channels";
     Some(Finding::new(severity, FindingKind::Memory, &facts.node, what).next(next))
 }
 
 fn certificate(facts: &NodeFacts, one: &Certificate) -> Option<Finding> {
-    let left_s = one.ends_s - facts.now_s;
-    let ended = left_s <= 0;
-    let severity = match (ended, left_s < RENEW_S) {
+    let left_s = one.expires_s - facts.now_s;
+    let expired = left_s <= 0;
+    let severity = match (expired, left_s < RENEW_BEFORE_S) {
         (true, _) => Severity::Critical,
         (_, true) => Severity::Warning,
         _ => return None,
     };
-    let ago = span(Duration::from_secs(left_s.unsigned_abs()));
-    let when = match ended {
+    let ago = format_duration(Duration::from_secs(left_s.unsigned_abs()));
+    let when = match expired {
         true => format!("expired {ago} ago"),
         false => format!("expires in {ago}"),
     };
-    let whose = match one.protocol {
+    let usage = match one.protocol {
         "clustering" => "between nodes",
         protocol => protocol,
     };
-    let what = format!("the certificate {} ({whose}) {when}", one.subject);
+    let what = format!("the certificate {} ({usage}) {when}", one.subject);
     let next = format!(
         "Replace the certificate in {}, then send the process a SIGHUP",
         one.file
@@ -360,7 +362,7 @@ fn certificate(facts: &NodeFacts, one: &Certificate) -> Option<Finding> {
     Some(Finding::new(severity, FindingKind::Certificate, &facts.node, what).next(next))
 }
 
-fn stuck(node: &str, one: &Stuck) -> Finding {
+fn stuck(node: &str, one: &StuckChannel) -> Finding {
     let consumers = match one.consumers.is_empty() {
         true => String::new(),
         false => format!(" ({})", one.consumers.join(", ")),
@@ -371,7 +373,7 @@ fn stuck(node: &str, one: &Stuck) -> Finding {
         one.connection,
         one.user,
         one.unsettled,
-        span(one.quiet)
+        format_duration(one.idle_for)
     );
     let next = format!(
         "Check why the client does not acknowledge. To requeue its messages: rabbitmqctl close_connection \"{}\" stuck",
@@ -380,10 +382,10 @@ fn stuck(node: &str, one: &Stuck) -> Finding {
     Finding::new(Severity::Warning, FindingKind::Consumer, node, what).next(next)
 }
 
-fn growing(one: &Growing) -> Finding {
+fn growing(one: &GrowingQueue) -> Finding {
     let what = format!(
         "it has grown steadily for {}, from {} to {} messages, with {} consumers",
-        span(one.long),
+        format_duration(one.duration),
         one.from,
         one.to,
         one.consumers

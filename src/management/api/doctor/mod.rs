@@ -1,10 +1,11 @@
-//! What is wrong, for `leveret doctor`, `GET /api/leveret/doctor` and the metric `leveret_doctor_findings`.
+//! Cluster diagnostics for `leveret doctor`, `GET /api/leveret/doctor` and the metric `leveret_doctor_findings`.
 //!
-//! Need: one question that any node answers for the cluster, within 2 s, also when others are away. Shape: [`examine`] asks
-//! every member for its own findings and whom its replicas follow, and adds what only all together show. A task does so every
-//! [`EVERY`], for the metric and for health checks, which wait for nobody. Bounds: a node known to be away is not waited for;
-//! at most [`SHOWN_MAX`] findings of a kind from each node; the topology is locked for a few rows at a time.
-//! Not here: what is a finding ([`findings`]); what only time tells ([`trends`]).
+//! Any node can report on the entire cluster within 2 s, even if other nodes are unreachable. [`examine`] requests each member's findings
+//! and the leaders that its replicas follow, then adds the cluster-wide findings. A task does this every [`CHECK_INTERVAL`], so that the
+//! metric and health checks can use the last report without waiting.
+//!
+//! Nodes known to be unreachable are skipped. Each node reports at most [`FINDINGS_PER_KIND_MAX`] findings of each kind, and the topology
+//! is locked for only a few rows at a time. The rules are in [`findings`], and tracking over time is in [`trends`].
 
 mod findings;
 mod trends;
@@ -19,48 +20,48 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use self::findings::{
-    Certificate, ClusterFacts, FailedShovel, Finding, GAINED_MIN, Growing, Member, MemberFacts,
-    NodeFacts, SetFacts, Stuck,
+    Certificate, ClusterFacts, ClusterMember, FailedShovel, Finding, GROWTH_MIN, GrowingQueue,
+    MemberFacts, NodeFacts, SetFacts, StuckChannel,
 };
 pub use self::findings::{FindingKind, Severity};
 pub use self::trends::Trends;
 use super::error::ApiError;
-use super::{Api, ApiResponse, Context, Handled};
+use super::{Api, ApiResponse, Context, HandlerResult};
 use leveret_base::{Clock, ClusterLevel, NodeId, SetId, WallClock};
-use leveret_cluster::peer::control::{Ask, Told};
+use leveret_cluster::peer::control::{PeerRequest, PeerResponse};
 use leveret_core::alarm;
-use leveret_shovel::State;
+use leveret_shovel::ShovelState;
 use leveret_topology::QueueKind;
 
-const EVERY: Duration = Duration::from_secs(5);
-/// For how long a consumer may ack nothing, and a queue only grow.
-const PATIENCE: Duration = Duration::from_secs(600);
-const SHOWN_MAX: usize = 20;
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a consumer may acknowledge nothing, or a queue keep growing, before it is reported.
+const DEFAULT_STALL_THRESHOLD: Duration = Duration::from_secs(600);
+const FINDINGS_PER_KIND_MAX: usize = 20;
 /// A shovel that is still connecting after this many milliseconds counts as failed.
 const SHOVEL_START_MS: u64 = 10_000;
-/// Longest that a connection is waited for that is to say what it consumes.
-const DESCRIBE_LIMIT: Duration = Duration::from_millis(500);
+/// Maximum time to wait for a connection to list its consumers.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What the last examination found.
+/// The result of one examination of the cluster.
 #[derive(Clone, Debug, Default)]
 struct Report {
     nodes: usize,
     sets: usize,
-    unled: Vec<SetId>,
+    leaderless_sets: Vec<SetId>,
     leaders: BTreeMap<SetId, Option<NodeId>>,
     findings: Vec<Finding>,
 }
 
-/// See the module's head.
+/// Diagnostics state: the trends and the latest report.
 #[derive(Debug, Default)]
 pub struct Doctor {
-    /// What only time tells.
+    /// Queue and channel behaviour over time.
     pub trends: Trends,
     last: Mutex<Option<Report>>,
 }
 
 impl Doctor {
-    /// How many findings there are of each severity and kind; nothing before the first examination.
+    /// Returns the number of findings for each severity and kind. Empty before the first examination.
     pub fn counts(&self) -> Vec<(Severity, FindingKind, usize)> {
         let last = self.last.lock();
         let Some(report) = &*last else {
@@ -77,37 +78,37 @@ impl Doctor {
         all.map(|(severity, kind)| count(severity, kind)).collect()
     }
 
-    /// Who led each set when last examined, the topology too.
+    /// Returns the leader of each broker set and of the topology, as of the last examination.
     pub fn leaders(&self) -> BTreeMap<SetId, Option<NodeId>> {
         let last = self.last.lock();
         last.as_ref()
             .map_or_else(BTreeMap::new, |last| last.leaders.clone())
     }
 
-    /// Sets that nobody led when last examined, wherever they are.
-    pub fn unled(&self) -> Vec<SetId> {
+    /// Returns the broker sets that had no leader at the last examination, including those without a replica on this node.
+    pub fn leaderless_sets(&self) -> Vec<SetId> {
         let last = self.last.lock();
         last.as_ref()
-            .map_or_else(Vec::new, |last| last.unled.clone())
+            .map_or_else(Vec::new, |last| last.leaderless_sets.clone())
     }
 }
 
-/// Examines the cluster again and again until the node stops.
-pub async fn watch(api: &Arc<Api>) {
+/// Examines the cluster periodically until the node stops.
+pub async fn run_periodic_checks(api: &Arc<Api>) {
     loop {
-        let report = examine(api, PATIENCE).await;
+        let report = examine(api, DEFAULT_STALL_THRESHOLD).await;
         *api.doctor.last.lock() = Some(report);
         tokio::select! {
-            () = tokio::time::sleep(EVERY) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
             () = api.node.supervisor.stopping() => return,
         }
     }
 }
 
 /// `GET /api/leveret/doctor?patience=SECONDS`
-pub async fn answer(context: &Context) -> Handled {
-    let patience = match context.request.parameter("patience").map(str::parse) {
-        None => PATIENCE,
+pub async fn get_report(context: &Context) -> HandlerResult {
+    let threshold = match context.request.parameter("patience").map(str::parse) {
+        None => DEFAULT_STALL_THRESHOLD,
         Some(Ok(seconds)) => Duration::from_secs(seconds),
         Some(Err(_)) => {
             return Err(ApiError::bad_request(
@@ -115,7 +116,7 @@ pub async fn answer(context: &Context) -> Handled {
             ));
         }
     };
-    let report = examine(&context.api, patience).await;
+    let report = examine(&context.api, threshold).await;
     let worst = report.findings.first();
     Ok(ApiResponse::Json(json!({
         "status": worst.map_or("ok", |worst| worst.severity.name()),
@@ -126,27 +127,29 @@ pub async fn answer(context: &Context) -> Handled {
     })))
 }
 
-async fn examine(api: &Arc<Api>, patience: Duration) -> Report {
+async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     let cluster = &api.node.cluster;
-    let away = cluster.away();
-    let others = cluster.others().into_iter().map(|(node, ..)| node);
-    let others: Vec<NodeId> = others.filter(|node| !away.contains_key(node)).collect();
-    let question = json!({"what": "doctor", "patience": patience.as_secs()});
-    let asked = cluster.ask_figures(question.to_string().into(), Some(&others));
-    let (own, answers) = tokio::join!(told(api, &question), asked);
-    let mut told = BTreeMap::from([(cluster.node(), own)]);
-    told.extend(answers.into_iter().filter_map(|answer| {
-        let value = serde_json::from_slice(&answer.answer?).ok()?;
-        Some((answer.node, value))
+    let unreachable = cluster.unreachable_nodes();
+    let others = cluster.other_nodes().into_iter().map(|(node, ..)| node);
+    let others: Vec<NodeId> = others
+        .filter(|node| !unreachable.contains_key(node))
+        .collect();
+    let request = json!({"what": "doctor", "patience": threshold.as_secs()});
+    let peer_requests = cluster.request_stats(request.to_string().into(), Some(&others));
+    let (local, responses) = tokio::join!(local_report(api, &request), peer_requests);
+    let mut reports = BTreeMap::from([(cluster.node(), local)]);
+    reports.extend(responses.into_iter().filter_map(|response| {
+        let value = serde_json::from_slice(&response.answer?).ok()?;
+        Some((response.node, value))
     }));
-    let seen = |node: NodeId| match told.get(&node) {
-        None => MemberFacts::Away(away.get(&node).copied()),
-        Some(told) => read(told).unwrap_or(MemberFacts::Older),
+    let member_facts = |node: NodeId| match reports.get(&node) {
+        None => MemberFacts::Unreachable(unreachable.get(&node).copied()),
+        Some(reports) => parse_member_facts(reports).unwrap_or(MemberFacts::OlderRelease),
     };
-    // A group's leader knows its voters. The record may be ahead of them.
-    let led_voters = |set: SetId| {
-        let mut lists = told.values();
-        let list = lists.find_map(|told| told["voters"][set.to_string()].as_array())?;
+    // Prefer the voters that the Raft leader reports, because the topology record may be ahead of the actual membership.
+    let voters_from_leader = |set: SetId| {
+        let mut lists = reports.values();
+        let list = lists.find_map(|reports| reports["voters"][set.to_string()].as_array())?;
         Some(list.iter().filter_map(Value::as_u64).map(NodeId).collect())
     };
     let voters = cluster.topology_group().members().voters;
@@ -158,47 +161,49 @@ async fn examine(api: &Arc<Api>, patience: Duration) -> Report {
     let mut facts = cluster.topology.read(|topology| ClusterFacts {
         nodes: topology
             .nodes()
-            .map(|node| Member {
+            .map(|node| ClusterMember {
                 id: node.id,
                 name: node.name.clone(),
                 leaving: node.is_leaving(),
-                seen: seen(node.id),
+                response: member_facts(node.id),
             })
             .collect(),
         sets: topology
             .sets()
             .map(|set| SetFacts {
                 id: set.id,
-                members: led_voters(set.id).unwrap_or_else(|| set.members.clone()),
+                members: voters_from_leader(set.id).unwrap_or_else(|| set.members.clone()),
                 queues: topology.queues_in(set.id),
             })
             .collect(),
         level: topology.level(),
     });
     facts.sets.insert(0, topology);
-    let mut found = findings::of_cluster(&facts);
-    let theirs = told.values().filter_map(|told| told["findings"].as_array());
-    found.extend(theirs.flatten().filter_map(Finding::from_json));
+    let mut found = findings::cluster_findings(&facts);
+    let node_findings = reports
+        .values()
+        .filter_map(|reports| reports["findings"].as_array());
+    found.extend(node_findings.flatten().filter_map(Finding::from_json));
     found.sort();
     Report {
         nodes: facts.nodes.len(),
         sets: facts.sets.len() - 1,
-        unled: facts.unled(),
+        leaderless_sets: facts.leaderless(),
         leaders: facts.leaders(),
         findings: found,
     }
 }
 
-/// What a node says of itself; nothing if its release does not know the question.
-fn read(told: &Value) -> Option<MemberFacts> {
+/// Parses a node's report. Returns `None` if the node's release does not support the request.
+fn parse_member_facts(report: &Value) -> Option<MemberFacts> {
     let leader = |(set, leader): (&String, &Value)| {
         let set = SetId(set.parse().ok()?);
         Some((set, leader.as_u64().map(NodeId)))
     };
-    Some(MemberFacts::Here {
-        release: told["release"].as_str()?.to_owned(),
-        knows: ClusterLevel(u8::try_from(told["knows"].as_u64()?).ok()?),
-        leaders: told["leaders"]
+    Some(MemberFacts::Reachable {
+        release: report["release"].as_str()?.to_owned(),
+        max_level: ClusterLevel(u8::try_from(report["knows"].as_u64()?).ok()?),
+        leaders: report["leaders"]
             .as_object()?
             .iter()
             .filter_map(leader)
@@ -206,13 +211,13 @@ fn read(told: &Value) -> Option<MemberFacts> {
     })
 }
 
-/// This node's answer.
-pub async fn told(api: &Api, question: &Value) -> Value {
-    let patience = question["patience"].as_u64();
-    let patience = patience.map_or(PATIENCE, Duration::from_secs);
+/// Builds this node's report: its release, feature level, leaders, voters and findings.
+pub async fn local_report(api: &Api, request: &Value) -> Value {
+    let threshold = request["patience"].as_u64();
+    let threshold = threshold.map_or(DEFAULT_STALL_THRESHOLD, Duration::from_secs);
     let cluster = &api.node.cluster;
-    let knows = match cluster.told(Ask::Level).await {
-        Told::Level(knows) => knows,
+    let supported_level = match cluster.handle_request(PeerRequest::Level).await {
+        PeerResponse::Level(supported_level) => supported_level,
         _ => ClusterLevel::FIRST,
     };
     let (mut leaders, mut voters) = (serde_json::Map::new(), serde_json::Map::new());
@@ -224,29 +229,29 @@ pub async fn told(api: &Api, question: &Value) -> Value {
         }
         leaders.insert(set, json!(leader.map(|leader| leader.0)));
     }
-    let facts = facts(api, patience).await;
-    let findings = findings::of_node(&facts);
+    let facts = collect_node_facts(api, threshold).await;
+    let findings = findings::node_findings(&facts);
     json!({
         "release": env!("CARGO_PKG_VERSION"),
-        "knows": knows.0,
+        "knows": supported_level.0,
         "leaders": leaders,
         "voters": voters,
         "findings": findings.iter().map(Finding::to_json).collect::<Value>(),
     })
 }
 
-async fn facts(api: &Api, patience: Duration) -> NodeFacts {
+async fn collect_node_facts(api: &Api, threshold: Duration) -> NodeFacts {
     let usage = alarm::measure(&api.limits.data_dir);
     NodeFacts {
         node: api.names.node.clone(),
-        folder: api.limits.data_dir.display().to_string(),
+        data_dir: api.limits.data_dir.display().to_string(),
         now_s: i64::try_from(WallClock.now().0 / 1000).unwrap_or(i64::MAX),
         memory: (usage.memory_bytes, api.limits.memory_bytes()),
         disk: (usage.disk_free_bytes, api.limits.disk_free_bytes()),
         certificates: certificates(api),
-        stuck: stuck(api, patience).await,
-        growing: growing(api, patience),
-        held: api.node.clients.held(),
+        stuck: stuck_channels(api, threshold).await,
+        growing: growing_queues(api, threshold),
+        held: api.node.clients.held_count(),
         shovels: failed_shovels(api),
     }
 }
@@ -256,9 +261,9 @@ fn failed_shovels(api: &Api) -> Vec<FailedShovel> {
     let failed = api.shovels.all().into_iter().filter_map(|view| {
         let waited_ms = now.since(view.since).0;
         let reason = match view.state {
-            State::Terminated { reason } => reason,
+            ShovelState::Terminated { reason } => reason,
             // A shovel that was created just now has no start time yet.
-            State::Starting if view.since.0 > 0 && waited_ms >= SHOVEL_START_MS => {
+            ShovelState::Starting if view.since.0 > 0 && waited_ms >= SHOVEL_START_MS => {
                 format!("it has been connecting for {} s", waited_ms / 1000)
             }
             _ => return None,
@@ -269,87 +274,89 @@ fn failed_shovels(api: &Api) -> Vec<FailedShovel> {
             reason,
         })
     });
-    failed.take(SHOWN_MAX).collect()
+    failed.take(FINDINGS_PER_KIND_MAX).collect()
 }
 
-/// Every certificate that is served, of listeners and their authorities.
+/// Returns the certificates of all TLS listeners, including their CA certificates.
 pub fn certificates(api: &Api) -> Vec<Certificate> {
     let mut all = Vec::new();
     for listener in &api.listeners {
         let Some(tls) = &listener.tls else { continue };
         let certificates = tls.certificates();
-        for (path, some) in [&certificates.own]
+        for (path, chain) in [&certificates.own]
             .into_iter()
             .chain(&certificates.authorities)
         {
-            all.extend(some.iter().map(|one| Certificate {
+            all.extend(chain.iter().map(|one| Certificate {
                 subject: one.subject.clone(),
                 file: path.display().to_string(),
                 protocol: listener.protocol,
-                ends_s: one.ends_s,
+                expires_s: one.expires_s,
             }));
         }
     }
     all
 }
 
-/// The channels of this node that have held messages for longest and acked none.
-async fn stuck(api: &Api, patience: Duration) -> Vec<Stuck> {
+/// Returns this node's channels that have held messages the longest without acknowledging any.
+async fn stuck_channels(api: &Api, threshold: Duration) -> Vec<StuckChannel> {
     let now = Instant::now();
-    let mut quiet = api.doctor.trends.quiet(patience, now);
+    let mut quiet = api.doctor.trends.stalled(threshold, now);
     quiet.sort_by_key(|(channel, quiet)| (quiet.since, *channel));
-    quiet.truncate(SHOWN_MAX);
-    let told = quiet
+    quiet.truncate(FINDINGS_PER_KIND_MAX);
+    let lookups = quiet
         .into_iter()
         .map(|((session, number), quiet)| async move {
             let client = api.node.clients.get(session)?;
-            let described = client.describe(DESCRIBE_LIMIT).await.unwrap_or_default();
+            let described = client.describe(DESCRIBE_TIMEOUT).await.unwrap_or_default();
             let mut channels = described.channels.iter();
             let channel = channels.find(|channel| channel.state.number == number);
             let consumers = channel.into_iter().flat_map(|channel| &channel.consumers);
             let topology = &api.node.cluster.topology;
-            let consumers = consumers.take(SHOWN_MAX).map(|one| {
+            let consumers = consumers.take(FINDINGS_PER_KIND_MAX).map(|one| {
                 let title =
                     topology.read(|topology| Some(topology.queue_by_id(one.queue)?.title()));
                 format!("{} on {}", one.tag, title.unwrap_or_default())
             });
-            Some(Stuck {
+            Some(StuckChannel {
                 connection: client.name(),
                 channel: number,
                 user: client.user.to_string(),
                 consumers: consumers.collect(),
                 unsettled: quiet.unsettled,
-                quiet: now.duration_since(quiet.since),
+                idle_for: now.duration_since(quiet.since),
             })
         });
-    let told = futures_util::future::join_all(told).await;
-    told.into_iter().flatten().collect()
+    let lookups = futures_util::future::join_all(lookups).await;
+    lookups.into_iter().flatten().collect()
 }
 
-/// The queues this node leads that have gained most. A stream is to grow.
-fn growing(api: &Api, patience: Duration) -> Vec<Growing> {
+/// Returns the queues led by this node that have grown the most. Streams are excluded, because they are expected to grow.
+fn growing_queues(api: &Api, threshold: Duration) -> Vec<GrowingQueue> {
     let now = Instant::now();
     let cluster = &api.node.cluster;
-    let mut growing = api.doctor.trends.growing(patience, now);
-    growing.retain(|(_, _, growth)| growth.peak - growth.from >= GAINED_MIN);
-    growing.sort_by_key(|(_, queue, growth)| (Reverse(growth.peak - growth.from), *queue));
-    let growing = growing.into_iter().filter_map(|(set, queue, growth)| {
-        let handle = cluster.set(set)?;
-        if !handle.group().is_none_or(|group| group.is_leader()) {
-            return None;
-        }
-        let title = cluster.topology.read(|topology| {
-            let record = topology.queue_by_id(queue)?;
-            (record.kind != QueueKind::Stream).then(|| record.title())
-        })?;
-        let stats = handle.with(|replica| replica.machine().queue_stats(queue));
-        Some(Growing {
-            title,
-            from: growth.from,
-            to: growth.peak,
-            long: now.duration_since(growth.since),
-            consumers: stats.flatten()?.consumers,
-        })
-    });
-    growing.take(SHOWN_MAX).collect()
+    let mut growing_queues = api.doctor.trends.growing(threshold, now);
+    growing_queues.retain(|(_, _, growth)| growth.peak - growth.from >= GROWTH_MIN);
+    growing_queues.sort_by_key(|(_, queue, growth)| (Reverse(growth.peak - growth.from), *queue));
+    let growing_queues = growing_queues
+        .into_iter()
+        .filter_map(|(set, queue, growth)| {
+            let handle = cluster.set(set)?;
+            if !handle.group().is_none_or(|group| group.is_leader()) {
+                return None;
+            }
+            let title = cluster.topology.read(|topology| {
+                let record = topology.queue_by_id(queue)?;
+                (record.kind != QueueKind::Stream).then(|| record.title())
+            })?;
+            let stats = handle.with(|replica| replica.machine().queue_stats(queue));
+            Some(GrowingQueue {
+                title,
+                from: growth.from,
+                to: growth.peak,
+                duration: now.duration_since(growth.since),
+                consumers: stats.flatten()?.consumers,
+            })
+        });
+    growing_queues.take(FINDINGS_PER_KIND_MAX).collect()
 }

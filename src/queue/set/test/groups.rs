@@ -1,16 +1,16 @@
-//! Message groups one by one: who waits for whom, through returns, deadlines and snapshots.
+//! Tests of message groups: ordering across requeues, timeouts and snapshots.
 
-use super::script::{Q, Set, delivered, plain};
+use super::script::{Q, TestSet, delivered, plain};
 use super::twin::received;
 use crate::set::*;
 use leveret_base::*;
 
 const NONE: [u64; 0] = [];
 
-fn new(config: QueueConfig) -> Set {
-    let mut set = Set::new(plain());
+fn new(config: QueueConfig) -> TestSet {
+    let mut set = TestSet::new(plain());
     let (queue, level) = (Q, ClusterLevel::FIFTH);
-    set.run(Command::Raise { level });
+    set.run(Command::EnableLevel { level });
     set.run(Command::Delete {
         queue,
         if_unused: false,
@@ -24,16 +24,16 @@ fn new(config: QueueConfig) -> Set {
     set
 }
 
-/// One message of each group, each in an entry of its own; the index of the first entry.
-fn publish(set: &mut Set, groups: &[u32]) -> u64 {
+/// Publishes one message for each group, each in its own entry. Returns the index of the first entry.
+fn publish(set: &mut TestSet, groups: &[u32]) -> u64 {
     let from = set.index + 1;
     for group in groups {
-        publish_late(set, *group, None);
+        publish_delayed(set, *group, None);
     }
     from
 }
 
-fn publish_late(set: &mut Set, group: u32, delay: Option<Millis>) -> Vec<Effect> {
+fn publish_delayed(set: &mut TestSet, group: u32, delay: Option<Millis>) -> Vec<Effect> {
     set.run(Command::Enqueue(Enqueue {
         queue: Q,
         first: Position::new(set.index + 1, 0),
@@ -46,30 +46,30 @@ fn publish_late(set: &mut Set, group: u32, delay: Option<Millis>) -> Vec<Effect>
     }))
 }
 
-/// Which entries' messages a receive brings, and their leases.
-fn receive(set: &mut Set, count: u32) -> (Vec<u64>, Vec<Delivery>) {
-    let wish = Wish {
+/// Receives messages, and returns their entry indexes and their leases.
+fn receive(set: &mut TestSet, count: u32) -> (Vec<u64>, Vec<Delivery>) {
+    let options = ReceiveOptions {
         count,
         bytes: u64::MAX,
         visibility: None,
         wait: false,
     };
-    let leases = received(&set.run(Command::Receive { queue: Q, wish }));
+    let leases = received(&set.run(Command::Receive { queue: Q, options }));
     let entries = leases.iter().map(|one| one.first.index());
     (entries.collect(), leases)
 }
 
-fn settle(set: &mut Set, lease: &Delivery, outcome: Outcome) -> Vec<Effect> {
+fn settle(set: &mut TestSet, lease: &Delivery, outcome: Outcome) -> Vec<Effect> {
     set.settle(lease.consumer.0, lease.first_no, lease.first_no, outcome)
 }
 
-fn given(effects: &[Effect]) -> Vec<u64> {
-    let places = delivered(effects).into_iter();
-    places.map(|handed| handed.2.0).collect()
+fn delivered_entries(effects: &[Effect]) -> Vec<u64> {
+    let deliveries = delivered(effects).into_iter();
+    deliveries.map(|delivery| delivery.2.0).collect()
 }
 
-/// What a node does that starts with a snapshot.
-fn restart(set: &mut Set) {
+/// Restores the state machine from a snapshot, as a restarting node does.
+fn restart(set: &mut TestSet) {
     let bytes = set.machine.snapshot();
     let digest = set.machine.digest();
     set.machine = SetMachine::restore(&bytes, Box::<MemoryPages>::default()).unwrap();
@@ -81,14 +81,27 @@ fn restart(set: &mut Set) {
 fn a_consumer_gets_one_of_each_group_and_the_next_once_that_is_settled() {
     let mut set = new(plain());
     let at = publish(&mut set, &[1, 1, 2, 1, 2, 0, 0]);
-    assert_eq!(given(&set.consume(7, 9)), [at, at + 2, at + 5, at + 6]);
-    assert_eq!(given(&set.consume(8, 9)), NONE, "nor does another");
-    assert_eq!(given(&set.settle(7, 2, 2, Outcome::Ack)), [at + 4]);
-    assert_eq!(given(&set.settle(7, 1, 1, Outcome::Ack)), [at + 1]);
+    assert_eq!(
+        delivered_entries(&set.consume(7, 9)),
+        [at, at + 2, at + 5, at + 6]
+    );
+    assert_eq!(
+        delivered_entries(&set.consume(8, 9)),
+        NONE,
+        "a second consumer gets nothing either"
+    );
+    assert_eq!(
+        delivered_entries(&set.settle(7, 2, 2, Outcome::Ack)),
+        [at + 4]
+    );
+    assert_eq!(
+        delivered_entries(&set.settle(7, 1, 1, Outcome::Ack)),
+        [at + 1]
+    );
 }
 
 #[test]
-fn a_receive_gets_what_there_is_of_a_group_and_then_nobody_until_all_of_it_is_done() {
+fn receive_takes_several_of_a_group_and_locks_it_until_all_are_settled() {
     let mut set = new(plain());
     let at = publish(&mut set, &[1, 2, 1, 2, 1, 1]);
     let (first, leases) = receive(&mut set, 3);
@@ -96,14 +109,14 @@ fn a_receive_gets_what_there_is_of_a_group_and_then_nobody_until_all_of_it_is_do
     assert_eq!(receive(&mut set, 9).0, [at + 1, at + 3]);
     settle(&mut set, &leases[0], Outcome::Ack);
     settle(&mut set, &leases[1], Outcome::Requeue { failed: false });
-    assert_eq!(receive(&mut set, 9).0, NONE, "one is out still");
+    assert_eq!(receive(&mut set, 9).0, NONE, "one message is still leased");
     restart(&mut set);
     settle(&mut set, &leases[2], Outcome::Ack);
     assert_eq!(receive(&mut set, 9).0, [at + 2, at + 5]);
 }
 
 #[test]
-fn what_comes_back_by_its_deadline_is_before_what_was_published_later() {
+fn timed_out_message_precedes_later_publishes() {
     let mut set = new(plain());
     let at = publish(&mut set, &[1, 1, 2]);
     assert_eq!(receive(&mut set, 1).0, [at]);
@@ -114,7 +127,7 @@ fn what_comes_back_by_its_deadline_is_before_what_was_published_later() {
 }
 
 #[test]
-fn a_next_try_holds_its_group_back_and_a_delay_does_not() {
+fn pending_retry_locks_its_group_but_an_initial_delay_does_not() {
     let retry = DelayedRetry {
         failed: true,
         returned: true,
@@ -125,10 +138,10 @@ fn a_next_try_holds_its_group_back_and_a_delay_does_not() {
         delayed_retry: Some(retry),
         ..plain()
     });
-    publish_late(&mut set, 1, Some(Millis(40)));
+    publish_delayed(&mut set, 1, Some(Millis(40)));
     let at = publish(&mut set, &[1, 1, 2]);
     let (first, leases) = receive(&mut set, 1);
-    assert_eq!(first, [at], "the delayed one is in nobody's way");
+    assert_eq!(first, [at], "the delayed message does not block its group");
     settle(&mut set, &leases[0], Outcome::Requeue { failed: true });
     restart(&mut set);
     assert_eq!(receive(&mut set, 9).0, [at + 2]);
@@ -137,30 +150,30 @@ fn a_next_try_holds_its_group_back_and_a_delay_does_not() {
 }
 
 #[test]
-fn who_waits_is_told_when_a_group_is_free_again() {
+fn waiting_node_is_notified_when_a_group_is_unlocked() {
     let mut set = new(plain());
     publish(&mut set, &[1, 1]);
     let (_, leases) = receive(&mut set, 1);
-    let wish = Wish {
+    let options = ReceiveOptions {
         count: 1,
         bytes: 1,
         visibility: None,
         wait: true,
     };
-    let told = |effects: &[Effect]| {
+    let notified = |effects: &[Effect]| {
         let mut effects = effects.iter();
         effects.any(|effect| matches!(effect, Effect::Available(_, Q)))
     };
-    let answer = set.run(Command::Receive { queue: Q, wish });
-    assert!(received(&answer).is_empty() && !told(&answer));
-    assert!(!told(&publish_late(&mut set, 1, None)));
-    assert!(told(&settle(&mut set, &leases[0], Outcome::Ack)));
+    let response = set.run(Command::Receive { queue: Q, options });
+    assert!(received(&response).is_empty() && !notified(&response));
+    assert!(!notified(&publish_delayed(&mut set, 1, None)));
+    assert!(notified(&settle(&mut set, &leases[0], Outcome::Ack)));
 }
 
 #[test]
-fn a_backlog_of_one_group_is_passed_over_up_to_a_limit_and_waits_in_pages() {
+fn backlog_of_a_locked_group_is_skipped_up_to_a_limit() {
     let mut set = new(plain());
-    let ahead = limits::GROUPS_AHEAD_MAX as u32;
+    let ahead = limits::GROUP_BLOCKED_MAX as u32;
     let first = Position::new(set.index + 1, 0);
     let run = Enqueue {
         queue: Q,
@@ -176,24 +189,28 @@ fn a_backlog_of_one_group_is_passed_over_up_to_a_limit_and_waits_in_pages() {
     assert_eq!(receive(&mut set, 1).0.len(), 1);
     let at = publish(&mut set, &[2]);
     let (other, leases) = receive(&mut set, 1);
-    assert_eq!(other, [at], "all before it are passed over");
+    assert_eq!(other, [at], "all earlier messages are skipped");
     settle(&mut set, &leases[0], Outcome::Ack);
     publish(&mut set, &[1, 1, 2]);
-    assert_eq!(receive(&mut set, 1).0, NONE, "so many that no more are");
+    assert_eq!(
+        receive(&mut set, 1).0,
+        NONE,
+        "the limit of skipped messages is reached"
+    );
     set.tick(100);
     let (again, _) = receive(&mut set, 1);
     assert_eq!(again, [first.index()]);
 }
 
 #[test]
-fn who_repeats_a_publish_is_told_how_the_first_was_called() {
+fn duplicate_publish_reports_the_original_id() {
     let mut set = new(QueueConfig {
-        once: Some(Millis(50)),
+        deduplication: Some(Millis(50)),
         ..plain()
     });
-    let send = |set: &mut Set, id| {
-        let first = Some(First { id, number: 7 });
-        let key = Key {
+    let send = |set: &mut TestSet, id| {
+        let first = Some(OriginalPublish { id, number: 7 });
+        let key = DeduplicationKey {
             name: 1,
             number: 0,
             first,
@@ -210,7 +227,7 @@ fn who_repeats_a_publish_is_told_how_the_first_was_called() {
         };
         let mut effects = set.run(Command::publish(run, Some(key))).into_iter();
         effects.find_map(|effect| match effect {
-            Effect::Repeats(_, first) => Some(first.id),
+            Effect::Duplicate(_, first) => Some(first.id),
             _ => None,
         })
     };
@@ -223,21 +240,25 @@ fn who_repeats_a_publish_is_told_how_the_first_was_called() {
 }
 
 #[test]
-fn below_its_level_a_queue_has_no_groups() {
-    let mut set = Set::new(QueueConfig {
+fn groups_need_their_feature_level() {
+    let mut set = TestSet::new(QueueConfig {
         groups: true,
         ..plain()
     });
     let at = publish(&mut set, &[1, 1]);
-    assert_eq!(given(&set.consume(7, 9)), [at, at + 1]);
+    assert_eq!(delivered_entries(&set.consume(7, 9)), [at, at + 1]);
     let level = ClusterLevel::FIFTH;
-    set.run(Command::Raise { level });
+    set.run(Command::EnableLevel { level });
     let config = Box::new(QueueConfig {
         groups: true,
         ..plain()
     });
     set.run(Command::Configure { queue: Q, config });
     let at = publish(&mut set, &[1, 1]);
-    assert_eq!(given(&set.consume(8, 9)), NONE, "consumer 7 got them");
+    assert_eq!(
+        delivered_entries(&set.consume(8, 9)),
+        NONE,
+        "consumer 7 got them"
+    );
     assert!(!set.machine.queue_config(Q).unwrap().groups, "{at}");
 }

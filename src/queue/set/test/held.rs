@@ -1,6 +1,6 @@
-//! What consumers hold, read from the state, is what was delivered to them and has not ended.
+//! Tests that the held messages read from the state match the unsettled deliveries.
 
-use super::script::{Set, delivered, plain};
+use super::script::{TestSet, delivered, plain};
 use crate::set::*;
 use leveret_base::*;
 
@@ -9,19 +9,19 @@ const PIPE: PipeId = PipeId {
     incarnation: 1,
 };
 
-fn held(set: &Set, consumer: u64) -> Held {
+fn held(set: &TestSet, consumer: u64) -> HeldMessages {
     set.machine.held(PIPE)[&(SessionId(consumer), ConsumerId(consumer))].clone()
 }
 
-fn runs(held: &Held) -> Vec<(u64, Position, u32)> {
+fn runs(held: &HeldMessages) -> Vec<(u64, Position, u32)> {
     let runs = held.deliveries.iter();
     runs.map(|run| (run.first_no, run.first, run.count))
         .collect()
 }
 
 #[test]
-fn what_is_held_is_what_was_delivered_less_what_was_settled() {
-    let mut set = Set::new(plain());
+fn held_messages_are_the_unsettled_deliveries() {
+    let mut set = TestSet::new(plain());
     set.consume(1, 6);
     set.publish(4);
     set.publish(4);
@@ -47,19 +47,22 @@ fn what_is_held_is_what_was_delivered_less_what_was_settled() {
     set.run(Command::Unsubscribe {
         consumer: ConsumerId(1),
     });
-    assert!(!held(&set, 1).attached, "only what it holds keeps it");
+    assert!(
+        !held(&set, 1).attached,
+        "it remains only because of its leases"
+    );
     set.settle(1, 1, 100, Outcome::Ack);
     assert!(set.machine.held(PIPE).is_empty());
 }
 
 #[test]
-fn what_is_on_its_way_without_acks_is_held_until_it_was_sent() {
-    let mut set = Set::new(plain());
+fn no_ack_deliveries_are_held_until_sent() {
+    let mut set = TestSet::new(plain());
     set.consume_as(1, 0, |c| {
         (c.no_ack, c.until_sent, c.credit) = (true, true, Credit::Window(5));
     });
-    let given = set.publish(7);
-    assert_eq!(delivered(&given).len(), 1);
+    let effects = set.publish(7);
+    assert_eq!(delivered(&effects).len(), 1);
     let entry = set.index;
     assert_eq!(runs(&held(&set, 1)), [(1, Position::new(entry, 0), 5)]);
     set.run(Command::Grant {
@@ -72,8 +75,8 @@ fn what_is_on_its_way_without_acks_is_held_until_it_was_sent() {
 }
 
 #[test]
-fn others_pipes_are_not_told_of() {
-    let mut set = Set::new(plain());
+fn consumers_of_other_pipes_are_not_reported() {
+    let mut set = TestSet::new(plain());
     set.consume(1, 6);
     let later = PipeId {
         incarnation: 2,

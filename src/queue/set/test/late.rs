@@ -1,6 +1,6 @@
-//! What consumers hear of leases that ended, who is the single active consumer, and what a queue retains.
+//! Tests of lease timeouts, the single active consumer, and messages that a queue keeps until they are sent.
 
-use super::script::{Set, dead, delivered, plain};
+use super::script::{TestSet, dead, delivered, plain};
 use crate::set::*;
 use leveret_base::*;
 
@@ -15,44 +15,53 @@ fn timed_out(effects: &[Effect]) -> Vec<(u64, bool, u64)> {
 }
 
 #[test]
-fn a_consumer_that_is_too_slow_goes_on_or_is_cancelled_or_loses_its_channel() {
+fn lease_timeout_is_ignored_or_cancels_the_consumer_or_closes_its_channel() {
     let table = [
-        (Overdue::Nothing, None, vec![], Some(1)),
-        (Overdue::Cancel, None, vec![(1, false, 100)], Some(2)),
-        (Overdue::Close, None, vec![(1, true, 100)], Some(2)),
-        (Overdue::Close, Some(Overdue::Nothing), vec![], Some(1)),
+        (TimeoutAction::Nothing, None, vec![], Some(1)),
+        (TimeoutAction::Cancel, None, vec![(1, false, 100)], Some(2)),
+        (TimeoutAction::Close, None, vec![(1, true, 100)], Some(2)),
         (
-            Overdue::Nothing,
-            Some(Overdue::Cancel),
+            TimeoutAction::Close,
+            Some(TimeoutAction::Nothing),
+            vec![],
+            Some(1),
+        ),
+        (
+            TimeoutAction::Nothing,
+            Some(TimeoutAction::Cancel),
             vec![(1, false, 100)],
             Some(2),
         ),
     ];
-    for (of_queue, of_consumer, heard, next) in table {
-        let mut set = Set::new(QueueConfig {
-            overdue: of_queue,
+    for (of_queue, of_consumer, expected_timeouts, next) in table {
+        let mut set = TestSet::new(QueueConfig {
+            timeout_action: of_queue,
             ..plain()
         });
-        set.consume_as(1, 2, |c| c.overdue = of_consumer);
+        set.consume_as(1, 2, |c| c.timeout_action = of_consumer);
         set.publish(1);
         set.tick(50);
         set.publish(1);
         let late = set.tick(50);
-        assert_eq!(timed_out(&late), heard, "{of_queue:?} {of_consumer:?}");
+        assert_eq!(
+            timed_out(&late),
+            expected_timeouts,
+            "{of_queue:?} {of_consumer:?}"
+        );
         let more = set.consume(2, 5);
         let again = delivered(&late).into_iter().chain(delivered(&more));
         let to: Vec<_> = again.map(|d| (d.0, d.2.0, d.4)).collect();
         assert_eq!(to.first(), Some(&(next.unwrap(), 4, true)), "{of_queue:?}");
-        assert_eq!(to.len(), 1, "what is leased for longer stays leased");
+        assert_eq!(to.len(), 1, "the later lease is still active");
         set.settle(1, 2, 2, Outcome::Ack);
         assert_eq!(set.machine.totals().acked, 1, "and may still be settled");
     }
 }
 
 #[test]
-fn what_basic_get_took_and_kept_too_long_closes_its_channel() {
-    let mut set = Set::new(QueueConfig {
-        overdue: Overdue::Cancel,
+fn basic_get_timeout_closes_the_channel() {
+    let mut set = TestSet::new(QueueConfig {
+        timeout_action: TimeoutAction::Cancel,
         ..plain()
     });
     set.publish(1);
@@ -68,9 +77,9 @@ fn what_basic_get_took_and_kept_too_long_closes_its_channel() {
 }
 
 #[test]
-fn a_queue_that_lives_for_its_consumers_goes_when_the_last_one_was_too_slow() {
-    let mut set = Set::new(QueueConfig {
-        overdue: Overdue::Cancel,
+fn auto_delete_queue_is_deleted_when_its_last_consumer_times_out() {
+    let mut set = TestSet::new(QueueConfig {
+        timeout_action: TimeoutAction::Cancel,
         auto_delete: true,
         ..plain()
     });
@@ -78,7 +87,7 @@ fn a_queue_that_lives_for_its_consumers_goes_when_the_last_one_was_too_slow() {
     set.publish(2);
     let late = set.tick(100);
     assert_eq!(timed_out(&late), [(1, false, 100)]);
-    assert_eq!(late.last(), Some(&Effect::QueueGone(Q)));
+    assert_eq!(late.last(), Some(&Effect::QueueDeleted(Q)));
     assert_eq!(set.machine.live().total(), 0);
 }
 
@@ -92,7 +101,7 @@ fn by_priority() -> QueueConfig {
 
 #[test]
 fn a_higher_priority_takes_over_once_the_active_consumer_holds_nothing() {
-    let mut set = Set::new(by_priority());
+    let mut set = TestSet::new(by_priority());
     set.consume(1, 5);
     set.publish(2);
     assert!(delivered(&set.consume_as(2, 5, |c| c.priority = 3)).is_empty());
@@ -111,24 +120,24 @@ fn a_higher_priority_takes_over_once_the_active_consumer_holds_nothing() {
 }
 
 #[test]
-fn of_those_left_the_highest_priority_is_next_and_of_equals_the_first_to_come() {
-    let mut set = Set::new(by_priority());
+fn next_active_consumer_is_chosen_by_priority_then_subscription_order() {
+    let mut set = TestSet::new(by_priority());
     for (id, priority) in [(1, 9), (2, 0), (3, 4), (4, 4)] {
         set.consume_as(id, 1, |c| c.priority = priority);
     }
-    let active = |set: &Set| set.machine.queue_stats(Q).unwrap().active.map(|id| id.0);
-    for (gone, next) in [(1, Some(3)), (3, Some(4)), (4, Some(2)), (2, None)] {
-        assert_eq!(active(&set), Some(gone));
+    let active = |set: &TestSet| set.machine.queue_stats(Q).unwrap().active.map(|id| id.0);
+    for (removed, next) in [(1, Some(3)), (3, Some(4)), (4, Some(2)), (2, None)] {
+        assert_eq!(active(&set), Some(removed));
         set.run(Command::Unsubscribe {
-            consumer: ConsumerId(gone),
+            consumer: ConsumerId(removed),
         });
         assert_eq!(active(&set), next);
     }
 }
 
 #[test]
-fn where_priority_does_not_decide_the_first_to_come_stays() {
-    let mut set = Set::new(QueueConfig {
+fn first_consumer_stays_active_where_priority_is_ignored() {
+    let mut set = TestSet::new(QueueConfig {
         single_active: true,
         ..plain()
     });
@@ -139,8 +148,8 @@ fn where_priority_does_not_decide_the_first_to_come_stays() {
 }
 
 #[test]
-fn dead_letters_that_are_retained_count_until_they_have_gone() {
-    let mut set = Set::new(QueueConfig {
+fn at_least_once_dead_letters_count_towards_the_limit_until_forwarded() {
+    let mut set = TestSet::new(QueueConfig {
         overflow: Overflow::RejectPublish,
         max_length: Some(3),
         at_least_once: true,
@@ -171,8 +180,8 @@ fn dead_letters_that_are_retained_count_until_they_have_gone() {
 }
 
 #[test]
-fn what_is_on_its_way_to_a_consumer_without_acks_is_kept_until_it_was_sent() {
-    let mut set = Set::new(plain());
+fn no_ack_deliveries_stay_live_until_sent() {
+    let mut set = TestSet::new(plain());
     set.consume_as(1, 0, |c| {
         (c.no_ack, c.until_sent, c.credit) = (true, true, Credit::Window(5));
     });
@@ -195,11 +204,15 @@ fn what_is_on_its_way_to_a_consumer_without_acks_is_kept_until_it_was_sent() {
         session: SessionId(1),
         channel: None,
     });
-    assert_eq!(set.machine.live().total(), 0, "nobody takes it any more");
+    assert_eq!(
+        set.machine.live().total(),
+        0,
+        "the unsent messages are dropped"
+    );
 }
 
 #[test]
-fn what_was_not_sent_to_a_consumer_without_acks_goes_back_at_its_end() {
+fn unsent_no_ack_deliveries_are_requeued_when_the_consumer_ends() {
     let automatic = |c: &mut ConsumerConfig| {
         (c.no_ack, c.until_sent, c.credit) = (true, true, Credit::Window(5));
     };
@@ -215,8 +228,8 @@ fn what_was_not_sent_to_a_consumer_without_acks_goes_back_at_its_end() {
         },
     ];
     for end in ends {
-        let mut set = Set::new(plain());
-        set.run(Command::Raise {
+        let mut set = TestSet::new(plain());
+        set.run(Command::EnableLevel {
             level: ClusterLevel::SECOND,
         });
         set.consume_as(1, 0, automatic);
@@ -233,7 +246,11 @@ fn what_was_not_sent_to_a_consumer_without_acks_goes_back_at_its_end() {
         assert!(matches!(retire[..], [Effect::Reply(_, Reply::NotEmpty)]));
         let bytes = set.machine.snapshot();
         set.machine = SetMachine::restore(&bytes, Box::new(MemoryPages::default())).unwrap();
-        assert_eq!(set.machine.totals().ready, 0, "it may be on its way");
+        assert_eq!(
+            set.machine.totals().ready,
+            0,
+            "the messages may still be in flight"
+        );
         set.run(end);
         let totals = set.machine.totals();
         assert_eq!((totals.ready, totals.ready_bytes), (3, 30));
@@ -243,8 +260,8 @@ fn what_was_not_sent_to_a_consumer_without_acks_goes_back_at_its_end() {
 }
 
 #[test]
-fn a_replica_restored_before_the_level_rose_is_like_one_that_never_stopped() {
-    let mut set = Set::new(plain());
+fn replica_restored_before_a_level_change_matches_an_uninterrupted_one() {
+    let mut set = TestSet::new(plain());
     set.consume_as(1, 0, |c| {
         (c.no_ack, c.until_sent, c.credit) = (true, true, Credit::Window(5));
     });
@@ -252,8 +269,8 @@ fn a_replica_restored_before_the_level_rose_is_like_one_that_never_stopped() {
     set.publish(2);
     let bytes = set.machine.snapshot();
     let restored = SetMachine::restore(&bytes, Box::new(MemoryPages::default())).unwrap();
-    let end = |mut set: Set| {
-        set.run(Command::Raise {
+    let end = |mut set: TestSet| {
+        set.run(Command::EnableLevel {
             level: ClusterLevel::SECOND,
         });
         let raised = set.machine.digest();
@@ -263,21 +280,21 @@ fn a_replica_restored_before_the_level_rose_is_like_one_that_never_stopped() {
         });
         (raised, set.machine.digest(), set.machine.totals().ready)
     };
-    let other = Set {
+    let other = TestSet {
         machine: restored,
         ..set
     };
-    let whole = end(Set {
+    let uninterrupted = end(TestSet {
         machine: set.machine,
         ..other
     });
-    assert_eq!(whole, end(other));
-    assert_eq!(whole.2, 4);
+    assert_eq!(uninterrupted, end(other));
+    assert_eq!(uninterrupted.2, 4);
 }
 
 #[test]
-fn a_node_that_came_back_keeps_what_it_holds_however_late_its_end_comes() {
-    let mut set = Set::new(plain());
+fn returned_node_keeps_its_leases_despite_a_late_close() {
+    let mut set = TestSet::new(plain());
     set.consume(1, 5);
     set.publish(1);
     let close = |returns| Command::CloseNode {
@@ -285,13 +302,13 @@ fn a_node_that_came_back_keeps_what_it_holds_however_late_its_end_comes() {
         incarnation: 1,
         returns,
     };
-    set.run(Command::Return);
+    set.run(Command::NodeReturned);
     let late = set.run(close(0));
     assert!(matches!(&late[..], [Effect::Reply(_, Reply::Returned(1))]));
     set.settle(1, 1, 1, Outcome::Ack);
     assert_eq!(set.machine.totals().acked, 1);
     set.publish(1);
-    // Silent again since.
+    // The node has become unreachable again.
     let ended = set.run(close(1));
     assert!(ended.contains(&Effect::Cancelled(ConsumerId(1))));
     assert_eq!(set.machine.totals().unsettled, 0);

@@ -1,13 +1,13 @@
-//! Tests of the queue machine: behaviours one by one, random lists against itself, and against a naive twin.
+//! Tests of the broker set state machine: individual behaviours, random command sequences, and comparison with a naive reference model.
 
-mod ahead;
 mod groups;
 mod held;
+mod history;
 mod late;
 mod moves;
-mod past;
 mod picked;
 mod random;
+mod read_ahead;
 mod readers;
 mod received;
 mod script;
@@ -16,13 +16,13 @@ mod twin;
 
 use proptest::test_runner::{Config as ProptestConfig, RngSeed};
 
-/// Random lists that are tried: `SET_CASES` new ones if that is set, else always the same, so that a change is judged by itself.
-fn lists() -> ProptestConfig {
-    let asked = std::env::var("SET_CASES").ok();
-    let asked = asked.and_then(|cases| cases.parse().ok());
+/// Runs `SET_CASES` new random cases if that variable is set. Otherwise the seed is fixed, so that results depend only on the code.
+fn proptest_config() -> ProptestConfig {
+    let requested = std::env::var("SET_CASES").ok();
+    let requested = requested.and_then(|cases| cases.parse().ok());
     ProptestConfig {
-        cases: asked.unwrap_or(400),
-        rng_seed: asked.map_or(RngSeed::Fixed(1), |_| RngSeed::Random),
+        cases: requested.unwrap_or(400),
+        rng_seed: requested.map_or(RngSeed::Fixed(1), |_| RngSeed::Random),
         failure_persistence: None,
         ..ProptestConfig::default()
     }

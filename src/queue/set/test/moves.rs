@@ -1,18 +1,18 @@
-//! Sealed and held parts of a moving queue, deduplication of refused publishes, and the epochs of pipes.
+//! Tests of a moving queue's sealed and held partitions, deduplication of refused publishes, and the epochs of pipes.
 
-use super::script::{Q, Set, delivered, plain};
+use super::script::{Q, TestSet, delivered, plain};
 use crate::set::*;
 use leveret_base::*;
 
-fn at_level(level: ClusterLevel, config: QueueConfig) -> Set {
-    let mut set = Set::new(plain());
-    set.run(Command::Raise { level });
+fn at_level(level: ClusterLevel, config: QueueConfig) -> TestSet {
+    let mut set = TestSet::new(plain());
+    set.run(Command::EnableLevel { level });
     let config = Box::new(config);
     set.run(Command::Configure { queue: Q, config });
     set
 }
 
-fn newest(config: QueueConfig) -> Set {
+fn newest(config: QueueConfig) -> TestSet {
     at_level(ClusterLevel::NEWEST, config)
 }
 
@@ -28,7 +28,7 @@ fn is_refused(effects: &[Effect]) -> bool {
     effects.iter().any(|one| matches!(one, Effect::Refused(_)))
 }
 
-fn change(set: &mut Set, epoch: u64, change: PartChange) -> Vec<Effect> {
+fn change(set: &mut TestSet, epoch: u64, change: PartChange) -> Vec<Effect> {
     set.run(Command::ChangePart {
         queue: Q,
         epoch,
@@ -36,7 +36,7 @@ fn change(set: &mut Set, epoch: u64, change: PartChange) -> Vec<Effect> {
     })
 }
 
-fn get(set: &mut Set) -> Reply {
+fn get(set: &mut TestSet) -> Reply {
     reply(&set.run(Command::Get {
         queue: Q,
         holder: ConsumerId(9),
@@ -46,7 +46,7 @@ fn get(set: &mut Set) -> Reply {
     }))
 }
 
-fn publish_with_id(set: &mut Set, name: u128) -> Vec<Effect> {
+fn publish_with_id(set: &mut TestSet, name: u128) -> Vec<Effect> {
     let run = Enqueue {
         queue: Q,
         first: Position::new(set.index + 1, 0),
@@ -58,7 +58,7 @@ fn publish_with_id(set: &mut Set, name: u128) -> Vec<Effect> {
         group: 0,
     };
     let (number, first) = (0, None);
-    let key = Key {
+    let key = DeduplicationKey {
         name,
         number,
         first,
@@ -66,13 +66,13 @@ fn publish_with_id(set: &mut Set, name: u128) -> Vec<Effect> {
     set.run(Command::publish(run, Some(key)))
 }
 
-fn ready(set: &Set) -> u64 {
+fn ready(set: &TestSet) -> u64 {
     set.machine.queue_stats(Q).unwrap().ready
 }
 
 fn deduplicating() -> QueueConfig {
     QueueConfig {
-        once: Some(Millis(60_000)),
+        deduplication: Some(Millis(60_000)),
         ..plain()
     }
 }
@@ -161,7 +161,7 @@ fn the_deduplication_window_follows_the_queue() {
 }
 
 #[test]
-fn giving_a_node_up_advances_its_epoch_from_level_six_on() {
+fn closing_a_lost_node_advances_its_epoch_from_level_six_on() {
     for (level, epoch) in [(ClusterLevel::FIFTH, 0), (ClusterLevel::SIXTH, 1)] {
         let mut set = at_level(level, plain());
         let (node, incarnation) = (NodeId(2), 3);

@@ -1,16 +1,16 @@
-//! Messages that somebody chose, wherever they stand in the queue.
+//! Tests of picking messages from anywhere in a queue.
 
-use super::script::{Q, Set, delivered, plain};
+use super::script::{Q, TestSet, delivered, plain};
 use crate::Meta;
 use crate::set::*;
 use leveret_base::*;
 
 const HOLDER: ConsumerId = ConsumerId(9);
 
-fn new(config: QueueConfig) -> Set {
-    let mut set = Set::new(config);
+fn new(config: QueueConfig) -> TestSet {
+    let mut set = TestSet::new(config);
     let level = ClusterLevel::FOURTH;
-    set.run(Command::Raise { level });
+    set.run(Command::EnableLevel { level });
     set
 }
 
@@ -22,13 +22,13 @@ fn reply(effects: &[Effect]) -> Reply {
     replies.next_back().unwrap()
 }
 
-fn pick(set: &mut Set, take: bool, places: &[Position]) -> Vec<Position> {
+fn pick(set: &mut TestSet, take: bool, positions: &[Position]) -> Vec<Position> {
     let pick = Command::Pick {
         queue: Q,
         holder: HOLDER,
         session: SessionId(9),
         take,
-        places: places.to_vec(),
+        positions: positions.to_vec(),
     };
     match reply(&set.run(pick)) {
         Reply::Picked(picked) => picked.iter().map(|one| one.first).collect(),
@@ -36,14 +36,14 @@ fn pick(set: &mut Set, take: bool, places: &[Position]) -> Vec<Position> {
     }
 }
 
-/// Publishes one message of one entry, so that each is a run of its own.
-fn publish(set: &mut Set) -> Position {
+/// Publishes one message in its own entry, so that it is a separate run.
+fn publish(set: &mut TestSet) -> Position {
     set.publish(1);
     Position::new(set.index, 0)
 }
 
-/// So many, without a look at all of the state after each.
-fn publish_many(set: &mut Set, count: u64) -> Vec<Position> {
+/// Publishes `count` messages, without checking the invariants after each.
+fn publish_many(set: &mut TestSet, count: u64) -> Vec<Position> {
     let mut effects = Vec::new();
     let publish = |_| {
         (set.index, set.seq) = (set.index + 1, set.seq + 1);
@@ -74,13 +74,13 @@ fn publish_many(set: &mut Set, count: u64) -> Vec<Position> {
 }
 
 #[test]
-fn what_is_chosen_leaves_the_others_as_they_are_also_on_cold_pages() {
+fn picking_leaves_other_messages_intact_even_in_cold_pages() {
     let mut set = new(plain());
     let all = publish_many(&mut set, 20_000);
     assert!(set.machine.page_ids().count() > 2);
     let chosen = [all[0], all[1], all[5_000], all[5_001], all[19_999]];
     assert_eq!(pick(&mut set, false, &chosen), chosen);
-    assert_eq!(set.machine.totals().ready, 20_000, "they are only named");
+    assert_eq!(set.machine.totals().ready, 20_000, "they are only reported");
     assert_eq!(pick(&mut set, true, &chosen), chosen);
     assert_eq!(pick(&mut set, true, &chosen), []);
     set.settle(HOLDER.0, 1, 5, Outcome::Ack);
@@ -88,7 +88,10 @@ fn what_is_chosen_leaves_the_others_as_they_are_also_on_cold_pages() {
     assert_eq!(set.machine.totals().ready_bytes, 199_950);
     assert_eq!(set.machine.live().total(), 19_995);
 
-    let (seen, left) = set.machine.look(Q, State::Ready, 4_997, 3).unwrap();
+    let (seen, left) = set
+        .machine
+        .browse(Q, MessageState::Ready, 4_997, 3)
+        .unwrap();
     let seen: Vec<_> = seen.iter().map(|seen| seen.first).collect();
     assert_eq!((seen, left), (vec![all[4_999], all[5_002], all[5_003]], 0));
     let live = set
@@ -97,17 +100,17 @@ fn what_is_chosen_leaves_the_others_as_they_are_also_on_cold_pages() {
     assert_eq!(live, [(all[5_002], 1)]);
 
     let mut left: Vec<Position> = all.clone();
-    left.retain(|place| !chosen.contains(place));
-    let given = set.consume(1, 30_000);
-    let given: Vec<_> = delivered(&given)
+    left.retain(|position| !chosen.contains(position));
+    let deliveries = set.consume(1, 30_000);
+    let deliveries: Vec<_> = delivered(&deliveries)
         .iter()
         .map(|d| Position::new(d.2.0, d.2.1))
         .collect();
-    assert!(given == left, "in their order");
+    assert!(deliveries == left, "in their order");
 }
 
 #[test]
-fn what_comes_back_is_served_first_and_what_was_delayed_waits_on() {
+fn requeued_pick_is_delivered_first_and_a_delayed_one_keeps_waiting() {
     let mut set = new(plain());
     let first = publish(&mut set);
     let second = publish(&mut set);
@@ -130,18 +133,18 @@ fn what_comes_back_is_served_first_and_what_was_delayed_waits_on() {
         channel: None,
     });
     assert_eq!(set.machine.queue_stats(Q).unwrap().delayed, 3);
-    let given = set.consume(1, 9);
-    let places: Vec<_> = delivered(&given).iter().map(|d| d.2.0).collect();
-    assert_eq!(places, [second.index(), first.index()]);
+    let deliveries = set.consume(1, 9);
+    let positions: Vec<_> = delivered(&deliveries).iter().map(|d| d.2.0).collect();
+    assert_eq!(positions, [second.index(), first.index()]);
     let later: u32 = delivered(&set.tick(50)).iter().map(|d| d.3).sum();
     assert_eq!(later, 3);
 }
 
 #[test]
-fn no_more_is_taken_out_of_the_middle_than_is_remembered() {
+fn pick_is_refused_at_the_tombstone_limit() {
     let mut set = new(plain());
     set.publish(1);
-    let count = limits::STRUCK_MAX as u32;
+    let count = limits::REMOVED_AHEAD_MAX as u32;
     let first = Position::new(set.index + 1, 0);
     set.publish(count + 1);
     let all: Vec<Position> = (0..count).map(|slot| first.plus(slot)).collect();
@@ -151,10 +154,10 @@ fn no_more_is_taken_out_of_the_middle_than_is_remembered() {
         holder: HOLDER,
         session: SessionId(9),
         take: true,
-        places: vec![first.plus(count)],
+        positions: vec![first.plus(count)],
     };
     assert_eq!(reply(&set.run(one_more.clone())), Reply::Full);
-    // Once the head has passed them there is room again.
+    // Once the head has passed the tombstones, picks succeed again.
     set.consume(1, 1);
     assert!(matches!(reply(&set.run(one_more)), Reply::Picked(picked) if picked.len() == 1));
 }

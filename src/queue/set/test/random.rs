@@ -1,9 +1,9 @@
-//! Random command lists: runs against single messages, and a machine restored at random places against one
-//! that never stopped.
+//! Random command sequences: runs must behave like single messages, and a state machine restored at random points like an uninterrupted
+//! one.
 
 use proptest::prelude::*;
 
-use super::twin::{claim_one, received, single};
+use super::twin::{claim_one, received, split_runs};
 use crate::Meta;
 use crate::set::*;
 use leveret_base::*;
@@ -17,11 +17,11 @@ fn pipe() -> PipeId {
     }
 }
 
-fn overdue(dice: u8) -> Overdue {
-    match dice {
-        0 => Overdue::Cancel,
-        1 => Overdue::Close,
-        _ => Overdue::Nothing,
+fn timeout_action(choice: u8) -> TimeoutAction {
+    match choice {
+        0 => TimeoutAction::Cancel,
+        1 => TimeoutAction::Close,
+        _ => TimeoutAction::Nothing,
     }
 }
 
@@ -81,17 +81,17 @@ pub(super) fn config() -> impl Strategy<Value = QueueConfig> {
         receive_limit: r.5.3,
         count_every_return: r.3,
         visibility: Millis(t.2),
-        overdue: overdue(r.5.0),
+        timeout_action: timeout_action(r.5.0),
         auto_delete: r.4,
         stream: (s.2 == 0).then_some(StreamRules {
             max_age: s.0.map(Millis),
             max_bytes: s.1,
         }),
-        keeps: s.3.0.map(|rewind| Keeps {
+        retain: s.3.0.map(|rewind| RetainConfig {
             rewind: Millis(rewind),
             retention: s.3.1.map(Millis),
         }),
-        once: s.3.2.map(Millis),
+        deduplication: s.3.2.map(Millis),
         groups: s.2 == 1,
         delayed_retry: t.3.then_some(DelayedRetry {
             failed: true,
@@ -129,7 +129,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         (0..9u32).prop_map(Credit::Window)
     ];
     let start = prop_oneof![
-        Just(StreamStart::First),
+        Just(StreamStart::OriginalPublish),
         Just(StreamStart::Last),
         Just(StreamStart::Next),
         (0..60u64).prop_map(StreamStart::Offset),
@@ -151,13 +151,14 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
             channel,
             no_ack,
             until_sent: exclusive % 2 == 0,
-            outlived: exclusive % 3 == 1,
-            reads: exclusive % 4 < 2 && matches!(start, StreamStart::Time(_) | StreamStart::Ago(_)),
+            keep_leases: exclusive % 3 == 1,
+            read_only: exclusive % 4 < 2
+                && matches!(start, StreamStart::Time(_) | StreamStart::Ago(_)),
             exclusive: exclusive == 0,
             priority,
             credit,
             visibility: None,
-            overdue: (exclusive > 8).then(|| overdue(exclusive - 9)),
+            timeout_action: (exclusive > 8).then(|| timeout_action(exclusive - 9)),
             start,
         },
     );
@@ -180,7 +181,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
             Command::Settle { consumer, first, last: first + more, outcome }
         }),
         3 => (consumer(), 0..9u32).prop_map(|(consumer, add)| Command::Grant { consumer, add }),
-        4 => (consumer(), 0..9u32).prop_map(|(consumer, count)| Command::Ahead { consumer, count }),
+        4 => (consumer(), 0..9u32).prop_map(|(consumer, count)| Command::ReadAhead { consumer, count }),
         2 => (consumer(), 1..20u64).prop_map(|(consumer, first)| Command::Recall { consumer, first }),
         3 => (queue(), 1..4u64, 0..2u16, any::<bool>()).prop_map(|(queue, session, channel, no_ack)| Command::Get {
             queue, holder: ConsumerId(100 + session * 2 + u64::from(channel)), session: SessionId(session), channel,
@@ -189,20 +190,20 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         6 => (queue(), 0..6u32, 0..90u64, prop::option::of(0..50u64), any::<bool>())
             .prop_map(|(queue, count, bytes, visibility, wait)| {
                 let visibility = visibility.map(Millis);
-                // Nobody waits for nothing.
+                // A receive of zero messages never waits.
                 let wait = wait && count > 0;
-                Command::Receive { queue, wish: Wish { count, bytes, visibility, wait } }
+                Command::Receive { queue, options: ReceiveOptions { count, bytes, visibility, wait } }
             }),
         5 => (queue(), 1..4u64, 0..5u8, prop::collection::vec((2..70u64, 0..6u32), 1..40))
-            .prop_map(|(queue, session, take, places)| {
-                let places = places.into_iter().map(|(index, slot)| Position::new(index, slot));
+            .prop_map(|(queue, session, take, positions)| {
+                let positions = positions.into_iter().map(|(index, slot)| Position::new(index, slot));
                 let holder = ConsumerId(200 + session * 10 + queue.0);
                 let session = SessionId(session);
-                Command::Pick { queue, holder, session, take: take > 0, places: places.collect() }
+                Command::Pick { queue, holder, session, take: take > 0, positions: positions.collect() }
             }),
         6 => (queue(), 1..12u64, 2..70u64, 0..4u32, received_outcome()).prop_map(|(queue, no, index, slot, outcome)| {
-            let claim = Claim { position: Position::new(index, slot), at: Millis(1200) };
-            Command::Redeem { consumer: receiver_of(queue), no, outcome, claim: Some(claim) }
+            let claim = ReceiptClaim { position: Position::new(index, slot), at: Millis(1200) };
+            Command::SettleByReceipt { consumer: receiver_of(queue), no, outcome, claim: Some(claim) }
         }),
         2 => (queue(), config()).prop_map(|(queue, config)| Command::Create { queue, config: Box::new(config) }),
         1 => (1..4u64, prop::option::of(0..2u16))
@@ -218,8 +219,8 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// Effects message by message: a pipe's in their order, then the set's in theirs (no order holds between the two), what
-/// streams deliver by consumer (no order holds between those either).
+/// Expands effects message by message, and sorts them into groups between which no order is guaranteed: the pipe's effects, each stream
+/// consumer's deliveries, and the broker set's effects.
 fn expand(effects: &[Effect]) -> Vec<String> {
     let mut out = Vec::new();
     for effect in effects {
@@ -236,7 +237,7 @@ fn expand(effects: &[Effect]) -> Vec<String> {
                 out.push((group, format!("{one:?}")));
             }
         } else if let Effect::Reply(source, reply) = effect {
-            out.push((0, format!("{source:?} {:?}", single(reply.clone()))));
+            out.push((0, format!("{source:?} {:?}", split_runs(reply.clone()))));
         } else {
             let dead = matches!(effect, Effect::DeadLetter(_));
             out.push((if dead { u64::MAX } else { 0 }, format!("{effect:?}")));
@@ -261,7 +262,7 @@ impl Driver {
         }
     }
 
-    fn give(&mut self, command: Command) {
+    fn apply(&mut self, command: Command) {
         let count = if let Command::Enqueue(run) = &command {
             u64::from(run.count)
         } else {
@@ -292,59 +293,59 @@ impl Driver {
 }
 
 proptest! {
-    #![proptest_config(super::lists())]
+    #![proptest_config(super::proptest_config())]
 
     #[test]
-    fn runs_act_like_their_messages_and_a_restored_machine_like_one_that_never_stopped(
+    fn runs_behave_like_single_messages_and_snapshots_change_nothing(
         first in prop::collection::vec(config(), QUEUES as usize),
         steps in prop::collection::vec((command(), 0..12u64, 0..10u8), 1..70),
     ) {
         let pages = || Box::new(MemoryPages::default());
-        let mut whole = Driver::new(SetMachine::new(pages()));
+        let mut batched = Driver::new(SetMachine::new(pages()));
         let mut single = Driver::new(SetMachine::new(pages()));
-        for driver in [&mut whole, &mut single] {
+        for driver in [&mut batched, &mut single] {
             driver.begin(1, 1000);
-            driver.give(Command::OpenPipe);
+            driver.apply(Command::OpenPipe);
             let level = ClusterLevel(1 + steps.len() as u8 % 6);
             if level >= ClusterLevel::FIFTH {
-                driver.give(Command::Raise { level });
+                driver.apply(Command::EnableLevel { level });
             }
             for (at, config) in first.iter().enumerate() {
                 let queue = QueueId(at as u64 + 1);
-                driver.give(Command::Create { queue, config: Box::new(config.clone()) });
+                driver.apply(Command::Create { queue, config: Box::new(config.clone()) });
             }
-            driver.give(Command::Raise { level });
+            driver.apply(Command::EnableLevel { level });
         }
         let mut now = 1000;
         let mut got = Vec::new();
         for (at, (mut command, wait, stop)) in steps.into_iter().enumerate() {
             let index = at as u64 + 2;
             now += wait;
-            whole.begin(index, now);
+            batched.begin(index, now);
             single.begin(index, now);
             claim_one(&mut command, &got);
             if let Command::Enqueue(run) = command {
                 let run = Enqueue { first: Position::new(index, 0), ..run };
-                whole.give(Command::Enqueue(run));
+                batched.apply(Command::Enqueue(run));
                 for slot in 0..run.count {
-                    single.give(Command::Enqueue(Enqueue { first: run.first.plus(slot), count: 1, ..run }));
+                    single.apply(Command::Enqueue(Enqueue { first: run.first.plus(slot), count: 1, ..run }));
                 }
             } else {
-                whole.give(command.clone());
-                single.give(command);
+                batched.apply(command.clone());
+                single.apply(command);
             }
-            prop_assert_eq!(expand(&whole.effects), expand(&single.effects));
-            got.extend(received(&whole.effects));
-            whole.effects.clear();
+            prop_assert_eq!(expand(&batched.effects), expand(&single.effects));
+            got.extend(received(&batched.effects));
+            batched.effects.clear();
             single.effects.clear();
-            prop_assert_eq!(whole.machine.totals(), single.machine.totals());
-            prop_assert_eq!(whole.machine.live(), single.machine.live());
+            prop_assert_eq!(batched.machine.totals(), single.machine.totals());
+            prop_assert_eq!(batched.machine.live(), single.machine.live());
             if stop == 0 {
-                let bytes = whole.machine.snapshot();
-                let digest = whole.machine.digest();
-                whole.machine = SetMachine::restore(&bytes, pages()).unwrap();
-                prop_assert_eq!(whole.machine.digest(), digest);
-                whole.machine.check();
+                let bytes = batched.machine.snapshot();
+                let digest = batched.machine.digest();
+                batched.machine = SetMachine::restore(&bytes, pages()).unwrap();
+                prop_assert_eq!(batched.machine.digest(), digest);
+                batched.machine.check();
             }
         }
     }

@@ -1,16 +1,16 @@
-//! Messages received without a connection: nobody's session holds them, and late receipts know what became of them.
+//! Tests of messages received over HTTP: leases without a session, and receipts used after their lease has ended.
 
-use super::script::{Q, Set, dead, delivered, plain};
+use super::script::{Q, TestSet, dead, delivered, plain};
 use crate::set::*;
 use leveret_base::*;
 
 const DAY: u64 = 24 * 3_600_000;
 
-fn new(config: QueueConfig) -> Set {
-    let mut set = Set::new(config.clone());
+fn new(config: QueueConfig) -> TestSet {
+    let mut set = TestSet::new(config.clone());
     let level = ClusterLevel::FOURTH;
-    set.run(Command::Raise { level });
-    // What the set did not know before, it is told again.
+    set.run(Command::EnableLevel { level });
+    // Configure the queue again, now that the feature level supports all its settings.
     set.run(Command::Configure {
         queue: Q,
         config: Box::new(config),
@@ -18,8 +18,8 @@ fn new(config: QueueConfig) -> Set {
     set
 }
 
-fn wish(count: u32) -> Wish {
-    Wish {
+fn options(count: u32) -> ReceiveOptions {
+    ReceiveOptions {
         count,
         bytes: u64::MAX,
         visibility: None,
@@ -35,20 +35,20 @@ fn reply(effects: &[Effect]) -> Reply {
     replies.next_back().unwrap()
 }
 
-fn receive(set: &mut Set, wish: Wish) -> Vec<ReceivedRun> {
-    match reply(&set.run(Command::Receive { queue: Q, wish })) {
+fn receive(set: &mut TestSet, options: ReceiveOptions) -> Vec<ReceivedRun> {
+    match reply(&set.run(Command::Receive { queue: Q, options })) {
         Reply::Received { runs, .. } => runs,
         other => panic!("{other:?}"),
     }
 }
 
-/// Redeems the first message of a run.
-fn redeem(set: &mut Set, run: &ReceivedRun, at: u64, outcome: Outcome) -> Reply {
-    let claim = Claim {
+/// Settles the first message of a run by its receipt.
+fn settle_by_receipt(set: &mut TestSet, run: &ReceivedRun, at: u64, outcome: Outcome) -> Reply {
+    let claim = ReceiptClaim {
         position: run.delivery.first,
         at: Millis(at),
     };
-    reply(&set.run(Command::Redeem {
+    reply(&set.run(Command::SettleByReceipt {
         consumer: run.delivery.consumer,
         no: run.delivery.first_no,
         outcome,
@@ -57,28 +57,29 @@ fn redeem(set: &mut Set, run: &ReceivedRun, at: u64, outcome: Outcome) -> Reply 
 }
 
 fn available(effects: &[Effect]) -> usize {
-    let told = effects.iter();
-    told.filter(|effect| matches!(effect, Effect::Available(_, Q)))
+    let all_effects = effects.iter();
+    all_effects
+        .filter(|effect| matches!(effect, Effect::Available(_, Q)))
         .count()
 }
 
 #[test]
-fn below_its_level_nothing_is_received() {
-    let mut set = Set::new(plain());
+fn receive_needs_its_feature_level() {
+    let mut set = TestSet::new(plain());
     set.publish(1);
-    let answer = set.run(Command::Receive {
+    let response = set.run(Command::Receive {
         queue: Q,
-        wish: wish(1),
+        options: options(1),
     });
-    assert_eq!(reply(&answer), Reply::Late);
+    assert_eq!(reply(&response), Reply::Late);
 }
 
 #[test]
-fn several_are_received_in_one_entry_and_no_lost_connection_or_node_brings_them_back() {
+fn received_messages_stay_leased_when_a_connection_or_node_is_lost() {
     let mut set = new(plain());
     set.publish(3);
     set.publish(3);
-    let runs = receive(&mut set, wish(5));
+    let runs = receive(&mut set, options(5));
     let counts: Vec<_> = runs.iter().map(|run| run.delivery.count).collect();
     assert_eq!(counts, [3, 2]);
     for session in [0, 1] {
@@ -93,57 +94,75 @@ fn several_are_received_in_one_entry_and_no_lost_connection_or_node_brings_them_
         returns: 0,
     });
     assert_eq!(set.machine.totals().unsettled, 5);
-    assert_eq!(redeem(&mut set, &runs[0], 1000, Outcome::Ack), Reply::Done);
+    assert_eq!(
+        settle_by_receipt(&mut set, &runs[0], 1000, Outcome::Ack),
+        Reply::Done
+    );
     set.tick(100);
-    let again = receive(&mut set, wish(9));
+    let again = receive(&mut set, options(9));
     let counts: u32 = again.iter().map(|run| run.delivery.count).sum();
-    assert_eq!(counts, 5, "what nobody settled, and what was never out");
+    assert_eq!(counts, 5, "the unsettled and the undelivered messages");
     assert_eq!((again[0].receives, again[0].first), (2, Millis(1000)));
     let last = again.last().unwrap();
     assert_eq!((last.receives, last.first), (1, Millis(1100)));
 }
 
 #[test]
-fn a_late_delete_takes_only_what_nobody_has_had_since() {
+fn late_delete_succeeds_only_if_not_redelivered() {
     let mut set = new(plain());
     set.publish(1);
-    let first = receive(&mut set, wish(1));
+    let first = receive(&mut set, options(1));
     set.tick(100);
     let extend = Outcome::Extend {
         visibility: Millis(9),
     };
-    let free = Reply::Ended(Ended::Free);
-    assert_eq!(redeem(&mut set, &first[0], 1000, extend), free);
-    assert_eq!(redeem(&mut set, &first[0], 1000, Outcome::Ack), free);
+    let free = Reply::EndedLease(EndedLease::Requeued);
+    assert_eq!(settle_by_receipt(&mut set, &first[0], 1000, extend), free);
+    assert_eq!(
+        settle_by_receipt(&mut set, &first[0], 1000, Outcome::Ack),
+        free
+    );
 
-    let second = receive(&mut set, wish(1));
-    let taken = Reply::Ended(Ended::Taken);
-    assert_eq!(redeem(&mut set, &first[0], 1000, Outcome::Delete), taken);
+    let second = receive(&mut set, options(1));
+    let taken = Reply::EndedLease(EndedLease::Redelivered);
+    assert_eq!(
+        settle_by_receipt(&mut set, &first[0], 1000, Outcome::Delete),
+        taken
+    );
     set.tick(100);
-    assert_eq!(redeem(&mut set, &first[0], 1000, Outcome::Delete), taken);
+    assert_eq!(
+        settle_by_receipt(&mut set, &first[0], 1000, Outcome::Delete),
+        taken
+    );
 
-    // A consumer had it, and gave it back.
+    // A consumer gets the message and requeues it.
     assert_eq!(delivered(&set.consume(7, 1)).len(), 1);
     set.run(Command::CloseSession {
         session: SessionId(7),
         channel: None,
     });
-    assert_eq!(redeem(&mut set, &second[0], 1100, Outcome::Delete), taken);
+    assert_eq!(
+        settle_by_receipt(&mut set, &second[0], 1100, Outcome::Delete),
+        taken
+    );
 
-    let third = receive(&mut set, wish(1));
+    let third = receive(&mut set, options(1));
     set.tick(100);
-    let late = redeem(&mut set, &third[0], 1200, Outcome::Delete);
+    let late = settle_by_receipt(&mut set, &third[0], 1200, Outcome::Delete);
     assert_eq!(late, Reply::Done);
     assert_eq!(
         (set.machine.totals().ready, set.machine.live().total()),
         (0, 0)
     );
-    let gone = Reply::Ended(Ended::Gone);
-    assert_eq!(redeem(&mut set, &third[0], 1200, Outcome::Delete), gone);
+    let gone = Reply::EndedLease(EndedLease::Removed);
+    assert_eq!(
+        settle_by_receipt(&mut set, &third[0], 1200, Outcome::Delete),
+        gone
+    );
 }
 
 #[test]
-fn what_waits_for_its_next_try_is_deleted_late_too() {
+fn late_delete_removes_a_message_waiting_for_retry() {
     let mut set = new(QueueConfig {
         delayed_retry: Some(DelayedRetry {
             failed: true,
@@ -154,10 +173,10 @@ fn what_waits_for_its_next_try_is_deleted_late_too() {
         ..plain()
     });
     set.publish(3);
-    let runs = receive(&mut set, wish(3));
+    let runs = receive(&mut set, options(3));
     set.tick(100);
     assert_eq!(set.machine.queue_stats(Q).unwrap().delayed, 3);
-    let late = redeem(&mut set, &runs[0], 1000, Outcome::Delete);
+    let late = settle_by_receipt(&mut set, &runs[0], 1000, Outcome::Delete);
     assert_eq!(late, Reply::Done);
     set.tick(50);
     assert_eq!(set.machine.totals().ready, 2);
@@ -167,12 +186,15 @@ fn what_waits_for_its_next_try_is_deleted_late_too() {
 fn a_lease_is_extended_to_half_a_day_after_its_receive_at_most() {
     let mut set = new(plain());
     set.publish(1);
-    let runs = receive(&mut set, wish(1));
+    let runs = receive(&mut set, options(1));
     set.now += 50;
     let extend = Outcome::Extend {
         visibility: Millis(DAY),
     };
-    assert_eq!(redeem(&mut set, &runs[0], 1000, extend), Reply::Done);
+    assert_eq!(
+        settle_by_receipt(&mut set, &runs[0], 1000, extend),
+        Reply::Done
+    );
     set.tick(DAY / 2 - 51);
     assert_eq!(set.machine.totals().unsettled, 1);
     set.tick(1);
@@ -180,54 +202,60 @@ fn a_lease_is_extended_to_half_a_day_after_its_receive_at_most() {
 }
 
 #[test]
-fn who_waits_is_told_once_and_a_lost_node_no_more() {
+fn waiting_node_is_notified_once_and_unregistered_when_lost() {
     let mut set = new(plain());
-    let waits = Wish {
+    let waits = ReceiveOptions {
         wait: true,
-        ..wish(1)
+        ..options(1)
     };
     assert!(receive(&mut set, waits).is_empty());
     assert_eq!(available(&set.publish(2)), 1);
     assert_eq!(available(&set.publish(1)), 0);
     assert_eq!(receive(&mut set, waits).len(), 1);
-    assert_eq!(available(&set.publish(1)), 0, "there was more to be had");
-    receive(&mut set, Wish { count: 9, ..waits });
+    assert_eq!(available(&set.publish(1)), 0, "messages were still ready");
+    receive(&mut set, ReceiveOptions { count: 9, ..waits });
     assert_eq!(available(&set.publish(1)), 1, "that one took the last");
-    receive(&mut set, Wish { count: 9, ..waits });
+    receive(&mut set, ReceiveOptions { count: 9, ..waits });
     let lost = set.run(Command::CloseNode {
         node: NodeId(1),
         incarnation: 1,
         returns: 0,
     });
-    assert_eq!(available(&lost), 1, "should it live, it asks again");
+    assert_eq!(available(&lost), 1, "the node retries if it is alive");
     assert_eq!(available(&set.publish(1)), 0);
 }
 
 #[test]
-fn a_message_that_was_received_too_often_dies_when_it_is_wanted_again() {
+fn message_at_the_receive_limit_is_dead_lettered_on_the_next_receive() {
     let mut set = new(QueueConfig {
         receive_limit: Some(2),
         ..plain()
     });
     set.publish(1);
-    let place = set.index;
+    let entry = set.index;
     for _ in 0..2 {
-        assert_eq!(receive(&mut set, wish(1)).len(), 1);
+        assert_eq!(receive(&mut set, options(1)).len(), 1);
         assert!(dead(&set.tick(100)).is_empty(), "not when its lease ends");
     }
-    let answer = set.run(Command::Receive {
+    let response = set.run(Command::Receive {
         queue: Q,
-        wish: wish(1),
+        options: options(1),
     });
-    assert_eq!(dead(&answer), [((place, 0), DeathReason::DeliveryLimit)]);
+    assert_eq!(dead(&response), [((entry, 0), DeathReason::DeliveryLimit)]);
 }
 
 #[test]
-fn bytes_end_a_receive_but_never_before_its_first_message() {
+fn byte_limit_ends_a_receive_after_at_least_one_message() {
     let mut set = new(plain());
     set.publish(9);
     for (bytes, count) in [(1, 1), (10, 1), (25, 2), (1000, 5)] {
-        let runs = receive(&mut set, Wish { bytes, ..wish(9) });
+        let runs = receive(
+            &mut set,
+            ReceiveOptions {
+                bytes,
+                ..options(9)
+            },
+        );
         let got: u32 = runs.iter().map(|run| run.delivery.count).sum();
         assert_eq!(got, count, "{bytes} bytes");
     }

@@ -1,4 +1,4 @@
-//! Behaviours one by one.
+//! Tests of individual behaviours, and the harness that the other tests share.
 
 use crate::Meta;
 use crate::set::*;
@@ -6,14 +6,14 @@ use leveret_base::*;
 
 pub(super) const Q: QueueId = QueueId(1);
 
-pub(super) struct Set {
+pub(super) struct TestSet {
     pub(super) machine: SetMachine,
     pub(super) seq: u64,
     pub(super) index: u64,
     pub(super) now: u64,
 }
 
-impl Set {
+impl TestSet {
     pub(super) fn new(config: QueueConfig) -> Self {
         Self::with_pages(config, Box::new(MemoryPages::default()))
     }
@@ -99,14 +99,14 @@ impl Set {
             channel: 1,
             no_ack: false,
             until_sent: false,
-            outlived: false,
-            reads: false,
+            keep_leases: false,
+            read_only: false,
             exclusive: false,
             priority: 0,
             credit: Credit::Prefetch(prefetch),
             visibility: None,
             start: StreamStart::Next,
-            overdue: None,
+            timeout_action: None,
         };
         change(&mut config);
         self.run(Command::Subscribe {
@@ -145,10 +145,10 @@ pub(super) fn plain() -> QueueConfig {
     }
 }
 
-pub(super) type Handed = (u64, u64, (u64, u32), u32, bool);
+pub(super) type DeliverySummary = (u64, u64, (u64, u32), u32, bool);
 
 /// (consumer, first number, entry/slot, count, redelivered) of the deliveries.
-pub(super) fn delivered(effects: &[Effect]) -> Vec<Handed> {
+pub(super) fn delivered(effects: &[Effect]) -> Vec<DeliverySummary> {
     let one = |effect: &Effect| match effect {
         Effect::Deliver(d) => Some((
             d.consumer.0,
@@ -171,8 +171,8 @@ pub(super) fn dead(effects: &[Effect]) -> Vec<((u64, u32), DeathReason)> {
 }
 
 #[test]
-fn a_run_meets_a_consumer_as_one_delivery_and_the_rest_waits() {
-    let mut set = Set::new(plain());
+fn run_is_one_delivery_up_to_the_prefetch() {
+    let mut set = TestSet::new(plain());
     set.consume(1, 3);
     assert_eq!(delivered(&set.publish(10)), [(1, 1, (4, 0), 3, false)]);
     assert_eq!(set.machine.totals().ready, 7);
@@ -184,8 +184,8 @@ fn a_run_meets_a_consumer_as_one_delivery_and_the_rest_waits() {
 }
 
 #[test]
-fn a_requeued_message_keeps_its_place() {
-    let mut set = Set::new(plain());
+fn requeued_message_keeps_its_position() {
+    let mut set = TestSet::new(plain());
     set.publish(4);
     set.consume(1, 2);
     let again = set.settle(1, 2, 2, Outcome::Requeue { failed: false });
@@ -194,22 +194,22 @@ fn a_requeued_message_keeps_its_place() {
 
 #[test]
 fn equal_consumers_take_turns_and_a_higher_priority_takes_all_it_can() {
-    let mut set = Set::new(plain());
+    let mut set = TestSet::new(plain());
     set.consume(1, 9);
     set.consume(2, 9);
-    let turns: Vec<u64> = delivered(&set.publish(4)).iter().map(|d| d.0).collect();
-    assert_eq!(turns, [1, 2, 1, 2]);
+    let order: Vec<u64> = delivered(&set.publish(4)).iter().map(|d| d.0).collect();
+    assert_eq!(order, [1, 2, 1, 2]);
     set.consume_as(3, 2, |c| c.priority = 5);
-    let turns: Vec<_> = delivered(&set.publish(3))
+    let order: Vec<_> = delivered(&set.publish(3))
         .iter()
         .map(|d| (d.0, d.3))
         .collect();
-    assert_eq!(turns, [(3, 2), (1, 1)]);
+    assert_eq!(order, [(3, 2), (1, 1)]);
 }
 
 #[test]
 fn the_next_in_line_takes_over_from_a_single_active_consumer() {
-    let mut set = Set::new(QueueConfig {
+    let mut set = TestSet::new(QueueConfig {
         single_active: true,
         ..plain()
     });
@@ -234,7 +234,7 @@ fn the_next_in_line_takes_over_from_a_single_active_consumer() {
 
 #[test]
 fn a_lease_ends_at_its_deadline_and_a_late_ack_is_harmless() {
-    let mut set = Set::new(plain());
+    let mut set = TestSet::new(plain());
     set.consume(1, 1);
     set.publish(1);
     assert!(delivered(&set.tick(99)).is_empty());
@@ -260,17 +260,17 @@ fn a_lease_ends_at_its_deadline_and_a_late_ack_is_harmless() {
 
 #[test]
 fn a_full_queue_drops_its_head_or_refuses() {
-    let mut set = Set::new(QueueConfig {
+    let mut set = TestSet::new(QueueConfig {
         max_length: Some(2),
         ..plain()
     });
-    let gone = set.publish(5);
+    let effects_of_publish = set.publish(5);
     let expected: Vec<_> = (0..3)
         .map(|slot| ((3, slot), DeathReason::MaxLen))
         .collect();
-    assert_eq!(dead(&gone), expected);
+    assert_eq!(dead(&effects_of_publish), expected);
     let overflow = Overflow::RejectPublish;
-    let mut set = Set::new(QueueConfig {
+    let mut set = TestSet::new(QueueConfig {
         max_length: Some(2),
         overflow,
         ..plain()
@@ -290,8 +290,8 @@ fn a_full_queue_drops_its_head_or_refuses() {
 }
 
 #[test]
-fn higher_levels_go_first() {
-    let mut set = Set::new(QueueConfig {
+fn higher_priorities_are_delivered_first() {
+    let mut set = TestSet::new(QueueConfig {
         max_priority: Some(5),
         ..plain()
     });
@@ -306,8 +306,8 @@ fn higher_levels_go_first() {
 }
 
 #[test]
-fn time_to_live_ends_at_the_head_and_is_not_renewed_by_a_return() {
-    let mut set = Set::new(QueueConfig {
+fn ttl_expires_at_the_head_and_is_not_renewed_by_a_requeue() {
+    let mut set = TestSet::new(QueueConfig {
         message_ttl: Some(Millis(50)),
         ..plain()
     });
@@ -320,9 +320,9 @@ fn time_to_live_ends_at_the_head_and_is_not_renewed_by_a_return() {
 }
 
 #[test]
-fn a_life_of_0_ms_ends_at_the_head_only() {
-    let mut set = Set::new(plain());
-    let at_once = |set: &mut Set| {
+fn zero_ttl_expires_only_at_the_head() {
+    let mut set = TestSet::new(plain());
+    let publish_with_zero_ttl = |set: &mut TestSet| {
         let first = Position::new(set.index + 1, 0);
         set.run(Command::Enqueue(Enqueue {
             queue: Q,
@@ -335,16 +335,16 @@ fn a_life_of_0_ms_ends_at_the_head_only() {
             group: 0,
         }))
     };
-    assert_eq!(dead(&at_once(&mut set)).len(), 1);
+    assert_eq!(dead(&publish_with_zero_ttl(&mut set)).len(), 1);
     set.publish(1);
-    assert!(dead(&at_once(&mut set)).is_empty());
+    assert!(dead(&publish_with_zero_ttl(&mut set)).is_empty());
     assert_eq!(dead(&set.consume(1, 1)).len(), 0);
     assert_eq!(dead(&set.tick(1)).len(), 1);
 }
 
 #[test]
-fn the_failure_past_the_delivery_limit_kills() {
-    let mut set = Set::new(QueueConfig {
+fn exceeding_the_delivery_limit_dead_letters_the_message() {
+    let mut set = TestSet::new(QueueConfig {
         delivery_limit: Some(1),
         ..plain()
     });
@@ -360,8 +360,8 @@ fn the_failure_past_the_delivery_limit_kills() {
 }
 
 #[test]
-fn an_exclusive_consumer_is_alone_and_an_auto_delete_queue_goes_with_the_last() {
-    let mut set = Set::new(QueueConfig {
+fn exclusive_consumer_is_alone_and_auto_delete_follows_the_last_consumer() {
+    let mut set = TestSet::new(QueueConfig {
         auto_delete: true,
         ..plain()
     });
@@ -375,7 +375,7 @@ fn an_exclusive_consumer_is_alone_and_an_auto_delete_queue_goes_with_the_last() 
         session: SessionId(1),
         channel: None,
     });
-    assert_eq!(closed[0], Effect::QueueGone(Q));
+    assert_eq!(closed[0], Effect::QueueDeleted(Q));
     assert!(
         matches!(&closed[1], Effect::Reply(_, Reply::Closed { deleted }) if deleted[..] == [Q])
     );
@@ -383,8 +383,8 @@ fn an_exclusive_consumer_is_alone_and_an_auto_delete_queue_goes_with_the_last() 
 }
 
 #[test]
-fn a_pipe_repeats_harmlessly_and_a_gap_is_refused() {
-    let mut set = Set::new(plain());
+fn duplicate_command_is_ignored_and_a_gap_is_refused() {
+    let mut set = TestSet::new(plain());
     let at = |incarnation, seq| Source {
         pipe: PipeId {
             node: NodeId(1),
@@ -396,7 +396,7 @@ fn a_pipe_repeats_harmlessly_and_a_gap_is_refused() {
     let machine = &mut set.machine;
     assert_eq!(
         machine.apply(at(1, 2), Command::Purge { queue: Q }, &mut effects),
-        Applied::Repeat
+        Applied::Duplicate
     );
     assert_eq!(
         machine.apply(at(1, 4), Command::Tick, &mut effects),
@@ -425,8 +425,8 @@ fn a_pipe_repeats_harmlessly_and_a_gap_is_refused() {
 }
 
 #[test]
-fn a_deep_queue_waits_in_pages_and_comes_back_in_order() {
-    let mut set = Set::new(plain());
+fn long_queue_is_paged_out_and_delivered_in_order() {
+    let mut set = TestSet::new(plain());
     for _ in 0..20_000 {
         set.index += 1;
         let first = Position::new(set.index, 0);
@@ -462,7 +462,7 @@ fn a_deep_queue_waits_in_pages_and_comes_back_in_order() {
 fn a_lease_that_runs_out_counts_as_acquired_and_not_as_failed() {
     let table = [("the deadline", false, 0), ("a lost channel", true, 1)];
     for (what, lost, failed) in table {
-        let mut set = Set::new(plain());
+        let mut set = TestSet::new(plain());
         set.consume(1, 1);
         set.publish(1);
         if lost {
@@ -489,7 +489,7 @@ fn a_lease_that_runs_out_counts_as_acquired_and_not_as_failed() {
 
 #[test]
 fn a_damaged_snapshot_is_an_error_and_an_unknown_version_is_named() {
-    let mut set = Set::new(plain());
+    let mut set = TestSet::new(plain());
     set.publish(3);
     set.consume(1, 2);
     let good = set.machine.snapshot();
@@ -512,25 +512,25 @@ fn a_damaged_snapshot_is_an_error_and_an_unknown_version_is_named() {
 }
 
 #[test]
-fn an_unused_queue_goes_after_its_time_and_a_declare_renews_it() {
+fn unused_queue_expires_and_a_declare_renews_it() {
     let config = QueueConfig {
         expires: Some(Millis(50)),
         ..plain()
     };
-    let mut set = Set::new(config);
+    let mut set = TestSet::new(config);
     set.tick(40);
     set.run(Command::Inspect {
         queue: Q,
         touch: true,
     });
     assert!(set.tick(40).is_empty());
-    assert_eq!(set.tick(10), [Effect::QueueGone(Q)]);
+    assert_eq!(set.tick(10), [Effect::QueueDeleted(Q)]);
     assert!(!set.machine.has_queue(Q));
 }
 
 #[test]
 fn purge_takes_the_ready_ones_and_delete_tests_emptiness_first() {
-    let mut set = Set::new(plain());
+    let mut set = TestSet::new(plain());
     set.consume(1, 1);
     set.publish(3);
     let delete = Command::Delete {

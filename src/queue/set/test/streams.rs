@@ -1,9 +1,9 @@
-//! Streams: where consumers begin, what acknowledgements do, what retention takes, what a seek costs.
+//! Tests of streams: start positions, acknowledgements, retention and the cost of a seek.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::script::{Q, Set, plain};
+use super::script::{Q, TestSet, plain};
 use crate::Meta;
 use crate::set::pages::RUNS_MAX;
 use crate::set::*;
@@ -28,17 +28,17 @@ fn read(effects: &[Effect]) -> Vec<(u64, u64, u32)> {
     effects.iter().filter_map(one).collect()
 }
 
-impl Set {
+impl TestSet {
     fn read_from(&mut self, id: u64, prefetch: u32, start: StreamStart) -> Vec<(u64, u64, u32)> {
         read(&self.consume_as(id, prefetch, |config| config.start = start))
     }
 
-    fn kept(&self) -> (u64, u64) {
+    fn stored(&self) -> (u64, u64) {
         let stats = self.machine.queue_stats(Q).unwrap();
         (stats.ready, stats.ready_bytes)
     }
 
-    /// As after a restart.
+    /// Restores the state machine from a snapshot, as a restarting node does.
     fn restart(&mut self) {
         let bytes = self.machine.snapshot();
         let digest = self.machine.digest();
@@ -48,10 +48,10 @@ impl Set {
 }
 
 #[test]
-fn a_consumer_begins_where_it_asks_to() {
+fn consumer_starts_at_the_requested_position() {
     // Three runs of three messages, at 1000, 1010 and 1020.
     for (start, offset) in [
-        (StreamStart::First, Some(0)),
+        (StreamStart::OriginalPublish, Some(0)),
         (StreamStart::Last, Some(6)),
         (StreamStart::Next, None),
         (StreamStart::Offset(0), Some(0)),
@@ -68,13 +68,17 @@ fn a_consumer_begins_where_it_asks_to() {
         (StreamStart::Ago(Millis(9)), Some(6)),
         (StreamStart::Ago(Millis(1 << 60)), Some(0)),
     ] {
-        let mut set = Set::new(stream());
+        let mut set = TestSet::new(stream());
         for wait in [0, 10, 10] {
             set.tick(wait);
             set.publish(3);
         }
-        let begun = set.read_from(1, 1, start);
-        assert_eq!(begun.first().map(|first| first.1), offset, "{start:?}");
+        let first_deliveries = set.read_from(1, 1, start);
+        assert_eq!(
+            first_deliveries.first().map(|first| first.1),
+            offset,
+            "{start:?}"
+        );
         if offset.is_none() {
             assert_eq!(read(&set.publish(2)), [(1, 9, 1)], "{start:?}");
         }
@@ -83,7 +87,7 @@ fn a_consumer_begins_where_it_asks_to() {
 
 #[test]
 fn an_offset_that_is_not_there_yet_is_waited_for() {
-    let mut set = Set::new(stream());
+    let mut set = TestSet::new(stream());
     set.publish(2);
     assert_eq!(set.read_from(1, 10, StreamStart::Offset(4)), []);
     assert_eq!(read(&set.publish(2)), []);
@@ -92,10 +96,13 @@ fn an_offset_that_is_not_there_yet_is_waited_for() {
 
 #[test]
 fn every_consumer_gets_everything_and_nothing_is_taken() {
-    let mut set = Set::new(stream());
+    let mut set = TestSet::new(stream());
     set.publish(3);
     for id in 1..=3 {
-        assert_eq!(set.read_from(id, 10, StreamStart::First), [(id, 0, 3)]);
+        assert_eq!(
+            set.read_from(id, 10, StreamStart::OriginalPublish),
+            [(id, 0, 3)]
+        );
     }
     let mut all = read(&set.publish(2));
     all.sort_unstable();
@@ -103,28 +110,31 @@ fn every_consumer_gets_everything_and_nothing_is_taken() {
     for id in 1..=3 {
         set.settle(id, 1, 5, Outcome::Ack);
     }
-    assert_eq!(set.kept(), (5, 50));
+    assert_eq!(set.stored(), (5, 50));
     assert_eq!(
-        set.read_from(4, 10, StreamStart::First),
+        set.read_from(4, 10, StreamStart::OriginalPublish),
         [(4, 0, 3), (4, 3, 2)]
     );
 }
 
 #[test]
-fn whatever_a_settle_says_it_gives_credit_and_nothing_else() {
+fn any_settlement_only_returns_credit() {
     for outcome in [
         Outcome::Ack,
         Outcome::Reject,
         Outcome::Requeue { failed: false },
         Outcome::Requeue { failed: true },
     ] {
-        let mut set = Set::new(stream());
+        let mut set = TestSet::new(stream());
         set.publish(10);
-        assert_eq!(set.read_from(1, 4, StreamStart::First), [(1, 0, 4)]);
+        assert_eq!(
+            set.read_from(1, 4, StreamStart::OriginalPublish),
+            [(1, 0, 4)]
+        );
         let next = set.settle(1, 2, 3, outcome);
         assert_eq!(read(&next), [(1, 4, 2)], "{outcome:?}");
         assert_eq!(next.len(), 1, "no dead letter: {next:?}");
-        assert_eq!(set.kept().0, 10);
+        assert_eq!(set.stored().0, 10);
         assert_eq!(set.machine.live().total(), 10 + 4, "the leases count");
         set.run(Command::CloseSession {
             session: SessionId(1),
@@ -135,8 +145,8 @@ fn whatever_a_settle_says_it_gives_credit_and_nothing_else() {
 }
 
 #[test]
-fn a_consumer_goes_on_where_it_was_after_a_restart_and_its_leases_have_no_deadline() {
-    let mut set = Set::new(stream());
+fn consumer_offset_survives_a_restart_and_leases_have_no_deadline() {
+    let mut set = TestSet::new(stream());
     set.publish(10);
     set.read_from(1, 3, StreamStart::Offset(2));
     set.restart();
@@ -149,8 +159,8 @@ fn a_consumer_goes_on_where_it_was_after_a_restart_and_its_leases_have_no_deadli
 }
 
 #[test]
-fn what_is_not_for_streams_does_nothing() {
-    let mut set = Set::new(QueueConfig {
+fn queue_only_features_have_no_effect() {
+    let mut set = TestSet::new(QueueConfig {
         message_ttl: Some(Millis(5)),
         max_length: Some(1),
         overflow: Overflow::RejectPublish,
@@ -174,14 +184,20 @@ fn what_is_not_for_streams_does_nothing() {
         channel: 1,
         limit: 1,
     });
-    assert_eq!(set.read_from(1, 9, StreamStart::First), [(1, 0, 3)]);
-    assert_eq!(set.read_from(2, 9, StreamStart::First), [(2, 0, 3)]);
+    assert_eq!(
+        set.read_from(1, 9, StreamStart::OriginalPublish),
+        [(1, 0, 3)]
+    );
+    assert_eq!(
+        set.read_from(2, 9, StreamStart::OriginalPublish),
+        [(2, 0, 3)]
+    );
 }
 
 #[test]
-fn size_is_kept_to_the_message_and_the_newest_always_stays() {
-    for (max, kept) in [(0, 1), (9, 1), (10, 1), (25, 2), (70, 7), (1000, 8)] {
-        let mut set = Set::new(QueueConfig {
+fn size_limit_is_exact_and_keeps_the_newest_message() {
+    for (max, stored) in [(0, 1), (9, 1), (10, 1), (25, 2), (70, 7), (1000, 8)] {
+        let mut set = TestSet::new(QueueConfig {
             stream: Some(StreamRules {
                 max_age: None,
                 max_bytes: Some(max),
@@ -190,18 +206,18 @@ fn size_is_kept_to_the_message_and_the_newest_always_stays() {
         });
         set.publish(5);
         set.publish(3);
-        assert_eq!(set.kept().0, kept, "{max}");
-        assert_eq!(set.machine.live().total(), kept);
-        let first = set.read_from(1, 1, StreamStart::First);
-        assert_eq!(first, [(1, 8 - kept, 1)], "{max}");
-        // A place that is gone is the oldest that is left.
+        assert_eq!(set.stored().0, stored, "{max}");
+        assert_eq!(set.machine.live().total(), stored);
+        let first = set.read_from(1, 1, StreamStart::OriginalPublish);
+        assert_eq!(first, [(1, 8 - stored, 1)], "{max}");
+        // An offset that has been dropped starts at the oldest remaining message.
         let late = set.read_from(2, 1, StreamStart::Offset(0));
-        assert_eq!(late, [(2, 8 - kept, 1)], "{max}");
+        assert_eq!(late, [(2, 8 - stored, 1)], "{max}");
     }
 }
 
 #[test]
-fn age_takes_what_is_older_soon_after_and_a_policy_acts_at_once() {
+fn max_age_drops_old_messages_and_a_policy_applies_immediately() {
     let aged = |age| QueueConfig {
         stream: Some(StreamRules {
             max_age: Some(Millis(age)),
@@ -209,48 +225,51 @@ fn age_takes_what_is_older_soon_after_and_a_policy_acts_at_once() {
         }),
         ..plain()
     };
-    let mut set = Set::new(aged(1000));
+    let mut set = TestSet::new(aged(1000));
     set.publish(2);
     set.tick(500);
     set.publish(2);
     assert_eq!(set.machine.next_deadline(), Some(Millis(2050)));
     set.tick(549);
-    assert_eq!(set.kept().0, 4);
+    assert_eq!(set.stored().0, 4);
     set.tick(1);
-    assert_eq!(set.kept().0, 2);
+    assert_eq!(set.stored().0, 2);
     set.restart();
     set.tick(500);
-    assert_eq!(set.kept().0, 0);
+    assert_eq!(set.stored().0, 0);
     assert_eq!(set.machine.live().total(), 0);
     assert_eq!(set.machine.next_deadline(), None);
     set.publish(3);
-    assert_eq!(set.read_from(1, 1, StreamStart::First), [(1, 4, 1)]);
+    assert_eq!(
+        set.read_from(1, 1, StreamStart::OriginalPublish),
+        [(1, 4, 1)]
+    );
     set.tick(200);
     set.run(Command::Configure {
         queue: Q,
         config: Box::new(aged(100)),
     });
     set.tick(0);
-    assert_eq!(set.kept().0, 0);
+    assert_eq!(set.stored().0, 0);
     assert_eq!(set.machine.live().total(), 1, "the lease holds its message");
-    // The consumer's next is what is there next.
+    // The consumer continues with the next message that still exists.
     assert_eq!(read(&set.settle(1, 1, 1, Outcome::Ack)), []);
     assert_eq!(read(&set.publish(1)), [(1, 7, 1)]);
 }
 
 #[test]
-fn what_is_deleted_leaves_nothing_live_and_its_consumers_hear_of_it() {
-    let mut set = Set::new(stream());
+fn deleting_a_stream_releases_its_messages_and_cancels_its_consumers() {
+    let mut set = TestSet::new(stream());
     set.publish(5);
-    set.read_from(1, 2, StreamStart::First);
-    let gone = set.run(Command::Delete {
+    set.read_from(1, 2, StreamStart::OriginalPublish);
+    let effects_of_delete = set.run(Command::Delete {
         queue: Q,
         if_unused: false,
         if_empty: false,
     });
-    assert!(gone.contains(&Effect::Cancelled(ConsumerId(1))));
+    assert!(effects_of_delete.contains(&Effect::Cancelled(ConsumerId(1))));
     assert!(matches!(
-        gone.last(),
+        effects_of_delete.last(),
         Some(Effect::Reply(_, Reply::Count(5)))
     ));
     assert_eq!(set.machine.live().total(), 0);
@@ -278,7 +297,7 @@ impl Pages for Counting {
 }
 
 #[test]
-fn a_deep_stream_is_pages_outside_and_a_seek_reads_one_of_them() {
+fn long_stream_is_paged_out_and_a_seek_reads_one_page() {
     const PAGES: u64 = 6;
     const RUNS: u64 = (PAGES + 1) * RUNS_MAX as u64;
     let reads = Arc::new(AtomicU64::new(0));
@@ -286,7 +305,7 @@ fn a_deep_stream_is_pages_outside_and_a_seek_reads_one_of_them() {
         pages: MemoryPages::default(),
         reads: Arc::clone(&reads),
     };
-    let mut set = Set::with_pages(stream(), Box::new(pages));
+    let mut set = TestSet::with_pages(stream(), Box::new(pages));
     let pipe = PipeId {
         node: NodeId(1),
         incarnation: 1,
@@ -323,18 +342,18 @@ fn a_deep_stream_is_pages_outside_and_a_seek_reads_one_of_them() {
         assert_eq!(set.read_from(id, 1, start), [(id, middle, 1)]);
         assert!(reads.load(Ordering::Relaxed) <= before + 1, "{start:?}");
     }
-    // A reader goes through every page once, however little it takes at a time.
+    // A consumer reads each page only once, however small its prefetch.
     let before = reads.load(Ordering::Relaxed);
     let mut next = 0;
-    let mut told = set.read_from(4, 100, StreamStart::First);
-    while let Some((_, offset, count)) = told.pop() {
+    let mut deliveries = set.read_from(4, 100, StreamStart::OriginalPublish);
+    while let Some((_, offset, count)) = deliveries.pop() {
         let no = next + 1;
         next = offset + u64::from(count);
-        told = read(&set.settle(4, no, next, Outcome::Ack));
+        deliveries = read(&set.settle(4, no, next, Outcome::Ack));
     }
     assert_eq!(next, RUNS);
     assert!(reads.load(Ordering::Relaxed) <= before + PAGES);
-    // Retention takes pages as it comes to them, a bounded number of runs at a time.
+    // Retention loads pages as it reaches them, and drops a bounded number of runs per step.
     set.run(Command::Configure {
         queue: Q,
         config: Box::new(QueueConfig {
@@ -346,7 +365,7 @@ fn a_deep_stream_is_pages_outside_and_a_seek_reads_one_of_them() {
         }),
     });
     let mut rounds = 0;
-    while set.kept().0 > 100 {
+    while set.stored().0 > 100 {
         set.tick(1);
         rounds += 1;
         assert!(rounds < 1000);

@@ -1,4 +1,4 @@
-//! A naive twin of the machine: message by message, lists only, every question answered by looking at everything.
+//! A naive reference model of the state machine. It handles one message at a time, uses only lists, and scans everything for every query.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -7,14 +7,14 @@ use crate::Meta;
 use crate::set::*;
 use leveret_base::*;
 
-mod ahead;
 mod commands;
+mod dispatch;
 mod groups;
 mod holders;
 mod pair;
 mod part;
 mod queue;
-mod serve;
+mod read_ahead;
 
 pub(super) use pair::{claim_one, received};
 
@@ -27,26 +27,26 @@ struct Message {
     level: u8,
     acquired: u32,
     failed: u32,
-    /// Somebody has had it, or was to.
-    out: bool,
-    /// In a stream: its number, and when it came.
+    /// The message has been leased at least once.
+    delivered: bool,
+    /// In a stream: its offset and arrival time.
     offset: u64,
     since: u64,
-    /// A rewind brought it, and nobody has got it since.
-    again: bool,
-    /// How often it was received without a connection, and since when.
+    /// A rewind restored it, and it has not been delivered since.
+    replayed: bool,
+    /// Number of HTTP receives, and the time of the first.
     receives: u32,
     received: u64,
-    /// Once it came back after that: by which lease, 0 if somebody has had it since.
+    /// Once it has returned after a receive: the number of that lease, or 0 if it has been delivered since.
     tracked: Option<u64>,
-    /// It was chosen before it was due then.
+    /// Its due time, if it was picked while delayed.
     due: Option<u64>,
 }
 
 #[derive(Debug)]
-struct TwinQueue {
+struct ModelQueue {
     config: QueueConfig,
-    /// In the order of delivery inside a level: what came back by position, then what was never out.
+    /// In delivery order within a priority level: returned messages by position, then those never delivered.
     ready: Vec<Message>,
     delayed: Vec<(u64, Message)>,
     dead: Vec<(Message, DeathReason)>,
@@ -55,30 +55,30 @@ struct TwinQueue {
     active: Option<ConsumerId>,
     exclusive: Option<ConsumerId>,
     last_used: u64,
-    /// Of a stream: the next message's number.
+    /// In a stream: the next message's offset.
     next_offset: u64,
-    /// Everything that became visible, in that order, with `since`.
-    kept: Vec<Message>,
-    /// What a rewind had brought before the last one.
-    before: Option<Vec<Position>>,
-    /// When what is kept is looked at.
-    look: Option<u64>,
-    /// What was published when, by its key.
-    known: BTreeMap<u128, part::TwinKey>,
+    /// Every message that became visible, in that order, with `since` set.
+    retained: Vec<Message>,
+    /// The messages that were to be replayed before the last rewind.
+    previous_replay: Option<Vec<Position>>,
+    /// The time at which retention next runs.
+    retention_check_at: Option<u64>,
+    /// The deduplication window.
+    deduplication_keys: BTreeMap<u128, part::ModelKey>,
     sealed: bool,
     held: bool,
     moved_in: bool,
     epoch: u64,
     /// The consumer whose messages leased ahead are awaited, and until when.
     contended: Option<(ConsumerId, u64)>,
-    /// Who is told once something is ready.
-    awaited: BTreeMap<NodeId, PipeId>,
-    /// Of the last message of a receive under way, its group.
-    open: Option<u32>,
+    /// Nodes to notify when a message is ready.
+    waiting_nodes: BTreeMap<NodeId, PipeId>,
+    /// The group of the last message taken by the current receive.
+    receiving_group: Option<u32>,
 }
 
 #[derive(Debug)]
-struct TwinConsumer {
+struct ModelConsumer {
     queue: QueueId,
     config: ConsumerConfig,
     attached: bool,
@@ -86,30 +86,30 @@ struct TwinConsumer {
     next_no: u64,
     /// In a stream.
     cursor: Option<u64>,
-    /// Delivered without a lease, and not said to be sent.
-    on_way: Vec<Message>,
-    /// Of a reader of the past: what it has read, or does not want.
+    /// Messages delivered without a lease and not yet reported as sent.
+    in_flight: Vec<Message>,
+    /// For a read-only consumer: the messages that it has read or that precede its start.
     read: Option<BTreeSet<Position>>,
-    /// What it may have beyond its prefetch.
+    /// Number of leases allowed beyond its prefetch.
     ahead: usize,
 }
 
-impl TwinConsumer {
-    /// Holds what is taken one by one.
+impl ModelConsumer {
+    /// Creates a holder for basic.get, pick or receive leases.
     fn getter(queue: QueueId, session: SessionId, channel: u16) -> Self {
         let config = ConsumerConfig {
             session,
             channel,
             no_ack: false,
             until_sent: false,
-            outlived: false,
-            reads: false,
+            keep_leases: false,
+            read_only: false,
             exclusive: false,
             priority: 0,
             credit: Credit::Prefetch(0),
             visibility: None,
             start: StreamStart::Next,
-            overdue: None,
+            timeout_action: None,
         };
         Self {
             queue,
@@ -118,20 +118,20 @@ impl TwinConsumer {
             getter: true,
             next_no: 1,
             cursor: None,
-            on_way: Vec::new(),
+            in_flight: Vec::new(),
             read: None,
             ahead: 0,
         }
     }
 
-    /// It has a place of its own, and takes nothing from anybody.
-    fn is_aside(&self) -> bool {
+    /// Whether it reads at its own position without removing messages.
+    fn is_non_destructive(&self) -> bool {
         self.cursor.is_some() || self.read.is_some()
     }
 }
 
 #[derive(Clone, Debug)]
-struct TwinLease {
+struct ModelLease {
     consumer: ConsumerId,
     no: u64,
     queue: QueueId,
@@ -139,22 +139,22 @@ struct TwinLease {
     deadline: u64,
 }
 
-/// What a step did, without the orders nobody is promised.
+/// The effects of a step, in a form that ignores orderings that are not guaranteed.
 #[derive(Debug, Default, PartialEq)]
-struct Seen {
+struct ObservedEffects {
     deliveries: BTreeMap<ConsumerId, Vec<Delivery>>,
     replies: Vec<(Source, Reply)>,
     refused: Vec<Source>,
     cancelled: BTreeSet<ConsumerId>,
     timed_out: Vec<TimedOut>,
-    redeemed: Vec<(ConsumerId, u64)>,
+    settled_by_receipt: Vec<(ConsumerId, u64)>,
     recalled: BTreeSet<ConsumerId>,
     available: BTreeSet<(NodeId, u64, QueueId)>,
     dead: Vec<(QueueId, Position, u8)>,
-    gone: BTreeSet<QueueId>,
+    deleted: BTreeSet<QueueId>,
 }
 
-impl Seen {
+impl ObservedEffects {
     fn of(effects: &[Effect]) -> Self {
         let mut seen = Self::default();
         for effect in effects {
@@ -173,24 +173,27 @@ impl Seen {
                     }
                 }
                 Effect::Refused(source) => seen.refused.push(source),
-                Effect::Reply(source, reply) => seen.replies.push((source, single(reply))),
+                Effect::Reply(source, reply) => seen.replies.push((source, split_runs(reply))),
                 Effect::Available(pipe, queue) => {
-                    let told = (pipe.node, pipe.incarnation, queue);
-                    assert!(seen.available.insert(told), "{told:?} is told twice");
+                    let notified = (pipe.node, pipe.incarnation, queue);
+                    assert!(
+                        seen.available.insert(notified),
+                        "{notified:?} is notified twice"
+                    );
                 }
-                Effect::Repeats(..) => panic!("nobody wants to know"),
+                Effect::Duplicate(..) => panic!("no command requests the original publish"),
                 Effect::Cancelled(id) => drop(seen.cancelled.insert(id)),
                 Effect::TimedOut(late) => seen.timed_out.push(late),
-                Effect::Redeemed(id, no) => seen.redeemed.push((id, no)),
+                Effect::SettledByReceipt(id, no) => seen.settled_by_receipt.push((id, no)),
                 Effect::Recalled(id) => drop(seen.recalled.insert(id)),
                 Effect::DeadLetter(d) => seen.dead.push((d.queue, d.position, d.reason as u8)),
-                Effect::QueueGone(id) => drop(seen.gone.insert(id)),
+                Effect::QueueDeleted(id) => drop(seen.deleted.insert(id)),
             }
         }
-        seen.tidy()
+        seen.normalized()
     }
 
-    fn tidy(mut self) -> Self {
+    fn normalized(mut self) -> Self {
         self.dead.sort_unstable();
         for (_, reply) in &mut self.replies {
             if let Reply::Closed { deleted } = reply {
@@ -201,8 +204,8 @@ impl Seen {
     }
 }
 
-/// Runs of received messages one by one.
-pub(super) fn single(mut reply: Reply) -> Reply {
+/// Splits the runs in a reply into single messages.
+pub(super) fn split_runs(mut reply: Reply) -> Reply {
     if let Reply::Window(entries) = &mut reply {
         entries.iter_mut().for_each(|entry| entry.gaps.clear());
     }
@@ -225,32 +228,32 @@ pub(super) fn single(mut reply: Reply) -> Reply {
 }
 
 #[derive(Default)]
-struct Twin {
+struct ReferenceModel {
     now: u64,
-    /// Whether what was not sent goes back.
-    keeps: bool,
-    /// Whether consumers can read the past, and leases outlive them.
+    /// Feature level 2: unsent messages are requeued.
+    second: bool,
+    /// Feature level 3: read-only consumers, and leases that outlive their consumer.
     third: bool,
-    /// Whether messages are received without a connection.
+    /// Feature level 4: HTTP receives.
     fourth: bool,
-    /// Whether there are message groups.
+    /// Feature level 5: message groups.
     fifth: bool,
-    /// Whether queues move in order.
+    /// Feature level 6: ordered queue moves.
     sixth: bool,
-    /// Who read the past in this step.
+    /// The read-only consumers that got messages in this step.
     readers: BTreeSet<ConsumerId>,
-    queues: BTreeMap<QueueId, TwinQueue>,
-    consumers: BTreeMap<ConsumerId, TwinConsumer>,
-    leases: Vec<TwinLease>,
+    queues: BTreeMap<QueueId, ModelQueue>,
+    consumers: BTreeMap<ConsumerId, ModelConsumer>,
+    leases: Vec<ModelLease>,
     limits: BTreeMap<(SessionId, u16), u32>,
     opened: BTreeSet<(PipeId, SessionId)>,
     moved: BTreeSet<QueueId>,
-    /// Of each node, its incarnation and how often that came back.
+    /// For each node, its incarnation and how often that has returned.
     returns: BTreeMap<NodeId, (u64, u64)>,
-    seen: Seen,
+    seen: ObservedEffects,
 }
 
-impl Twin {
+impl ReferenceModel {
     fn begin(&mut self, now: u64) {
         self.now = self.now.max(now);
         while let Some((at, kind, id)) = self.next_event() {
@@ -260,14 +263,14 @@ impl Twin {
             let queue = QueueId(id);
             match kind {
                 0 => {
-                    let due = |l: &TwinLease| l.consumer.0 == id && l.deadline <= at;
-                    let gone = self.time_out(ConsumerId(id));
-                    self.end(ConsumerId(id), due, |twin, lease| {
-                        twin.give_back(lease, false)
+                    let due = |l: &ModelLease| l.consumer.0 == id && l.deadline <= at;
+                    let deleted = self.time_out(ConsumerId(id));
+                    self.end(ConsumerId(id), due, |model, lease| {
+                        model.requeue(lease, false)
                     });
-                    if let Some(gone) = gone {
-                        self.delete(gone);
-                        self.seen.gone.insert(gone);
+                    if let Some(deleted) = deleted {
+                        self.delete(deleted);
+                        self.seen.deleted.insert(deleted);
                     }
                 }
                 1 => {
@@ -278,53 +281,60 @@ impl Twin {
                     let count = q.delayed.iter().filter(|(due, _)| *due <= at).count();
                     for (_, message) in q.delayed.drain(..count).collect::<Vec<_>>() {
                         if message.acquired == 0 {
-                            q.remember(&message, self.now);
+                            q.retain_message(&message, self.now);
                         }
-                        q.show(message, self.now);
+                        q.make_visible(message, self.now);
                     }
-                    self.serve(queue);
+                    self.dispatch(queue);
                 }
                 5 => self.end_contention(queue),
                 4 => {
-                    self.queues.get_mut(&queue).unwrap().drop_past(self.now);
-                    self.serve(queue);
+                    self.queues
+                        .get_mut(&queue)
+                        .unwrap()
+                        .expire_history(self.now);
+                    self.dispatch(queue);
                 }
                 2 if self.queues[&queue].is_stream() => {
                     let (q, now) = (self.queues.get_mut(&queue).unwrap(), self.now);
                     let age = q.max_age().unwrap();
                     q.ready.retain(|m| m.since + age > now);
-                    self.serve(queue);
+                    self.dispatch(queue);
                 }
                 2 => {
                     for level in (0..=255).rev() {
-                        while let Some(spot) = self.oldest(queue, level)
-                            && self.queues[&queue].ready[spot]
+                        while let Some(index) = self.oldest(queue, level)
+                            && self.queues[&queue].ready[index]
                                 .expires
                                 .is_some_and(|e| e <= at)
                         {
-                            let message = self.take(queue, spot);
-                            self.retire(queue, message, DeathReason::Expired);
+                            let message = self.take(queue, index);
+                            self.dead_letter(queue, message, DeathReason::Expired);
                         }
                     }
-                    self.serve(queue);
+                    self.dispatch(queue);
                 }
                 _ => {
                     self.delete(queue);
-                    self.seen.gone.insert(queue);
+                    self.seen.deleted.insert(queue);
                 }
             }
         }
     }
 
-    /// A consumer was too slow: it may be detached for that.
+    /// Applies the timeout action of a consumer whose lease timed out.
     fn time_out(&mut self, id: ConsumerId) -> Option<QueueId> {
         let consumer = self.consumers.get(&id)?;
         let config = &self.queues.get(&consumer.queue)?.config;
-        let close = match consumer.config.overdue.unwrap_or(config.overdue) {
-            Overdue::Close => true,
-            Overdue::Cancel if consumer.getter => true,
-            Overdue::Cancel if consumer.attached => false,
-            Overdue::Cancel | Overdue::Nothing => return None,
+        let close = match consumer
+            .config
+            .timeout_action
+            .unwrap_or(config.timeout_action)
+        {
+            TimeoutAction::Close => true,
+            TimeoutAction::Cancel if consumer.getter => true,
+            TimeoutAction::Cancel if consumer.attached => false,
+            TimeoutAction::Cancel | TimeoutAction::Nothing => return None,
         };
         let timeout = consumer.config.visibility.unwrap_or(config.visibility);
         self.seen.timed_out.push(TimedOut {
@@ -335,7 +345,7 @@ impl Twin {
         self.detach(id)
     }
 
-    /// The earliest thing that happens by itself.
+    /// The earliest timer event.
     fn next_event(&self) -> Option<(u64, u8, u64)> {
         let mut events: Vec<_> = self
             .leases
@@ -344,15 +354,15 @@ impl Twin {
             .collect();
         for (id, q) in &self.queues {
             events.extend(q.contended.map(|(_, until)| (until, 5, id.0)));
-            events.extend(q.look.map(|at| (at, 4, id.0)));
+            events.extend(q.retention_check_at.map(|at| (at, 4, id.0)));
             events.extend(q.delayed.iter().map(|(due, _)| (*due, 1, id.0)));
             if let (Some(age), Some(oldest)) = (q.max_age(), q.ready.first()) {
                 let slack = (age / 64).clamp(50, 10_000);
                 events.push((oldest.since + age + slack, 2, id.0));
             }
             for level in 0..=255 {
-                if let Some(spot) = self.oldest(*id, level) {
-                    events.extend(q.ready[spot].expires.map(|at| (at, 2, id.0)));
+                if let Some(index) = self.oldest(*id, level) {
+                    events.extend(q.ready[index].expires.map(|at| (at, 2, id.0)));
                 }
             }
             if let Some(expires) = q.config.expires
@@ -364,15 +374,15 @@ impl Twin {
         events.into_iter().min()
     }
 
-    fn take(&mut self, queue: QueueId, spot: usize) -> Message {
-        let taken = self.queues.get_mut(&queue).unwrap().ready.remove(spot);
+    fn take(&mut self, queue: QueueId, index: usize) -> Message {
+        let taken = self.queues.get_mut(&queue).unwrap().ready.remove(index);
         Message {
-            again: false,
+            replayed: false,
             ..taken
         }
     }
 
-    fn retire(&mut self, queue: QueueId, message: Message, reason: DeathReason) {
+    fn dead_letter(&mut self, queue: QueueId, message: Message, reason: DeathReason) {
         let q = self.queues.get_mut(&queue).unwrap();
         if q.config.dead_letters && !q.is_stream() {
             self.seen.dead.push((queue, message.position, reason as u8));
@@ -380,7 +390,7 @@ impl Twin {
         }
     }
 
-    fn give_back(&mut self, lease: TwinLease, failed: bool) {
+    fn requeue(&mut self, lease: ModelLease, failed: bool) {
         let mut message = lease.message;
         let now = self.now;
         let Some(q) = self.queues.get_mut(&lease.queue) else {
@@ -405,7 +415,7 @@ impl Twin {
             message.failed
         };
         if (every || failed) && q.config.delivery_limit.is_some_and(|limit| count > limit) {
-            return self.retire(lease.queue, message, DeathReason::DeliveryLimit);
+            return self.dead_letter(lease.queue, message, DeathReason::DeliveryLimit);
         }
         if let Some(due) = message.due.take()
             && due > now
@@ -420,7 +430,7 @@ impl Twin {
                 return q.delayed.push((now + wait, message));
             }
         }
-        q.show(message, now);
+        q.make_visible(message, now);
     }
 
     fn enqueue(&mut self, source: Source, run: Enqueue) {
@@ -445,10 +455,10 @@ impl Twin {
                 level: level.min(q.config.max_priority.unwrap_or(0)),
                 acquired: 0,
                 failed: 0,
-                out: false,
+                delivered: false,
                 offset: 0,
                 since: 0,
-                again: false,
+                replayed: false,
                 receives: 0,
                 received: 0,
                 tracked: None,
@@ -462,29 +472,32 @@ impl Twin {
                     ..source
                 });
                 if dlx {
-                    self.retire(run.queue, message, DeathReason::MaxLen);
+                    self.dead_letter(run.queue, message, DeathReason::MaxLen);
                 }
                 continue;
             }
             let alone = q.ready.is_empty();
             if delay == 0 {
-                q.remember(&message, self.now);
+                q.retain_message(&message, self.now);
             }
             if delay > 0 {
                 q.delayed.push((self.now + delay, message));
             } else if alone
                 && !q.is_stream()
-                && let Some(id) = self.pick(run.queue)
-                && !self.is_out(run.queue, message.group)
+                && let Some(id) = self.next_consumer(run.queue)
+                && !self.is_locked(run.queue, message.group)
             {
-                self.hand(run.queue, id, message);
+                self.deliver(run.queue, id, message);
             } else if alone && ttl == Some(Millis(0)) {
-                self.retire(run.queue, message, DeathReason::Expired);
+                self.dead_letter(run.queue, message, DeathReason::Expired);
             } else {
                 let now = self.now;
-                self.queues.get_mut(&run.queue).unwrap().show(message, now);
+                self.queues
+                    .get_mut(&run.queue)
+                    .unwrap()
+                    .make_visible(message, now);
             }
-            self.serve(run.queue);
+            self.dispatch(run.queue);
         }
     }
 
@@ -493,50 +506,50 @@ impl Twin {
             return 0;
         };
         self.seen.cancelled.extend(&q.attached);
-        let told = q.awaited.values();
-        let told = told.map(|pipe| (pipe.node, pipe.incarnation, queue));
-        self.seen.available.extend(told);
+        let notified = q.waiting_nodes.values();
+        let notified = notified.map(|pipe| (pipe.node, pipe.incarnation, queue));
+        self.seen.available.extend(notified);
         let mut touched = Vec::new();
         let ids: Vec<_> = self.consumers.keys().copied().collect();
         for id in ids {
-            let before = self.leases.len();
+            let count_before = self.leases.len();
             self.leases.retain(|l| l.queue != queue || l.consumer != id);
-            let some = self.leases.len() < before;
+            let any_ended = self.leases.len() < count_before;
             let consumer = self.consumers.get_mut(&id).unwrap();
             if consumer.queue == queue && consumer.read.is_some() && consumer.attached {
                 self.seen.cancelled.insert(id);
             }
             if consumer.queue == queue && !consumer.getter {
                 consumer.attached = false;
-                consumer.on_way.clear();
+                consumer.in_flight.clear();
             }
-            if some {
-                self.freed(id, some, &mut touched);
+            if any_ended {
+                self.return_credit(id, any_ended, &mut touched);
             }
         }
         self.consumers.remove(&receiver_of(queue));
-        self.forget_idle();
+        self.remove_idle_consumers();
         touched.retain(|other| *other != queue);
-        self.serve_all(touched);
+        self.dispatch_all(touched);
         q.ready.len() as u64
     }
 
     fn stats(&self) -> Vec<(QueueId, QueueStats)> {
         let bytes =
             |list: &mut dyn Iterator<Item = &Message>| list.map(|m| u64::from(m.size)).sum();
-        let one = |(id, q): (&QueueId, &TwinQueue)| {
-            let out: Vec<_> = self.taken(*id).map(|l| &l.message).collect();
+        let one = |(id, q): (&QueueId, &ModelQueue)| {
+            let leased: Vec<_> = self.leases_of(*id).map(|l| &l.message).collect();
             let stats = QueueStats {
                 ready: q.ready.len() as u64,
                 ready_bytes: bytes(&mut q.ready.iter()),
-                unsettled: out.len() as u64,
-                unsettled_bytes: bytes(&mut out.into_iter()),
+                unsettled: leased.len() as u64,
+                unsettled_bytes: bytes(&mut leased.into_iter()),
                 delayed: q.delayed.len() as u64,
                 dead_letters: q.dead.len() as u64,
                 consumers: q.attached.len() as u32,
                 active: q.active,
-                kept: q.kept.len() as u64,
-                again: q.comes_again().len() as u64,
+                retained: q.retained.len() as u64,
+                replayed: q.replayed_positions().len() as u64,
             };
             (*id, stats)
         };
@@ -544,20 +557,20 @@ impl Twin {
     }
 }
 
-/// How long after it became visible a message may come again, and is looked at.
-fn past_slack(rewind: u64) -> u64 {
+/// Time from when a message becomes visible until retention checks it.
+fn retention_delay(rewind: u64) -> u64 {
     rewind + (rewind / 64).clamp(50, 10_000)
 }
 
-/// What a set of the first level does with the rules of a later one.
-fn known_rules(mut config: QueueConfig, [second, fourth, fifth]: [bool; 3]) -> QueueConfig {
+/// Removes the settings that need a higher feature level.
+fn supported_config(mut config: QueueConfig, [second, fourth, fifth]: [bool; 3]) -> QueueConfig {
     if !second {
-        (config.keeps, config.once) = (None, None);
+        (config.retain, config.deduplication) = (None, None);
     }
     config.receive_limit = config.receive_limit.filter(|_| fourth);
     config.groups &= fifth && config.stream.is_none();
     if config.groups {
-        (config.max_priority, config.keeps) = (None, None);
+        (config.max_priority, config.retain) = (None, None);
     }
     config
 }

@@ -1,41 +1,41 @@
-//! Findings that need the answers of all nodes: quorum, fault tolerance, silent nodes and releases.
+//! Findings that need responses from all nodes: quorum, fault tolerance, unreachable nodes and releases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Finding, FindingKind, Severity, span};
+use super::{Finding, FindingKind, Severity, format_duration};
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_cluster::voters_needed;
 
-/// What is known of a member.
+/// The result of querying one cluster member.
 #[derive(Clone, Debug)]
 pub enum MemberFacts {
-    /// It gives no answer; for how long, if that is known.
-    Away(Option<Duration>),
-    /// It answers, and its release does not know the question.
-    Older,
-    /// It answers.
-    Here {
+    /// It did not respond. Contains the time for which it has been unreachable, if that is known.
+    Unreachable(Option<Duration>),
+    /// It responded, but its release does not support the query.
+    OlderRelease,
+    /// It responded.
+    Reachable {
         /// Its release.
         release: String,
-        /// The highest level it knows.
-        knows: ClusterLevel,
-        /// Its replicas, and who leads each as far as it knows.
+        /// The highest feature level that it supports.
+        max_level: ClusterLevel,
+        /// Its replicas, each with the leader that it knows of.
         leaders: BTreeMap<SetId, Option<NodeId>>,
     },
 }
 
 /// A member of the cluster.
 #[derive(Clone, Debug)]
-pub struct Member {
+pub struct ClusterMember {
     /// Its id.
     pub id: NodeId,
     /// Its name.
     pub name: String,
     /// True if it was forgotten and is about to be removed.
     pub leaving: bool,
-    /// What it says.
-    pub seen: MemberFacts,
+    /// Its response.
+    pub response: MemberFacts,
 }
 
 /// A broker set, or the topology.
@@ -43,104 +43,106 @@ pub struct Member {
 pub struct SetFacts {
     /// Its id.
     pub id: SetId,
-    /// Who votes.
+    /// Its voters.
     pub members: Vec<NodeId>,
-    /// Queues in it.
+    /// The number of queues in it.
     pub queues: u64,
 }
 
-/// What the node that was asked knows of all.
+/// The facts about the whole cluster, gathered by the node that received the request.
 #[derive(Clone, Debug)]
 pub struct ClusterFacts {
     /// Every member.
-    pub nodes: Vec<Member>,
-    /// Every set.
+    pub nodes: Vec<ClusterMember>,
+    /// Every broker set.
     pub sets: Vec<SetFacts>,
-    /// The level the cluster is at.
+    /// The cluster's feature level.
     pub level: ClusterLevel,
 }
 
-/// What is wrong with the cluster as a whole.
-pub fn of_cluster(facts: &ClusterFacts) -> Vec<Finding> {
-    let of_set = |set| majority(facts, set).or_else(|| too_few_voters(facts, set));
+/// Returns the findings that concern the whole cluster.
+pub fn cluster_findings(facts: &ClusterFacts) -> Vec<Finding> {
+    let of_set = |set| quorum_finding(facts, set).or_else(|| too_few_voters(facts, set));
     let sets = facts.sets.iter().filter_map(of_set);
-    let nodes = facts.nodes.iter().filter_map(away);
+    let nodes = facts.nodes.iter().filter_map(unreachable);
     sets.chain(nodes).chain(release(facts)).collect()
 }
 
-fn away(member: &Member) -> Option<Finding> {
-    let MemberFacts::Away(long) = &member.seen else {
+fn unreachable(member: &ClusterMember) -> Option<Finding> {
+    let MemberFacts::Unreachable(duration) = &member.response else {
         return None;
     };
-    let long = long.map_or_else(String::new, |long| format!(" for {}", span(long)));
+    let duration = duration.map_or_else(String::new, |duration| {
+        format!(" for {}", format_duration(duration))
+    });
     let next = format!(
         "Check that the node is running and that its cluster port is reachable, and read its log. If it will not return: \
          rabbitmqctl forget_cluster_node {}",
         member.name
     );
-    let what = format!("it has been unreachable{long}");
+    let what = format!("it has been unreachable{duration}");
     Some(Finding::new(Severity::Warning, FindingKind::Node, &member.name, what).next(next))
 }
 
 impl ClusterFacts {
-    fn is_here(&self, node: NodeId) -> bool {
-        let mut here = self.nodes.iter();
-        here.any(|one| one.id == node && !matches!(one.seen, MemberFacts::Away(_)))
+    fn is_reachable(&self, node: NodeId) -> bool {
+        let mut members = self.nodes.iter();
+        members.any(|one| one.id == node && !matches!(one.response, MemberFacts::Unreachable(_)))
     }
 
-    /// Whether somebody who is here knows a leader who is here. Nodes of an older release do not say whom they follow: where
-    /// only they have the set, a majority of its members is taken for one that has a leader.
-    fn is_led(&self, set: &SetFacts) -> bool {
-        let mut told = false;
+    /// Returns whether a reachable node reports a reachable leader. Older releases do not report leaders, so if only they have replicas, a
+    /// reachable majority is assumed to have one.
+    fn has_leader(&self, set: &SetFacts) -> bool {
+        let mut reported = false;
         for member in &self.nodes {
-            if let MemberFacts::Here { leaders, .. } = &member.seen
+            if let MemberFacts::Reachable { leaders, .. } = &member.response
                 && let Some(leader) = leaders.get(&set.id)
             {
-                told = true;
-                if leader.is_some_and(|leader| self.is_here(leader)) {
+                reported = true;
+                if leader.is_some_and(|leader| self.is_reachable(leader)) {
                     return true;
                 }
             }
         }
-        !told && self.present(set) > set.members.len() / 2
+        !reported && self.reachable_members(set) > set.members.len() / 2
     }
 
-    /// Who leads each set, as most who are here say: one that was cut off may still follow the last leader.
+    /// Returns each broker set's leader, as reported by most reachable nodes. A node that was cut off may still report the previous leader.
     pub fn leaders(&self) -> BTreeMap<SetId, Option<NodeId>> {
         let leader = |set: &SetFacts| {
-            let mut said: BTreeMap<NodeId, usize> = BTreeMap::new();
+            let mut votes: BTreeMap<NodeId, usize> = BTreeMap::new();
             for member in &self.nodes {
-                if let MemberFacts::Here { leaders, .. } = &member.seen
+                if let MemberFacts::Reachable { leaders, .. } = &member.response
                     && let Some(Some(leader)) = leaders.get(&set.id)
-                    && self.is_here(*leader)
+                    && self.is_reachable(*leader)
                 {
-                    *said.entry(*leader).or_default() += 1;
+                    *votes.entry(*leader).or_default() += 1;
                 }
             }
-            let most = said.into_iter().max_by_key(|(_, count)| *count);
+            let most = votes.into_iter().max_by_key(|(_, count)| *count);
             most.map(|(leader, _)| leader)
         };
         self.sets.iter().map(|set| (set.id, leader(set))).collect()
     }
 
-    fn present(&self, set: &SetFacts) -> usize {
+    fn reachable_members(&self, set: &SetFacts) -> usize {
         let members = set.members.iter();
-        members.filter(|node| self.is_here(**node)).count()
+        members.filter(|node| self.is_reachable(**node)).count()
     }
 
-    /// Sets that do nothing for want of a leader.
-    pub fn unled(&self) -> Vec<SetId> {
-        let unled = self.sets.iter().filter(|set| !self.is_led(set));
-        unled.map(|set| set.id).collect()
+    /// Returns the broker sets that are unavailable because they have no leader.
+    pub fn leaderless(&self) -> Vec<SetId> {
+        let leaderless = self.sets.iter().filter(|set| !self.has_leader(set));
+        leaderless.map(|set| set.id).collect()
     }
 }
 
-fn majority(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
-    if facts.is_led(set) {
+fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
+    if facts.has_leader(set) {
         return None;
     }
-    let (present, all) = (facts.present(set), set.members.len());
-    let (about, stops) = match set.id {
+    let (reachable_members, all) = (facts.reachable_members(set), set.members.len());
+    let (about, impact) = match set.id {
         SetId::TOPOLOGY => (
             "the topology".to_owned(),
             "nothing can be declared or changed".to_owned(),
@@ -150,23 +152,25 @@ fn majority(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
             format!("its {} queues are unavailable", set.queues),
         ),
     };
-    if present > all / 2 {
-        let what = format!("no leader, although {present} of {all} members are reachable: {stops}");
+    if reachable_members > all / 2 {
+        let what = format!(
+            "no leader, although {reachable_members} of {all} members are reachable: {impact}"
+        );
         let next = "An election takes a few seconds. If this persists, read the logs of the members that `leveret cluster status` lists";
         let finding = Finding::new(Severity::Warning, FindingKind::Majority, about, what);
         return Some(finding.next(next));
     }
-    let away = facts
-        .nodes
-        .iter()
-        .filter(|node| set.members.contains(&node.id) && matches!(node.seen, MemberFacts::Away(_)));
-    let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
-    let what = format!("no quorum, only {present} of {all} members are reachable: {stops}");
+    let unreachable = facts.nodes.iter().filter(|node| {
+        set.members.contains(&node.id) && matches!(node.response, MemberFacts::Unreachable(_))
+    });
+    let unreachable: Vec<&str> = unreachable.map(|node| node.name.as_str()).collect();
+    let what =
+        format!("no quorum, only {reachable_members} of {all} members are reachable: {impact}");
     let next = format!(
         "Start or reconnect at least {} of these nodes: {}. Restarting a reachable node does not help. \
          If they are permanently lost: leveret rescue --others-are-lost",
-        all / 2 + 1 - present,
-        away.join(", ")
+        all / 2 + 1 - reachable_members,
+        unreachable.join(", ")
     );
     Some(Finding::new(Severity::Critical, FindingKind::Majority, about, what).next(next))
 }
@@ -190,13 +194,15 @@ fn too_few_voters(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
 }
 
 fn release(facts: &ClusterFacts) -> Option<Finding> {
-    let (mut releases, mut known) = (BTreeMap::<&str, Vec<&str>>::new(), Vec::new());
+    let (mut releases, mut max_levels) = (BTreeMap::<&str, Vec<&str>>::new(), Vec::new());
     for member in &facts.nodes {
-        let release: &str = match &member.seen {
-            MemberFacts::Away(_) => continue,
-            MemberFacts::Older => "an older release",
-            MemberFacts::Here { release, knows, .. } => {
-                known.push(*knows);
+        let release: &str = match &member.response {
+            MemberFacts::Unreachable(_) => continue,
+            MemberFacts::OlderRelease => "an older release",
+            MemberFacts::Reachable {
+                release, max_level, ..
+            } => {
+                max_levels.push(*max_level);
                 release
             }
         };
@@ -212,13 +218,13 @@ fn release(facts: &ClusterFacts) -> Option<Finding> {
         return Some(finding(format!("its nodes run different releases: {releases}")).next(next));
     }
     let level = facts.level;
-    let least = known.iter().min().filter(|least| **least > level)?;
-    // Who is away might come back and not know it.
-    if known.len() < facts.nodes.len() {
+    let lowest = max_levels.iter().min().filter(|lowest| **lowest > level)?;
+    // An unreachable node might return without support for that level.
+    if max_levels.len() < facts.nodes.len() {
         return None;
     }
     let what =
-        format!("it is at feature level {level}, although all its nodes support level {least}");
+        format!("it is at feature level {level}, although all its nodes support level {lowest}");
     let next = "The level increases automatically within minutes. To increase it now: rabbitmqctl enable_feature_flag all";
     Some(finding(what).next(next))
 }

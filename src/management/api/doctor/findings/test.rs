@@ -8,7 +8,7 @@ const GIB: u64 = 1 << 30;
 fn node() -> NodeFacts {
     NodeFacts {
         node: "rabbit@a".to_owned(),
-        folder: "/data".to_owned(),
+        data_dir: "/data".to_owned(),
         now_s: 1_000_000_000,
         memory: (GIB, 4 * GIB),
         disk: (100 * GIB, 2 * GIB),
@@ -20,23 +20,23 @@ fn node() -> NodeFacts {
     }
 }
 
-fn found(findings: &[Finding]) -> Vec<(Severity, FindingKind, &str)> {
-    let found = findings.iter();
-    found
+fn summary(findings: &[Finding]) -> Vec<(Severity, FindingKind, &str)> {
+    let summary = findings.iter();
+    summary
         .map(|one| (one.severity, one.kind, one.about.as_str()))
         .collect()
 }
 
 #[test]
-fn a_node_that_is_well_has_no_findings() {
-    assert_eq!(of_node(&node()), []);
+fn healthy_node_has_no_findings() {
+    assert_eq!(node_findings(&node()), []);
 }
 
 #[test]
-fn clients_that_are_held_back_are_not_forgotten() {
-    let findings = of_node(&NodeFacts { held: 2, ..node() });
-    let wanted = [(Severity::Warning, FindingKind::Connection, "rabbit@a")];
-    assert_eq!(found(&findings), wanted);
+fn held_connections_are_reported() {
+    let findings = node_findings(&NodeFacts { held: 2, ..node() });
+    let expected = [(Severity::Warning, FindingKind::Connection, "rabbit@a")];
+    assert_eq!(summary(&findings), expected);
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn disk_and_memory_warn_before_they_block() {
         (2 * GIB - 1, 2 * GIB, Some(Severity::Critical)),
     ] {
         let disk = (free, limit);
-        let found = of_node(&NodeFacts { disk, ..node() });
+        let found = node_findings(&NodeFacts { disk, ..node() });
         assert_eq!(found.first().map(|one| one.severity), severity, "{disk:?}");
     }
     for (used, severity) in [
@@ -59,29 +59,29 @@ fn disk_and_memory_warn_before_they_block() {
         (101, Some(Severity::Critical)),
     ] {
         let memory = (used, 100);
-        let found = of_node(&NodeFacts { memory, ..node() });
+        let found = node_findings(&NodeFacts { memory, ..node() });
         assert_eq!(found.first().map(|one| one.severity), severity, "{used}");
     }
 }
 
 #[test]
-fn a_certificate_is_told_a_month_before_its_end_and_what_to_do_depends_on_whose_it_is() {
-    let ending = |protocol, days: i64| {
+fn certificate_is_reported_a_month_before_expiry_with_advice() {
+    let finding_for_expiry = |protocol, days: i64| {
         let one = Certificate {
             subject: "CN=a".to_owned(),
             file: "/tls/a.pem".to_owned(),
             protocol,
-            ends_s: node().now_s + days * 86_400,
+            expires_s: node().now_s + days * 86_400,
         };
         let certificates = vec![one];
-        of_node(&NodeFacts {
+        node_findings(&NodeFacts {
             certificates,
             ..node()
         })
         .pop()
     };
-    assert_eq!(ending("amqp/ssl", 30), None);
-    let soon = ending("amqp/ssl", 29).unwrap();
+    assert_eq!(finding_for_expiry("amqp/ssl", 30), None);
+    let soon = finding_for_expiry("amqp/ssl", 29).unwrap();
     assert_eq!(soon.severity, Severity::Warning);
     assert_eq!(
         soon.what,
@@ -91,33 +91,33 @@ fn a_certificate_is_told_a_month_before_its_end_and_what_to_do_depends_on_whose_
         soon.next,
         "Replace the certificate in /tls/a.pem, then send the process a SIGHUP"
     );
-    let ended = ending("clustering", -2).unwrap();
-    assert_eq!(ended.severity, Severity::Critical);
+    let expired = finding_for_expiry("clustering", -2).unwrap();
+    assert_eq!(expired.severity, Severity::Critical);
     assert_eq!(
-        ended.what,
+        expired.what,
         "the certificate CN=a (between nodes) expired 2 days ago"
     );
-    assert!(ended.next.ends_with("SIGHUP"), "{}", ended.next);
+    assert!(expired.next.ends_with("SIGHUP"), "{}", expired.next);
 }
 
 #[test]
-fn who_acks_nothing_and_what_only_grows_is_named_with_figures() {
-    let stuck = Stuck {
+fn stuck_channels_and_growing_queues_are_reported_with_counts() {
+    let stuck = StuckChannel {
         connection: "1.2.3.4:5 -> 1.2.3.5:5672".to_owned(),
         channel: 2,
         user: "app".to_owned(),
         consumers: vec!["worker on queue 'q' in vhost '/'".to_owned()],
         unsettled: 7,
-        quiet: Duration::from_secs(4_000),
+        idle_for: Duration::from_secs(4_000),
     };
-    let growing = Growing {
+    let growing = GrowingQueue {
         title: "queue 'q' in vhost '/'".to_owned(),
         from: 10,
         to: 2_000,
-        long: Duration::from_secs(600),
+        duration: Duration::from_secs(600),
         consumers: 0,
     };
-    let findings = of_node(&NodeFacts {
+    let findings = node_findings(&NodeFacts {
         stuck: vec![stuck],
         growing: vec![growing],
         ..node()
@@ -134,29 +134,32 @@ fn who_acks_nothing_and_what_only_grows_is_named_with_figures() {
     assert_eq!(findings[1].about, "queue 'q' in vhost '/'");
 }
 
-fn here(release: &str, knows: ClusterLevel, leader: Option<u64>) -> MemberFacts {
+fn reachable(release: &str, supported_level: ClusterLevel, leader: Option<u64>) -> MemberFacts {
     let leader = leader.map(NodeId);
-    MemberFacts::Here {
+    MemberFacts::Reachable {
         release: release.to_owned(),
-        knows,
+        max_level: supported_level,
         leaders: BTreeMap::from([(SetId::TOPOLOGY, leader), (SetId(1), leader)]),
     }
 }
 
-/// Nodes 1, 2, …, each with a replica of the topology and of set 1.
-fn cluster(seen: Vec<MemberFacts>) -> ClusterFacts {
-    let ids: Vec<NodeId> = (1..=seen.len() as u64).map(NodeId).collect();
+/// A cluster of nodes 1, 2, …, each with a replica of the topology and of broker set 1.
+fn cluster(statuses: Vec<MemberFacts>) -> ClusterFacts {
+    let ids: Vec<NodeId> = (1..=statuses.len() as u64).map(NodeId).collect();
     let set = |id, queues| SetFacts {
         id,
         members: ids.clone(),
         queues,
     };
-    let nodes = ids.iter().zip(seen).map(|(id, seen)| Member {
-        id: *id,
-        name: format!("n{id}"),
-        leaving: false,
-        seen,
-    });
+    let nodes = ids
+        .iter()
+        .zip(statuses)
+        .map(|(id, statuses)| ClusterMember {
+            id: *id,
+            name: format!("n{id}"),
+            leaving: false,
+            response: statuses,
+        });
     ClusterFacts {
         sets: vec![set(SetId::TOPOLOGY, 0), set(SetId(1), 12)],
         nodes: nodes.collect(),
@@ -167,31 +170,37 @@ fn cluster(seen: Vec<MemberFacts>) -> ClusterFacts {
 const NEWEST: ClusterLevel = ClusterLevel::NEWEST;
 
 #[test]
-fn a_cluster_with_a_node_away_keeps_its_majorities_and_names_it() {
-    let well = || here("1", NEWEST, Some(2));
-    assert_eq!(of_cluster(&cluster(vec![well(), well(), well()])), []);
-    let away = MemberFacts::Away(Some(Duration::from_secs(90)));
-    let facts = cluster(vec![well(), well(), away]);
-    let findings = of_cluster(&facts);
+fn unreachable_node_is_reported_while_quorum_holds() {
+    let healthy = || reachable("1", NEWEST, Some(2));
     assert_eq!(
-        found(&findings),
+        cluster_findings(&cluster(vec![healthy(), healthy(), healthy()])),
+        []
+    );
+    let unreachable = MemberFacts::Unreachable(Some(Duration::from_secs(90)));
+    let facts = cluster(vec![healthy(), healthy(), unreachable]);
+    let findings = cluster_findings(&facts);
+    assert_eq!(
+        summary(&findings),
         [(Severity::Warning, FindingKind::Node, "n3")]
     );
     assert_eq!(findings[0].what, "it has been unreachable for 90 s");
     assert!(findings[0].next.ends_with("forget_cluster_node n3"));
-    assert_eq!(facts.unled(), []);
+    assert_eq!(facts.leaderless(), []);
 }
 
 #[test]
-fn sets_without_a_majority_are_critical_and_say_who_is_wanted() {
-    let away = || MemberFacts::Away(None);
-    // The one that is left may still believe in the old leader, who is away.
-    for left in [here("1", NEWEST, None), here("1", NEWEST, Some(2))] {
-        let facts = cluster(vec![left, away(), away()]);
-        let mut findings = of_cluster(&facts);
+fn quorum_loss_is_critical_and_lists_the_missing_nodes() {
+    let unreachable = || MemberFacts::Unreachable(None);
+    // The surviving node may still regard the unreachable node as the leader.
+    for survivor in [
+        reachable("1", NEWEST, None),
+        reachable("1", NEWEST, Some(2)),
+    ] {
+        let facts = cluster(vec![survivor, unreachable(), unreachable()]);
+        let mut findings = cluster_findings(&facts);
         findings.sort();
         assert_eq!(
-            found(&findings),
+            summary(&findings),
             [
                 (Severity::Critical, FindingKind::Majority, "set 1"),
                 (Severity::Critical, FindingKind::Majority, "the topology"),
@@ -210,14 +219,18 @@ fn sets_without_a_majority_are_critical_and_say_who_is_wanted() {
             "{}",
             findings[0].next
         );
-        assert_eq!(facts.unled(), [SetId::TOPOLOGY, SetId(1)]);
+        assert_eq!(facts.leaderless(), [SetId::TOPOLOGY, SetId(1)]);
     }
 }
 
 #[test]
-fn an_election_is_no_lost_majority() {
-    let lost = || here("1", NEWEST, None);
-    let findings = of_cluster(&cluster(vec![lost(), lost(), MemberFacts::Away(None)]));
+fn election_is_not_reported_as_quorum_loss() {
+    let leaderless = || reachable("1", NEWEST, None);
+    let findings = cluster_findings(&cluster(vec![
+        leaderless(),
+        leaderless(),
+        MemberFacts::Unreachable(None),
+    ]));
     assert_eq!(findings[0].severity, Severity::Warning);
     assert_eq!(
         findings[0].what,
@@ -226,47 +239,47 @@ fn an_election_is_no_lost_majority() {
 }
 
 #[test]
-fn nodes_of_an_older_release_are_members_like_others() {
-    let findings = of_cluster(&cluster(vec![
-        here("2", NEWEST, Some(3)),
-        here("2", NEWEST, Some(3)),
-        MemberFacts::Older,
+fn nodes_of_an_older_release_count_as_reachable_members() {
+    let findings = cluster_findings(&cluster(vec![
+        reachable("2", NEWEST, Some(3)),
+        reachable("2", NEWEST, Some(3)),
+        MemberFacts::OlderRelease,
     ]));
     assert_eq!(
-        found(&findings),
+        summary(&findings),
         [(Severity::Warning, FindingKind::Release, "the cluster")]
     );
     assert_eq!(
         findings[0].what,
         "its nodes run different releases: 2 on n1, n2; an older release on n3"
     );
-    // A set that only they have is led, as far as one can tell.
+    // A broker set whose reachable members all run an older release is assumed to have a leader.
     let facts = cluster(vec![
-        MemberFacts::Older,
-        MemberFacts::Older,
-        MemberFacts::Away(None),
+        MemberFacts::OlderRelease,
+        MemberFacts::OlderRelease,
+        MemberFacts::Unreachable(None),
     ]);
-    assert_eq!(facts.unled(), []);
+    assert_eq!(facts.leaderless(), []);
 }
 
 #[test]
-fn a_level_that_all_know_is_to_be_reached_once_nobody_is_away() {
-    let well = || here("2", NEWEST, Some(1));
-    let mut facts = cluster(vec![well(), well()]);
+fn feature_level_upgrade_is_advised_only_if_all_nodes_are_reachable() {
+    let healthy = || reachable("2", NEWEST, Some(1));
+    let mut facts = cluster(vec![healthy(), healthy()]);
     facts.level = ClusterLevel::FIRST;
-    let findings = of_cluster(&facts);
+    let findings = cluster_findings(&facts);
     assert_eq!(findings[0].kind, FindingKind::Release);
     assert!(findings[0].next.contains("enable_feature_flag all"));
-    facts.nodes[1].seen = MemberFacts::Away(None);
+    facts.nodes[1].response = MemberFacts::Unreachable(None);
     assert!(
-        of_cluster(&facts)
+        cluster_findings(&facts)
             .iter()
             .all(|one| one.kind != FindingKind::Release)
     );
 }
 
 #[test]
-fn a_finding_of_another_release_is_understood() {
+fn finding_from_a_newer_release_is_parsed() {
     let own = Finding::new(
         Severity::Critical,
         FindingKind::Disk,
@@ -288,12 +301,12 @@ fn a_finding_of_another_release_is_understood() {
 
 #[test]
 fn a_set_with_fewer_voters_than_the_cluster_allows_is_reported() {
-    let mut facts = cluster(vec![here("1", NEWEST, Some(1)); 3]);
+    let mut facts = cluster(vec![reachable("1", NEWEST, Some(1)); 3]);
     facts.sets[1].members.pop();
-    let findings = of_cluster(&facts);
-    let wanted = [(Severity::Warning, FindingKind::Voters, "set 1")];
-    assert_eq!(found(&findings), wanted);
+    let findings = cluster_findings(&facts);
+    let expected = [(Severity::Warning, FindingKind::Voters, "set 1")];
+    assert_eq!(summary(&findings), expected);
     assert!(findings[0].what.starts_with("it has 2 of 3 voters"));
     facts.nodes[2].leaving = true;
-    assert_eq!(of_cluster(&facts), []);
+    assert_eq!(cluster_findings(&facts), []);
 }

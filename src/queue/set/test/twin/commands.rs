@@ -1,8 +1,8 @@
-//! Every command, in the twin.
+//! Command handling in the reference model.
 
 use super::*;
 
-impl Twin {
+impl ReferenceModel {
     pub(super) fn apply(&mut self, source: Source, command: Command) {
         let PipeId { node, incarnation } = source.pipe;
         let of = self.returns.entry(node).or_default();
@@ -17,7 +17,7 @@ impl Twin {
                 last,
                 outcome,
             } => return self.settle(consumer, first, last, outcome),
-            Command::Redeem {
+            Command::SettleByReceipt {
                 consumer,
                 no,
                 mut outcome,
@@ -33,7 +33,7 @@ impl Twin {
                 match runs && !self.reads(consumer) {
                     false => {
                         let reply = claim.map_or(Reply::Late, |claim| {
-                            self.redeem_late(consumer, no, outcome, claim.position)
+                            self.settle_expired_receipt(consumer, no, outcome, claim.position)
                         });
                         if reply != Reply::Done {
                             self.seen.refused.push(source);
@@ -43,7 +43,7 @@ impl Twin {
                     true => {
                         let owned = self.consumers[&consumer].config.session != SessionId(0);
                         if owned && !matches!(outcome, Outcome::Extend { .. }) {
-                            self.seen.redeemed.push((consumer, no));
+                            self.seen.settled_by_receipt.push((consumer, no));
                         }
                         self.settle(consumer, no, no, outcome);
                         Reply::Done
@@ -57,26 +57,26 @@ impl Twin {
                     *left += add;
                 }
                 if let Some(c) = self.consumers.get_mut(&consumer) {
-                    let sent = c.on_way.len().min(add as usize);
-                    c.on_way.drain(..sent);
+                    let sent = c.in_flight.len().min(add as usize);
+                    c.in_flight.drain(..sent);
                 }
                 let mut touched = Vec::new();
                 self.rejoin(consumer, &mut touched);
-                self.serve_all(touched);
-                return self.forget_idle();
+                self.dispatch_all(touched);
+                return self.remove_idle_consumers();
             }
-            Command::Ahead { consumer, count } => return self.let_ahead(consumer, count),
+            Command::ReadAhead { consumer, count } => return self.set_read_ahead(consumer, count),
             Command::Recall { consumer, first } => return self.recall(consumer, first),
             Command::DeadLettered { .. } | Command::Tick => return,
-            Command::Raise { level } => {
+            Command::EnableLevel { level } => {
                 self.third |= level >= ClusterLevel::THIRD;
                 self.fourth |= level >= ClusterLevel::FOURTH;
                 self.fifth |= level >= ClusterLevel::FIFTH;
                 self.sixth |= level >= ClusterLevel::SIXTH;
-                if !self.keeps && level >= ClusterLevel::SECOND {
-                    self.keeps = true;
-                    // Of what was given before, only the places are known.
-                    for message in self.consumers.values_mut().flat_map(|c| &mut c.on_way) {
+                if !self.second && level >= ClusterLevel::SECOND {
+                    self.second = true;
+                    // Only the positions of earlier in-flight messages are known.
+                    for message in self.consumers.values_mut().flat_map(|c| &mut c.in_flight) {
                         (message.size, message.expires, message.level) = (0, None, 0);
                         (message.acquired, message.failed) = (0, 0);
                     }
@@ -104,7 +104,7 @@ impl Twin {
                     Reply::Done
                 }
             },
-            Command::Return => {
+            Command::NodeReturned => {
                 self.returns.entry(node).or_default().1 += 1;
                 Reply::Done
             }
@@ -112,33 +112,33 @@ impl Twin {
                 let now = self.now;
                 self.moved.remove(&queue);
                 self.queues.entry(queue).or_insert_with(|| {
-                    let levels = [self.keeps, self.fourth, self.fifth];
-                    TwinQueue::new(known_rules(*config, levels), now)
+                    let levels = [self.second, self.fourth, self.fifth];
+                    ModelQueue::new(supported_config(*config, levels), now)
                 });
                 Reply::Done
             }
             Command::Configure { queue, config } => match self.queues.get_mut(&queue) {
                 None => Reply::NoQueue,
                 Some(q) => {
-                    let kept = q.is_stream().then(|| config.stream.unwrap_or_default());
+                    let stream_rules = q.is_stream().then(|| config.stream.unwrap_or_default());
                     let groups = q.config.groups;
-                    let levels = [self.keeps, self.fourth, self.fifth];
-                    q.config = known_rules(*config, levels);
-                    (q.config.stream, q.config.groups) = (kept, groups);
+                    let levels = [self.second, self.fourth, self.fifth];
+                    q.config = supported_config(*config, levels);
+                    (q.config.stream, q.config.groups) = (stream_rules, groups);
                     if groups {
-                        (q.config.keeps, q.config.max_priority) = (None, None);
+                        (q.config.retain, q.config.max_priority) = (None, None);
                     }
-                    if q.config.keeps.is_none() {
-                        q.ready.retain(|m| !m.again);
-                        q.kept.clear();
-                        (q.before, q.look) = (None, None);
+                    if q.config.retain.is_none() {
+                        q.ready.retain(|m| !m.replayed);
+                        q.retained.clear();
+                        (q.previous_replay, q.retention_check_at) = (None, None);
                     }
-                    if q.config.once.is_none() {
-                        q.known.clear();
+                    if q.config.deduplication.is_none() {
+                        q.deduplication_keys.clear();
                     }
-                    q.look_later(self.now);
+                    q.schedule_retention(self.now);
                     q.last_used = self.now;
-                    self.serve(queue);
+                    self.dispatch(queue);
                     Reply::Done
                 }
             },
@@ -149,7 +149,7 @@ impl Twin {
             } => match self.queues.get(&queue) {
                 Some(q) if if_empty && !q.ready.is_empty() => Reply::NotEmpty,
                 Some(q) if if_unused && !q.attached.is_empty() => Reply::InUse,
-                None if self.keeps => {
+                None if self.second => {
                     self.moved.remove(&queue);
                     Reply::Count(0)
                 }
@@ -157,13 +157,13 @@ impl Twin {
             },
             Command::Retire { queue } => {
                 let mut consumers = self.consumers.values();
-                let on_way =
-                    self.keeps && consumers.any(|c| c.queue == queue && !c.on_way.is_empty());
-                let leased = on_way || self.taken(queue).next().is_some();
+                let in_flight =
+                    self.second && consumers.any(|c| c.queue == queue && !c.in_flight.is_empty());
+                let leased = in_flight || self.leases_of(queue).next().is_some();
                 match self.queues.get(&queue) {
                     None => Reply::NoQueue,
                     Some(q) if self.sixth && !q.sealed => Reply::NotEmpty,
-                    Some(q) if leased || q.holds_any() || !q.kept.is_empty() => Reply::NotEmpty,
+                    Some(q) if leased || q.holds_any() || !q.retained.is_empty() => Reply::NotEmpty,
                     Some(_) => {
                         self.moved.insert(queue);
                         Reply::Count(self.delete(queue))
@@ -178,13 +178,13 @@ impl Twin {
                     if q.config.at_least_once {
                         q.dead.clear();
                     }
-                    q.before = None;
+                    q.previous_replay = None;
                     Reply::Count(q.ready.drain(..).count() as u64)
                 }
             },
-            Command::EnqueueOnce(publish) => {
+            Command::EnqueueDeduplicated(publish) => {
                 let (run, key) = *publish;
-                return self.enqueue_once(source, run, key);
+                return self.enqueue_deduplicated(source, run, key);
             }
             Command::ChangePart {
                 queue,
@@ -195,22 +195,22 @@ impl Twin {
                 self.part_status(queue).map_or(Reply::NoQueue, Reply::Part)
             }
             Command::ExportWindow { queue, after } => self.export_window(queue, after),
-            Command::Rewind { queue, to, dry } => {
-                let leased = self.taken(queue);
+            Command::Rewind { queue, to, dry_run } => {
+                let leased = self.leases_of(queue);
                 let mut out: Vec<Position> = leased.map(|l| l.message.position).collect();
                 let consumers = self.consumers.values().filter(|c| c.queue == queue);
-                out.extend(consumers.flat_map(|c| c.on_way.iter().map(|m| m.position)));
+                out.extend(consumers.flat_map(|c| c.in_flight.iter().map(|m| m.position)));
                 match self.queues.get_mut(&queue) {
                     None => Reply::NoQueue,
                     Some(q) => {
-                        let rewound = q.rewind(to, dry, &out);
-                        self.serve(queue);
+                        let rewound = q.rewind(to, dry_run, &out);
+                        self.dispatch(queue);
                         Reply::Rewound(rewound)
                     }
                 }
             }
             Command::Inspect { queue, touch } => {
-                let unsettled = self.taken(queue).count() as u64;
+                let unsettled = self.leases_of(queue).count() as u64;
                 match self.queues.get_mut(&queue) {
                     None => Reply::NoQueue,
                     Some(q) => {
@@ -234,10 +234,10 @@ impl Twin {
                 let deleted = self.detach(consumer);
                 if let Some(gone) = deleted {
                     self.delete(gone);
-                    self.seen.gone.insert(gone);
+                    self.seen.deleted.insert(gone);
                 }
-                queue.into_iter().for_each(|queue| self.serve(queue));
-                self.forget_idle();
+                queue.into_iter().for_each(|queue| self.dispatch(queue));
+                self.remove_idle_consumers();
                 Reply::Unsubscribed { deleted }
             }
             Command::LimitChannel {
@@ -252,7 +252,7 @@ impl Twin {
                 }
                 let mut touched = Vec::new();
                 self.rejoin_channel(session, channel, &mut touched);
-                self.serve_all(touched);
+                self.dispatch_all(touched);
                 Reply::Done
             }
             Command::Get {
@@ -262,14 +262,14 @@ impl Twin {
                 channel,
                 no_ack,
             } => self.get(source, queue, holder, session, channel, no_ack),
-            Command::Receive { queue, wish } => self.receive(source, queue, wish),
+            Command::Receive { queue, options } => self.receive(source, queue, options),
             Command::Pick {
                 queue,
                 holder,
                 session,
                 take,
-                places,
-            } => self.pick_out(source, queue, (holder, session), take, &places),
+                positions,
+            } => self.pick_messages(source, queue, (holder, session), take, &positions),
             Command::CloseSession { session, channel } => Reply::Closed {
                 deleted: self.close(session, channel),
             },

@@ -1,31 +1,31 @@
-//! What the twin knows of message groups: who is out is found by looking at all, and what is next by going through the list.
+//! Message groups in the reference model. Locks and the next message are found by scanning all messages.
 
 use super::*;
 
-impl Twin {
-    /// Somebody has a message of this group, or one waits for its next try.
-    pub(super) fn is_out(&self, queue: QueueId, group: u32) -> bool {
-        let tries = self.queues[&queue].delayed.iter();
-        let mut tries = tries.filter(|(_, m)| m.acquired > 0);
-        let mut leases = self.taken(queue);
-        let out = leases.any(|lease| lease.message.group == group)
-            || tries.any(|(_, message)| message.group == group);
-        group > 0 && out
+impl ReferenceModel {
+    /// Whether a message of this group is leased or waiting for a retry.
+    pub(super) fn is_locked(&self, queue: QueueId, group: u32) -> bool {
+        let retries = self.queues[&queue].delayed.iter();
+        let mut retries = retries.filter(|(_, m)| m.acquired > 0);
+        let mut leases = self.leases_of(queue);
+        let locked = leases.any(|lease| lease.message.group == group)
+            || retries.any(|(_, message)| message.group == group);
+        group > 0 && locked
     }
 
-    /// What whoever asks gets next.
+    /// The index of the next message to deliver.
     pub(super) fn next(&self, queue: QueueId) -> Option<usize> {
         let q = &self.queues[&queue];
         if !q.config.groups {
             return q.top();
         }
         let more = |open| q.ready.iter().position(|m| m.group == open);
-        let more = q.open.filter(|open| *open > 0).and_then(more);
+        let more = q.receiving_group.filter(|open| *open > 0).and_then(more);
         let mut ready = q.ready.iter();
-        more.or_else(|| ready.position(|m| !self.is_out(queue, m.group)))
+        more.or_else(|| ready.position(|m| !self.is_locked(queue, m.group)))
     }
 
-    /// The message of a level that may end by its age.
+    /// The message of a priority level that can expire next.
     pub(super) fn oldest(&self, queue: QueueId, level: u8) -> Option<usize> {
         match self.queues[&queue].config.groups {
             true if level > 0 => None,
@@ -34,8 +34,8 @@ impl Twin {
         }
     }
 
-    /// Ready messages, if somebody may have one.
-    pub(super) fn left(&self, queue: QueueId) -> u64 {
+    /// The number of ready messages, or 0 if none can be delivered.
+    pub(super) fn deliverable(&self, queue: QueueId) -> u64 {
         if self.queues[&queue].held {
             return 0;
         }
@@ -50,7 +50,7 @@ impl Twin {
         queue.is_some_and(|q| q.config.groups)
     }
 
-    /// Also what was received without a connection goes.
+    /// Purges a queue with groups, including the messages leased by HTTP receives.
     pub(super) fn purge_groups(&mut self, queue: QueueId) -> Reply {
         let q = self.queues.get_mut(&queue).unwrap();
         if q.config.at_least_once {

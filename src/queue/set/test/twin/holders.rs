@@ -1,9 +1,9 @@
-//! How consumers and receivers come, settle and go, in the twin.
+//! Subscribing, receiving, settling and closing in the reference model.
 
 use super::*;
 
-impl Twin {
-    /// Takes a consumer off its queue; the queue, if it lived for its consumers and this was the last.
+impl ReferenceModel {
+    /// Detaches a consumer. Returns its queue if that must now be auto-deleted.
     pub(super) fn detach(&mut self, id: ConsumerId) -> Option<QueueId> {
         let consumer = self.consumers.get_mut(&id).filter(|c| c.attached)?;
         consumer.attached = false;
@@ -28,11 +28,11 @@ impl Twin {
         last.then_some(queue)
     }
 
-    pub(super) fn close_all(&mut self, which: impl Fn(&PipeId) -> bool, tell: bool) {
+    pub(super) fn close_all(&mut self, which: impl Fn(&PipeId) -> bool, notify: bool) {
         let opened = self.opened.iter().filter(|(pipe, _)| which(pipe));
         let sessions: BTreeSet<SessionId> = opened.map(|(_, session)| *session).collect();
         for session in sessions {
-            if tell {
+            if notify {
                 let ended = self.members(session, None);
                 self.seen.cancelled.extend(ended);
             }
@@ -43,21 +43,23 @@ impl Twin {
     pub(super) fn close(&mut self, session: SessionId, channel: Option<u16>) -> Vec<QueueId> {
         let members = self.members(session, channel);
         let deleted: Vec<_> = members.iter().filter_map(|id| self.detach(*id)).collect();
-        // Before anything is deleted: that forgets consumers that hold nothing any more.
+        // Collect these first, because deleting a queue removes the consumers that have no leases left.
         let mut touched: BTreeSet<QueueId> = members
             .iter()
             .filter_map(|id| Some(self.consumers.get(id)?.queue))
             .collect();
         for queue in &deleted {
             self.delete(*queue);
-            self.seen.gone.insert(*queue);
+            self.seen.deleted.insert(*queue);
         }
         let mut members = members;
         members.retain(|id| {
             let outlived = self.leases.iter().any(|lease| lease.consumer == *id);
             let mut consumer = self.consumers.get_mut(id);
-            let consumer = consumer.as_mut().filter(|c| c.config.outlived && outlived);
-            // It belongs to nobody any more.
+            let consumer = consumer
+                .as_mut()
+                .filter(|c| c.config.keep_leases && outlived);
+            // The consumer no longer belongs to a session.
             consumer.map(|c| c.config.session = SessionId(0)).is_none()
         });
         let (ended, stay): (Vec<_>, Vec<_>) = std::mem::take(&mut self.leases)
@@ -68,7 +70,7 @@ impl Twin {
             .filter(|lease| !self.reads(lease.consumer))
             .collect();
         self.leases = stay;
-        // Only what a consumer was at is blamed: the first it has not settled.
+        // Only a consumer's first unsettled message counts as failed.
         let mut first: BTreeMap<ConsumerId, u64> = BTreeMap::new();
         for lease in &ended {
             let least = first.entry(lease.consumer).or_insert(lease.no);
@@ -77,25 +79,25 @@ impl Twin {
         for lease in ended {
             touched.insert(lease.queue);
             let getter = self.consumers[&lease.consumer].getter;
-            let blamed = !self.keeps || getter || first[&lease.consumer] == lease.no;
-            self.give_back(lease, blamed);
+            let failed = !self.second || getter || first[&lease.consumer] == lease.no;
+            self.requeue(lease, failed);
         }
-        let keeps = self.keeps;
+        let keeps = self.second;
         let ended = members.iter().filter(|_| keeps);
         for id in ended {
             let Some(consumer) = self.consumers.get_mut(id) else {
                 continue;
             };
             let queue = consumer.queue;
-            for message in std::mem::take(&mut consumer.on_way) {
-                let lease = TwinLease {
+            for message in std::mem::take(&mut consumer.in_flight) {
+                let lease = ModelLease {
                     consumer: *id,
                     no: 0,
                     queue,
                     message,
                     deadline: 0,
                 };
-                self.give_back(lease, false);
+                self.requeue(lease, false);
             }
         }
         self.consumers.retain(|id, _| !members.contains(id));
@@ -104,7 +106,7 @@ impl Twin {
         if channel.is_none() {
             self.opened.retain(|(_, other)| *other != session);
         }
-        self.serve_all(touched.into_iter().collect());
+        self.dispatch_all(touched.into_iter().collect());
         deleted
     }
 
@@ -122,8 +124,8 @@ impl Twin {
         if self.consumers.contains_key(&id) {
             return Reply::Subscribed;
         }
-        let reads = config.reads && !q.is_stream();
-        if !third && (reads || config.outlived) {
+        let read_only = config.read_only && !q.is_stream();
+        if !third && (read_only || config.keep_leases) {
             return Reply::Late;
         }
         let from = match config.start {
@@ -131,25 +133,25 @@ impl Twin {
             StreamStart::Ago(span) => Some(now.saturating_sub(span.0)),
             _ => None,
         };
-        if let Some(from) = from.filter(|_| reads) {
-            let older = q.kept.iter().filter(|m| m.since < from);
-            let consumer = TwinConsumer {
+        if let Some(from) = from.filter(|_| read_only) {
+            let older = q.retained.iter().filter(|m| m.since < from);
+            let consumer = ModelConsumer {
                 queue,
                 config: ConsumerConfig {
-                    outlived: false,
+                    keep_leases: false,
                     ..config
                 },
                 attached: true,
                 getter: false,
                 next_no: 1,
                 cursor: None,
-                on_way: Vec::new(),
+                in_flight: Vec::new(),
                 read: Some(older.map(|m| m.position).collect()),
                 ahead: 0,
             };
             self.opened.insert((source.pipe, config.session));
             self.consumers.insert(id, consumer);
-            self.serve(queue);
+            self.dispatch(queue);
             return Reply::Subscribed;
         }
         let alone = q.attached.is_empty() && !q.config.single_active;
@@ -157,7 +159,7 @@ impl Twin {
             return Reply::ExclusiveUse;
         }
         if !q.config.single_active {
-            self.contend(queue);
+            self.start_contention(queue);
         }
         let q = self.queues.get_mut(&queue).unwrap();
         q.attached.push(id);
@@ -168,23 +170,23 @@ impl Twin {
         q.exclusive = config.exclusive.then_some(id);
         self.opened.insert((source.pipe, config.session));
         let cursor = q.is_stream().then(|| q.seek(config.start, self.now));
-        let consumer = TwinConsumer {
+        let consumer = ModelConsumer {
             queue,
             config: ConsumerConfig {
-                outlived: config.outlived && !q.is_stream(),
+                keep_leases: config.keep_leases && !q.is_stream(),
                 ..config
             },
             attached: true,
             getter: false,
             next_no: 1,
             cursor,
-            on_way: Vec::new(),
+            in_flight: Vec::new(),
             read: None,
             ahead: 0,
         };
         self.consumers.insert(id, consumer);
         self.elect(queue);
-        self.serve(queue);
+        self.dispatch(queue);
         Reply::Subscribed
     }
 
@@ -203,27 +205,32 @@ impl Twin {
         };
         q.last_used = now;
         self.opened.insert((source.pipe, session));
-        let fresh = TwinConsumer::getter(queue, session, channel);
+        let fresh = ModelConsumer::getter(queue, session, channel);
         self.consumers.entry(holder).or_insert(fresh).config.no_ack = no_ack;
-        self.contend(queue);
+        self.start_contention(queue);
         let q = &self.queues[&queue];
         if self.awaited_recall(queue).is_some() || q.held && !q.ready.is_empty() {
             return Reply::Late;
         }
-        let Some(spot) = self.alive(queue) else {
+        let Some(index) = self.next_unexpired(queue) else {
             return Reply::GotNothing;
         };
-        let message = self.take(queue, spot);
+        let message = self.take(queue, index);
         let delivery = self.lease(queue, holder, message);
-        self.alive(queue);
-        self.serve(queue);
+        self.next_unexpired(queue);
+        self.dispatch(queue);
         Reply::Got {
             delivery,
             ready: self.queues[&queue].ready.len() as u64,
         }
     }
 
-    pub(super) fn receive(&mut self, source: Source, queue: QueueId, wish: Wish) -> Reply {
+    pub(super) fn receive(
+        &mut self,
+        source: Source,
+        queue: QueueId,
+        options: ReceiveOptions,
+    ) -> Reply {
         if !self.fourth {
             return Reply::Late;
         }
@@ -233,32 +240,32 @@ impl Twin {
         };
         q.last_used = now;
         let own = self.consumers.entry(holder);
-        let own = own.or_insert_with(|| TwinConsumer::getter(queue, SessionId(0), 0));
-        own.config.visibility = wish.visibility.or(Some(q.config.visibility));
-        own.config.overdue = Some(Overdue::Nothing);
+        let own = own.or_insert_with(|| ModelConsumer::getter(queue, SessionId(0), 0));
+        own.config.visibility = options.visibility.or(Some(q.config.visibility));
+        own.config.timeout_action = Some(TimeoutAction::Nothing);
         let (mut runs, mut bytes) = (Vec::new(), 0);
         while !self.queues[&queue].held
-            && let Some(spot) = self.alive(queue)
+            && let Some(index) = self.next_unexpired(queue)
         {
             let q = &self.queues[&queue];
-            let (next, limit) = (&q.ready[spot], q.config.receive_limit);
-            let more = runs.len() < wish.count as usize;
+            let (next, limit) = (&q.ready[index], q.config.receive_limit);
+            let more = runs.len() < options.count as usize;
             if more && limit.is_some_and(|limit| next.receives >= limit) {
-                let message = self.take(queue, spot);
-                self.retire(queue, message, DeathReason::DeliveryLimit);
+                let message = self.take(queue, index);
+                self.dead_letter(queue, message, DeathReason::DeliveryLimit);
                 continue;
             }
             bytes += u64::from(next.size);
-            if !more || !runs.is_empty() && next.size > 0 && bytes > wish.bytes {
+            if !more || !runs.is_empty() && next.size > 0 && bytes > options.bytes {
                 break;
             }
-            let mut message = self.take(queue, spot);
+            let mut message = self.take(queue, index);
             if message.receives == 0 {
                 message.received = now;
             }
             message.receives += 1;
             let (receives, first) = (message.receives, Millis(message.received));
-            self.queues.get_mut(&queue).unwrap().open = Some(message.group);
+            self.queues.get_mut(&queue).unwrap().receiving_group = Some(message.group);
             let delivery = self.lease(queue, holder, message);
             runs.push(ReceivedRun {
                 delivery,
@@ -266,12 +273,12 @@ impl Twin {
                 first,
             });
         }
-        self.queues.get_mut(&queue).unwrap().open = None;
-        self.serve(queue);
-        let left = self.left(queue);
+        self.queues.get_mut(&queue).unwrap().receiving_group = None;
+        self.dispatch(queue);
+        let left = self.deliverable(queue);
         let q = self.queues.get_mut(&queue).unwrap();
-        if wish.wait && (runs.is_empty() || left == 0) {
-            q.awaited.insert(source.pipe.node, source.pipe);
+        if options.wait && (runs.is_empty() || left == 0) {
+            q.waiting_nodes.insert(source.pipe.node, source.pipe);
         }
         Reply::Received {
             runs,
@@ -280,13 +287,13 @@ impl Twin {
         }
     }
 
-    pub(super) fn pick_out(
+    pub(super) fn pick_messages(
         &mut self,
         source: Source,
         queue: QueueId,
         (holder, session): (ConsumerId, SessionId),
         take: bool,
-        places: &[Position],
+        positions: &[Position],
     ) -> Reply {
         if !self.fourth {
             return Reply::Late;
@@ -302,18 +309,18 @@ impl Twin {
             ..m.clone()
         });
         let mut found: Vec<Message> = levels.into_iter().chain(delayed).collect();
-        found.retain(|m| places.contains(&m.position));
+        found.retain(|m| positions.contains(&m.position));
         if take {
-            q.ready.retain(|m| !places.contains(&m.position));
-            q.delayed.retain(|(_, m)| !places.contains(&m.position));
+            q.ready.retain(|m| !positions.contains(&m.position));
+            q.delayed.retain(|(_, m)| !positions.contains(&m.position));
             self.opened.insert((source.pipe, session));
             let own = self.consumers.entry(holder);
-            let own = own.or_insert_with(|| TwinConsumer::getter(queue, session, 1));
+            let own = own.or_insert_with(|| ModelConsumer::getter(queue, session, 1));
             own.config.no_ack = false;
         }
         let mut picked = Vec::new();
         for mut message in found {
-            message.again = false;
+            message.replayed = false;
             picked.push(match take {
                 true => self.lease(queue, holder, message),
                 false => Delivery {
@@ -325,19 +332,19 @@ impl Twin {
                     redelivered: message.acquired > 0,
                     acquired: message.acquired,
                     failed: message.failed,
-                    ahead: false,
+                    read_ahead: false,
                     offset: None,
                 },
             });
         }
         if take {
-            self.serve(queue);
+            self.dispatch(queue);
         }
         Reply::Picked(picked)
     }
 
-    /// What a receipt still does whose lease has ended.
-    pub(super) fn redeem_late(
+    /// Handles a receipt whose lease has ended.
+    pub(super) fn settle_expired_receipt(
         &mut self,
         holder: ConsumerId,
         no: u64,
@@ -346,39 +353,39 @@ impl Twin {
     ) -> Reply {
         let queue = self.queues.keys().find(|id| receiver_of(**id) == holder);
         let Some(queue) = queue.copied() else {
-            return Reply::Ended(Ended::Gone);
+            return Reply::EndedLease(EndedLease::Removed);
         };
-        let held = self.taken(queue).map(|lease| &lease.message);
+        let held = self.leases_of(queue).map(|lease| &lease.message);
         let q = &self.queues[&queue];
         let delayed = q.delayed.iter().map(|(_, message)| message);
         let all: Vec<&Message> = held.chain(&q.ready).chain(delayed).collect();
         let mut same = all.iter().filter(|message| message.position == at);
         let found = same.find_map(|message| message.tracked);
         match found {
-            None => Reply::Ended(Ended::Gone),
-            Some(by) if by != no => Reply::Ended(Ended::Taken),
-            Some(_) if outcome != Outcome::Delete => Reply::Ended(Ended::Free),
+            None => Reply::EndedLease(EndedLease::Removed),
+            Some(by) if by != no => Reply::EndedLease(EndedLease::Redelivered),
+            Some(_) if outcome != Outcome::Delete => Reply::EndedLease(EndedLease::Requeued),
             Some(_) => {
                 let q = self.queues.get_mut(&queue).unwrap();
                 q.ready.retain(|m| m.position != at);
                 q.delayed.retain(|(_, m)| m.position != at);
-                self.serve(queue);
+                self.dispatch(queue);
                 Reply::Done
             }
         }
     }
 
-    pub(super) fn stop_waiting(&mut self, gone: impl Fn(&PipeId) -> bool, tell: bool) {
+    pub(super) fn stop_waiting(&mut self, gone: impl Fn(&PipeId) -> bool, notify: bool) {
         for (id, q) in &mut self.queues {
-            let told = q.awaited.values().filter(|pipe| tell && gone(pipe));
-            let told = told.map(|pipe| (pipe.node, pipe.incarnation, *id));
-            self.seen.available.extend(told);
-            q.awaited.retain(|_, pipe| !gone(pipe));
+            let notified = q.waiting_nodes.values().filter(|pipe| notify && gone(pipe));
+            let notified = notified.map(|pipe| (pipe.node, pipe.incarnation, *id));
+            self.seen.available.extend(notified);
+            q.waiting_nodes.retain(|_, pipe| !gone(pipe));
         }
     }
 
     pub(super) fn settle(&mut self, consumer: ConsumerId, first: u64, last: u64, outcome: Outcome) {
-        let mine = |l: &TwinLease| l.consumer == consumer && (first..=last).contains(&l.no);
+        let mine = |l: &ModelLease| l.consumer == consumer && (first..=last).contains(&l.no);
         if let (Outcome::Extend { visibility }, false) = (outcome, self.reads(consumer)) {
             let deadline = self.now + visibility.0;
             let leases = self.leases.iter_mut();
@@ -386,9 +393,9 @@ impl Twin {
                 .filter(|l| mine(l))
                 .for_each(|l| l.deadline = deadline);
         }
-        self.end(consumer, mine, |twin, lease| match outcome {
-            Outcome::Requeue { failed } => twin.give_back(lease, failed),
-            Outcome::Reject => twin.retire(lease.queue, lease.message, DeathReason::Rejected),
+        self.end(consumer, mine, |model, lease| match outcome {
+            Outcome::Requeue { failed } => model.requeue(lease, failed),
+            Outcome::Reject => model.dead_letter(lease.queue, lease.message, DeathReason::Rejected),
             Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } => {}
         });
     }

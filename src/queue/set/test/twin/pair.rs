@@ -1,25 +1,25 @@
-//! The machine beside its twin: the same commands, the same effects.
+//! Runs the state machine and the reference model on the same commands, and compares their effects.
 
 use proptest::prelude::*;
 
 use super::super::random::{command, config, outcome};
 use super::*;
 
-/// The machine and its twin, fed by the pipes of two nodes.
+/// The state machine and the reference model, fed by the pipes of two nodes.
 struct Pair {
     machine: SetMachine,
-    twin: Twin,
+    model: ReferenceModel,
     pipes: [(u64, u64); 2],
     index: u64,
     now: u64,
     effects: Vec<Effect>,
-    /// What was received without a connection.
+    /// The messages leased by HTTP receives so far.
     received: Vec<Delivery>,
 }
 
-/// Lets a command with a claim mean a message that was received.
+/// Points a command with a claim at a message that was really received.
 pub fn claim_one(command: &mut Command, received: &[Delivery]) {
-    if let Command::Redeem {
+    if let Command::SettleByReceipt {
         consumer,
         no,
         claim: Some(claim),
@@ -36,7 +36,7 @@ pub fn received(effects: &[Effect]) -> Vec<Delivery> {
     let mut received = Vec::new();
     for effect in effects {
         if let Effect::Reply(_, reply) = effect
-            && let Reply::Received { runs, .. } = single(reply.clone())
+            && let Reply::Received { runs, .. } = split_runs(reply.clone())
         {
             received.extend(runs.iter().map(|run| run.delivery));
         }
@@ -65,10 +65,10 @@ impl Pair {
             now: Millis(self.now),
         };
         self.machine.begin(meta, &mut self.effects);
-        self.twin.begin(self.now);
+        self.model.begin(self.now);
     }
 
-    fn give(&mut self, node: usize, command: Command) {
+    fn apply(&mut self, node: usize, command: Command) {
         let source = self.source(node);
         let count = match &command {
             Command::Enqueue(run) => u64::from(run.count),
@@ -77,7 +77,7 @@ impl Pair {
         if let Command::DeadLettered { queue, id } = &command {
             let pending = self.machine.pending_dead_letters();
             if let Some(letter) = pending.iter().find(|d| (d.queue, d.id) == (*queue, *id))
-                && let Some(q) = self.twin.queues.get_mut(queue)
+                && let Some(q) = self.model.queues.get_mut(queue)
             {
                 let same = |d: &(Message, DeathReason)| {
                     (d.0.position, d.1) == (letter.position, letter.reason)
@@ -91,13 +91,13 @@ impl Pair {
                 .apply(source, command.clone(), &mut self.effects),
             Applied::Done
         );
-        self.twin.apply(source, command);
+        self.model.apply(source, command);
         self.pipes[node].1 += count;
         self.machine.check();
     }
 
-    /// What must change nothing: a number applied before, one that leaves a gap, a pipe that is no more.
-    fn give_in_vain(&mut self, node: usize, command: &Command) {
+    /// Checks that a command changes nothing with a duplicate number, after a gap, or from an old incarnation.
+    fn assert_ignored(&mut self, node: usize, command: &Command) {
         let next = self.source(node);
         let before = self.machine.digest();
         let mut effects = Vec::new();
@@ -110,7 +110,7 @@ impl Pair {
             Applied::Gap
         );
         if !matches!(command, Command::Enqueue(run) if u64::from(run.count) >= next.seq) {
-            assert_eq!(try_at(Source { seq: 1, ..next }), Applied::Repeat);
+            assert_eq!(try_at(Source { seq: 1, ..next }), Applied::Duplicate);
         }
         let older = PipeId {
             incarnation: next.pipe.incarnation - 1,
@@ -128,15 +128,18 @@ impl Pair {
 
     fn compare(&mut self) {
         self.received.extend(received(&self.effects));
-        let mut seen = Seen::of(&self.effects);
+        let mut seen = ObservedEffects::of(&self.effects);
         self.effects.clear();
-        for id in std::mem::take(&mut self.twin.readers) {
-            // The twin does not number what is kept.
+        for id in std::mem::take(&mut self.model.readers) {
+            // The reference model has no history offsets.
             let read = seen.deliveries.get_mut(&id).into_iter().flatten();
             read.for_each(|delivery| delivery.offset = None);
         }
-        assert_eq!(seen, std::mem::take(&mut self.twin.seen).tidy());
-        assert_eq!(self.machine.queues().collect::<Vec<_>>(), self.twin.stats());
+        assert_eq!(seen, std::mem::take(&mut self.model.seen).normalized());
+        assert_eq!(
+            self.machine.queues().collect::<Vec<_>>(),
+            self.model.stats()
+        );
     }
 }
 
@@ -174,85 +177,85 @@ fn extra() -> impl Strategy<Value = Command> {
         1 => (1..4u64).prop_map(|queue| Command::Retire { queue: QueueId(queue) }),
         1 => ((0..4u64).prop_map(NodeId), 0..4u64, 0..3u64)
             .prop_map(|(node, incarnation, returns)| Command::CloseNode { node, incarnation, returns }),
-        1 => Just(Command::Return),
+        1 => Just(Command::NodeReturned),
         3 => ((1..4u64).prop_map(QueueId), 0..3u64, part_change())
             .prop_map(|(queue, epoch, change)| Command::ChangePart { queue, epoch, change }),
         1 => ((1..4u64).prop_map(QueueId), prop::option::of(0..5u128), any::<bool>()).prop_map(|(queue, after, export)| {
             if export { Command::ExportWindow { queue, after } } else { Command::InspectPart { queue } }
         }),
         1 => prop_oneof![Just(ClusterLevel::SECOND), Just(ClusterLevel::THIRD), Just(ClusterLevel::FOURTH), Just(ClusterLevel::FIFTH), Just(ClusterLevel::SIXTH)]
-            .prop_map(|level| Command::Raise { level }),
+            .prop_map(|level| Command::EnableLevel { level }),
         4 => ((1..7u64).prop_map(ConsumerId), 1..20u64, outcome())
-            .prop_map(|(consumer, no, outcome)| Command::Redeem { consumer, no, outcome, claim: None }),
+            .prop_map(|(consumer, no, outcome)| Command::SettleByReceipt { consumer, no, outcome, claim: None }),
         2 => ((1..4u64).prop_map(QueueId), rewind(), 0..4u8)
-            .prop_map(|(queue, to, dry)| Command::Rewind { queue, to, dry: dry == 0 }),
+            .prop_map(|(queue, to, dry_run)| Command::Rewind { queue, to, dry_run: dry_run == 0 }),
         2 => ((1..4u64).prop_map(QueueId), 0..5u128, 0..part::NUMBERS, 0..30u32).prop_map(|(queue, name, number, size)| {
             let run = Enqueue {
                 queue, first: Position::new(0, 0), count: 1, size, ttl: None, priority: None, delay: None, group: 0 };
-            Command::EnqueueOnce(Box::new((run, Key { name, number, first: None })))
+            Command::EnqueueDeduplicated(Box::new((run, DeduplicationKey { name, number, first: None })))
         }),
     ]
 }
 
 proptest! {
-    #![proptest_config(super::super::lists())]
+    #![proptest_config(super::super::proptest_config())]
 
     #[test]
-    fn the_machine_acts_like_its_naive_twin(
+    fn state_machine_matches_the_reference_model(
         first in prop::collection::vec(config(), 3),
         steps in prop::collection::vec((extra(), 0..14u64, 0..16u8, 0..2usize, 1..4u64), 1..60),
     ) {
         let pages = || Box::new(MemoryPages::default());
         let machine = SetMachine::new(pages());
         let mut pair = Pair {
-            machine, twin: Twin::default(), pipes: [(1, 0), (1, 0)], index: 0, now: 1000, effects: Vec::new(),
+            machine, model: ReferenceModel::default(), pipes: [(1, 0), (1, 0)], index: 0, now: 1000, effects: Vec::new(),
             received: Vec::new(),
         };
         pair.begin(0);
-        pair.give(0, Command::OpenPipe);
-        pair.give(1, Command::OpenPipe);
+        pair.apply(0, Command::OpenPipe);
+        pair.apply(1, Command::OpenPipe);
         match steps.len() % 8 {
             0 => {}
-            1 => pair.give(0, Command::Raise { level: ClusterLevel::SECOND }),
-            2 => pair.give(0, Command::Raise { level: ClusterLevel::THIRD }),
-            3 => pair.give(0, Command::Raise { level: ClusterLevel::FOURTH }),
-            4 => pair.give(0, Command::Raise { level: ClusterLevel::FIFTH }),
-            _ => pair.give(0, Command::Raise { level: ClusterLevel::SIXTH }),
+            1 => pair.apply(0, Command::EnableLevel { level: ClusterLevel::SECOND }),
+            2 => pair.apply(0, Command::EnableLevel { level: ClusterLevel::THIRD }),
+            3 => pair.apply(0, Command::EnableLevel { level: ClusterLevel::FOURTH }),
+            4 => pair.apply(0, Command::EnableLevel { level: ClusterLevel::FIFTH }),
+            _ => pair.apply(0, Command::EnableLevel { level: ClusterLevel::SIXTH }),
         }
         for (at, config) in first.into_iter().enumerate() {
-            pair.give(0, Command::Create { queue: QueueId(at as u64 + 1), config: Box::new(config) });
+            pair.apply(0, Command::Create { queue: QueueId(at as u64 + 1), config: Box::new(config) });
         }
-        for (mut command, wait, dice, node, other) in steps {
-            pair.begin(match (dice, wait) {
+        for (mut command, wait, roll, node, other) in steps {
+            pair.begin(match (roll, wait) {
                 (1, 13) => limits::RECALL_WAIT_MS,
                 (1, _) => wait * 10,
                 _ => wait,
             });
             match &mut command {
                 Command::Enqueue(run) => run.first = Position::new(pair.index, 0),
-                Command::EnqueueOnce(publish) => publish.0.first = Position::new(pair.index, 0),
+                Command::EnqueueDeduplicated(publish) => publish.0.first = Position::new(pair.index, 0),
                 _ => {}
             }
             claim_one(&mut command, &pair.received);
-            if dice == 2 {
-                pair.give_in_vain(node, &command);
+            if roll == 2 {
+                pair.assert_ignored(node, &command);
             }
-            if dice == 3 {
+            if roll == 3 {
                 pair.pipes[node] = (pair.pipes[node].0 + 1, 0);
-                pair.give(node, Command::OpenPipe);
+                pair.apply(node, Command::OpenPipe);
             }
-            if dice > 11 && let Command::Enqueue(run) = &mut command {
+            if roll > 11 && let Command::Enqueue(run) = &mut command {
                 run.count = 1;
             }
             let source = pair.source(node);
-            pair.give(node, command.clone());
-            if let Command::Enqueue(run) = command && dice > 11 && run.queue != QueueId(other) {
+            pair.apply(node, command.clone());
+            if let Command::Enqueue(run) = command && roll > 11 && run.queue != QueueId(other) {
                 let also = Enqueue { queue: QueueId(other), ..run };
                 pair.machine.enqueue_also(source, also, None, &mut pair.effects);
-                pair.twin.enqueue(source, also);
+                pair.model.enqueue(source, also);
             }
             pair.compare();
-            if dice == 0 {
+            if roll == 0 {
                 let bytes = pair.machine.snapshot();
                 pair.machine = SetMachine::restore(&bytes, pages()).unwrap();
             }

@@ -7,21 +7,28 @@ pub(super) const NUMBERS: u64 = 4;
 
 /// A deduplication key: the time of its last use, its highest number, and the numbers that were not stored.
 #[derive(Clone, Debug)]
-pub(super) struct TwinKey {
+pub(super) struct ModelKey {
     at: u64,
     last: u64,
     missing: BTreeSet<u64>,
 }
 
-impl Twin {
-    pub(super) fn enqueue_once(&mut self, source: Source, run: Enqueue, key: Key) {
+impl ReferenceModel {
+    pub(super) fn enqueue_deduplicated(
+        &mut self,
+        source: Source,
+        run: Enqueue,
+        key: DeduplicationKey,
+    ) {
         let (now, sixth) = (self.now, self.sixth);
         if let Some(q) = self.queues.get_mut(&run.queue).filter(|q| !q.sealed)
-            && let Some(window) = q.config.once
+            && let Some(window) = q.config.deduplication
         {
-            q.known.retain(|_, known| known.at + window.0 > now);
-            let (known, number) = (q.known.get(&key.name).cloned(), key.number);
-            let stored = |known: &TwinKey| number <= known.last && !known.missing.contains(&number);
+            q.deduplication_keys
+                .retain(|_, known| known.at + window.0 > now);
+            let (known, number) = (q.deduplication_keys.get(&key.name).cloned(), key.number);
+            let stored =
+                |known: &ModelKey| number <= known.last && !known.missing.contains(&number);
             if known.as_ref().is_some_and(stored) {
                 return;
             }
@@ -38,7 +45,8 @@ impl Twin {
             if !refused || last.is_some() || number > 0 {
                 let last = number.max(last.unwrap_or(0));
                 let at = now;
-                q.known.insert(key.name, TwinKey { at, last, missing });
+                q.deduplication_keys
+                    .insert(key.name, ModelKey { at, last, missing });
             }
         }
         self.enqueue(source, run);
@@ -49,7 +57,10 @@ impl Twin {
         let Some(q) = self.queues.get(&queue) else {
             return Reply::NoQueue;
         };
-        let later = q.known.iter().filter(|(name, _)| Some(**name) > after);
+        let later = q
+            .deduplication_keys
+            .iter()
+            .filter(|(name, _)| Some(**name) > after);
         let entries = later.map(|(name, known)| WindowEntry {
             name: *name,
             age: Millis(self.now - known.at),
@@ -63,17 +74,17 @@ impl Twin {
         let q = self.queues.get(&queue)?;
         let consumers = || self.consumers.iter().filter(|(_, c)| c.queue == queue);
         let ahead: usize = consumers().map(|(id, _)| self.leased_ahead(*id)).sum();
-        let unwritten: usize = consumers().map(|(_, c)| c.on_way.len()).sum();
+        let unwritten: usize = consumers().map(|(_, c)| c.in_flight.len()).sum();
         let active = q.active.filter(|_| q.config.single_active);
         let active = active.map(|id| &self.consumers[&id].config);
         Some(PartStatus {
             sealed: q.sealed,
             held: q.held,
             undelivered: (q.ready.len() + ahead) as u64,
-            leased: (self.taken(queue).count() + unwritten) as u64,
+            leased: (self.leases_of(queue).count() + unwritten) as u64,
             delayed: q.delayed.len() as u64,
             dead_letters: q.dead.len() as u64,
-            retained: q.kept.len() as u64,
+            retained: q.retained.len() as u64,
             active: active.map(|config| (config.session, config.channel)),
         })
     }
@@ -90,11 +101,15 @@ impl Twin {
             PartChange::Hold if status.undelivered + status.leased > 0 => return Reply::NotEmpty,
             PartChange::Hold => (q.sealed, q.held, q.moved_in) = (false, true, true),
             PartChange::Import(entries) => {
-                for entry in entries.iter().filter(|_| q.config.once.is_some()) {
+                for entry in entries.iter().filter(|_| q.config.deduplication.is_some()) {
                     let (at, last) = (self.now - entry.age.0, entry.last);
                     let missing = (last + 1..NUMBERS).filter(|_| last > 0).collect();
-                    if q.known.get(&entry.name).is_none_or(|own| own.last <= last) {
-                        q.known.insert(entry.name, TwinKey { at, last, missing });
+                    if q.deduplication_keys
+                        .get(&entry.name)
+                        .is_none_or(|own| own.last <= last)
+                    {
+                        q.deduplication_keys
+                            .insert(entry.name, ModelKey { at, last, missing });
                     }
                 }
             }
@@ -111,7 +126,7 @@ impl Twin {
             PartChange::Open => q.sealed = false,
         }
         q.epoch = epoch;
-        self.serve(queue);
+        self.dispatch(queue);
         Reply::Part(self.part_status(queue).unwrap())
     }
 }

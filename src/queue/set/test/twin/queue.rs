@@ -1,8 +1,8 @@
-//! One queue of the twin.
+//! One queue of the reference model.
 
 use super::*;
 
-impl TwinQueue {
+impl ModelQueue {
     pub(super) fn holds_any(&self) -> bool {
         !(self.ready.is_empty() && self.delayed.is_empty() && self.dead.is_empty())
     }
@@ -19,85 +19,86 @@ impl TwinQueue {
             exclusive: None,
             last_used: now,
             next_offset: 0,
-            kept: Vec::new(),
-            before: None,
-            look: None,
-            known: BTreeMap::new(),
+            retained: Vec::new(),
+            previous_replay: None,
+            retention_check_at: None,
+            deduplication_keys: BTreeMap::new(),
             sealed: false,
             held: false,
             moved_in: false,
             epoch: 0,
             contended: None,
-            awaited: BTreeMap::new(),
-            open: None,
+            waiting_nodes: BTreeMap::new(),
+            receiving_group: None,
         }
     }
 
-    /// A message becomes visible for the first time.
-    pub(super) fn remember(&mut self, message: &Message, now: u64) {
-        if let Some(keeps) = self.config.keeps.filter(|_| !self.is_stream()) {
+    /// Retains a message that becomes visible for the first time.
+    pub(super) fn retain_message(&mut self, message: &Message, now: u64) {
+        if let Some(retain) = self.config.retain.filter(|_| !self.is_stream()) {
             let since = now;
-            self.kept.push(Message {
+            self.retained.push(Message {
                 since,
                 ..message.clone()
             });
-            self.look.get_or_insert(now + past_slack(keeps.rewind.0));
+            self.retention_check_at
+                .get_or_insert(now + retention_delay(retain.rewind.0));
         }
     }
 
-    /// Of a level, when what comes again next became visible.
-    pub(super) fn next_again(&self, level: u8) -> Option<usize> {
-        let comes = |m: &Message| {
+    /// The index, among the retained messages, of a priority level's next message to replay.
+    pub(super) fn next_replayed(&self, level: u8) -> Option<usize> {
+        let is_replayed = |m: &Message| {
             self.ready
                 .iter()
-                .any(|r| r.again && r.position == m.position)
+                .any(|r| r.replayed && r.position == m.position)
         };
-        let mut kept = self.kept.iter();
-        kept.position(|m| m.level == level && comes(m))
+        let mut kept = self.retained.iter();
+        kept.position(|m| m.level == level && is_replayed(m))
     }
 
-    pub(super) fn drop_past(&mut self, now: u64) {
-        self.look = None;
-        let Some(keeps) = self.config.keeps else {
+    pub(super) fn expire_history(&mut self, now: u64) {
+        self.retention_check_at = None;
+        let Some(retain) = self.config.retain else {
             return;
         };
         for level in 0..=255u8 {
-            while let Some(at) = self.kept.iter().position(|m| m.level == level) {
-                let since = self.kept[at].since;
-                let over = keeps.retention.is_some_and(|kept| since + kept.0 <= now);
-                let waits = self.next_again(level).is_some_and(|next| next <= at);
-                if since + keeps.rewind.0 > now || waits && !over {
+            while let Some(at) = self.retained.iter().position(|m| m.level == level) {
+                let since = self.retained[at].since;
+                let over = retain.retention.is_some_and(|kept| since + kept.0 <= now);
+                let waits = self.next_replayed(level).is_some_and(|next| next <= at);
+                if since + retain.rewind.0 > now || waits && !over {
                     break;
                 }
-                let gone = self.kept.remove(at);
+                let gone = self.retained.remove(at);
                 self.ready
-                    .retain(|m| !m.again || m.position != gone.position);
+                    .retain(|m| !m.replayed || m.position != gone.position);
             }
         }
-        self.look_later(now);
+        self.schedule_retention(now);
     }
 
-    pub(super) fn look_later(&mut self, now: u64) {
-        let oldest = self.kept.iter().map(|m| m.since).min();
-        if let (Some(keeps), Some(oldest)) = (self.config.keeps, oldest) {
-            let rewind = keeps.rewind.0;
-            let at = (oldest + rewind).max(now) + past_slack(rewind) - rewind;
-            self.look = Some(self.look.map_or(at, |look| look.min(at)));
+    pub(super) fn schedule_retention(&mut self, now: u64) {
+        let oldest = self.retained.iter().map(|m| m.since).min();
+        if let (Some(retain), Some(oldest)) = (self.config.retain, oldest) {
+            let rewind = retain.rewind.0;
+            let at = (oldest + rewind).max(now) + retention_delay(rewind) - rewind;
+            self.retention_check_at = Some(self.retention_check_at.map_or(at, |look| look.min(at)));
         }
     }
 
-    pub(super) fn comes_again(&self) -> Vec<Position> {
-        let again = self.ready.iter().filter(|m| m.again);
-        again.map(|m| m.position).collect()
+    pub(super) fn replayed_positions(&self) -> Vec<Position> {
+        let replayed = self.ready.iter().filter(|m| m.replayed);
+        replayed.map(|m| m.position).collect()
     }
 
-    pub(super) fn rewind(&mut self, to: Rewind, dry: bool, out: &[Position]) -> Rewound {
-        let had = self.comes_again();
+    pub(super) fn rewind(&mut self, to: Rewind, dry_run: bool, out: &[Position]) -> Rewound {
+        let had = self.replayed_positions();
         let mut rewound = Rewound::default();
-        let mut own: Vec<Message> = self.ready.iter().filter(|m| !m.again).cloned().collect();
+        let mut own: Vec<Message> = self.ready.iter().filter(|m| !m.replayed).cloned().collect();
         let delayed = self.delayed.iter().map(|(_, m)| m.position);
         let away: BTreeSet<Position> = own.iter().map(|m| m.position).chain(delayed).collect();
-        let comes = |m: &&Message| match (to, &self.before) {
+        let is_replayed = |m: &&Message| match (to, &self.previous_replay) {
             (Rewind::Time(time), _) => {
                 let free = !away.contains(&m.position) && !out.contains(&m.position);
                 had.contains(&m.position) || m.since >= time.0 && free
@@ -107,29 +108,30 @@ impl TwinQueue {
             }
             (Rewind::Undo, None) => had.contains(&m.position),
         };
-        let again: Vec<Message> = self.kept.iter().filter(comes).cloned().collect();
+        let replayed: Vec<Message> = self.retained.iter().filter(is_replayed).cloned().collect();
         let size = |m: &Message| u64::from(m.size);
-        let all: u64 = again.iter().map(size).sum();
-        let earlier: u64 = self.ready.iter().filter(|m| m.again).map(size).sum();
-        rewound.messages = (again.len() as u64).abs_diff(had.len() as u64);
+        let all: u64 = replayed.iter().map(size).sum();
+        let earlier: u64 = self.ready.iter().filter(|m| m.replayed).map(size).sum();
+        rewound.messages = (replayed.len() as u64).abs_diff(had.len() as u64);
         rewound.bytes = all.abs_diff(earlier);
         if let Rewind::Time(_) = to {
-            for m in &again {
-                let fresh = |k: &&Message| own.iter().any(|o| !o.out && o.position == k.position);
-                let same = self.kept.iter().filter(|k| k.level == m.level);
+            for m in &replayed {
+                let fresh =
+                    |k: &&Message| own.iter().any(|o| !o.delivered && o.position == k.position);
+                let same = self.retained.iter().filter(|k| k.level == m.level);
                 let handed = same.filter(|k| !fresh(k)).map(|k| Millis(k.since));
                 rewound.first = rewound.first.into_iter().chain([Millis(m.since)]).min();
                 rewound.last = rewound.last.into_iter().chain(handed).max();
             }
         }
-        if !dry {
-            for message in again {
-                let behind = |m: &Message| m.level == message.level && !m.out && !m.again;
+        if !dry_run {
+            for message in replayed {
+                let behind = |m: &Message| m.level == message.level && !m.delivered && !m.replayed;
                 let at = own.iter().position(behind).unwrap_or(own.len());
                 own.insert(
                     at,
                     Message {
-                        again: true,
+                        replayed: true,
                         acquired: 1,
                         failed: 0,
                         expires: None,
@@ -138,15 +140,17 @@ impl TwinQueue {
                 );
             }
             self.ready = own;
-            self.before = matches!(to, Rewind::Time(_)).then_some(had);
+            self.previous_replay = matches!(to, Rewind::Time(_)).then_some(had);
         }
         rewound
     }
 
-    pub(super) fn top_own(&self) -> Option<usize> {
-        let own = || self.ready.iter().filter(|m| !m.again);
+    pub(super) fn top_regular(&self) -> Option<usize> {
+        let own = || self.ready.iter().filter(|m| !m.replayed);
         let top = own().map(|m| m.level).max()?;
-        self.ready.iter().position(|m| !m.again && m.level == top)
+        self.ready
+            .iter()
+            .position(|m| !m.replayed && m.level == top)
     }
 
     pub(super) fn is_stream(&self) -> bool {
@@ -157,16 +161,18 @@ impl TwinQueue {
         Some(self.config.stream?.max_age?.0)
     }
 
-    /// Where in a stream a consumer begins.
+    /// Returns a stream consumer's start offset.
     pub(super) fn seek(&self, start: StreamStart, now: u64) -> u64 {
         let after = |time: u64| {
             let found = self.ready.iter().find(|m| m.since >= time);
             found.map_or(self.next_offset, |m| m.offset)
         };
         match start {
-            StreamStart::First => self.ready.first().map_or(self.next_offset, |m| m.offset),
+            StreamStart::OriginalPublish => {
+                self.ready.first().map_or(self.next_offset, |m| m.offset)
+            }
             StreamStart::Last => {
-                // The start of the last run: neighbours of one entry and one size.
+                // Find the start of the last run: consecutive messages of one entry and one size.
                 let mut first = self.next_offset;
                 let mut next: Option<&Message> = None;
                 for m in self.ready.iter().rev() {
@@ -197,9 +203,9 @@ impl TwinQueue {
         self.head_of(self.ready.iter().map(|m| m.level).max()?)
     }
 
-    /// Puts a message that came back before all that stand behind its place; a new one goes to the end.
-    /// In a stream everything goes to the end, and gets a number.
-    pub(super) fn show(&mut self, mut message: Message, now: u64) {
+    /// Inserts a returned message at its original position, or appends a new one. In a stream, every message is appended and gets an
+    /// offset.
+    pub(super) fn make_visible(&mut self, mut message: Message, now: u64) {
         if self.is_stream() {
             (message.offset, message.since) = (self.next_offset, now);
             self.next_offset += 1;
@@ -212,10 +218,11 @@ impl TwinQueue {
             return self.ready.insert(at, message);
         }
         let behind = |m: &Message| {
-            m.level == message.level && (m.again || !m.out || m.position > message.position)
+            m.level == message.level
+                && (m.replayed || !m.delivered || m.position > message.position)
         };
         let end = self.ready.len();
-        let at = if !message.out {
+        let at = if !message.delivered {
             end
         } else {
             self.ready.iter().position(behind).unwrap_or(end)
@@ -223,7 +230,7 @@ impl TwinQueue {
         self.ready.insert(at, message);
     }
 
-    /// Whether one more message is too many, dead letters that are retained counted in.
+    /// Whether one more message exceeds a length limit, counting pending at-least-once dead letters.
     pub(super) fn refuses(&self, size: u32) -> bool {
         let dead = self.dead.iter().filter(|_| self.config.at_least_once);
         let bytes: u64 = dead.clone().map(|(m, _)| u64::from(m.size)).sum();
@@ -232,7 +239,7 @@ impl TwinQueue {
 
     /// Whether `count` more messages of `bytes` in all are too many.
     pub(super) fn over(&self, count: u64, bytes: u64) -> bool {
-        let own = || self.ready.iter().filter(|m| !m.again);
+        let own = || self.ready.iter().filter(|m| !m.replayed);
         let all = || own().chain(self.delayed.iter().map(|(_, m)| m));
         let length = all().count() as u64 + count;
         let size = all().map(|m| u64::from(m.size)).sum::<u64>() + bytes;

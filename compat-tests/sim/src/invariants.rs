@@ -1,0 +1,220 @@
+//! Checks of the cluster's own state, during a run and at its end. [`crate::history`] checks what clients see.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use leveret::base::{ClusterLevel, NodeId, PipeId, SetId};
+use leveret::cluster::Cluster;
+use leveret::model::set::SetMachine;
+
+use crate::world::World;
+
+/// The leaders and state digests observed so far.
+#[derive(Default)]
+pub struct InvariantChecker {
+    leaders: BTreeMap<(SetId, u64), usize>,
+    digests: BTreeMap<(SetId, u64), (usize, u64)>,
+    unnamed: BTreeSet<NodeId>,
+}
+
+impl InvariantChecker {
+    /// Checks that each term has at most one leader that accepts proposals.
+    pub fn check_leaders(&mut self, world: &World) {
+        for (at, cluster) in world.serving() {
+            for (set, handle) in cluster.sets() {
+                let Some(group) = handle.group() else {
+                    continue;
+                };
+                let now = *group.leadership().borrow();
+                if !now.leading {
+                    continue;
+                }
+                let first = *self.leaders.entry((set, now.term)).or_insert_with(|| {
+                    world.with(|state| state.counts.leaders += 1);
+                    world.note(&format!("n{} leads set {set} in term {}", at + 1, now.term));
+                    at
+                });
+                if first != at {
+                    let text = format!(
+                        "n{} and n{} lead set {set} in term {}",
+                        first + 1,
+                        at + 1,
+                        now.term
+                    );
+                    world.violation(text);
+                }
+            }
+        }
+    }
+
+    /// Checks that replicas have equal states at equal indexes.
+    pub fn check_states(&mut self, world: &World) {
+        for (at, cluster) in world.serving() {
+            for (set, handle) in cluster.sets().filter(|(set, _)| !set.is_local()) {
+                let seen = handle.with(|replica| {
+                    let machine = replica.machine();
+                    (machine.applied_index(), machine.digest(), machine.level())
+                });
+                let Some((index, digest, level)) = seen else {
+                    continue;
+                };
+                if level >= ClusterLevel::SECOND {
+                    world.with(|state| state.keeping_sets.insert(set));
+                }
+                let (first, before) = *self.digests.entry((set, index)).or_insert((at, digest));
+                if first != at {
+                    world.with(|state| state.counts.compared += 1);
+                }
+                if before != digest {
+                    let text = format!(
+                        "n{} and n{} differ in set {set} at {index}",
+                        first + 1,
+                        at + 1
+                    );
+                    world.violation(text);
+                }
+            }
+        }
+    }
+
+    /// Checks that every member has a name and an address.
+    pub fn check_members(&mut self, world: &World) {
+        for (at, cluster) in world.serving() {
+            let unnamed: Vec<NodeId> = cluster.topology.read(|topology| {
+                let nodes = topology.nodes();
+                let unnamed = nodes.filter(|node| node.name.is_empty() || node.address.is_empty());
+                unnamed.map(|node| node.id).collect()
+            });
+            // Below level 6 the replicated rules allow such a member.
+            for node in unnamed.into_iter().filter(|_| !world.plan.upgrades()) {
+                if self.unnamed.insert(node) {
+                    let text = format!(
+                        "n{} knows member {node} without a name or an address",
+                        at + 1
+                    );
+                    world.violation(text);
+                }
+            }
+        }
+    }
+}
+
+/// Checks that every founder serves, and that every set is at the newest feature level.
+pub fn formed(world: &World) -> Result<(), String> {
+    led(world)?;
+    for (at, cluster) in world.serving() {
+        let (level, sets) = cluster
+            .topology
+            .read(|topology| (topology.level(), topology.sets().count()));
+        let replicas = cluster.sets().filter(|(set, _)| !set.is_local());
+        let mut levels =
+            replicas.filter_map(|(_, handle)| handle.with(|replica| replica.machine().level()));
+        if sets < world.plan.founders
+            || level < ClusterLevel::NEWEST
+            || levels.any(|level| level < ClusterLevel::NEWEST)
+        {
+            return Err(format!("n{} lacks a set or the newest level", at + 1));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that every node serves, and that the topology and every set have a leader.
+fn led(world: &World) -> Result<(), String> {
+    if let Some(at) = world
+        .present()
+        .into_iter()
+        .find(|at| world.cluster(*at).is_none())
+    {
+        return Err(format!("n{} does not serve", at + 1));
+    }
+    let (mut sets, mut led) = (BTreeSet::from([SetId::TOPOLOGY]), BTreeSet::new());
+    for (_, cluster) in world.serving() {
+        cluster
+            .topology
+            .read(|topology| sets.extend(topology.sets().map(|set| set.id)));
+        let groups = cluster
+            .sets()
+            .filter_map(|(set, handle)| Some((set, handle.group()?)));
+        let groups = groups.chain([(SetId::TOPOLOGY, cluster.topology_group())]);
+        led.extend(
+            groups
+                .filter(|(_, group)| group.is_leader())
+                .map(|(set, _)| set),
+        );
+    }
+    match sets.difference(&led).next() {
+        Some(set) => Err(format!("set {set} has no leader{}", describe_pipes(world, *set))),
+        None => Ok(()),
+    }
+}
+
+/// Checks that the cluster has recovered and that its queues are empty.
+pub fn drained(world: &World) -> Result<(), String> {
+    led(world)?;
+    let mut serving = world.serving().into_iter();
+    serving.try_for_each(|(at, cluster)| check_empty(world, at, &cluster))
+}
+
+/// Checks that every publish was answered and every confirmed message was consumed.
+pub fn consumed(world: &World) -> Result<(), String> {
+    if let Some(at) = world.with(|state| state.busy.first().copied()) {
+        return Err(format!("n{} waits for confirms", at + 1));
+    }
+    let lost = world.with(|state| state.history.outstanding(Duration::MAX, Duration::MAX));
+    lost.first().map_or(Ok(()), |first| {
+        Err(format!(
+            "{} confirmed messages are lost, the first is {first}",
+            lost.len()
+        ))
+    })
+}
+
+fn check_empty(world: &World, at: usize, cluster: &Cluster) -> Result<(), String> {
+    let own = cluster.node();
+    let (members, drains) = cluster.topology.read(|topology| {
+        let sets = topology.sets().filter(|set| set.members.contains(&own));
+        let drains = topology.draining().next().map(|queue| queue.name.clone());
+        (sets.map(|set| set.id).collect::<Vec<_>>(), drains)
+    });
+    for (set, handle) in cluster.sets().filter(|(set, _)| members.contains(set)) {
+        let left = handle.with(|replica| {
+            let machine = replica.machine();
+            let mut queues = machine.queues();
+            let (queue, left) = queues
+                .find(|(_, counts)| counts.ready + counts.unsettled + counts.delayed + counts.dead_letters > 0)?;
+            Some(format!("queue {queue}: {left:?} {}", describe_holders(machine)))
+        });
+        if let Some(left) = left.flatten() {
+            return Err(format!("n{} set {set} {left}{}", at + 1, describe_pipes(world, set)));
+        }
+    }
+    drains.map_or(Ok(()), |queue| {
+        Err(format!("the move of {queue} does not end"))
+    })
+}
+
+/// Describes each node's pipe to a broker set and its Raft metrics, for error messages.
+fn describe_pipes(world: &World, set: SetId) -> String {
+    let mut out = String::new();
+    for (at, cluster) in world.serving() {
+        let handle = cluster.sets().find(|(id, _)| *id == set);
+        if let Some((_, handle)) = handle {
+            let metrics = handle.any_group().map(|group| group.metrics());
+            let depth = handle.outbox().depth();
+            out += &format!("\nn{}: pipe {depth:?} {metrics:?}", at + 1);
+        }
+    }
+    out
+}
+
+/// Describes the consumers that hold messages of a broker set, for error messages.
+fn describe_holders(machine: &SetMachine) -> String {
+    let mut out = String::new();
+    for (node, incarnation) in machine.holders() {
+        for ((session, consumer), held) in machine.held(PipeId { node, incarnation }) {
+            out += &format!("{node}.{incarnation} {session:?} {consumer:?} {held:?}; ");
+        }
+    }
+    out
+}

@@ -1,0 +1,153 @@
+//! A node is paused until its peers have purged the entries that it lacks. Its replicas catch up by snapshot, and its clients continue
+//! undisturbed.
+
+use std::time::Duration;
+
+use compat_tests::cluster::{ClusterSpec, Sets, TestCluster};
+use compat_tests::{eventually, skip_on_external_broker};
+use futures_util::StreamExt;
+use lapin::message::Delivery;
+use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions};
+use lapin::types::FieldTable;
+use lapin::{Channel, Consumer};
+
+use super::depth;
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
+
+const LAGGING: usize = 2;
+/// The number of messages that each consumer receives before its node is paused.
+const MESSAGES_BEFORE_PAUSE: usize = 5;
+/// The limit on messages per queue. Purging needs more than the 64 MiB of log that a broker set keeps behind a snapshot.
+const MAX_MESSAGES: usize = 600;
+const BODY_BYTES: usize = 1024 * 1024;
+const PREFETCH: u16 = 10;
+const INSTALLED: &str = "a snapshot of the leader was installed";
+
+fn body(number: usize) -> Vec<u8> {
+    let mut body = vec![b'.'; BODY_BYTES];
+    body[..8].copy_from_slice(&u64::try_from(number).unwrap().to_be_bytes());
+    body
+}
+
+fn number(delivery: &Delivery) -> usize {
+    assert_eq!(delivery.data.len(), BODY_BYTES);
+    let number = u64::from_be_bytes(delivery.data[..8].try_into().unwrap());
+    usize::try_from(number).unwrap()
+}
+
+async fn consumer(channel: &Channel, queue: &str, no_ack: bool) -> Consumer {
+    let options = BasicConsumeOptions {
+        no_ack,
+        ..BasicConsumeOptions::default()
+    };
+    let consuming =
+        channel.basic_consume(queue.into(), queue.into(), options, FieldTable::default());
+    consuming.await.expect("subscribed")
+}
+
+async fn next(from: &mut Consumer) -> Delivery {
+    let next = tokio::time::timeout(RESPONSE_TIMEOUT, from.next()).await;
+    let next = next.expect("a delivery in time");
+    next.expect("a consumer that was not cancelled").unwrap()
+}
+
+/// Whether the other nodes have purged every broker set's log beyond the entries applied in `known`.
+fn logs_purged_beyond(cluster: &TestCluster, known: &Sets) -> bool {
+    let others: Vec<Sets> = (0..LAGGING).filter_map(|node| cluster.sets(node)).collect();
+    let mut sets = known.iter().filter(|(set, _)| **set != 0);
+    others.len() == LAGGING
+        && sets.all(|(set, known)| {
+            let mut purged = others.iter().filter_map(|sets| Some(sets.get(set)?.purged));
+            purged.all(|purged| purged > known.applied)
+        })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumers_of_a_node_brought_up_by_snapshot_get_each_message_once_and_are_not_cancelled() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = TestCluster::new(&ClusterSpec {
+        settings: vec![
+            ("leveret.segment_size", "4MiB".to_owned()),
+            ("leveret.snapshot_every", "4MiB".to_owned()),
+            // A busy host may need more than the default minute to fill the logs while the node is paused.
+            ("consumer_disconnected_timeout", "900000".to_owned()),
+        ],
+        ..ClusterSpec::default()
+    });
+    cluster.start_all();
+    cluster.wait_balanced();
+    let elsewhere = connect(&cluster.url(0)).await;
+    let connection = connect(&cluster.url(LAGGING)).await;
+    let queues = ["acked", "automatic", "more"];
+    let channel = connection.create_channel().await.unwrap();
+    let limit = channel.basic_qos(PREFETCH, BasicQosOptions::default());
+    limit.await.unwrap();
+    let (mut consumers, mut publishers) = (Vec::new(), Vec::new());
+    for (index, queue) in queues.iter().enumerate() {
+        publishers.push(channel_with_queue(&elsewhere, queue, FieldTable::default()).await);
+        consumers.push(consumer(&channel, queue, index % 2 == 1).await);
+    }
+    for (publisher, queue) in publishers.iter().zip(queues) {
+        for message in 0..MESSAGES_BEFORE_PAUSE {
+            assert!(
+                publish_confirmed(publisher, queue, &body(message))
+                    .await
+                    .unwrap()
+            );
+        }
+    }
+    let mut held = Vec::new();
+    for (index, from) in consumers.iter_mut().enumerate() {
+        for message in 0..MESSAGES_BEFORE_PAUSE {
+            let delivery = next(from).await;
+            assert_eq!(number(&delivery), message);
+            if index % 2 == 0 {
+                held.push(delivery);
+            }
+        }
+    }
+    let known = cluster.sets(LAGGING).expect("its sets");
+    cluster.pause(LAGGING);
+    let mut end = MESSAGES_BEFORE_PAUSE;
+    while !logs_purged_beyond(&cluster, &known) {
+        assert!(end < MAX_MESSAGES, "the logs were not purged");
+        for (publisher, queue) in publishers.iter().zip(queues) {
+            assert!(
+                publish_confirmed(publisher, queue, &body(end))
+                    .await
+                    .unwrap()
+            );
+        }
+        end += 1;
+    }
+    cluster.unpause(LAGGING);
+    eventually(Duration::from_secs(120), || {
+        let installed = cluster.log(LAGGING).matches(INSTALLED).count();
+        (installed >= queues.len()).then_some(())
+    });
+    for delivery in held {
+        delivery.ack(BasicAckOptions::default()).await.unwrap();
+    }
+    for (index, from) in consumers.iter_mut().enumerate() {
+        for message in MESSAGES_BEFORE_PAUSE..end {
+            let delivery = next(from).await;
+            assert_eq!(number(&delivery), message, "{}", queues[index]);
+            assert!(!delivery.redelivered, "{message} of {}", queues[index]);
+            if index % 2 == 0 {
+                delivery.ack(BasicAckOptions::default()).await.unwrap();
+            }
+        }
+    }
+    connection.close(200, "done".into()).await.unwrap();
+    for queue in queues {
+        for node in 0..cluster.len() {
+            assert_eq!(
+                depth(&cluster.url(node), queue).await,
+                0,
+                "{queue} at {node}"
+            );
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! `leveret peek` and `leveret rewind`: browse a queue's messages, and deliver consumed messages again.
+
+use std::io::{self, Write};
+
+use clap::{Args, ValueEnum};
+use leveret::base::date_and_time;
+use leveret::base::text::percent_encode;
+use leveret::config::Config;
+use serde_json::{Value, json};
+
+use super::ctl::client::api_path;
+use super::message::{api_request, body_of, queue_exists, success_body};
+use super::redrive::{MessageFilterArgs, TransferArgs};
+
+/// The message states that `peek` can show.
+#[derive(Clone, Copy, Debug, Default, ValueEnum)]
+pub enum PeekState {
+    /// Messages that are ready for delivery
+    #[default]
+    Ready,
+    /// Delivered messages that are not yet acknowledged
+    Leased,
+    /// Messages that are waiting for their delay to end
+    Delayed,
+    /// Dead-lettered messages that have not yet left the queue
+    Dead,
+    /// Consumed messages that a rewind would deliver again (requires x-rewind)
+    Consumed,
+    /// All retained messages, consumed or not (requires x-rewind)
+    Kept,
+}
+
+/// Options of `leveret peek`.
+#[derive(Debug, Args)]
+pub struct PeekArgs {
+    /// Queue name
+    queue: String,
+    /// State of the messages to show
+    #[arg(long, value_enum, default_value_t)]
+    state: PeekState,
+    /// Number of messages to skip
+    #[arg(long, default_value_t = 0)]
+    skip: u64,
+    /// Maximum number of messages
+    #[arg(long, default_value_t = 10)]
+    count: u64,
+    /// Only messages published since this time: a date (2027-01-31T12:00), a Unix timestamp, or a duration before now (1h30m)
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// Only messages published until this time
+    #[arg(long, value_name = "TIME")]
+    until: Option<String>,
+    #[command(flatten)]
+    fits: MessageFilterArgs,
+    /// Print each message as a line of JSON
+    #[arg(long)]
+    json: bool,
+    /// Virtual host
+    #[arg(short = 'p', long, default_value = "/")]
+    vhost: String,
+}
+
+/// Options of `leveret rewind`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "With --to, --rate or a message filter, the queue is not rewound: copies of its retained messages are published instead.
+
+Examples:
+  leveret rewind orders 1h --dry-run              count the messages that would be delivered again
+  leveret rewind orders 2027-01-31T12:00          make them ready again, in their original order
+  leveret rewind orders --undo                    undo the rewind for messages not yet delivered again
+  leveret rewind orders 1h --to replay            copy them to another queue, leaving this one unchanged
+  leveret rewind orders 1h --header order=4711    append a copy of one message to the queue
+  leveret rewind orders --status                  show the progress of a copy; --stop cancels it"
+)]
+pub struct RewindArgs {
+    /// Queue name
+    queue: String,
+    /// Time to rewind to: a date (2027-01-31T12:00), a Unix timestamp, a duration before now (60s, 1h30m), or 0 for the beginning
+    #[arg(required_unless_present_any = ["undo", "status", "stop"], conflicts_with_all = ["undo", "status", "stop"])]
+    time: Option<String>,
+    /// Undo the last rewind. Messages that were already delivered again are not affected
+    #[arg(long, conflicts_with_all = ["to", "rate", "status", "stop", "MessageFilterArgs"])]
+    undo: bool,
+    /// Show the number of affected messages without changing anything
+    #[arg(long, conflicts_with_all = ["status", "stop"])]
+    dry_run: bool,
+    /// Publish copies to this queue, declaring it if it does not exist
+    #[arg(long, value_name = "QUEUE")]
+    to: Option<String>,
+    #[command(flatten)]
+    fits: MessageFilterArgs,
+    #[command(flatten)]
+    going: TransferArgs,
+    /// Virtual host
+    #[arg(short = 'p', long, default_value = "/")]
+    vhost: String,
+}
+
+fn time(ms: &Value) -> String {
+    date_and_time(ms.as_u64().unwrap_or_default() / 1000)
+}
+
+/// Formats a number of messages.
+fn message_count(count: u64) -> String {
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{count} message{plural}")
+}
+
+/// Prints each message as a summary line followed by its body.
+///
+/// # Errors
+/// The queue does not exist or has no matching messages.
+pub fn peek(config: &Config, args: &PeekArgs) -> Result<String, String> {
+    let state = match args.state {
+        PeekState::Ready => "ready",
+        PeekState::Leased => "leased",
+        PeekState::Delayed => "delayed",
+        PeekState::Dead => "dead",
+        PeekState::Consumed => "consumed",
+        PeekState::Kept => "kept",
+    };
+    let times = [("since", &args.since), ("until", &args.until)];
+    let times = times.into_iter();
+    let times = times.filter_map(|(name, time)| Some((name, time.as_deref()?)));
+    let mut query = format!("state={state}");
+    for (name, value) in times.chain(args.fits.conditions()) {
+        query.push_str(&format!("&{name}={}", percent_encode(value)));
+    }
+    let path = api_path(&["leveret", "queues", &args.vhost, &args.queue, "messages"]);
+    let (mut skip, mut remaining) = (args.skip, args.count);
+    let mut out = io::stdout().lock();
+    let failed = |error: io::Error| format!("standard output: {error}");
+    while remaining > 0 {
+        let page = format!("{path}?{query}&skip={skip}&count={remaining}");
+        let page = success_body(api_request(config, "GET", &page, &Value::Null)?)?;
+        for message in page["items"].as_array().into_iter().flatten() {
+            remaining = remaining.saturating_sub(1);
+            if args.json {
+                writeln!(out, "{message}").map_err(failed)?;
+                continue;
+            }
+            writeln!(out, "{}", summary(message)).map_err(failed)?;
+            out.write_all(&body_of(message)).map_err(failed)?;
+            out.write_all(b"\n").map_err(failed)?;
+        }
+        match page["next"].as_u64() {
+            Some(next) => skip = next,
+            None => break,
+        }
+    }
+    match remaining < args.count {
+        true => Ok(String::new()),
+        false => Err(format!("queue '{}' has no matching messages", args.queue)),
+    }
+}
+
+/// Formats a message's metadata as one line.
+fn summary(message: &Value) -> String {
+    let mut summary = format!("-- {}", time(&message["published_at"]));
+    let mut add = |name: &str, value: &Value| match value {
+        Value::Null => {}
+        Value::String(text) => summary.push_str(&format!("  {name} {text}")),
+        value => summary.push_str(&format!("  {name} {value}")),
+    };
+    add("key", &message["routing_key"]);
+    add("id", &message["properties"]["message_id"]);
+    add("bytes", &message["payload_bytes"]);
+    add("deliveries", &message["acquired_count"]);
+    add("failed", &message["delivery_count"]);
+    add("dead-lettered", &message["reason"]);
+    add("by", &message["consumer"]["consumer_tag"]);
+    for until in ["leased_until", "visible_at", "expires_at"] {
+        if message[until].is_u64() {
+            add(&until.replace('_', " "), &json!(time(&message[until])));
+        }
+    }
+    summary
+}
+
+/// Describes a copy of retained messages that has started, or that a dry run would start.
+fn describe_copy(config: &Config, args: &RewindArgs, response: &Value) -> Result<String, String> {
+    let kept = message_count(response["messages_kept"].as_u64().unwrap_or_default());
+    let since = time(&response["kept_since"]);
+    let queue = &args.queue;
+    let to = match &args.to {
+        Some(to) => format!("to '{to}'"),
+        None => format!("to the end of '{queue}'"),
+    };
+    let all = format!("{kept} retained by '{queue}' since {since} UTC");
+    if !args.dry_run {
+        let which = match args.fits.conditions().next() {
+            Some(_) => "copying the matches among",
+            None => "copying",
+        };
+        return Ok(format!(
+            "{which} {all} {to}; check progress with: leveret rewind {queue} --status\n"
+        ));
+    }
+    if args.fits.conditions().next().is_none() {
+        return Ok(format!("would copy {all} {to}\n"));
+    }
+    let (count, bytes) = count_matching(config, args, &response["kept_since"])?;
+    let count = message_count(count);
+    Ok(format!(
+        "would copy {count} ({bytes} bytes) of the {all} {to}\n"
+    ))
+}
+
+/// Returns the number and total size of the retained messages that match the filter.
+fn count_matching(config: &Config, args: &RewindArgs, since: &Value) -> Result<(u64, u64), String> {
+    let path = api_path(&["leveret", "queues", &args.vhost, &args.queue, "messages"]);
+    let mut query = format!("state=kept&since={since}&count=1000&truncate=0");
+    for (name, value) in args.fits.conditions() {
+        query.push_str(&format!("&{name}={}", percent_encode(value)));
+    }
+    let (mut skip, mut count, mut bytes) = (Some(0), 0, 0);
+    while let Some(from) = skip {
+        let page = format!("{path}?{query}&skip={from}");
+        let page = success_body(api_request(config, "GET", &page, &Value::Null)?)?;
+        for message in page["items"].as_array().into_iter().flatten() {
+            count += 1;
+            bytes += message["payload_bytes"].as_u64().unwrap_or_default();
+        }
+        skip = page["next"].as_u64();
+    }
+    Ok((count, bytes))
+}
+
+/// Makes consumed messages ready again or publishes copies of them. A dry run only reports the effect.
+///
+/// # Errors
+/// The queue does not retain messages, or the time is invalid.
+pub fn rewind(config: &Config, args: &RewindArgs) -> Result<String, String> {
+    let shovel = format!("rewind {}", args.queue);
+    if let Some(output) = args.going.status_or_stop(config, &args.vhost, &shovel)? {
+        return Ok(output);
+    }
+    let path = api_path(&["leveret", "queues", &args.vhost, &args.queue, "rewind"]);
+    let mut request = json!({
+        "to": args.time,
+        "undo": args.undo,
+        "dry_run": args.dry_run,
+        "target": args.to,
+        "rate": args.going.rate,
+    });
+    for (name, value) in args.fits.conditions() {
+        request[name] = json!(value);
+    }
+    let declared = match &args.to {
+        Some(to) if !queue_exists(config, &args.vhost, to)? => {
+            let verb = if args.dry_run { "would be" } else { "will be" };
+            format!("queue '{to}' does not exist and {verb} declared\n")
+        }
+        _ => String::new(),
+    };
+    let response = success_body(api_request(config, "POST", &path, &request)?)?;
+    if response["shovel"].is_string() {
+        return Ok(declared + &describe_copy(config, args, &response)?);
+    }
+    let messages = message_count(response["messages"].as_u64().unwrap_or_default());
+    let bytes = &response["message_bytes"];
+    let outcome = match (args.undo, args.dry_run) {
+        (false, false) => "visible again",
+        (false, true) => "would be visible again",
+        (true, false) => "no longer visible",
+        (true, true) => "would no longer be visible",
+    };
+    let span = match response["first_published_at"].is_u64() {
+        true => format!(
+            ", published from {} to {} UTC",
+            time(&response["first_published_at"]),
+            time(&response["last_published_at"])
+        ),
+        false => String::new(),
+    };
+    Ok(format!("{outcome}: {messages}, {bytes} bytes{span}\n"))
+}

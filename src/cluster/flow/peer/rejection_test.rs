@@ -1,0 +1,163 @@
+//! Tests of rejections. If Raft rejects a proposal within a term, the leader proposes its own batches again, and ends its peers' streams so
+//! that they resend theirs. A request that is meant for another node is rejected.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+use super::frame;
+use super::service::propose_batches;
+use super::{HostedSet, Messages, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, serve};
+use crate::flow::clock::SharedLeaderClock;
+use crate::flow::outbox::Outbox;
+use crate::flow::proposer::Proposer;
+use crate::flow::ring::EventRing;
+use leveret_base::{Millis, NodeId, PipeId, SetId};
+use leveret_log::OsDisk;
+use leveret_queue::batch::{restamped, stamp};
+use leveret_queue::set::Command;
+use leveret_raft::{Group, GroupOptions, Lane, Machine, MachineError, Peer, PeerFrame, Transport};
+use leveret_runtime::Supervisor;
+
+/// The timeout for every expected event.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A state machine that only records the payloads that it applies.
+struct RecordingMachine(watch::Sender<Vec<Bytes>>);
+
+impl Machine for RecordingMachine {
+    fn apply(&mut self, _index: u64, _term: u64, payload: &Bytes) {
+        self.0.send_modify(|all| all.push(payload.clone()));
+    }
+
+    fn snapshot(&mut self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn restore(&mut self, _bytes: &[u8]) -> Result<(), MachineError> {
+        Ok(())
+    }
+}
+
+async fn single_node_group(dir: &tempfile::TempDir) -> (Group, watch::Receiver<Vec<Bytes>>) {
+    let path = dir.path().to_path_buf();
+    let options = GroupOptions::new(SetId(1), NodeId(1), path, Arc::new(OsDisk));
+    let (recorder, applied) = watch::channel(Vec::new());
+    let group = Group::start(options, Arc::new(Mutex::new(RecordingMachine(recorder)))).await;
+    let group = group.unwrap();
+    group.ready().await.unwrap();
+    (group, applied)
+}
+
+#[tokio::test]
+async fn peer_pipe_ends_when_raft_rejects_a_proposal() {
+    let dir = tempfile::tempdir().unwrap();
+    let (group, _) = single_node_group(&dir).await;
+    let stamp = SharedLeaderClock::default();
+    stamp.set_leadership(Some(Millis(1)));
+    let waiting = frame::body(stream::pending::<Result<PeerFrame, Status>>());
+    let messages = Messages::new(waiting);
+    let pipe = propose_batches(&group, &stamp, messages);
+    let rejection = async { group.refuse() };
+    let both = async { tokio::join!(biased; pipe, rejection) };
+    let (ended, ()) = timeout(TIMEOUT, both).await.unwrap();
+    assert_eq!(ended.code(), Code::Unavailable);
+    group.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn leader_retries_a_proposal_that_raft_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let (group, mut applied) = single_node_group(&dir).await;
+    let pipe = PipeId {
+        node: NodeId(1),
+        incarnation: 1,
+    };
+    let outbox = Arc::new(Outbox::<()>::new(SetId(1), pipe));
+    let links = PeerLinks::new(
+        Arc::new(OwnIdentity::default()),
+        PeerSecurity::new("secret", None),
+    );
+    let proposer = Proposer {
+        outbox: Arc::clone(&outbox),
+        group: group.clone(),
+        clock: Arc::default(),
+        deadline: Arc::default(),
+        tick: |_| {},
+        links,
+        node: NodeId(1),
+    };
+    let running = tokio::spawn(proposer.run(|| Millis(1), Supervisor::default()));
+    outbox.push(&Command::Tick);
+    outbox.kick();
+    // The state machine does not report to the outbox, so the batch stays in flight as if it had been rejected.
+    let count = |count| move |all: &Vec<Bytes>| all.len() == count;
+    timeout(TIMEOUT, applied.wait_for(count(1)))
+        .await
+        .unwrap()
+        .unwrap();
+    group.refuse();
+    let all = timeout(TIMEOUT, applied.wait_for(count(2)))
+        .await
+        .unwrap()
+        .unwrap()
+        .clone();
+    // The same batch is proposed again with a later timestamp.
+    let times: Vec<Millis> = all.iter().filter_map(|payload| stamp(payload)).collect();
+    assert!(Millis(1) < times[0] && times[0] <= times[1], "{times:?}");
+    assert_eq!(restamped(&all[0], times[1]), all[1]);
+    running.abort();
+    group.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn request_for_the_previous_node_at_an_address_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let (group, _) = single_node_group(&dir).await;
+    let (set, current, previous) = (SetId(1), NodeId(8), NodeId(6));
+    let member = |node: NodeId| {
+        let own = OwnIdentity::default();
+        own.node.store(node.0, Ordering::Release);
+        own.cluster.store(1, Ordering::Release);
+        Arc::new(own)
+    };
+    let hub = Arc::new(PeerHub::default());
+    let hosted = HostedSet {
+        own_node: current,
+        handle: None,
+        group: Some(group.clone()),
+        clock: Arc::default(),
+        ring: Arc::new(EventRing::new(current)),
+    };
+    hub.host(set, hosted);
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let security = PeerSecurity::new("secret", None);
+    let links = PeerLinks::new(member(NodeId(3)), security.clone());
+    let serving = serve(
+        listener,
+        hub,
+        member(current),
+        security,
+        Supervisor::default(),
+    );
+    let serving = tokio::spawn(serving);
+    let request_to = |node| {
+        let address = address.clone();
+        let peer = Peer { set, node, address };
+        let frame = vec![Bytes::from_static(b"no request")];
+        timeout(TIMEOUT, links.request(&peer, Lane::Urgent, frame))
+    };
+    assert!(request_to(current).await.unwrap().is_ok());
+    let refused = request_to(previous).await.unwrap().unwrap_err().to_string();
+    assert!(refused.contains("no longer node 6"), "{refused}");
+    serving.abort();
+    group.shutdown().await.unwrap();
+}

@@ -1,0 +1,62 @@
+//! Reads entries from a broker set's other replicas when the local copy is unreadable.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use leveret_base::{NodeId, Position, SetId};
+use leveret_queue::batch;
+
+use super::peer::PeerLinks;
+use super::topology_replica::SharedTopology;
+
+/// A replica that does not respond within this time is skipped, because a consumer is waiting for the message.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A reader of entries from the replicas on other nodes.
+#[derive(Clone)]
+pub struct PeerReplicas {
+    links: PeerLinks,
+    topology: Arc<SharedTopology>,
+    own_node: NodeId,
+}
+
+impl PeerReplicas {
+    /// Creates a reader that looks up each broker set's members in `topology`.
+    #[must_use]
+    pub fn new(links: PeerLinks, topology: Arc<SharedTopology>, own_node: NodeId) -> Self {
+        Self {
+            links,
+            topology,
+            own_node,
+        }
+    }
+
+    /// Fetches the entry that holds the message at `position` from the first replica with an intact copy.
+    pub async fn entry(&self, set: SetId, position: Position) -> Option<Bytes> {
+        let members = self.topology.read(|topology| {
+            let record = topology.set(set);
+            record.map_or_else(Vec::new, |record| record.members.clone())
+        });
+        for node in members.into_iter().filter(|node| *node != self.own_node) {
+            let request = self.links.entry(node, set, position.index());
+            let Ok(response) = tokio::time::timeout(RESPONSE_TIMEOUT, request).await else {
+                tracing::warn!(%set, %node, ?position, "timed out fetching an entry from a peer");
+                continue;
+            };
+            match response {
+                Ok(payload) if batch::message(&payload, position.slot()).is_ok() => {
+                    return Some(payload);
+                }
+                Ok(_) => {
+                    tracing::warn!(%set, %node, ?position, "the peer's copy of the message is also corrupt")
+                }
+                Err(error) => {
+                    tracing::warn!(%set, %node, ?position, %error, "failed to fetch an entry from a peer")
+                }
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,92 @@
+//! Detects a stale data directory, such as a disk that was restored to last night's state while the cluster kept running.
+//!
+//! Such a node has forgotten entries that it acknowledged and votes that it cast, so its replicas must not vote. Before starting them, it
+//! asks its peers for its latest incarnation and for the last entry that each leader knows it to have. A replica that lacks those entries
+//! is treated as corrupt and rebuilt ([`leveret_raft::regrow`]).
+//!
+//! Each peer is asked once, with a timeout of [`RESPONSE_TIMEOUT`]. If all nodes start at the same time, a stale directory is not detected.
+//! [`super::restore`] restores a whole cluster from a backup.
+
+use std::path::Path;
+use std::time::Duration;
+
+use super::formation::Membership;
+use super::start::Cluster;
+use crate::flow::peer::PeerLinks;
+use crate::flow::peer::control::{PeerRequest, PeerResponse};
+use leveret_base::{HashMap, NodeId, SetId};
+use leveret_raft::HAD_MORE;
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The peers' knowledge of a node that is starting.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KnownToPeers {
+    /// Its latest incarnation.
+    pub incarnation: u64,
+    /// The last entry of each set that it is known to have on disk.
+    pub held: HashMap<SetId, u64>,
+}
+
+impl KnownToPeers {
+    /// Marks every other replica in a stale data directory as stale too. No peer knows how much this node had of a broker set that it led,
+    /// or whose leader is new.
+    pub fn mark_all_stale(&mut self, data_dir: &Path) {
+        let replicas = std::fs::read_dir(data_dir.join("sets"))
+            .into_iter()
+            .flatten();
+        let names = replicas.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+        for set in names.filter_map(|name| name.parse().ok()) {
+            self.held.entry(SetId(set)).or_insert(HAD_MORE);
+        }
+    }
+}
+
+/// Asks all other members for their knowledge of this node.
+pub async fn known_to_peers(links: &PeerLinks, membership: &Membership) -> KnownToPeers {
+    let own = membership.node;
+    let others = membership.formation.nodes.iter();
+    let others = others.filter(|node| node.id != own && !node.address.is_empty());
+    let requests = others.map(|node| async {
+        let response = links.control(&node.address, PeerRequest::LastSeen { node: own }.encode());
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, response)
+            .await
+            .ok()?
+            .ok()?;
+        match PeerResponse::decode(&response) {
+            Ok(PeerResponse::LastSeen { incarnation, held }) => Some((incarnation, held)),
+            // An older release does not support the request.
+            _ => None,
+        }
+    });
+    let mut known_to_peers = KnownToPeers::default();
+    let responses = futures_util::future::join_all(requests).await;
+    for (incarnation, held) in responses.into_iter().flatten() {
+        known_to_peers.incarnation = known_to_peers.incarnation.max(incarnation);
+        for (set, index) in held {
+            let last = known_to_peers.held.entry(set).or_default();
+            *last = index.max(*last);
+        }
+    }
+    known_to_peers
+}
+
+impl Cluster {
+    /// Handles [`PeerRequest::LastSeen`].
+    pub(super) fn last_seen(&self, node: NodeId) -> PeerResponse {
+        let record = self.topology.read(|topology| topology.node(node).cloned());
+        let sets = self
+            .sets()
+            .filter_map(|(set, handle)| Some((set, handle.group()?)));
+        let groups = sets.chain([(SetId::TOPOLOGY, &self.topology_group)]);
+        let led = groups.filter(|(_, group)| group.is_leader());
+        let held = led.filter_map(|(set, group)| {
+            let held = group.replication().get(&node).copied().flatten()?;
+            Some((set, held))
+        });
+        PeerResponse::LastSeen {
+            incarnation: record.map_or(0, |record| record.incarnation),
+            held: held.collect(),
+        }
+    }
+}

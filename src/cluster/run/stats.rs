@@ -1,0 +1,164 @@
+//! Collects statistics from other nodes, so that any node can report on the whole cluster. Requests and responses are opaque bytes to this
+//! layer.
+//!
+//! A request takes at most [`RESPONSE_TIMEOUT`], however many nodes are unreachable. A node that does not respond is still listed in the
+//! result, and the time of its first missed request is recorded.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use leveret_base::NodeId;
+use leveret_raft::BoxFuture;
+
+use super::start::Cluster;
+use crate::flow::peer::control::{PeerRequest, PeerResponse};
+
+/// The longest wait for the responses to a request.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node that has not responded for this long is unreachable. This tolerates one late response.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
+
+type StatsHandler = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
+
+/// This node's statistics handler, and the record of peers that do not respond.
+#[derive(Default)]
+pub struct StatsService {
+    answer: OnceLock<StatsHandler>,
+    /// The time of each node's first missed request.
+    unresponsive_since: Mutex<BTreeMap<NodeId, Instant>>,
+}
+
+impl StatsService {
+    /// Installs the handler for statistics requests. Only the first call has an effect.
+    pub fn handler(&self, handler: impl Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync + 'static) {
+        if self.answer.set(Arc::new(handler)).is_err() {
+            tracing::debug!("a statistics handler is already installed");
+        }
+    }
+
+    pub(super) async fn handle_request(&self, request: Bytes) -> PeerResponse {
+        match self.answer.get() {
+            Some(answer) => PeerResponse::Stats(answer(request).await),
+            None => PeerResponse::Refused("the node does not provide statistics yet".to_owned()),
+        }
+    }
+
+    /// Records whether a node responded to the request that was sent at `sent_at`.
+    fn record_result(&self, node: NodeId, sent_at: Instant, responded: bool) {
+        let mut unresponsive_since = self.unresponsive_since.lock();
+        if responded {
+            unresponsive_since.remove(&node);
+        } else {
+            unresponsive_since.entry(node).or_insert(sent_at);
+        }
+    }
+
+    fn unreachable(&self, now: Instant) -> BTreeMap<NodeId, Duration> {
+        let unresponsive_since = self.unresponsive_since.lock();
+        let unresponsive_since = unresponsive_since.iter();
+        let unresponsive_since =
+            unresponsive_since.map(|(node, since)| (*node, now.saturating_duration_since(*since)));
+        unresponsive_since
+            .filter(|(_, duration)| *duration >= UNREACHABLE_AFTER)
+            .collect()
+    }
+}
+
+/// One node's response to a statistics request.
+#[derive(Debug)]
+pub struct NodeResponse {
+    /// The node's ID.
+    pub node: NodeId,
+    /// Its name.
+    pub name: String,
+    /// `None` if the node did not respond in time.
+    pub answer: Option<Bytes>,
+}
+
+impl Cluster {
+    /// The other members of the cluster: id, name and address.
+    #[must_use]
+    pub fn other_nodes(&self) -> Vec<(NodeId, String, String)> {
+        self.topology.read(|topology| {
+            let nodes = topology.nodes();
+            let other_nodes = nodes.filter(|node| node.id != self.pipe.node);
+            other_nodes
+                .map(|node| (node.id, node.name.clone(), node.address.clone()))
+                .collect()
+        })
+    }
+
+    /// Returns the members that have not responded for at least [`UNREACHABLE_AFTER`], and for how long. It is only accurate while
+    /// statistics are requested regularly.
+    #[must_use]
+    pub fn unreachable_nodes(&self) -> BTreeMap<NodeId, Duration> {
+        let mut unreachable_nodes = self.stats_service.unreachable(Instant::now());
+        self.topology.read(|topology| {
+            unreachable_nodes.retain(|node, _| topology.nodes().any(|one| one.id == *node))
+        });
+        unreachable_nodes
+    }
+
+    /// Sends a statistics request to all other members, or only to those in `only`.
+    pub async fn request_stats(
+        &self,
+        request: Bytes,
+        only: Option<&[NodeId]>,
+    ) -> Vec<NodeResponse> {
+        let mut other_nodes = self.other_nodes();
+        other_nodes.retain(|(node, ..)| only.is_none_or(|only| only.contains(node)));
+        let (encoded, sent_at) = (PeerRequest::Stats(request).encode(), Instant::now());
+        let responses = other_nodes.into_iter().map(|(node, name, address)| {
+            let encoded = encoded.clone();
+            async move {
+                let links = &self.options.links;
+                let response =
+                    tokio::time::timeout(RESPONSE_TIMEOUT, links.control_bulk(&address, encoded))
+                        .await;
+                let response = match response
+                    .ok()
+                    .and_then(Result::ok)
+                    .map(|response| PeerResponse::decode(&response))
+                {
+                    Some(Ok(PeerResponse::Stats(stats))) => Some(stats),
+                    _ => None,
+                };
+                self.stats_service
+                    .record_result(node, sent_at, response.is_some());
+                NodeResponse {
+                    node,
+                    name,
+                    answer: response,
+                }
+            }
+        });
+        futures_util::future::join_all(responses).await
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn node_is_unreachable_from_its_first_missed_request_until_it_responds() {
+        let (stats, node, begin) = (StatsService::default(), NodeId(2), Instant::now());
+        let after = |seconds| begin + Duration::from_secs(seconds);
+        stats.record_result(node, begin, false);
+        stats.record_result(node, after(3), false);
+        assert_eq!(
+            stats.unreachable(after(4)),
+            BTreeMap::new(),
+            "one late response is tolerated"
+        );
+        let unreachable = BTreeMap::from([(node, Duration::from_secs(6))]);
+        assert_eq!(stats.unreachable(after(6)), unreachable);
+        stats.record_result(node, after(7), true);
+        assert_eq!(stats.unreachable(after(60)), BTreeMap::new());
+    }
+}

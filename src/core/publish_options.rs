@@ -1,0 +1,361 @@
+//! Publish options taken from a message's properties: delay, deduplication key and message group.
+//!
+//! `x-delay` (ms) and `x-deliver-at` delay a message on any exchange. As in RabbitMQ's plugin, an applied `x-delay` is stored negated, so
+//! that a consumer can republish the headers without a second delay. The stored value also shows whether the delay was capped. The queue's
+//! state machine acts on these options.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
+
+use leveret_amqp::value::as_int;
+use leveret_amqp::{AMQPValue, RawProperties};
+use leveret_base::Millis;
+use leveret_base::limits::DELAY_MS_MAX;
+use leveret_queue::batch::PublishOptions;
+use leveret_queue::set::{DeduplicationKey, OriginalPublish};
+
+use super::routes::Route;
+
+/// The headers for message groups (FIFO) and deduplication.
+pub mod fifo {
+    /// The message group.
+    pub const GROUP: &str = "x-group-id";
+    /// The deduplication ID.
+    pub const DEDUPLICATION: &str = "x-deduplication-id";
+    /// The scope of the deduplication ID: `messageGroup`, or otherwise the whole queue.
+    pub const SCOPE: &str = "x-deduplication-scope";
+    /// The sequence number that SQS and SNS report.
+    pub const SEQUENCE: &str = "x-sequence-number";
+}
+
+/// The maximum `x-delay` in ms on an `x-delayed-message` exchange, as in RabbitMQ. Other exchanges use [`DELAY_MS_MAX`].
+const PLUGIN_DELAY_MS_MAX: u64 = u32::MAX as u64;
+
+/// Returns the options of a publish, and the properties to store.
+#[inline]
+pub(super) fn publish_options<'a>(
+    properties: &'a RawProperties,
+    ttl: Option<Millis>,
+    route: &Route,
+    now: impl Fn() -> Millis,
+) -> (PublishOptions, Cow<'a, RawProperties>) {
+    let mut stored = Cow::Borrowed(properties);
+    let mut delay = None;
+    let mut headers = properties.iter_headers();
+    if headers.any(|(name, _)| name.starts_with(b"x-del")) {
+        let max_delay = match route.delays {
+            true => PLUGIN_DELAY_MS_MAX,
+            false => DELAY_MS_MAX,
+        };
+        let requested = properties.header(b"x-delay");
+        delay = requested
+            .as_ref()
+            .and_then(|delay| parse_delay(delay, max_delay));
+        if let Some(applied) = delay {
+            let applied =
+                AMQPValue::LongLongInt(i64::try_from(applied.0).map_or(i64::MIN, |ms| -ms));
+            stored = Cow::Owned(properties.with_headers_set(&[("x-delay", applied)]));
+        }
+        let due = properties.header(b"x-deliver-at");
+        if let Some(wait) = due.as_ref().and_then(|due| delay_until(due, now())) {
+            delay = delay.max(Some(wait));
+        }
+    }
+    let options = PublishOptions {
+        ttl,
+        priority: properties.priority(),
+        delay,
+        key: route
+            .deduplicates
+            .then(|| deduplication_key(properties, route.groups))
+            .flatten(),
+        group: if route.groups {
+            group_key(properties)
+        } else {
+            0
+        },
+    };
+    (options, stored)
+}
+
+/// Parses `x-delay`, which is a number of any width or an integer in a string, and caps it at `max_delay`. Returns `None` unless it is
+/// positive.
+#[allow(clippy::cast_possible_truncation)]
+fn parse_delay(value: &AMQPValue, max_delay: u64) -> Option<Millis> {
+    let ms = match value {
+        AMQPValue::LongString(text) => std::str::from_utf8(text.as_bytes()).ok()?.parse().ok()?,
+        // Clients in languages with a single number type send floats. Fractions of a millisecond are dropped.
+        AMQPValue::Double(ms) => *ms as i128,
+        AMQPValue::Float(ms) => *ms as i128,
+        value => i128::from(as_int(value)?),
+    };
+    let ms = u64::try_from(ms.min(max_delay.into())).ok()?;
+    (ms > 0).then_some(Millis(ms))
+}
+
+/// Returns the time until `due`, capped at 15 days. `due` is a timestamp, or a number of seconds or milliseconds since the Unix epoch.
+fn delay_until(due: &AMQPValue, now: Millis) -> Option<Millis> {
+    let due = match due {
+        AMQPValue::Timestamp(seconds) => seconds.saturating_mul(1000),
+        AMQPValue::LongString(text) => std::str::from_utf8(text.as_bytes()).ok()?.parse().ok()?,
+        value => u64::try_from(as_int(value)?).ok()?,
+    };
+    let wait = Millis::from_timestamp(due)
+        .0
+        .checked_sub(now.0)
+        .filter(|wait| *wait > 0)?;
+    Some(Millis(wait.min(DELAY_MS_MAX)))
+}
+
+/// Returns the deduplication key of a publish: its publisher ID and sequence number, otherwise its deduplication ID, otherwise its message
+/// ID. With `report_original`, the key includes the identity to report to the publisher of a duplicate.
+///
+/// Dead-lettered messages have no key, so that they can be redriven.
+fn deduplication_key(
+    properties: &RawProperties,
+    report_original: bool,
+) -> Option<DeduplicationKey> {
+    if properties.header(b"x-death").is_some() {
+        return None;
+    }
+    let publisher = properties.header(b"x-publisher-id");
+    let number = properties.header(b"x-publisher-sequence");
+    if let (Some(AMQPValue::LongString(id)), Some(number)) = (publisher, number) {
+        return Some(DeduplicationKey {
+            name: digest(b"publisher", id.as_bytes()),
+            number: u64::try_from(as_int(&number)?).ok()?,
+            first: None,
+        });
+    }
+    if let Some(AMQPValue::LongString(id)) = properties.header(fifo::DEDUPLICATION.as_bytes()) {
+        let mut name = id.as_bytes().to_vec();
+        let scope = properties.header(fifo::SCOPE.as_bytes());
+        if scope == Some(AMQPValue::LongString("messageGroup".into())) {
+            // A separator that no valid ID contains.
+            name.extend([0, 0xff]);
+            name.extend(group_id(properties));
+        }
+        return Some(DeduplicationKey {
+            name: digest(b"deduplication", &name),
+            number: 0,
+            first: report_original
+                .then(|| original_identity(properties))
+                .flatten(),
+        });
+    }
+    let id: Bytes = properties.message_id().filter(|id| !id.is_empty())?;
+    Some(DeduplicationKey {
+        name: digest(b"message", &id),
+        number: 0,
+        first: None,
+    })
+}
+
+/// Returns the key of a message's group: a hash of the `x-group-id` header, or 0 without one.
+pub(super) fn group_key(properties: &RawProperties) -> u32 {
+    let id = group_id(properties);
+    match id.is_empty() {
+        true => 0,
+        false => crc32fast::hash(&id).max(1),
+    }
+}
+
+fn group_id(properties: &RawProperties) -> Vec<u8> {
+    match properties.header(fifo::GROUP.as_bytes()) {
+        Some(AMQPValue::LongString(id)) => id.as_bytes().to_vec(),
+        Some(id) => as_int(&id).map_or_else(Vec::new, |id| id.to_string().into_bytes()),
+        None => Vec::new(),
+    }
+}
+
+/// Returns the message's ID and sequence number, if it has both and the ID is a UUID.
+fn original_identity(properties: &RawProperties) -> Option<OriginalPublish> {
+    let id = properties.message_id()?;
+    let id = std::str::from_utf8(&id).ok()?.replace('-', "");
+    let number = properties.header(fifo::SEQUENCE.as_bytes())?;
+    let AMQPValue::LongString(number) = number else {
+        return None;
+    };
+    Some(OriginalPublish {
+        id: u128::from_str_radix(&id, 16)
+            .ok()
+            .filter(|_| id.len() == 32)?,
+        number: std::str::from_utf8(number.as_bytes()).ok()?.parse().ok()?,
+    })
+}
+
+fn digest(kind: &[u8], name: &[u8]) -> u128 {
+    let digest = Sha256::new().chain_update(kind).chain_update([0]);
+    let digest = digest.chain_update(name).finalize();
+    digest
+        .first_chunk()
+        .map_or(0, |first| u128::from_le_bytes(*first))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use leveret_amqp::Properties;
+
+    fn text(text: &str) -> AMQPValue {
+        AMQPValue::LongString(text.into())
+    }
+
+    fn options_for(headers: &[(&str, AMQPValue)]) -> (PublishOptions, RawProperties) {
+        options_at_exchange(false, headers)
+    }
+
+    /// Returns the options for a publish to an `x-delayed-message` exchange if `delays` is set, and otherwise to a normal one.
+    fn options_at_exchange(
+        delays: bool,
+        headers: &[(&str, AMQPValue)],
+    ) -> (PublishOptions, RawProperties) {
+        let properties = Properties {
+            message_id: Some(Bytes::from_static(b"m1")),
+            ..Properties::default()
+        };
+        let properties = properties.encode().with_headers_set(headers);
+        let now = || Millis(1_700_000_000_000);
+        let route = Route {
+            deduplicates: true,
+            delays,
+            ..Route::default()
+        };
+        let (options, stored) = publish_options(&properties, None, &route, now);
+        (options, stored.into_owned())
+    }
+
+    #[test]
+    fn delay_is_a_number_or_an_integer_string() {
+        for (value, expected) in [
+            (AMQPValue::LongInt(1500), Some(1500)),
+            (AMQPValue::Double(1500.9), Some(1500)),
+            (AMQPValue::Float(250.0), Some(250)),
+            (text("1500"), Some(1500)),
+            (AMQPValue::LongLongInt(1 << 40), Some(9000)),
+            (AMQPValue::Double(1e300), Some(9000)),
+            (AMQPValue::Double(f64::NAN), None),
+            (AMQPValue::Double(-5.0), None),
+            (AMQPValue::LongInt(0), None),
+            (text("soon"), None),
+            (AMQPValue::Void, None),
+        ] {
+            assert_eq!(parse_delay(&value, 9000), expected.map(Millis), "{value:?}");
+        }
+    }
+
+    #[test]
+    fn applied_delay_is_not_applied_again() {
+        let (options, stored) = options_for(&[("x-delay", AMQPValue::LongInt(70))]);
+        assert_eq!(options.delay, Some(Millis(70)));
+        let applied = stored.header(b"x-delay");
+        assert_eq!(applied, Some(AMQPValue::LongLongInt(-70)));
+        let again = publish_options(&stored, None, &Route::default(), || Millis(0));
+        assert_eq!(again.0.delay, None);
+    }
+
+    #[test]
+    fn delay_is_capped_by_exchange_type() {
+        let delay = [("x-delay", AMQPValue::LongLongInt(1 << 40))];
+        for (delays, max_delay) in [(false, 15 * 24 * 3_600_000), (true, (1 << 32) - 1)] {
+            let (options, stored) = options_at_exchange(delays, &delay);
+            assert_eq!(options.delay, Some(Millis(max_delay)));
+            let applied = stored.header(b"x-delay");
+            assert_eq!(applied, Some(AMQPValue::LongLongInt(-(max_delay as i64))));
+        }
+    }
+
+    #[test]
+    fn deliver_at_accepts_seconds_or_milliseconds_and_ignores_earlier_times() {
+        for (due, expected) in [
+            (AMQPValue::Timestamp(1_700_000_060), Some(60_000)),
+            (AMQPValue::LongLongInt(1_700_000_060), Some(60_000)),
+            (AMQPValue::LongLongInt(1_700_000_000_250), Some(250)),
+            (text("1700000000250"), Some(250)),
+            (AMQPValue::Timestamp(1_600_000_000), None),
+            (AMQPValue::Timestamp(1_900_000_000), Some(DELAY_MS_MAX)),
+            (text("tomorrow"), None),
+        ] {
+            let (options, _) = options_for(&[("x-deliver-at", due.clone())]);
+            assert_eq!(options.delay, expected.map(Millis), "{due:?}");
+        }
+    }
+
+    #[test]
+    fn deduplication_id_is_scoped_to_group_or_queue() {
+        let named = |group, scope| {
+            let headers = [
+                ("x-deduplication-id", text("d")),
+                ("x-deduplication-scope", text(scope)),
+                ("x-group-id", text(group)),
+            ];
+            options_for(&headers).0.key.unwrap().name
+        };
+        assert_eq!(named("a", "queue"), named("b", "queue"));
+        assert_ne!(named("a", "messageGroup"), named("b", "messageGroup"));
+        assert_ne!(named("a", "queue"), options_for(&[]).0.key.unwrap().name);
+    }
+
+    #[test]
+    fn original_identity_needs_a_uuid_and_a_sequence_number() {
+        let number = [("x-sequence-number", text("00000000000000000017"))];
+        let identity_of = |id: &'static str| {
+            let properties = Properties {
+                message_id: Some(Bytes::from_static(id.as_bytes())),
+                ..Properties::default()
+            };
+            original_identity(&properties.encode().with_headers_set(&number))
+        };
+        let uuid = identity_of("00000000-0000-4000-8000-0000000000ff").unwrap();
+        assert_eq!((uuid.id, uuid.number), (0x4000_8000_0000_0000_00ff, 17));
+        assert_eq!((identity_of("m1"), identity_of("ff")), (None, None));
+    }
+
+    #[test]
+    fn redriven_dead_letter_is_not_a_duplicate() {
+        let deaths = AMQPValue::FieldArray(Vec::new().into());
+        assert_eq!(options_for(&[("x-death", deaths)]).0.key, None);
+    }
+
+    #[test]
+    fn group_key_ignores_the_header_type() {
+        let route = Route {
+            groups: true,
+            ..Route::default()
+        };
+        let group = |id| {
+            let properties = Properties::default().encode();
+            let properties = properties.with_headers_set(&[("x-group-id", id)]);
+            publish_options(&properties, None, &route, || Millis(0))
+                .0
+                .group
+        };
+        assert_eq!(group(text("7")), group(AMQPValue::LongInt(7)));
+        assert_ne!(group(text("7")), group(text("8")));
+        assert_eq!((group(text("")), group(AMQPValue::Void)), (0, 0));
+        assert_eq!(
+            options_for(&[("x-group-id", text("7"))]).0.group,
+            0,
+            "no target queue uses groups"
+        );
+    }
+
+    #[test]
+    fn deduplication_key_is_message_id_or_publisher_and_sequence() {
+        let number = |number| {
+            let publisher = ("x-publisher-id", text("m1"));
+            options_for(&[
+                publisher,
+                ("x-publisher-sequence", AMQPValue::LongInt(number)),
+            ])
+        };
+        let by_id = options_for(&[]).0.key.unwrap();
+        let first = number(1).0.key.unwrap();
+        let second = number(2).0.key.unwrap();
+        assert_eq!((by_id.number, first.number, second.number), (0, 1, 2));
+        assert_eq!(first.name, second.name);
+        assert_ne!(first.name, by_id.name);
+    }
+}

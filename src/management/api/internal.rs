@@ -1,0 +1,144 @@
+//! Management API operations that other HTTP modules use: queue statistics, receive attempts and shovels.
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+
+use super::auth::Principal;
+use super::history::SampleRanges;
+use super::queue_stats::{self, QueueLocation};
+use super::request::ApiRequest;
+use super::{Api, Context, peek, peers, policies};
+use leveret_base::{Millis, QueueId};
+use leveret_queue::set::QueueStats;
+use leveret_shovel::COMPONENT;
+use leveret_topology::{QueueRecord, SettingsCommand, TopologyCommand};
+
+/// Creates a context for an operation that has no HTTP request.
+pub(super) fn context(api: &Arc<Api>, caller: Principal) -> Context {
+    Context {
+        api: Arc::clone(api),
+        request: ApiRequest {
+            method: axum::http::Method::GET,
+            path: Vec::new(),
+            query: Default::default(),
+            headers: Default::default(),
+            body: Vec::new(),
+        },
+        vhost: None,
+        caller,
+        peer: std::net::Ipv4Addr::LOCALHOST.into(),
+        ranges: SampleRanges::default(),
+        unreachable_nodes: Default::default(),
+    }
+}
+
+/// Returns the current statistics of these queues, in the same order, from any node. An unreachable partition counts as empty.
+pub async fn stats_of_queues(api: &Arc<Api>, queues: &[QueueRecord]) -> Vec<QueueStats> {
+    let locations: Vec<QueueLocation> = queues.iter().map(QueueLocation::from_record).collect();
+    let summary = queue_stats::collect(&context(api, Principal::operator()), &locations).await;
+    summary.into_iter().map(|summary| summary.stats).collect()
+}
+
+/// Returns the publish time of a queue's oldest ready message. `None` if there is none, or if a partition is unreachable.
+pub async fn oldest_ready_time(api: &Arc<Api>, queue: &QueueRecord) -> Option<Millis> {
+    peek::oldest(&context(api, Principal::operator()), queue).await
+}
+
+/// Sends the result of a receive attempt to the other nodes in the background, so that a client can retry the attempt on any of them.
+pub fn broadcast_attempt(api: &Arc<Api>, queue: QueueId, attempt: &str, received: Vec<u8>) {
+    if api.node.cluster.other_nodes().is_empty() {
+        return;
+    }
+    let request = json!({"what": "attempt", "queue": queue.0, "name": attempt, "given": STANDARD.encode(received)});
+    let node = Arc::clone(&api.node);
+    api.node.supervisor.spawn("attempt", async move {
+        let broadcast = node.cluster.request_stats(request.to_string().into(), None);
+        tokio::select! {
+            _ = broadcast => {}
+            () = node.supervisor.stopping() => {}
+        }
+    });
+}
+
+/// Handles another node's [`broadcast_attempt`].
+pub(super) fn record_attempt(api: &Api, request: &Value) -> Value {
+    let text = |key: &str| request[key].as_str();
+    let received = text("given").and_then(|received| STANDARD.decode(received).ok());
+    if let (Some(queue), Some(name), Some(received)) =
+        (request["queue"].as_u64(), text("name"), received)
+    {
+        api.node
+            .attempts
+            .insert_from_peer(QueueId(queue), name, &received);
+    }
+    Value::Null
+}
+
+/// Defines and starts a shovel. A finished shovel with the same name is restarted.
+///
+/// # Errors
+/// The reason why the shovel cannot be defined.
+pub async fn start_shovel(
+    api: &Arc<Api>,
+    vhost: &str,
+    name: &str,
+    value: &Value,
+) -> Result<(), String> {
+    let context = context(api, Principal::operator());
+    let topology = &context.node().cluster.topology;
+    let defined = || topology.read(|topology| topology.parameter(COMPONENT, vhost, name).cloned());
+    let before = defined();
+    let commands = policies::parameter_commands(COMPONENT, vhost, name, value);
+    let commands = commands.map_err(|error| error.reason.to_string())?;
+    for command in commands {
+        let done = context
+            .change_topology(TopologyCommand::Settings(command))
+            .await;
+        done.map_err(|error| error.reason.to_string())?;
+    }
+    if before.is_some() && before == defined() {
+        // Restart only an unchanged definition. A new or changed shovel starts by itself, and may already have consumed messages.
+        let request = json!({"what": "restart shovel", "vhost": vhost, "name": name});
+        peers::query_all(&context, &request).await;
+    }
+    Ok(())
+}
+
+/// Returns a shovel's status, or `None` if it is not defined.
+pub async fn shovel_status(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Value> {
+    let context = context(api, Principal::operator());
+    let topology = &context.node().cluster.topology;
+    topology.read(|topology| topology.parameter(COMPONENT, vhost, name).map(drop))?;
+    let responses = peers::query_all(&context, &json!({"what": "shovels"})).await;
+    let mut rows = responses
+        .into_iter()
+        .flat_map(|(.., rows)| match rows {
+            Value::Array(rows) => rows,
+            _ => Vec::new(),
+        })
+        .filter(|row| row["vhost"] == vhost && row["name"] == name);
+    // No node lists a shovel that is defined but has not started yet.
+    Some(rows.next().unwrap_or_else(|| json!({"state": "starting"})))
+}
+
+/// Stops a shovel by deleting its definition.
+pub async fn stop_shovel(api: &Arc<Api>, vhost: &str, name: &str) {
+    let delete = SettingsCommand::DeleteParameter {
+        component: COMPONENT.to_owned(),
+        vhost: vhost.to_owned(),
+        name: name.to_owned(),
+    };
+    let deleted = context(api, Principal::operator())
+        .change_topology(TopologyCommand::Settings(delete))
+        .await;
+    if deleted.is_err() {
+        tracing::warn!(
+            vhost,
+            name,
+            "could not delete a shovel; it is still defined"
+        );
+    }
+}

@@ -1,0 +1,186 @@
+//! What queues are given after they were declared, and account numbers of vhosts: read from bodies and definitions, and shown.
+//!
+//! Not here: what a setting may be and does ([`leveret_topology`]).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::error::ApiError;
+use super::request::JsonBody;
+use super::{ApiResponse, Context, HandlerResult, json as values};
+use leveret_amqp::FieldTable;
+use leveret_base::{ClusterLevel, Millis};
+use leveret_core::DirectClient;
+use leveret_topology::{
+    ACCOUNT_DIGITS, QueueRecord, TopologyCommand, format_account, parse_account,
+};
+
+/// How long to wait for a newly formed cluster to enable this release's feature level.
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// `PUT leveret/queues/VHOST/QUEUE/settings`.
+pub async fn put_settings(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
+    let body = context.request.object()?;
+    if body.get("settings").is_none() && body.get("tags").is_none() {
+        return Err(ApiError::keys_missing(&["settings"]));
+    }
+    let (settings, tags) = parse_body(&body)?;
+    let direct = context.direct(vhost);
+    let record = direct.update_queue_settings(queue, settings, tags).await?;
+    let mut row = json!({});
+    add_to_row(&mut row, &record);
+    Ok(ApiResponse::Json(row))
+}
+
+/// Parses the settings and tags in a body.
+fn parse_body(body: &JsonBody) -> Result<(FieldTable, BTreeMap<String, Option<String>>), ApiError> {
+    let mut tags = BTreeMap::new();
+    match body.get("tags") {
+        None => {}
+        Some(Value::Object(entries)) => {
+            for (tag, value) in entries {
+                let value = match value {
+                    Value::Null => None,
+                    Value::String(text) => Some(text.clone()),
+                    _ => {
+                        return Err(ApiError::bad_request(format!(
+                            "the value of tag '{tag}' must be a string"
+                        )));
+                    }
+                };
+                tags.insert(tag.clone(), value);
+            }
+        }
+        Some(_) => {
+            return Err(ApiError::bad_request(
+                "tags must be an object with string values",
+            ));
+        }
+    }
+    Ok((body.table("settings")?, tags))
+}
+
+/// Adds a queue's settings, tags and timestamps to its row.
+pub fn add_to_row(row: &mut Value, record: &QueueRecord) {
+    let metadata = &record.settings;
+    row["settings"] = values::from_table(&metadata.values);
+    row["tags"] = json!(metadata.tags);
+    for (name, time) in [
+        ("created_at", metadata.created),
+        ("modified_at", metadata.modified),
+    ] {
+        row[name] = match time {
+            Millis(0) => Value::Null,
+            Millis(time) => json!(time),
+        };
+    }
+}
+
+/// Adds a queue's settings and tags, if it has any, to its exported definition.
+pub fn add_to_definition(row: &mut Value, record: &QueueRecord) {
+    let metadata = &record.settings;
+    if !metadata.values.inner().is_empty() {
+        row["settings"] = values::from_table(&metadata.values);
+    }
+    if !metadata.tags.is_empty() {
+        row["tags"] = json!(metadata.tags);
+    }
+}
+
+/// Applies the settings and tags of an imported definition to a queue.
+pub async fn import(direct: &DirectClient, name: &str, row: &JsonBody) -> Result<(), ApiError> {
+    let (settings, tags) = parse_body(row)?;
+    direct.update_queue_settings(name, settings, tags).await?;
+    Ok(())
+}
+
+/// Whether a queue definition has settings or tags, which require [`ClusterLevel::FOURTH`].
+pub fn has_settings(row: &JsonBody) -> bool {
+    row.get("settings").is_some() || matches!(row.get("tags"), Some(Value::Object(_)))
+}
+
+/// Returns whether the cluster has the fourth feature level. Waits briefly, because a newly formed cluster enables it shortly after
+/// starting.
+pub async fn settings_supported(context: &Context) -> bool {
+    let topology = &context.node().cluster.topology;
+    let mut changes = topology.changes();
+    let enabled = async {
+        while topology.read(|topology| topology.level()) < ClusterLevel::FOURTH {
+            if changes.changed().await.is_err() {
+                return false;
+            }
+        }
+        true
+    };
+    let enabled = tokio::time::timeout(FEATURE_LEVEL_TIMEOUT, enabled).await;
+    let settings_supported = enabled.unwrap_or(false);
+    if !settings_supported {
+        tracing::warn!(
+            "skipping queue settings, queue tags and vhost account IDs; import them again when every node has been upgraded"
+        );
+    }
+    settings_supported
+}
+
+/// Formats an account ID as the HTTP APIs show it.
+pub fn account(account: Option<u64>) -> Value {
+    account.map_or(Value::Null, |account| json!(format_account(account)))
+}
+
+/// Returns the command that assigns the body's account ID to a virtual host, if the body has one.
+pub fn account_command(vhost: &str, body: &JsonBody) -> Result<Option<TopologyCommand>, ApiError> {
+    let Some(account) = body.text("account")? else {
+        return Ok(None);
+    };
+    let invalid = || {
+        ApiError::bad_request(format!(
+            "an account ID must be a string of {ACCOUNT_DIGITS} digits"
+        ))
+    };
+    let account = parse_account(&account).ok_or_else(invalid)?;
+    let vhost = vhost.to_owned();
+    Ok(Some(TopologyCommand::SetAccount { vhost, account }))
+}
+
+/// Fails with 400 if another virtual host already has the account ID.
+pub fn check_account(context: &Context, command: &TopologyCommand) -> Result<(), ApiError> {
+    let TopologyCommand::SetAccount { vhost, account } = command else {
+        return Ok(());
+    };
+    let topology = &context.node().cluster.topology;
+    let other = topology.read(|topology| {
+        let owner = topology.vhost_of_account(*account);
+        owner.filter(|owner| owner != vhost).map(str::to_owned)
+    });
+    match other {
+        None => Ok(()),
+        Some(other) => Err(ApiError::bad_request(format!(
+            "account {account:012} already belongs to vhost '{other}'"
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn an_account_is_twelve_digits_as_text() {
+        let parse = |account: Value| {
+            let body = json!({"account": account});
+            let body = body.as_object().cloned().unwrap_or_default();
+            account_command("v", &JsonBody(body))
+        };
+        let expected = TopologyCommand::SetAccount {
+            vhost: "v".to_owned(),
+            account: 12,
+        };
+        assert_eq!(parse(json!("000000000012")), Ok(Some(expected)));
+        assert_eq!(parse(Value::Null), Ok(None));
+        for invalid in [json!("12"), json!(12), json!("+00000000012"), json!("")] {
+            assert!(parse(invalid.clone()).is_err(), "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,336 @@
+//! Queue statistics, from this node's state machines or, for remote partitions, from a node that hosts them.
+//!
+//! A state machine is locked for at most [`QUEUES_PER_LOCK`] queues at a time. Each other node gets one request, subject to the timeout in
+//! `cluster::figures`. A queue with an unreachable partition is shown as down.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::history::SampleRanges;
+use super::samples::{LENGTHS, QUEUE, SampledObject, queue_values};
+use super::{Api, Context, peers};
+use leveret_base::{ConsumerId, NodeId, QueueId, SetId};
+use leveret_queue::set::{QueueCounters, QueueStats};
+use leveret_topology::{QueueKind, QueueRecord};
+
+const QUEUES_PER_LOCK: usize = 512;
+
+/// A queue and the location of its partitions.
+#[derive(Clone, Debug)]
+pub struct QueueLocation {
+    /// The queue.
+    pub id: QueueId,
+    /// The broker sets that hold its partitions.
+    pub sets: Vec<SetId>,
+    /// Whether the queue is a stream. A stream's unacknowledged messages are still counted in the stream itself.
+    pub stream: bool,
+}
+
+impl QueueLocation {
+    /// Returns the location of the queue that `record` describes.
+    pub fn from_record(record: &QueueRecord) -> Self {
+        Self {
+            id: record.id,
+            sets: record.sets().collect(),
+            stream: record.kind == QueueKind::Stream,
+        }
+    }
+}
+
+/// A queue's statistics, summed over its partitions.
+#[derive(Clone, Debug, Default)]
+pub struct QueueSummary {
+    /// Current message and consumer counts.
+    pub stats: QueueStats,
+    /// Cumulative message counters.
+    pub flow: QueueCounters,
+    /// Rates of the partitions on other nodes.
+    pub rates: Vec<f32>,
+    /// Whether the statistics of at least one partition are unavailable.
+    pub unreachable: bool,
+}
+
+impl QueueSummary {
+    fn add_part(&mut self, stats: &QueueStats, flow: &QueueCounters) {
+        let all = &mut self.stats;
+        all.ready += stats.ready;
+        all.ready_bytes += stats.ready_bytes;
+        all.unsettled += stats.unsettled;
+        all.unsettled_bytes += stats.unsettled_bytes;
+        all.delayed += stats.delayed;
+        all.dead_letters += stats.dead_letters;
+        all.consumers = all.consumers.max(stats.consumers);
+        all.active = all.active.or(stats.active);
+        all.retained += stats.retained;
+        all.replayed += stats.replayed;
+        let all = &mut self.flow;
+        all.published += flow.published;
+        all.delivered += flow.delivered;
+        all.delivered_auto += flow.delivered_auto;
+        all.got += flow.got;
+        all.got_auto += flow.got_auto;
+        all.redelivered += flow.redelivered;
+        all.acked += flow.acked;
+        all.duplicates += flow.duplicates;
+    }
+
+    fn add_rates(&mut self, more: &[f32]) {
+        self.rates.resize(more.len().max(self.rates.len()), 0.0);
+        for (all, one) in self.rates.iter_mut().zip(more) {
+            *all += one;
+        }
+    }
+
+    /// Returns the values in the order of [`QUEUE`] and [`LENGTHS`].
+    pub fn values(&self) -> [u64; 11] {
+        queue_values(&self.flow, &self.stats)
+    }
+}
+
+/// Collects the statistics of these queues, in the same order.
+pub async fn collect(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSummary> {
+    let api = &context.api;
+    let mut all = vec![QueueSummary::default(); queues.len()];
+    let mut by_set: BTreeMap<SetId, Vec<usize>> = BTreeMap::new();
+    for (at, queue) in queues.iter().enumerate() {
+        for set in &queue.sets {
+            by_set.entry(*set).or_default().push(at);
+        }
+    }
+    let mut remote = Vec::new();
+    for (set, indexes) in by_set {
+        let ids: Vec<QueueId> = indexes.iter().map(|at| queues[*at].id).collect();
+        match read_local(api, set, &ids) {
+            Some(found) => {
+                for (at, (stats, flow)) in indexes.iter().zip(found) {
+                    all[*at].add_part(&stats, &flow);
+                }
+            }
+            None => remote.push((set, indexes)),
+        }
+    }
+    if !remote.is_empty() {
+        fetch_remote(context, queues, remote, &mut all).await;
+    }
+    for (summary, _) in all.iter_mut().zip(queues).filter(|(_, queue)| queue.stream) {
+        (summary.stats.unsettled, summary.stats.unsettled_bytes) = (0, 0);
+    }
+    all
+}
+
+/// Reads these queues' statistics from the local replica. Returns `None` if this node has no replica of the broker set.
+fn read_local(
+    api: &Api,
+    set: SetId,
+    queues: &[QueueId],
+) -> Option<Vec<(QueueStats, QueueCounters)>> {
+    let handle = api.node.cluster.set(set)?;
+    let mut all = Vec::with_capacity(queues.len());
+    for chunk in queues.chunks(QUEUES_PER_LOCK) {
+        handle.with(|replica| {
+            let machine = replica.machine();
+            for queue in chunk {
+                let stats = machine.queue_stats(*queue).unwrap_or_default();
+                all.push((stats, machine.queue_counters(*queue).unwrap_or_default()));
+            }
+        })?;
+    }
+    Some(all)
+}
+
+/// Picks another node that hosts a broker set: its preferred leader, or else any member.
+fn pick_host(context: &Context, set: SetId) -> Option<NodeId> {
+    if let Some(node) = set.local_node() {
+        return Some(node);
+    }
+    let own = context.node().cluster.node();
+    let topology = &context.node().cluster.topology;
+    topology.read(|topology| {
+        let record = topology.set(set)?;
+        let mut members = record.members.iter().copied().filter(|node| *node != own);
+        let leader = record.leader;
+        match record.members.contains(&leader) && leader != own {
+            true => Some(leader),
+            false => members.next(),
+        }
+    })
+}
+
+async fn fetch_remote(
+    context: &Context,
+    queues: &[QueueLocation],
+    parts: Vec<(SetId, Vec<usize>)>,
+    all: &mut [QueueSummary],
+) {
+    let mut by_node: BTreeMap<NodeId, Vec<(usize, SetId)>> = BTreeMap::new();
+    for (set, indexes) in parts {
+        let Some(node) = pick_host(context, set) else {
+            indexes
+                .into_iter()
+                .for_each(|at| all[at].unreachable = true);
+            continue;
+        };
+        let rows = by_node.entry(node).or_default();
+        rows.extend(indexes.into_iter().map(|at| (at, set)));
+    }
+    let requests = by_node.into_iter().map(|(node, rows)| async move {
+        let wanted = rows
+            .iter()
+            .map(|(at, set)| json!([queues[*at].id.0, set.0]));
+        let request = json!({"what": "queues", "rows": wanted.collect::<Vec<_>>()});
+        let responses = peers::query_others(context, &request, Some(&[node])).await;
+        (
+            rows,
+            responses
+                .into_iter()
+                .next()
+                .map(|(_, _, response)| response),
+        )
+    });
+    for (rows, response) in futures_util::future::join_all(requests).await {
+        for (n, (at, _)) in rows.iter().enumerate() {
+            let known = response
+                .as_ref()
+                .and_then(|response| parse_row(response.get(n)?));
+            match known {
+                Some((stats, flow, rates)) => {
+                    all[*at].add_part(&stats, &flow);
+                    all[*at].add_rates(&rates);
+                }
+                None => all[*at].unreachable = true,
+            }
+        }
+    }
+}
+
+/// Builds this node's response to [`fetch_remote`].
+pub fn local_stats(api: &Api, rows: &[Value], _: SampleRanges) -> Value {
+    let row = |row: &Value| -> Option<Value> {
+        let queue = QueueId(row.get(0)?.as_u64()?);
+        let set = SetId(u32::try_from(row.get(1)?.as_u64()?).ok()?);
+        let (stats, flow) = read_local(api, set, &[queue])?.pop()?;
+        let partitioned = api.node.cluster.topology.read(|all| all.has_parts(queue));
+        let rates = api.samples.rates(&match partitioned {
+            true => SampledObject::Part(queue, set),
+            false => SampledObject::Queue(queue),
+        });
+        Some(json!([
+            [
+                stats.ready,
+                stats.ready_bytes,
+                stats.unsettled,
+                stats.unsettled_bytes,
+                stats.delayed,
+                stats.dead_letters,
+                stats.consumers,
+                stats.active.map(|active| active.0),
+                stats.retained,
+                stats.replayed,
+            ],
+            [
+                flow.published,
+                flow.delivered,
+                flow.delivered_auto,
+                flow.got,
+                flow.got_auto,
+                flow.redelivered,
+                flow.acked,
+                flow.duplicates,
+            ],
+            rates,
+        ]))
+    };
+    rows.iter()
+        .map(|one| row(one).unwrap_or(Value::Null))
+        .collect()
+}
+
+fn parse_row(row: &Value) -> Option<(QueueStats, QueueCounters, Vec<f32>)> {
+    let number = |of: usize, at: usize| row.get(of)?.get(at)?.as_u64();
+    let stats = QueueStats {
+        ready: number(0, 0)?,
+        ready_bytes: number(0, 1)?,
+        unsettled: number(0, 2)?,
+        unsettled_bytes: number(0, 3)?,
+        delayed: number(0, 4)?,
+        dead_letters: number(0, 5)?,
+        consumers: u32::try_from(number(0, 6)?).ok()?,
+        active: number(0, 7).map(ConsumerId),
+        // Nodes of the first release do not send these values.
+        retained: number(0, 8).unwrap_or(0),
+        replayed: number(0, 9).unwrap_or(0),
+    };
+    let flow = QueueCounters {
+        published: number(1, 0)?,
+        delivered: number(1, 1)?,
+        delivered_auto: number(1, 2)?,
+        got: number(1, 3)?,
+        got_auto: number(1, 4)?,
+        redelivered: number(1, 5)?,
+        acked: number(1, 6)?,
+        duplicates: number(1, 7).unwrap_or(0),
+    };
+    let rates = row.get(2)?.as_array()?.iter();
+    let rates = rates.map(|rate| rate.as_f64().unwrap_or(0.0) as f32);
+    Some((stats, flow, rates.collect()))
+}
+
+/// Returns each queue's sort value if `key` is a counter or a rate, so that the list can be sorted without rendering it.
+pub fn sort_values(
+    api: &Api,
+    key: &str,
+    queues: &[QueueLocation],
+    summaries: &[QueueSummary],
+) -> Option<Vec<f64>> {
+    let names: Vec<&str> = QUEUE.iter().chain(&LENGTHS).copied().collect();
+    let (plain, is_rate) = match key.strip_suffix("_details.rate") {
+        Some(name) => (name, true),
+        None => (key, false),
+    };
+    let plain = plain.strip_prefix("message_stats.").unwrap_or(plain);
+    if is_rate {
+        let at = names.iter().position(|name| *name == plain)?;
+        let ids = queues.iter().map(|queue| queue.id);
+        let rates = api
+            .samples
+            .queue_rates(ids, |rates| rates.get(at).copied().unwrap_or(0.0));
+        let rates = rates.into_iter().zip(summaries);
+        let rates =
+            rates.map(|(own, summaries)| summaries.rates.get(at).map_or(own, |more| own + more));
+        return Some(rates.map(f64::from).collect());
+    }
+    let value: Box<dyn Fn(&QueueSummary) -> u64> =
+        match (plain, names.iter().position(|name| *name == plain)) {
+            (_, Some(at)) => Box::new(move |summaries| summaries.values()[at]),
+            ("consumers", _) => Box::new(|summaries| u64::from(summaries.stats.consumers)),
+            ("message_bytes", _) => {
+                Box::new(|summaries| summaries.stats.ready_bytes + summaries.stats.unsettled_bytes)
+            }
+            ("message_bytes_ready", _) => Box::new(|summaries| summaries.stats.ready_bytes),
+            ("message_bytes_unacknowledged", _) => {
+                Box::new(|summaries| summaries.stats.unsettled_bytes)
+            }
+            _ => return None,
+        };
+    Some(
+        summaries
+            .iter()
+            .map(|summaries| value(summaries) as f64)
+            .collect(),
+    )
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn partition_rates_add_up_even_if_one_is_idle() {
+        let mut summary = QueueSummary::default();
+        for part in [&[][..], &[1.0, 2.0], &[], &[10.0, 0.5]] {
+            summary.add_rates(part);
+        }
+        assert_eq!(summary.rates, [11.0, 2.5]);
+    }
+}

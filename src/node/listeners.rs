@@ -1,0 +1,308 @@
+//! The node's client listeners. Sockets are bound and certificates are loaded first, and clients are accepted once the node is ready.
+//!
+//! A port in use or an unusable certificate therefore aborts startup before any replica is opened.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::TcpListener;
+
+use crate::config::Config;
+use leveret_core::listener::AmqpListenerOptions;
+use leveret_core::{Broker, ListenerKind, listener::accept, raise_descriptor_limit};
+use leveret_http::WebListener;
+use leveret_management::api::{self, Api, Listener};
+use leveret_management::{MetricsState, serve};
+use leveret_net::socket::{self, SocketOptions};
+use leveret_net::tls::{TlsError, TlsOptions, TlsServer};
+use leveret_runtime::Supervisor;
+use leveret_sqs::QueueApi;
+
+use super::NodeError;
+
+/// The TLS configuration of each listener, which can be reloaded.
+#[derive(Debug)]
+pub struct TlsServers {
+    amqp: Option<Arc<TlsServer>>,
+    management: Option<Arc<TlsServer>>,
+    metrics: Option<Arc<TlsServer>>,
+    http: Option<Arc<TlsServer>>,
+    peers: Option<Arc<TlsServer>>,
+}
+
+/// Returns the inter-node TLS options, if they are configured. The peer listener itself is started elsewhere.
+fn inter_node_tls(config: &Config) -> Option<TlsOptions> {
+    let [authorities @ Some(_), certificate @ Some(_), key @ Some(_)] = config.cluster.tls.clone()
+    else {
+        return None;
+    };
+    Some(TlsOptions {
+        authorities,
+        certificate,
+        key,
+        ..TlsOptions::default()
+    })
+}
+
+/// Loads the inter-node certificates, only to monitor their expiry.
+fn load_for_expiry_monitoring(options: &TlsOptions) -> Option<Arc<TlsServer>> {
+    let read = TlsServer::new(options).inspect_err(|error| {
+        tracing::warn!(%error, "could not read the inter-node TLS certificates, so their expiry is not monitored");
+    });
+    Some(Arc::new(read.ok()?))
+}
+
+impl TlsServers {
+    fn new(config: &Config) -> Result<Self, NodeError> {
+        let served = |wanted: &str| -> Result<_, NodeError> {
+            let Some((prefix, options)) = config.served().find(|(prefix, _)| *prefix == wanted)
+            else {
+                return Ok(None);
+            };
+            let server = TlsServer::new(options).map_err(|error| NodeError::Tls {
+                what: prefix,
+                error,
+            })?;
+            Ok(Some(Arc::new(server)))
+        };
+        Ok(Self {
+            amqp: served("ssl_options")?,
+            management: served("management.ssl")?,
+            metrics: served("prometheus.ssl")?,
+            http: served("leveret.http.ssl")?,
+            peers: inter_node_tls(config)
+                .as_ref()
+                .and_then(load_for_expiry_monitoring),
+        })
+    }
+
+    /// Reloads all certificates and keys, and returns the errors. A listener whose files are unusable keeps its previous ones.
+    #[must_use]
+    pub fn reload(&self, config: &Config) -> Vec<(&'static str, TlsError)> {
+        let peers = inter_node_tls(config).unwrap_or_default();
+        let all = [
+            ("leveret.cluster.tls", &self.peers, &peers),
+            ("ssl_options", &self.amqp, &config.tls),
+            ("management.ssl", &self.management, &config.management_tls),
+            ("prometheus.ssl", &self.metrics, &config.prometheus_tls),
+            ("leveret.http.ssl", &self.http, &config.http_tls),
+        ];
+        let mut errors = Vec::new();
+        for (prefix, server, options) in all {
+            if let Some(server) = server
+                && let Err(error) = server.reload(options)
+            {
+                errors.push((prefix, error));
+            }
+        }
+        errors
+    }
+}
+
+type BoundSocket = (SocketAddr, TcpListener);
+
+/// The node's client sockets, bound but not yet accepting connections.
+pub struct BoundListeners {
+    plain: Vec<BoundSocket>,
+    with_tls: Vec<BoundSocket>,
+    management: [Option<BoundSocket>; 2],
+    metrics: [Option<BoundSocket>; 2],
+    http: [Option<BoundSocket>; 2],
+    /// Options for accepting AMQP connections.
+    entry: AmqpListenerOptions,
+    /// The TLS configuration of all listeners.
+    pub tls: Arc<TlsServers>,
+}
+
+/// The services behind the HTTP listeners.
+pub struct HttpServices {
+    /// The management API.
+    pub api: Arc<Api>,
+    /// Metrics.
+    pub metrics: Arc<MetricsState>,
+    /// The SQS, SNS and CMQ APIs.
+    pub queues: Arc<QueueApi>,
+}
+
+/// Binds an address.
+///
+/// # Errors
+/// [`NodeError::Listen`].
+pub fn bind(address: SocketAddr, options: &SocketOptions) -> Result<TcpListener, NodeError> {
+    socket::bind(address, options).map_err(|error| NodeError::Listen { address, error })
+}
+
+/// Binds an address and also returns the actual one, which differs if the port is 0.
+fn bind_socket(address: SocketAddr, options: &SocketOptions) -> Result<BoundSocket, NodeError> {
+    let listener = bind(address, options)?;
+    let at = listener.local_addr();
+    let at = at.map_err(|error| NodeError::Listen { address, error })?;
+    Ok((at, listener))
+}
+
+fn bind_all(at: &[SocketAddr], options: &SocketOptions) -> Result<Vec<BoundSocket>, NodeError> {
+    at.iter()
+        .map(|address| bind_socket(*address, options))
+        .collect()
+}
+
+fn bind_http(
+    [plain, with_tls]: [Option<SocketAddr>; 2],
+) -> Result<[Option<BoundSocket>; 2], NodeError> {
+    let options = SocketOptions::default();
+    let one = |at: Option<SocketAddr>| at.map(|at| bind_socket(at, &options)).transpose();
+    Ok([one(plain)?, one(with_tls)?])
+}
+
+/// Binds the SQS, SNS and CMQ listeners. If the plain port was not configured explicitly and is in use, the node starts without it.
+fn bind_http_queues(config: &Config) -> Result<[Option<BoundSocket>; 2], NodeError> {
+    let [plain, with_tls] = config.http;
+    match bind_http([plain, None]) {
+        Err(error) if !config.http_named => {
+            tracing::info!(%error, "the SQS, SNS and CMQ listener is disabled; set leveret.http.tcp.port to a free port to enable it");
+            bind_http([None, with_tls])
+        }
+        bound => Ok([bound?[0].take(), bind_http([None, with_tls])?[1].take()]),
+    }
+}
+
+impl BoundListeners {
+    /// Raises the limit on open files, reads certificates and binds every address.
+    ///
+    /// # Errors
+    /// [`NodeError::Tls`], [`NodeError::Listen`].
+    pub fn open(config: &Config) -> Result<Self, NodeError> {
+        match raise_descriptor_limit() {
+            Ok(Some((from, to))) => tracing::info!(from, to, "raised the limit on open files"),
+            Ok(None) => {}
+            Err(error) => tracing::warn!(%error, "could not raise the limit on open files"),
+        }
+        let tls = TlsServers::new(config)?;
+        Ok(Self {
+            plain: bind_all(&config.listeners, &config.socket)?,
+            with_tls: bind_all(&config.tls_listeners, &config.socket)?,
+            management: bind_http(config.management)?,
+            metrics: bind_http(config.prometheus)?,
+            http: bind_http_queues(config)?,
+            entry: AmqpListenerOptions {
+                tls: None,
+                proxy: config.proxy_protocol,
+                tls_timeout: Duration::from_millis(config.tls_handshake_timeout_ms),
+                proxy_timeout: Duration::from_millis(config.session.handshake_timeout.0),
+                socket: config.socket,
+            },
+            tls: Arc::new(tls),
+        })
+    }
+
+    /// Lists the listeners for the management API. `peers` is the address of the inter-node listener.
+    #[must_use]
+    pub fn descriptions(&self, peers: Option<SocketAddr>) -> Vec<Listener> {
+        let tls = &self.tls;
+        let at = |bound: &BoundSocket| Some(bound.0);
+        let web = |bound: &Option<BoundSocket>| bound.as_ref().and_then(at);
+        let mut all: Vec<(&'static str, Option<SocketAddr>, Tls)> = Vec::new();
+        all.extend(self.plain.iter().map(|one| ("amqp", at(one), None)));
+        let with_tls = self.with_tls.iter();
+        all.extend(with_tls.map(|one| ("amqp/ssl", at(one), tls.amqp.clone())));
+        let ([http, https], [metrics, metrics_tls]) = (&self.management, &self.metrics);
+        all.extend([
+            ("http", web(http), None),
+            ("https", web(https), tls.management.clone()),
+            ("http/prometheus", web(metrics), None),
+            ("https/prometheus", web(metrics_tls), tls.metrics.clone()),
+            ("http/queues", web(&self.http[0]), None),
+            ("https/queues", web(&self.http[1]), tls.http.clone()),
+            ("clustering", peers, tls.peers.clone()),
+        ]);
+        let describe = |(protocol, address, tls)| {
+            Some(Listener {
+                protocol,
+                address: address?,
+                tls,
+            })
+        };
+        all.into_iter().filter_map(describe).collect()
+    }
+
+    /// Starts accepting clients on all listeners.
+    pub fn serve(self, node: &Arc<Broker>, served: HttpServices, front: &Supervisor) {
+        let HttpServices {
+            api,
+            metrics,
+            queues,
+        } = served;
+        let (handshake_limit, limits) = (self.entry.tls_timeout, api.time_limits());
+        let listening = |socket, tls: Tls, kind| {
+            let tls = tls.map(|tls| (tls, handshake_limit));
+            WebListener::new(socket, tls, Arc::clone(node), kind, limits)
+        };
+        front.spawn("statistics", api::run_background_tasks(Arc::clone(&api)));
+        let tls = [None, self.tls.management.clone()];
+        for ((address, listener), tls) in bound_with_tls(self.management, tls) {
+            tracing::info!("started the management listener on {address}");
+            let listener = listening(listener, tls, ListenerKind::Management);
+            front.spawn("management", api::serve(Arc::clone(&api), listener));
+        }
+        let tls = [None, self.tls.metrics.clone()];
+        for ((address, listener), tls) in bound_with_tls(self.metrics, tls) {
+            tracing::info!("started the metrics listener on {address}");
+            let listener = listening(listener, tls, ListenerKind::Metrics);
+            front.spawn("metrics", serve(Arc::clone(&metrics), listener));
+        }
+        let tls = [None, self.tls.http.clone()];
+        for ((address, listener), tls) in bound_with_tls(self.http, tls) {
+            tracing::info!("started the SQS, SNS and CMQ listener on {address}");
+            let scheme = if tls.is_some() { "https" } else { "http" };
+            let listener = listening(listener, tls, ListenerKind::Queues);
+            front.spawn(
+                "queues over HTTP",
+                Arc::clone(&queues).serve(listener, scheme),
+            );
+        }
+        for (address, socket) in self.plain {
+            tracing::info!("started TCP listener on {address}");
+            let entry = self.entry.clone();
+            front.spawn("listener", accept(Arc::clone(node), socket, entry));
+        }
+        for (address, socket) in self.with_tls {
+            tracing::info!("started TLS (SSL) listener on {address}");
+            let tls = self.tls.amqp.clone();
+            let entry = AmqpListenerOptions {
+                tls,
+                ..self.entry.clone()
+            };
+            front.spawn("listener", accept(Arc::clone(node), socket, entry));
+        }
+        if let Some(command) = first_access_key_hint(node) {
+            tracing::info!(
+                "SQS, SNS and CMQ clients need an access key; create one with: {command}"
+            );
+        }
+    }
+}
+
+/// Returns the command that creates an access key, if none exists yet.
+fn first_access_key_hint(node: &Broker) -> Option<String> {
+    let program = std::env::args().next().unwrap_or_default();
+    node.cluster.topology.read(|topology| {
+        let mut users = topology.users().map(|user| user.name.as_str());
+        let user = match (users.next(), users.next()) {
+            (Some(only), None) => only,
+            _ => "USER",
+        };
+        let none = topology.keys().next().is_none();
+        none.then(|| format!("{program} keys create {user}"))
+    })
+}
+
+type Tls = Option<Arc<TlsServer>>;
+
+fn bound_with_tls(
+    sockets: [Option<BoundSocket>; 2],
+    tls: [Tls; 2],
+) -> impl Iterator<Item = (BoundSocket, Tls)> {
+    let pairs = sockets.into_iter().zip(tls);
+    pairs.filter_map(|(socket, tls)| Some((socket?, tls)))
+}

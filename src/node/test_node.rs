@@ -1,0 +1,114 @@
+//! A complete node inside the test process, on free loopback ports and with a temporary data directory.
+//!
+//! Tests of `broker` and `http` use it to act as clients while they inspect internal state. Tests with signals, kills or several nodes are
+//! in `compat-tests`.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::Running;
+use super::identity::DataDirectory;
+use crate::config::{Sources, load};
+use leveret_base::ClusterLevel;
+use leveret_core::Broker;
+use leveret_management::control::{ControlSocket, ProcessInfo};
+
+/// An in-process node for tests.
+pub struct TestNode {
+    running: Running,
+    directory: PathBuf,
+}
+
+impl TestNode {
+    /// Starts a node with these configuration lines, and waits until it is at the newest feature level.
+    pub async fn start(settings: &[(&str, &str)]) -> Self {
+        let directory = tempfile::tempdir().unwrap().keep();
+        let (file, data_dir) = (directory.join("stage.conf"), directory.join("data"));
+        let lines: Vec<_> = settings
+            .iter()
+            .map(|(key, value)| format!("{key} = {value}"))
+            .collect();
+        std::fs::write(&file, lines.join("\n")).unwrap();
+        std::fs::create_dir(&data_dir).unwrap();
+        // Point to an empty directory, so that the host's own configuration files are not read.
+        let env =
+            |name: &str| (name == "RABBITMQ_CONFIG_FILES").then(|| data_dir.display().to_string());
+        let sources = Sources {
+            file: Some(file),
+            data_dir: Some(data_dir.clone()),
+            listen: Vec::new(),
+            management: None,
+            http: None,
+            prometheus: None,
+            log_level: None,
+            env: &env,
+        };
+        let mut config = load(&sources).unwrap().config;
+        let free = SocketAddr::from(([127, 0, 0, 1], 0));
+        config.listeners = vec![free];
+        [config.management, config.prometheus, config.http] = [[Some(free), None]; 3];
+        let locked_dir = DataDirectory::take(&data_dir, Duration::ZERO).unwrap();
+        let about = ProcessInfo {
+            data_dir,
+            ..ProcessInfo::default()
+        };
+        let (control, _orders) = ControlSocket::new(about, Arc::default());
+        let running = Running::start(config, control, locked_dir).await.unwrap();
+        let topology = &running.cluster.topology;
+        let mut changes = topology.changes();
+        while topology.read(|topology| topology.level()) < ClusterLevel::NEWEST {
+            changes.changed().await.unwrap();
+        }
+        Self { running, directory }
+    }
+
+    /// Returns the state that the node's connections share.
+    pub fn node(&self) -> &Arc<Broker> {
+        &self.running.node
+    }
+
+    /// Returns the listener address for `amqp`, `http`, `http/queues` or `http/prometheus`.
+    pub fn address(&self, protocol: &str) -> SocketAddr {
+        let mut listeners = self.running.listeners.iter();
+        listeners
+            .find(|one| one.protocol == protocol)
+            .unwrap()
+            .address
+    }
+
+    /// Opens a `lapin` connection as `guest`.
+    pub async fn connect(&self) -> lapin::Result<lapin::Connection> {
+        let url = format!("amqp://guest:guest@{}/%2f", self.address("amqp"));
+        lapin::Connection::connect(&url, lapin::ConnectionProperties::default()).await
+    }
+
+    /// Sends a management API request as `guest`. Returns the status, and the JSON body or null.
+    pub async fn api(&self, method: &str, path: &str, body: &Value) -> (u16, Value) {
+        let body = body.to_string();
+        let head = "Authorization: Basic Z3Vlc3Q6Z3Vlc3Q=\r\nContent-Type: application/json";
+        let request = format!(
+            "{method} /api{path} HTTP/1.0\r\n{head}\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let mut socket = TcpStream::connect(self.address("http")).await.unwrap();
+        socket.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await.unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        let status = head.split(' ').nth(1).unwrap().parse().unwrap();
+        (status, serde_json::from_str(body).unwrap_or_default())
+    }
+
+    /// Stops the node and removes its directory. A failed test leaves the directory behind, because a running node that lost it would exit
+    /// the process.
+    pub async fn stop(self) {
+        self.running.stop().await;
+        std::fs::remove_dir_all(self.directory).unwrap();
+    }
+}

@@ -1,0 +1,324 @@
+//! Browses a queue's messages without leasing them or changing any count.
+//!
+//! Each state has one list, in delivery order, and a page is selected by the number of messages to skip. Skipping costs O(index pages), not
+//! O(messages), and only the requested page is read. The messages themselves are in the log.
+
+use std::collections::BTreeSet;
+
+use super::command::StreamStart;
+use super::lease::Piece;
+use super::machine::SetMachine;
+use super::pages::{NEVER, Run};
+use super::priority_level::PriorityLevel;
+use super::queue::Queue;
+use super::ready::{PageStore, ReadyIndex, for_each_live_run};
+use super::stream::StreamIndex;
+use super::{DeathReason, Rewind};
+use leveret_base::{ConsumerId, Millis, Position, QueueId};
+
+/// Selects the messages of a queue to browse.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MessageState {
+    /// Ready messages, in delivery order. For a stream, all messages.
+    Ready,
+    /// Messages leased to consumers.
+    Leased,
+    /// Delayed messages, by due time.
+    Delayed,
+    /// Pending dead letters.
+    Dead,
+    /// The messages that a rewind to this time would restore.
+    Rewindable(Millis),
+    /// All retained messages that became visible at or after this time, whatever their current state.
+    Retained(Millis),
+}
+
+/// A run of messages and its current state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BrowsedRun {
+    /// Position of the first message.
+    pub first: Position,
+    /// Number of messages.
+    pub count: u32,
+    /// Body size of each message, in bytes.
+    pub size: u32,
+    /// Number of deliveries, as far as it is known.
+    pub acquired: u32,
+    /// Number of failed deliveries.
+    pub failed: u32,
+    /// When the state ends by itself: the lease deadline, the due time or the expiry.
+    pub until: Option<Millis>,
+    /// When the messages became visible, if that is recorded.
+    pub since: Option<Millis>,
+    /// The consumer that holds the messages, and the delivery number of the first.
+    pub holder: Option<(ConsumerId, u64)>,
+    /// The reason for dead-lettering.
+    pub death: Option<DeathReason>,
+}
+
+impl BrowsedRun {
+    fn from_piece(piece: &Piece, until: Millis) -> Self {
+        Self {
+            first: piece.run.first,
+            count: piece.run.count,
+            size: piece.run.size,
+            acquired: piece.acquired,
+            failed: piece.failed,
+            until: (until != NEVER).then_some(until),
+            since: None,
+            holder: None,
+            death: None,
+        }
+    }
+}
+
+/// Collects one page of a list: skips some messages, and then takes some.
+struct BrowsePage {
+    skip: u64,
+    remaining: u64,
+    runs: Vec<BrowsedRun>,
+}
+
+impl BrowsePage {
+    fn is_full(&self) -> bool {
+        self.remaining == 0
+    }
+
+    /// Skips `count` messages at once, if all of them are before the page.
+    fn passes(&mut self, count: u64) -> bool {
+        let passes = self.skip >= count;
+        if passes {
+            self.skip -= count;
+        }
+        passes
+    }
+
+    fn add(&mut self, mut run: BrowsedRun) {
+        if self.is_full() || self.passes(u64::from(run.count)) {
+            return;
+        }
+        let skip = std::mem::take(&mut self.skip) as u32;
+        run.first = run.first.plus(skip);
+        run.holder = run.holder.map(|(id, no)| (id, no + u64::from(skip)));
+        run.count = u64::from(run.count - skip).min(self.remaining) as u32;
+        self.remaining -= u64::from(run.count);
+        self.runs.push(run);
+    }
+
+    fn level(&mut self, at: u8, level: &PriorityLevel, store: &mut PageStore) {
+        for piece in level.returned.values() {
+            self.add(BrowsedRun::from_piece(piece, piece.run.expires_at));
+        }
+        if let Some(history) = &level.history
+            && let Some(replay) = &history.replay
+        {
+            self.add_range(
+                &history.retained,
+                replay.next,
+                replay.end,
+                &replay.skips,
+                store,
+            );
+        }
+        let ReadyIndex {
+            head,
+            middle,
+            tail,
+            tombstones,
+        } = &level.ready;
+        self.add_undelivered(at, head, tombstones);
+        for page in middle {
+            if self.is_full() {
+                return;
+            }
+            if page.may_hold(tombstones) || !self.passes(page.messages) {
+                self.add_undelivered(at, &store.read(page.id), tombstones);
+            }
+        }
+        self.add_undelivered(at, tail, tombstones);
+    }
+
+    /// Adds runs that were never delivered, without their tombstoned messages.
+    fn add_undelivered<'r>(
+        &mut self,
+        level: u8,
+        runs: impl IntoIterator<Item = &'r Run>,
+        tombstones: &BTreeSet<Position>,
+    ) {
+        let mut add = |run: Run| {
+            self.add(BrowsedRun::from_piece(
+                &Piece::new(run, level),
+                run.expires_at,
+            ))
+        };
+        for run in runs {
+            for_each_live_run(tombstones, *run, &mut add);
+        }
+    }
+
+    /// Adds the retained messages at offsets `next..end`, except those in `skips`.
+    fn add_range(
+        &mut self,
+        retained: &StreamIndex,
+        mut next: u64,
+        end: u64,
+        skips: &std::collections::BTreeMap<u64, (u32, u32)>,
+        store: &mut PageStore,
+    ) {
+        let mut skipped = skips.range(next..).peekable();
+        while next < end && !self.is_full() {
+            if let Some((at, (count, _))) = skipped.peek()
+                && **at <= next
+            {
+                next = next.max(**at + u64::from(*count));
+                skipped.next();
+                continue;
+            }
+            let until = skipped.peek().map_or(end, |(at, _)| (**at).min(end));
+            if self.passes(until - next) {
+                next = until;
+                continue;
+            }
+            next += std::mem::take(&mut self.skip);
+            let Some(span) = retained.find(next, store) else {
+                return;
+            };
+            let run = Run {
+                first: span.run.first.plus((next - span.offset) as u32),
+                count: (span.end().min(until) - next) as u32,
+                ..span.run
+            };
+            let piece = Piece {
+                acquired: 1,
+                ..Piece::new(run, 0)
+            };
+            self.add(BrowsedRun {
+                since: Some(span.since()),
+                ..BrowsedRun::from_piece(&piece, NEVER)
+            });
+            next += u64::from(run.count);
+        }
+    }
+
+    fn stream(&mut self, stream: &StreamIndex, store: &mut PageStore) {
+        let (first, none) = (stream.first(), std::collections::BTreeMap::new());
+        self.add_range(stream, first, stream.next, &none, store);
+        self.runs.iter_mut().for_each(|run| run.acquired = 0);
+    }
+}
+
+impl SetMachine {
+    /// Returns up to `max` of a queue's messages in `state`, after skipping `skip`, and the unused remainder of `skip`. Returns `None` if
+    /// the queue does not exist. Check [`Self::fault`] afterwards.
+    #[must_use]
+    pub fn browse(
+        &self,
+        id: QueueId,
+        state: MessageState,
+        skip: u64,
+        max: u64,
+    ) -> Option<(Vec<BrowsedRun>, u64)> {
+        let queue = self.queues.get(&id)?;
+        let mut store = self.context.store.lock();
+        let mut page = BrowsePage {
+            skip,
+            remaining: max,
+            runs: Vec::new(),
+        };
+        match state {
+            MessageState::Ready => {
+                if let Some(stream) = &queue.stream {
+                    page.stream(stream, &mut store);
+                }
+                for (at, level) in queue.levels.iter().enumerate().rev() {
+                    page.level(at as u8, level, &mut store);
+                }
+            }
+            MessageState::Leased => self.browse_leased(queue, &mut page),
+            MessageState::Delayed => {
+                for (due, piece) in queue.delayed.iter() {
+                    if page.is_full() {
+                        break;
+                    }
+                    page.add(BrowsedRun::from_piece(&piece, due));
+                }
+            }
+            MessageState::Dead => {
+                for (position, reason, size) in queue.outbox.values() {
+                    let run = Run {
+                        first: *position,
+                        count: 1,
+                        size: *size,
+                        expires_at: NEVER,
+                        group: 0,
+                    };
+                    page.add(BrowsedRun {
+                        death: Some(*reason),
+                        ..BrowsedRun::from_piece(&Piece::new(run, 0), NEVER)
+                    });
+                }
+            }
+            MessageState::Rewindable(time) => {
+                let mut outstanding = queue.outstanding(&self.context);
+                for (at, level) in queue.levels.iter().enumerate().rev() {
+                    let Some(history) = &level.history else {
+                        continue;
+                    };
+                    let outstanding = outstanding.remove(&(at as u8)).unwrap_or_default();
+                    let now = self.context.now;
+                    let replay =
+                        history.plan_rewind(Rewind::Time(time), now, outstanding, &mut store);
+                    if let Some(replay) = replay {
+                        page.add_range(
+                            &history.retained,
+                            replay.next,
+                            replay.end,
+                            &replay.skips,
+                            &mut store,
+                        );
+                    }
+                }
+            }
+            MessageState::Retained(time) => {
+                let none = std::collections::BTreeMap::new();
+                for level in queue.levels.iter().rev() {
+                    let Some(history) = &level.history else {
+                        continue;
+                    };
+                    let (retained, start) = (&history.retained, StreamStart::Time(time));
+                    let from = retained.seek(start, self.context.now, &mut store);
+                    page.add_range(retained, from, history.first_undelivered, &none, &mut store);
+                    let delivered = page.runs.len();
+                    page.add_range(
+                        retained,
+                        from.max(history.first_undelivered),
+                        retained.next,
+                        &none,
+                        &mut store,
+                    );
+                    for browsed in &mut page.runs[delivered..] {
+                        browsed.acquired = 0;
+                    }
+                }
+            }
+        }
+        Some((page.runs, page.skip))
+    }
+
+    fn browse_leased(&self, queue: &Queue, page: &mut BrowsePage) {
+        for id in &queue.holders {
+            let consumer = self.context.consumers.get(id);
+            let Some(consumer) = consumer.filter(|one| !one.read_only) else {
+                continue;
+            };
+            for (no, lease) in consumer.leases.all() {
+                if lease.queue == queue.id {
+                    page.add(BrowsedRun {
+                        holder: Some((*id, *no)),
+                        ..BrowsedRun::from_piece(&lease.piece, lease.deadline)
+                    });
+                }
+            }
+        }
+    }
+}

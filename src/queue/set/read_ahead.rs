@@ -1,0 +1,176 @@
+//! Read-ahead: messages that are leased to a consumer beyond its prefetch, so that its node has the next one at hand.
+//!
+//! Credit returns only when a settlement is committed, and a fast client with a small prefetch would wait for that after each
+//! message. So its node requests extra leases ([`Command::Ahead`](super::Command::Ahead)), and gets them while the consumer is the
+//! queue's only one. The node recalls the messages that its client does not reach in time.
+//!
+//! When a second consumer or a basic.get arrives, the queue is *contended* (from feature level 6 on). It delivers nothing until the
+//! messages leased ahead are settled or recalled, so that the newcomer gets them in order and unmarked. The wait ends after
+//! [`limits::RECALL_WAIT_MS`], because the first consumer's node may be dead.
+//!
+//! Invariant: after `dispatch` no message is left that could be leased ahead.
+//! The broker decides which consumers are fast (`leveret_core`).
+
+use super::command::Credit;
+use super::effect::{Effect, Effects};
+use super::lease::{Consumer, Timer};
+use super::machine::SetMachine;
+use super::queue::{Queue, QueueContext};
+use leveret_base::{ClusterLevel, ConsumerId, Millis, QueueId, limits};
+
+impl Consumer {
+    /// The number of its leases that exceed its prefetch.
+    pub fn leased_ahead(&self) -> u64 {
+        match self.credit {
+            Credit::Prefetch(limit) if !self.is_get_holder => {
+                self.unsettled.saturating_sub(limit.into())
+            }
+            _ => 0,
+        }
+    }
+
+    /// The number of further messages that it may be leased, including read-ahead.
+    pub fn read_ahead_capacity(&self) -> u64 {
+        match self.credit {
+            Credit::Prefetch(limit) if !self.no_ack && !self.limited => {
+                let maximum = u64::from(limit) + u64::from(self.read_ahead);
+                maximum
+                    .min(limits::LEASES_PER_CONSUMER_MAX)
+                    .saturating_sub(self.unsettled)
+            }
+            _ => 0,
+        }
+    }
+}
+
+impl SetMachine {
+    /// Returns the consumer if it can use read-ahead: it removes messages from a queue, and the feature level is high enough.
+    fn read_ahead_consumer(&mut self, id: ConsumerId) -> Option<&mut Consumer> {
+        let consumer = self.context.consumers.get_mut(&id)?;
+        let consumes = !consumer.is_get_holder && consumer.cursor.is_none() && !consumer.read_only;
+        (consumes && self.level >= ClusterLevel::FIFTH).then_some(consumer)
+    }
+
+    pub(super) fn set_read_ahead(&mut self, id: ConsumerId, count: u32, effects: &mut Effects) {
+        let Some(consumer) = self.read_ahead_consumer(id) else {
+            return;
+        };
+        consumer.read_ahead = count.min(limits::LEASES_AHEAD_MAX);
+        let mut touched = Vec::new();
+        self.unpark(id, &mut touched);
+        for queue in touched {
+            self.dispatch(queue, effects);
+        }
+    }
+
+    pub(super) fn recall(&mut self, id: ConsumerId, first: u64, effects: &mut Effects) {
+        let queue = self
+            .context
+            .consumers
+            .get(&id)
+            .map(|consumer| consumer.queue);
+        let awaited = queue
+            .and_then(|queue| self.queues.get(&queue))
+            .is_some_and(|queue| {
+                queue.awaits_recall(&self.context)
+                    && queue.contended.is_some_and(|(holder, _)| holder == id)
+            });
+        let Some(consumer) = self.read_ahead_consumer(id) else {
+            return;
+        };
+        consumer.read_ahead = 0;
+        let mut taken = Vec::new();
+        consumer.leases.take(first, u64::MAX, &mut taken);
+        effects.push(Effect::Recalled(id));
+        self.track_returned(id, &taken);
+        self.end_leases(id, &taken, effects, |queue, piece, context, effects| {
+            let competes = queue.attached.iter().any(|other| *other != id);
+            if competes && !queue.config.single_active && !awaited {
+                // Another consumer may have received later messages, so these are out of order.
+                return queue.requeue(piece, false, context, effects);
+            }
+            queue.unsent += u64::from(piece.run.count);
+            queue.put_back(piece, context);
+        });
+    }
+
+    /// Ends the wait for read-ahead messages. A consumer that still has some gets no more until its node requests read-ahead again.
+    pub(super) fn end_contention(&mut self, id: QueueId, effects: &mut Effects) {
+        let Some(queue) = self.queues.get_mut(&id) else {
+            return;
+        };
+        if let Some((consumer, _)) = queue.contended.take()
+            && let Some(consumer) = self.context.consumers.get_mut(&consumer)
+            && consumer.leased_ahead() > 0
+        {
+            consumer.read_ahead = 0;
+        }
+        queue.dispatch(&mut self.context, effects);
+    }
+}
+
+impl Queue {
+    /// Starts the wait for messages leased ahead, if there are any. Called before a competitor takes messages.
+    pub(super) fn start_contention(&mut self, context: &mut QueueContext) {
+        let is_ahead = |id: &ConsumerId| {
+            let consumer = context.consumers.get(id);
+            consumer.is_some_and(|consumer| consumer.read_ahead > 0 && consumer.leased_ahead() > 0)
+        };
+        if self.contended.is_none()
+            && let Some(id) = self.sole_consumer().filter(is_ahead)
+        {
+            let until = context.now.plus(Millis(limits::RECALL_WAIT_MS));
+            self.contended = Some((id, until));
+            context.timers.insert((until, Timer::Recall(self.id)));
+        }
+    }
+
+    /// Whether the queue is contended and the messages leased ahead are still out.
+    pub(super) fn awaits_recall(&self, context: &QueueContext) -> bool {
+        let consumer = self
+            .contended
+            .and_then(|(id, _)| context.consumers.get(&id));
+        consumer.is_some_and(|consumer| consumer.leased_ahead() > 0)
+    }
+
+    /// The only consumer that currently gets messages, if there is exactly one.
+    pub(super) fn sole_consumer(&self) -> Option<ConsumerId> {
+        match (self.config.single_active, &self.attached[..]) {
+            (true, _) => self
+                .active
+                .filter(|id| self.successor.is_none_or(|successor| successor == *id)),
+            (false, [id]) => Some(*id),
+            (false, _) => None,
+        }
+    }
+
+    /// Leases the remaining ready messages to the sole consumer, up to its read-ahead limit.
+    pub(super) fn dispatch_read_ahead(
+        &mut self,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
+        while self.ready > 0
+            && self.contended.is_none()
+            && !self.part.held
+            && let Some(id) = self.sole_consumer()
+            && let capacity = context
+                .consumers
+                .get(&id)
+                .map_or(0, Consumer::read_ahead_capacity)
+            && capacity > 0
+            && let Some(level) = self.next_priority(context, effects)
+            && self.config.allows_read_ahead(level)
+            && let Some(piece) = self.take(level, capacity, context)
+        {
+            self.deliver(id, piece, None, context, effects);
+        }
+    }
+
+    /// Returns how many of `count` deliveries are new, rather than repeats of recalled ones that were already counted.
+    pub(super) fn count_new_deliveries(&mut self, count: u64) -> u64 {
+        let already_counted = self.unsent.min(count);
+        self.unsent -= already_counted;
+        count - already_counted
+    }
+}

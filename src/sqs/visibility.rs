@@ -1,0 +1,43 @@
+//! Determines which queues a user can see through the SQS, SNS and CMQ APIs.
+
+use std::sync::Arc;
+
+use super::QueueApi;
+use leveret_amqp::ProtocolError;
+use leveret_pubsub::topics::is_subscription_queue;
+use leveret_topology::{QueueRecord, Resource, Topology};
+
+/// Whether the APIs expose a queue. Exclusive queues and the broker's internal queues are hidden.
+fn is_exposed(queue: &QueueRecord) -> bool {
+    queue.exclusive.is_none() && !queue.is_history_queue() && !is_subscription_queue(&queue.name)
+}
+
+/// Whether a queue appears in `user`'s queue lists.
+pub fn may_see(topology: &Topology, user: &str, queue: &QueueRecord) -> bool {
+    let resource = Resource::Queue(&queue.name);
+    is_exposed(queue)
+        && topology
+            .check_any_permission(user, &queue.vhost, resource)
+            .is_ok()
+}
+
+impl QueueApi {
+    /// Looks up a queue by name. Returns `None` if it does not exist or is hidden.
+    ///
+    /// # Errors
+    /// Fails if the user has no permission on that name, whether or not the queue exists.
+    pub(super) fn find_queue(
+        &self,
+        user: &str,
+        vhost: &str,
+        name: &str,
+    ) -> Result<Option<Arc<QueueRecord>>, ProtocolError> {
+        self.node.cluster.topology.read(|topology| {
+            topology.check_any_permission(user, vhost, Resource::Queue(name))?;
+            let queue = topology
+                .shared_queue(vhost, name)
+                .filter(|queue| is_exposed(queue));
+            Ok(queue.cloned())
+        })
+    }
+}

@@ -1,0 +1,388 @@
+//! Queue settings that can change after the declaration, tags, and the creation and modification times.
+//!
+//! The HTTP APIs change existing queues, yet a client that redeclares a queue with its original arguments must still succeed. The settings
+//! are therefore a separate table. A setting overrides the `x-` argument of the same name, and policies limit it as they limit that
+//! argument.
+//!
+//! Only the settings in [`KEYS`] and opaque texts are stored, and both the table and the tags are bounded. The message size, polling wait
+//! and delay are enforced by the code that sends and receives for clients.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::BufMut;
+
+use super::command::{CodecError, TopologyReply};
+use super::record::{DeadLetterTarget, QueueKind, QueueRecord};
+use super::table::{format_value, get_table, integer, lookup, put_table, text};
+use super::{Topology, precondition};
+use leveret_amqp::{AMQPValue, FieldTable, ProtocolError, ReplyCode};
+use leveret_base::coding::{Reader, Writer};
+use leveret_base::limits::{
+    BODY_SIZE_CEILING_BYTES, DELAY_MS_MAX, RECEIVE_LIMIT_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN,
+    VISIBILITY_TIMEOUT_MS_MAX,
+};
+use leveret_base::{Millis, QueueId};
+use leveret_queue::set::DeathReason;
+
+/// Maximum number of tags on a queue. The name and value limits are in bytes, where Amazon counts characters.
+const TAGS_MAX: usize = 50;
+const TAG_NAME_MAX: usize = 512;
+const TAG_VALUE_MAX: usize = 1024;
+/// Maximum size of an opaque text setting, in bytes. `TEXTS_MAX` limits their number.
+const TEXT_MAX: usize = 32 * 1024;
+const TEXTS_MAX: usize = 16;
+/// Number of changes remembered for the task that reconfigures the queues' state machines.
+const CHANGES_MAX: usize = 1024;
+
+/// Settings with this prefix are stored and returned, and have no effect.
+const TEXT_PREFIX: &str = "text.";
+const DEAD_LETTER_QUEUE: &str = "dead-letter-queue";
+const DEAD_LETTER_AFTER: &str = "dead-letter-after";
+
+#[derive(Clone, Copy)]
+enum SettingRule {
+    Between(u64, u64),
+    Word(&'static [&'static str]),
+    Name,
+    Flag,
+}
+
+/// Every setting with an effect; times are in milliseconds.
+const KEYS: &[(&str, SettingRule)] = &[
+    (
+        "visibility-timeout",
+        SettingRule::Between(0, VISIBILITY_TIMEOUT_MS_MAX),
+    ),
+    ("delay", SettingRule::Between(0, DELAY_MS_MAX)),
+    (
+        "retention",
+        SettingRule::Between(RETENTION_MS_MIN, RETENTION_MS_MAX),
+    ),
+    ("rewind", SettingRule::Between(0, RETENTION_MS_MAX)),
+    ("polling-wait", SettingRule::Between(0, 30_000)),
+    (
+        "max-message-size",
+        SettingRule::Between(1, BODY_SIZE_CEILING_BYTES),
+    ),
+    ("max-length", SettingRule::Between(0, i64::MAX as u64)),
+    (
+        "overflow",
+        SettingRule::Word(&["drop-head", "reject-publish"]),
+    ),
+    (DEAD_LETTER_QUEUE, SettingRule::Name),
+    (DEAD_LETTER_AFTER, SettingRule::Between(1, RETENTION_MS_MAX)),
+    ("receive-limit", SettingRule::Between(1, RECEIVE_LIMIT_MAX)),
+    ("deduplication", SettingRule::Between(1, RETENTION_MS_MAX)),
+    ("content-based-deduplication", SettingRule::Flag),
+];
+
+/// The changeable settings, tags and timestamps of a queue.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct QueueSettings {
+    /// By name; [`QueueRecord::setting`] reads one.
+    pub values: FieldTable,
+    /// Tags, which have no effect on the broker.
+    pub tags: BTreeMap<String, String>,
+    /// When the queue was declared; 0 if that was below [`ClusterLevel::FOURTH`](leveret_base::ClusterLevel::FOURTH).
+    pub created: Millis,
+    /// When a setting or tag last changed, or else when the queue was declared.
+    pub modified: Millis,
+}
+
+/// A change to a queue's settings and tags, from [`ClusterLevel::FOURTH`](leveret_base::ClusterLevel::FOURTH) on. The reply is `Queue`, or
+/// `Failed` with 404 if the queue does not exist and 406 for an invalid value.
+#[derive(Clone, Debug, PartialEq)]
+pub struct UpdateQueue {
+    /// The queue to change.
+    pub queue: QueueId,
+    /// Settings by name. A void value removes the setting.
+    pub values: FieldTable,
+    /// Tags by name. `None` removes the tag.
+    pub tags: BTreeMap<String, Option<String>>,
+}
+
+/// The queues whose settings changed recently, and the number of the last change.
+#[derive(Debug, Default)]
+pub(super) struct RecentChanges {
+    last: u64,
+    queues: VecDeque<QueueId>,
+}
+
+impl RecentChanges {
+    fn push(&mut self, queue: QueueId) {
+        self.last += 1;
+        self.queues.push_back(queue);
+        if self.queues.len() > CHANGES_MAX {
+            self.queues.pop_front();
+        }
+    }
+}
+
+/// Validates a setting.
+fn check(key: &str, value: &AMQPValue) -> Result<(), String> {
+    let word = text(value).and_then(|word| std::str::from_utf8(word).ok());
+    if key.starts_with(TEXT_PREFIX) {
+        let valid = word.is_some_and(|word| word.len() <= TEXT_MAX);
+        let error = || format!("'{key}' is a text of at most {TEXT_MAX} bytes");
+        return valid.then_some(()).ok_or_else(error);
+    }
+    let Some((_, rule)) = KEYS.iter().find(|(known, _)| *known == key) else {
+        return Err(format!("a queue has no setting '{key}'"));
+    };
+    let (valid, expected) = match rule {
+        SettingRule::Between(least, most) => {
+            let number = integer(value).and_then(|number| u64::try_from(number).ok());
+            let valid = number.is_some_and(|number| (*least..=*most).contains(&number));
+            (valid, format!("a number from {least} to {most}"))
+        }
+        SettingRule::Word(words) => {
+            let valid = word.is_some_and(|word| words.contains(&word));
+            (valid, format!("one of {}", words.join(", ")))
+        }
+        SettingRule::Name => {
+            let valid = word.is_some_and(|word| (1..=255).contains(&word.len()));
+            (valid, "a queue's name".to_owned())
+        }
+        SettingRule::Flag => (
+            matches!(value, AMQPValue::Boolean(_)),
+            "true or false".to_owned(),
+        ),
+    };
+    let error = || format!("'{key}' is {expected}, not {}", format_value(value));
+    valid.then_some(()).ok_or_else(error)
+}
+
+impl QueueSettings {
+    fn number(&self, key: &str) -> Option<u64> {
+        let number = lookup(&self.values, key).and_then(integer)?;
+        u64::try_from(number).ok()
+    }
+
+    fn string(&self, key: &str) -> Option<String> {
+        let string = lookup(&self.values, key).and_then(text)?;
+        Some(String::from_utf8_lossy(string).into_owned())
+    }
+
+    /// Applies a change. On an error `self` may be partly changed, so the caller works on a copy.
+    fn change(&mut self, name: &str, change: UpdateQueue) -> Result<(), String> {
+        let mut values = self.values.inner().clone();
+        for (key, value) in &change.values {
+            if matches!(value, AMQPValue::Void) {
+                values.remove(key.as_str());
+            } else {
+                check(key.as_str(), value)?;
+                values.insert(key.clone(), value.clone());
+            }
+        }
+        let texts = values
+            .keys()
+            .filter(|key| key.as_str().starts_with(TEXT_PREFIX));
+        if texts.count() > TEXTS_MAX {
+            return Err(format!("a queue keeps at most {TEXTS_MAX} texts"));
+        }
+        self.values = FieldTable::from(values);
+        if let (Some(rewind), Some(retention)) = (self.number("rewind"), self.number("retention"))
+            && rewind > retention
+        {
+            return Err(format!(
+                "'rewind' ({rewind}) is longer than 'retention' ({retention})"
+            ));
+        }
+        if self.string(DEAD_LETTER_QUEUE).as_deref() == Some(name) {
+            return Err("a queue is not its own dead-letter queue".to_owned());
+        }
+        for (tag, value) in change.tags {
+            let Some(value) = value else {
+                self.tags.remove(&tag);
+                continue;
+            };
+            if !(1..=TAG_NAME_MAX).contains(&tag.len()) || value.len() > TAG_VALUE_MAX {
+                return Err(format!(
+                    "a tag has a name of 1 to {TAG_NAME_MAX} bytes and a value of at most {TAG_VALUE_MAX}"
+                ));
+            }
+            self.tags.insert(tag, value);
+        }
+        match self.tags.len() <= TAGS_MAX {
+            true => Ok(()),
+            false => Err(format!("a queue has at most {TAGS_MAX} tags")),
+        }
+    }
+
+    /// The dead-letter target, if a setting defines one.
+    pub(super) fn dead_letter(&self) -> Option<DeadLetterTarget> {
+        let routing_key = Some(self.string(DEAD_LETTER_QUEUE)?);
+        let exchange = String::new();
+        Some(DeadLetterTarget {
+            exchange,
+            routing_key,
+        })
+    }
+
+    /// The age at which messages are dead-lettered.
+    pub(super) fn dead_letter_after(&self) -> Option<Millis> {
+        self.number(DEAD_LETTER_AFTER).map(Millis)
+    }
+}
+
+impl QueueRecord {
+    /// Returns a setting, or else the `x-` argument of the same name. Policies are ignored.
+    #[must_use]
+    pub fn setting(&self, name: &str) -> Option<&AMQPValue> {
+        let argument = || {
+            let mut arguments = self.arguments.inner().iter();
+            arguments.find_map(|(key, value)| {
+                (key.as_str().strip_prefix("x-") == Some(name)).then_some(value)
+            })
+        };
+        lookup(&self.settings.values, name).or_else(argument)
+    }
+
+    /// Returns the setting that overrides an `x-` argument, or else the argument.
+    pub(super) fn declared(&self, argument: &str) -> Option<&AMQPValue> {
+        let own = argument.strip_prefix("x-");
+        let own = own.and_then(|name| lookup(&self.settings.values, name));
+        own.or_else(|| lookup(&self.arguments, argument))
+    }
+
+    /// The dead-letter target for a reason. A dead-letter queue that was set for the receive limit does not get expired messages.
+    #[must_use]
+    pub fn dead_letter_for(&self, reason: DeathReason) -> Option<&DeadLetterTarget> {
+        let queue_settings = &self.settings;
+        let by_count = lookup(&queue_settings.values, DEAD_LETTER_QUEUE).is_some()
+            && lookup(&queue_settings.values, DEAD_LETTER_AFTER).is_none();
+        let dropped = by_count && reason == DeathReason::Expired;
+        self.dead_letter.as_ref().filter(|_| !dropped)
+    }
+}
+
+impl Topology {
+    pub(super) fn update_queue(
+        &mut self,
+        now: Millis,
+        change: UpdateQueue,
+    ) -> Result<TopologyReply, ProtocolError> {
+        let id = change.queue;
+        let deleted = || ProtocolError::new(ReplyCode::NotFound, "the queue has been deleted");
+        let record = self.queues.get(&id).ok_or_else(deleted)?;
+        if record.kind == QueueKind::Stream && !change.values.inner().is_empty() {
+            return Err(precondition("a stream has no settings".to_owned()));
+        }
+        let mut queue_settings = record.settings.clone();
+        queue_settings
+            .change(&record.name, change)
+            .map_err(precondition)?;
+        queue_settings.modified = now;
+        let record = self
+            .set_queue_settings(id, queue_settings)
+            .ok_or_else(deleted)?;
+        self.settings_changes.push(id);
+        self.bump_version();
+        Ok(TopologyReply::Queue {
+            record: Box::new(record),
+            created: false,
+        })
+    }
+
+    /// Replaces a queue's settings, and returns its updated record.
+    fn set_queue_settings(
+        &mut self,
+        id: QueueId,
+        queue_settings: QueueSettings,
+    ) -> Option<QueueRecord> {
+        let queue = Arc::make_mut(self.queues.get_mut(&id)?);
+        queue.settings = queue_settings;
+        queue.set_effective(queue.effective.clone());
+        match queue.has_deduplication() {
+            true => self.deduplicating.insert(id),
+            false => self.deduplicating.remove(&id),
+        };
+        Some(queue.clone())
+    }
+
+    /// Returns the number of the last change, and the queues whose settings changed after change `number`. The list is `None` if more
+    /// changes happened than are remembered. Not stored in snapshots.
+    #[must_use]
+    pub fn settings_changed_since(&self, number: u64) -> (u64, Option<Vec<QueueId>>) {
+        let RecentChanges { last, queues } = &self.settings_changes;
+        let missed = last.checked_sub(number);
+        let missed = missed.and_then(|missed| usize::try_from(missed).ok());
+        let first = missed.and_then(|missed| queues.len().checked_sub(missed));
+        let changed = first.map(|first| queues.range(first..).copied().collect());
+        (*last, changed)
+    }
+
+    /// Encodes the settings of all queues that have any, for a snapshot.
+    pub(super) fn put_all_queue_settings(&self, out: &mut Vec<u8>) {
+        let queue_settings = |queue: &&QueueRecord| queue.settings != QueueSettings::default();
+        out.put_varint(self.queues().filter(queue_settings).count() as u64);
+        for queue in self.queues().filter(queue_settings) {
+            let queue_settings = &queue.settings;
+            out.put_varint(queue.id.0);
+            put_table(out, &queue_settings.values);
+            out.put_varint(queue_settings.tags.len() as u64);
+            for (tag, value) in &queue_settings.tags {
+                out.put_blob(tag.as_bytes());
+                out.put_blob(value.as_bytes());
+            }
+            out.put_varint(queue_settings.created.0);
+            out.put_varint(queue_settings.modified.0);
+        }
+    }
+
+    pub(super) fn get_all_queue_settings(
+        &mut self,
+        reader: &mut Reader<'_>,
+    ) -> Result<(), CodecError> {
+        for _ in 0..reader.varint()? {
+            let id = QueueId(reader.varint()?);
+            let mut queue_settings = QueueSettings {
+                values: get_table(reader)?,
+                ..QueueSettings::default()
+            };
+            for _ in 0..reader.varint()? {
+                queue_settings.tags.insert(reader.text()?, reader.text()?);
+            }
+            queue_settings.created = Millis(reader.varint()?);
+            queue_settings.modified = Millis(reader.varint()?);
+            self.set_queue_settings(id, queue_settings)
+                .ok_or(CodecError::Inconsistent)?;
+        }
+        Ok(())
+    }
+}
+
+impl UpdateQueue {
+    pub(super) fn encode(&self, out: &mut impl BufMut) {
+        out.put_varint(self.queue.0);
+        put_table(out, &self.values);
+        out.put_varint(self.tags.len() as u64);
+        for (tag, value) in &self.tags {
+            out.put_blob(tag.as_bytes());
+            out.put_flag(value.is_some());
+            if let Some(value) = value {
+                out.put_blob(value.as_bytes());
+            }
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        let queue = QueueId(reader.varint()?);
+        let values = get_table(reader)?;
+        let mut tags = BTreeMap::new();
+        for _ in 0..reader.varint()? {
+            let tag = reader.text()?;
+            let value = match reader.flag()? {
+                true => Some(reader.text()?),
+                false => None,
+            };
+            tags.insert(tag, value);
+        }
+        Ok(Self {
+            queue,
+            values,
+            tags,
+        })
+    }
+}
