@@ -4,7 +4,7 @@
 
 pub mod api;
 pub mod control;
-mod host;
+pub mod host;
 mod metrics;
 mod recent;
 mod tail;
